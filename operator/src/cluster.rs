@@ -35,7 +35,7 @@ use kube::runtime::reflector::Store;
 use kube::{Client, ResourceExt};
 use ringmaster_plan::backups::JobSettings;
 use ringmaster_plan::crd::CacheCluster;
-use ringmaster_plan::observed::{Defaults, OwnClock};
+use ringmaster_plan::observed::{Defaults, LocalClock};
 use ringmaster_plan::{Observed, Timestamp};
 
 use crate::controller::{Turns, Watched};
@@ -85,7 +85,7 @@ pub(crate) struct Context {
 /// For each cluster (by namespace and name), translates its objects' timestamps to this machine's clock. This is only a
 /// cache: after the operator restarts, timestamps are taken as written.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Clocks(Arc<Mutex<BTreeMap<(String, String), OwnClock>>>);
+pub(crate) struct Clocks(Arc<Mutex<BTreeMap<(String, String), LocalClock>>>);
 
 impl Clocks {
     /// The number of managed clusters.
@@ -207,7 +207,7 @@ pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) ->
         disband(context, namespace, name, None).await?;
     }
     if !is_going {
-        observed.surroundings.connection_secret = connection::reconcile(context, &observed).await;
+        observed.environment.connection_secret = connection::reconcile(context, &observed).await;
     }
     let backups = backups::observe(context, &mut observed).await;
     let now = Timestamp::now();

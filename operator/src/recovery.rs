@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::ValueEnum;
-use ringmaster_plan::observed::{Birth, Identity};
+use ringmaster_plan::observed::{BootstrapRecord, Identity};
 use ringmaster_plan::{Observed, Recovery, RecoveryStep, StaleCopies, Timestamp, recover};
 use ringmaster_ring::{Generation, Member, MemberId};
 
@@ -53,13 +53,13 @@ pub(crate) struct Survey {
     /// The token of the ring's generation.
     pub(crate) token: String,
     /// The bootstrap records of the generations after the one in the ring's Secret, in order.
-    pub(crate) births: Vec<Birth>,
+    pub(crate) births: Vec<BootstrapRecord>,
 }
 
 /// The environment in which a cluster runs. Each record is written only once: a second attempt changes nothing.
 pub(crate) trait Site {
     async fn look(&mut self) -> anyhow::Result<Survey>;
-    async fn record_birth(&mut self, birth: Birth) -> anyhow::Result<()>;
+    async fn record_birth(&mut self, birth: BootstrapRecord) -> anyhow::Result<()>;
     async fn write_identity(&mut self, identity: Identity, token: &str) -> anyhow::Result<()>;
 }
 
@@ -102,7 +102,7 @@ pub(crate) async fn carry_out(
                 .with_context(|| format!("member {member} no longer has an address: repeat the command"))
         };
         match next {
-            RecoveryStep::BeginAnew { generation, members: survivors } => {
+            RecoveryStep::Restart { generation, members: survivors } => {
                 all_anew = None;
                 for member in &survivors {
                     match members.begin_anew(endpoint(member)?, &token, generation).await {
@@ -122,7 +122,7 @@ pub(crate) async fn carry_out(
                     until_anew(members, *member, endpoint(member)?, generation).await?;
                 }
             }
-            RecoveryStep::RecordBirth(birth) => site.record_birth(birth).await?,
+            RecoveryStep::RecordBootstrap(birth) => site.record_birth(birth).await?,
             RecoveryStep::Succeed { founder, succession } => {
                 let left = succession.lease_wait().saturating_sub(all_anew.get_or_insert_with(Instant::now).elapsed());
                 if !left.is_zero() {

@@ -41,7 +41,7 @@ fn serves(manifest: &str) {
     let of_kind = |kind: &'static str| objects.iter().filter(move |object| object["kind"] == kind);
     let cluster = CacheCluster::deserialize(of_kind("CacheCluster").next().unwrap()).unwrap();
     let name = cluster.name_any();
-    let login = cluster.spec.auth.of_default().map_or_else(String::new, |wanted| {
+    let login = cluster.spec.auth.default_secret().map_or_else(String::new, |wanted| {
         let secret = of_kind("Secret").find(|secret| secret["metadata"]["name"] == wanted.name).unwrap();
         format!(":{}@", secret["stringData"][&wanted.key].as_str().unwrap())
     });

@@ -12,7 +12,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use ringmaster_plan::crd::{self, CacheCluster};
 use ringmaster_plan::observed::{
-    Birth, Defaults, Identity, Node, Pod, PodProblem, StatefulSet, Surroundings, Workload,
+    BootstrapRecord, Defaults, Environment, Identity, Node, Pod, PodProblem, StatefulSet, Workload,
 };
 use ringmaster_plan::{NewMember, Observed, Spec, Timestamp};
 use ringmaster_ring::{Acks, FeatureLevel, Generation, MemberId, MemberStatus, OnDataLoss, Ring, ShardId};
@@ -38,7 +38,7 @@ pub(crate) struct Kubernetes {
     /// The cached result of validating the current spec. Holds `None` if the spec is invalid.
     spec: OnceCell<Option<Spec>>,
     pub(crate) identity: Option<Identity>,
-    pub(crate) birth: Option<Birth>,
+    pub(crate) birth: Option<BootstrapRecord>,
     pub(crate) nodes: BTreeMap<String, Node>,
     pub(crate) workloads: BTreeMap<MemberId, Workload>,
     /// Members that must not share a Kubernetes node with another such copy of their shard.
@@ -118,14 +118,14 @@ impl Kubernetes {
             cluster: self.cluster.clone(),
             defaults: Defaults { image: "sim:0".to_owned() },
             identity: self.identity.clone(),
-            birth: self.birth,
+            bootstrap: self.birth,
             workloads: self.workloads.clone(),
             volumes: BTreeMap::new(),
             nodes: self.nodes.clone(),
             statuses,
             ring,
             addresses: BTreeMap::new(),
-            surroundings: Surroundings::default(),
+            environment: Environment::default(),
         }
     }
 
@@ -257,7 +257,7 @@ impl Kubernetes {
         match node {
             _ if pod.is_deleting() => Some("was asked to end"),
             None => Some("is not scheduled"),
-            Some(node) if node.leaving().is_some() => Some("stands on a cordoned node"),
+            Some(node) if node.leave_reason().is_some() => Some("stands on a cordoned node"),
             Some(_) if self.spec().is_some_and(|spec| spec.template.0 != made_from) => Some("is outdated"),
             Some(_) => None,
         }
@@ -314,7 +314,7 @@ impl Kubernetes {
         let alone = |member: &MemberId| self.own_node_required.contains(member);
         let fitting = self.nodes.iter().filter(|(name, node)| {
             let is_refused = alone(&member) && copies.iter().any(|(copy, at)| at == name && alone(copy));
-            node.ready && node.leaving().is_none() && !is_refused
+            node.ready && node.leave_reason().is_none() && !is_refused
         });
         let best = fitting.min_by_key(|(name, _)| {
             let in_zone = copies.iter().filter(|(_, at)| zone(at) == zone(name)).count();

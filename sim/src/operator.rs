@@ -164,7 +164,7 @@ impl World {
                     self.kubernetes.identify(identity);
                 }
             }
-            Step::RecordBirth(birth) => {
+            Step::RecordBootstrap(birth) => {
                 self.kubernetes.birth.get_or_insert(birth);
             }
             Step::Form { founder, mut formation } => {

@@ -19,12 +19,12 @@ use crate::crd::{BackupPhase, BackupSettings, CacheBackup, CacheBackupStatus, Ca
 use crate::plan::{health, is_forwarding, whole_seconds};
 use crate::{Blocker, Observed, Plan, Spec, Step, Timestamp};
 
-use job::JobMaker;
-pub use job::{EXIT_FAILED, Figures, JOB_CONTAINERS, JobReport, JobSettings, JobState, job_name, restore_selector};
+use job::JobBuilder;
+pub use job::{EXIT_FAILED, JOB_CONTAINERS, JobReport, JobSettings, JobState, JobStats, job_name, restore_selector};
 pub use location::{BadLocation, Location};
 pub use origin::{BadOrigin, RestoreOrigin};
 pub use restore::{RestoreTask, needs_restore_job, restore_job};
-pub use schedule::{Schedule, over};
+pub use schedule::{Schedule, obsolete};
 
 /// The default timeout of a backup, in seconds. The `CacheBackup` or its cluster can override it.
 pub const DEADLINE_S: i32 = 3_600;
@@ -35,7 +35,7 @@ pub const RESOURCE_RESTORED: &str = "ResourceRestored";
 
 /// The backup's cluster, as seen by the current reconciliation.
 #[derive(Clone, Copy, Debug)]
-pub struct Ground<'a> {
+pub struct ClusterContext<'a> {
     pub observed: &'a Observed,
     pub plan: &'a Plan,
     pub jobs: &'a JobSettings,
@@ -58,40 +58,45 @@ pub fn phase_of(backup: &CacheBackup) -> BackupPhase {
 #[must_use]
 pub fn plan_backup(
     backup: &CacheBackup,
-    ground: Option<Ground<'_>>,
+    context: Option<ClusterContext<'_>>,
     job: Option<JobState>,
     now: Timestamp,
 ) -> BackupPlan {
-    let has_job = !matches!(job, None | Some(JobState::Hidden(_)));
-    let mut plan = next_step(backup, ground, job, now);
+    let has_job = !matches!(job, None | Some(JobState::Forbidden(_)));
+    let mut plan = next_step(backup, context, job, now);
     // The status update that recorded the new Job and its URL may have been lost.
     if (has_job || plan.job.is_some()) && plan.status.url.is_empty() {
-        let at = ground.and_then(|ground| folder(backup, &ground.observed.cluster).ok());
+        let at = context.and_then(|context| folder(backup, &context.observed.cluster).ok());
         plan.status.url = at.map(|at| at.to_string()).unwrap_or_default();
     }
     plan
 }
 
-fn next_step(backup: &CacheBackup, ground: Option<Ground<'_>>, job: Option<JobState>, now: Timestamp) -> BackupPlan {
+fn next_step(
+    backup: &CacheBackup,
+    context: Option<ClusterContext<'_>>,
+    job: Option<JobState>,
+    now: Timestamp,
+) -> BackupPlan {
     let former = backup.status.clone().unwrap_or_default();
     let only = |phase, why| BackupPlan { job: None, status: status(backup, phase, why, now) };
-    let cluster = ground.map(|ground| &ground.observed.cluster);
+    let cluster = context.map(|context| &context.observed.cluster);
     let left_s = deadline(backup, cluster) - now.as_second();
-    let waits_for = match (job, ground) {
+    let waits_for = match (job, context) {
         (Some(JobState::Done(figures)), _) => return BackupPlan { job: None, status: completed(backup, figures, now) },
         (Some(JobState::Failed(why)), _) => return only(BackupPhase::Failed, why),
         // An existing Job may still be running, so slot migrations keep waiting for it.
-        (Some(JobState::Hidden(why)), _)
-            if former.phase == BackupPhase::Running && left_s + 2 * job::AFTER_DEADLINE_S > 0 =>
+        (Some(JobState::Forbidden(why)), _)
+            if former.phase == BackupPhase::Running && left_s + 2 * job::DEADLINE_GRACE_S > 0 =>
         {
             return only(BackupPhase::Running, why);
         }
-        (Some(JobState::Hidden(why)), _) => why,
+        (Some(JobState::Forbidden(why)), _) => why,
         (Some(_), None) => return only(BackupPhase::Failed, blocker("ClusterMissing", "its cluster was deleted")),
-        (Some(JobState::Runs), _) if left_s + 2 * job::AFTER_DEADLINE_S > 0 => {
+        (Some(JobState::Running), _) if left_s + 2 * job::DEADLINE_GRACE_S > 0 => {
             return only(BackupPhase::Running, running(backup));
         }
-        (Some(JobState::Runs), _) => running(backup),
+        (Some(JobState::Running), _) => running(backup),
         (Some(JobState::Stuck(why)), _) => why,
         (None, _) if is_restored(backup) => {
             let message = "Velero restored this resource, so the backup is not taken again. \
@@ -102,12 +107,12 @@ fn next_step(backup: &CacheBackup, ground: Option<Ground<'_>>, job: Option<JobSt
             blocker("ClusterMissing", format!("there is no CacheCluster {} in this namespace", backup.spec.cluster))
         }
         (None, Some(_)) if left_s <= 0 => blocker(&former.reason, former.message),
-        (None, Some(ground)) => match (folder(backup, &ground.observed.cluster), job_maker(ground)) {
+        (None, Some(context)) => match (folder(backup, &context.observed.cluster), backup_job_builder(context)) {
             (Err(why), _) => return only(BackupPhase::Failed, why),
             (Ok(_), Err(why)) => why,
-            (Ok(at), Ok(maker)) => {
+            (Ok(at), Ok(builder)) => {
                 let status = status(backup, BackupPhase::Running, running(backup), now);
-                let job = job_of(backup, &ground.observed.cluster, maker, &at, left_s);
+                let job = job_of(backup, &context.observed.cluster, builder, &at, left_s);
                 return BackupPlan { job: Some(job), status };
             }
         },
@@ -128,11 +133,11 @@ fn is_restored(backup: &CacheBackup) -> bool {
 #[must_use]
 pub fn status(backup: &CacheBackup, phase: BackupPhase, why: Blocker, now: Timestamp) -> CacheBackupStatus {
     let former = backup.status.clone().unwrap_or_default();
-    let holds = if phase == BackupPhase::Completed { "True" } else { "False" };
-    let same = former.conditions.iter().find(|former| former.type_ == "Complete" && former.status == holds);
+    let truth = if phase == BackupPhase::Completed { "True" } else { "False" };
+    let same = former.conditions.iter().find(|former| former.type_ == "Complete" && former.status == truth);
     let complete = Condition {
         type_: "Complete".to_owned(),
-        status: holds.to_owned(),
+        status: truth.to_owned(),
         reason: if why.reason.is_empty() { format!("{phase:?}") } else { why.reason.clone() },
         message: why.message.clone(),
         observed_generation: backup.metadata.generation,
@@ -156,7 +161,7 @@ pub fn status(backup: &CacheBackup, phase: BackupPhase, why: Blocker, now: Times
     }
 }
 
-fn completed(backup: &CacheBackup, figures: Option<Figures>, now: Timestamp) -> CacheBackupStatus {
+fn completed(backup: &CacheBackup, figures: Option<JobStats>, now: Timestamp) -> CacheBackupStatus {
     let why = match figures.as_ref().filter(|figures| !figures.warning.is_empty()) {
         Some(figures) => {
             blocker("OlderOnesStay", format!("the backup is complete and verified, but {}", figures.warning))
@@ -194,13 +199,13 @@ fn deadline(backup: &CacheBackup, cluster: Option<&CacheCluster>) -> i64 {
 }
 
 /// Returns the backup's own setting or, if that is empty, the cluster's.
-fn own_or<'a>(own: &'a str, cluster: &'a CacheCluster, field: fn(&BackupSettings) -> &String) -> &'a str {
+fn own_or_cluster<'a>(own: &'a str, cluster: &'a CacheCluster, field: fn(&BackupSettings) -> &String) -> &'a str {
     cluster.spec.backup.as_ref().filter(|_| own.is_empty()).map_or(own, |settings| field(settings))
 }
 
 /// The folder in which a backup is stored. The folder of a scheduled backup is named after its time only.
 fn folder(backup: &CacheBackup, cluster: &CacheCluster) -> Result<Location, Blocker> {
-    let to = own_or(&backup.spec.to, cluster, |settings| &settings.to);
+    let to = own_or_cluster(&backup.spec.to, cluster, |settings| &settings.to);
     if to.is_empty() {
         return Err(blocker(
             "NoDestination",
@@ -213,7 +218,7 @@ fn folder(backup: &CacheBackup, cluster: &CacheCluster) -> Result<Location, Bloc
     Ok(to.child(&cluster_name).child(time.unwrap_or(&name)))
 }
 
-fn job_of(backup: &CacheBackup, cluster: &CacheCluster, maker: JobMaker<'_>, at: &Location, left_s: i64) -> Job {
+fn job_of(backup: &CacheBackup, cluster: &CacheCluster, builder: JobBuilder<'_>, at: &Location, left_s: i64) -> Job {
     let mut arguments = vec![format!("--url={at}"), format!("--deadline-seconds={left_s}")];
     // A scheduled `CacheBackup` gets no `--run`: the folder alone identifies the run, so the resource finds its backup
     // even if it is deleted and recreated.
@@ -221,42 +226,47 @@ fn job_of(backup: &CacheBackup, cluster: &CacheCluster, maker: JobMaker<'_>, at:
         Some(settings) => arguments.push(format!("--keep={}", settings.keep.max(1))),
         None => arguments.push(format!("--run={}", backup.uid().unwrap_or_default())),
     }
-    maker.backup(backup, arguments, own_or(&backup.spec.secret_name, cluster, |settings| &settings.secret_name), left_s)
+    builder.backup(
+        backup,
+        arguments,
+        own_or_cluster(&backup.spec.secret_name, cluster, |settings| &settings.secret_name),
+        left_s,
+    )
 }
 
 /// Returns the builder for a backup's Job, or the reason why the backup cannot start yet.
-fn job_maker(ground: Ground<'_>) -> Result<JobMaker<'_>, Blocker> {
-    let maker = maker_for(ground.observed, ground.plan.spec(), ground.jobs)?;
-    let begins_move =
-        ground.plan.steps.iter().any(|note| matches!(note.step, Step::Propose(Command::MoveSlots { .. })));
-    if !maker.ring.has(Feature::Backups) {
+fn backup_job_builder(context: ClusterContext<'_>) -> Result<JobBuilder<'_>, Blocker> {
+    let builder = job_builder(context.observed, context.plan.spec(), context.jobs)?;
+    let starts_migration =
+        context.plan.steps.iter().any(|note| matches!(note.step, Step::Propose(Command::MoveSlots { .. })));
+    if !builder.ring.has(Feature::Backups) {
         Err(blocker(
             "MembersTooOld",
             "some members are too old for backups: set spec.image of the CacheCluster to the current version",
         ))
-    } else if is_forwarding(maker.ring) {
+    } else if is_forwarding(builder.ring) {
         Err(blocker("ClusterNotReady", "the cluster has not cut over from its source yet"))
-    } else if maker.ring.settings.restoring.is_some() {
+    } else if builder.ring.settings.restoring.is_some() {
         Err(blocker("ClusterNotReady", "the cluster is being restored"))
-    } else if begins_move || !maker.ring.moves.is_empty() {
+    } else if starts_migration || !builder.ring.moves.is_empty() {
         Err(blocker("SlotsMove", "waiting for slot migration to finish"))
     } else {
-        Ok(maker)
+        Ok(builder)
     }
 }
 
-fn maker_for<'a>(
+fn job_builder<'a>(
     observed: &'a Observed,
     spec: Option<&'a Spec>,
     settings: &'a JobSettings,
-) -> Result<JobMaker<'a>, Blocker> {
+) -> Result<JobBuilder<'a>, Blocker> {
     if settings.image.is_empty() {
         let message =
             "the operator does not know which image to use for Jobs: set RINGMASTER_OPERATOR_IMAGE, as the chart does";
         return Err(blocker("ImageUnknown", message));
     }
     match (spec, &observed.ring) {
-        (Some(spec), Some(ring)) => Ok(JobMaker { spec, ring, settings }),
+        (Some(spec), Some(ring)) => Ok(JobBuilder { spec, ring, settings }),
         _ => Err(blocker("ClusterNotReady", format!("the CacheCluster {} is not ready", observed.cluster.name_any()))),
     }
 }

@@ -22,7 +22,7 @@ use crate::observed::PasswordDigests;
 use crate::{Blocker, Bytes, Observed, Timestamp};
 
 pub use objects::{KEY_OF_PASSWORD, LABEL_SELECTOR, secret, service};
-pub(crate) use room::{reserved_bytes, room_for_quotas};
+pub(crate) use room::{quota_capacity, reserved_bytes};
 pub use status::{BucketVerdict, status, usage};
 
 /// How long the old password stays valid after the Secret has changed.
@@ -31,7 +31,7 @@ const MEMORY_MIN: Bytes = Bytes(1 << 20);
 
 /// A `CacheBucket`, with the password from its Secret or the reason why that is unavailable.
 #[derive(Clone, Debug)]
-pub struct WantedBucket {
+pub struct DesiredBucket {
     pub resource: CacheBucket,
     pub password: Result<BucketPassword, Blocker>,
 }
@@ -53,13 +53,18 @@ pub fn password_of(text: &[u8]) -> Option<BucketPassword> {
 /// the ring. `services` are the bucket Services in the namespace. They are needed only if a bucket is missing from the
 /// ring.
 #[must_use]
-pub fn plan_buckets(observed: &Observed, wanted: &[WantedBucket], services: &[Service], now: Timestamp) -> BucketsPlan {
+pub fn plan_buckets(
+    observed: &Observed,
+    wanted: &[DesiredBucket],
+    services: &[Service],
+    now: Timestamp,
+) -> BucketsPlan {
     let Some(ring) = &observed.ring else {
         let why =
             blocker("ClusterNotReady", format!("the CacheCluster {} is not ready yet", observed.cluster.name_any()));
         return BucketsPlan { change: None, verdicts: vec![BucketVerdict::refused(why); wanted.len()] };
     };
-    let in_ring = |bucket: &WantedBucket| {
+    let in_ring = |bucket: &DesiredBucket| {
         ring.buckets
             .buckets
             .get(&bucket.resource.name_any())
@@ -70,14 +75,14 @@ pub fn plan_buckets(observed: &Observed, wanted: &[WantedBucket], services: &[Se
     buckets.extend(adopted_buckets(&observed.cluster, ring).map(|(name, bucket)| (name.clone(), bucket.clone())));
     for bucket in wanted {
         if let Some(known) = buckets.get_mut(&bucket.resource.name_any()) {
-            follow_password(known, bucket.password.as_ref().ok(), now);
+            rotate_password(known, bucket.password.as_ref().ok(), now);
         }
     }
     let is_paused = observed.cluster.spec.maintenance.paused;
     // While the cluster is paused, only password changes are applied.
     let in_pause =
         is_paused.then(|| ring.buckets.buckets.clone().into_iter().chain(buckets.clone()).collect::<BTreeMap<_, _>>());
-    let mut oldest_first: Vec<&WantedBucket> = wanted.iter().collect();
+    let mut oldest_first: Vec<&DesiredBucket> = wanted.iter().collect();
     oldest_first
         .sort_by_key(|bucket| (bucket.resource.creation_timestamp().map(|time| time.0), bucket.resource.name_any()));
     let mut refusals = BTreeMap::new();
@@ -89,14 +94,14 @@ pub fn plan_buckets(observed: &Observed, wanted: &[WantedBucket], services: &[Se
         }
     }
     let verdicts = wanted.iter().map(|bucket| {
-        let (name, in_force) = (bucket.resource.name_any(), in_ring(bucket));
+        let (name, applied) = (bucket.resource.name_any(), in_ring(bucket));
         let is_held = in_pause.as_ref().is_some_and(|next| next.get(&name) != buckets.get(&name));
-        let pending = (in_force != buckets.get(&name)).then(|| match is_held {
+        let pending = (applied != buckets.get(&name)).then(|| match is_held {
             true => blocker("Paused", "the cluster's maintenance.paused is set".to_owned()),
             false => blocker("Pending", "waiting for the ring to accept the bucket".to_owned()),
         });
         BucketVerdict {
-            in_force: in_force.cloned(),
+            applied: applied.cloned(),
             refusal: refusals.remove(&name).or(pending),
             outage: outage(observed, ring),
         }
@@ -118,7 +123,7 @@ pub fn uid_in_ring(cluster: &CacheCluster, bucket: &CacheBucket) -> String {
 fn uid_prefix(cluster: &CacheCluster) -> String {
     match cluster.spec.adopt_volumes_of.is_empty() {
         true => String::new(),
-        false => format!("{}/", crate::names::short(cluster.metadata.uid.as_deref().unwrap_or_default())),
+        false => format!("{}/", crate::names::short_uid(cluster.metadata.uid.as_deref().unwrap_or_default())),
     }
 }
 
@@ -133,7 +138,7 @@ pub(crate) fn adopted_buckets<'r>(
 
 /// Applies a new password immediately, and keeps the old one valid for a while. This happens even if the rest of the
 /// spec is rejected.
-fn follow_password(bucket: &mut Bucket, in_secret: Option<&BucketPassword>, now: Timestamp) {
+fn rotate_password(bucket: &mut Bucket, in_secret: Option<&BucketPassword>, now: Timestamp) {
     bucket.former.take_if(|former| former.until_s <= now.as_second());
     if let Some(new) = in_secret.filter(|new| **new != bucket.password) {
         let password = std::mem::replace(&mut bucket.password, new.clone());
@@ -146,7 +151,7 @@ fn admit(
     observed: &Observed,
     ring: &Ring,
     others: &BTreeMap<String, Bucket>,
-    wanted: &WantedBucket,
+    wanted: &DesiredBucket,
     services: &[Service],
 ) -> Result<Bucket, Blocker> {
     let (name, cluster) = (wanted.resource.name_any(), &observed.cluster.spec);
@@ -200,7 +205,7 @@ fn admit(
     }
     let grows = known.is_none_or(|known| known.memory_bytes < memory.0);
     if grows {
-        check_room(cluster, others, &name, memory)?;
+        check_capacity(cluster, others, &name, memory)?;
     }
     let password = wanted.password.clone()?;
     let bucket = Bucket {
@@ -253,7 +258,7 @@ pub(crate) fn needs_no_password(rules: &str) -> bool {
 
 /// Checks that all bucket quotas together fit into the cluster. They must, because a bucket's keys are evicted only to
 /// enforce its own quota.
-fn check_room(
+fn check_capacity(
     cluster: &CacheClusterSpec,
     others: &BTreeMap<String, Bucket>,
     name: &str,
@@ -293,16 +298,16 @@ fn free_database(
     }
     // A member that has not seen a deletion yet may still accept keys of the deleted bucket, and a slot migration may
     // still deliver some.
-    let has_heard = |member| observed.statuses.get(member).is_some_and(|status| status.ring_epoch >= Some(ring.epoch));
+    let is_current = |member| observed.statuses.get(member).is_some_and(|status| status.ring_epoch >= Some(ring.epoch));
     // The disk of an out-of-sync member may also hold such keys, and its shard may later recover from that disk.
     let is_in_sync = |member| observed.statuses.get(member).is_some_and(|status| status.in_sync);
     let mut with_volume = observed
         .volumes
         .keys()
         .filter(|id| ring.members.get(id).is_some_and(|it| it.is_active() && it.shard.is_some()));
-    let all_have_heard = ring.moves.is_empty()
-        && ring.shards.values().flat_map(|shard| shard.in_sync.keys()).all(has_heard)
-        && with_volume.all(|member| has_heard(member) && is_in_sync(member));
+    let are_all_current = ring.moves.is_empty()
+        && ring.shards.values().flat_map(|shard| shard.in_sync.keys()).all(is_current)
+        && with_volume.all(|member| is_current(member) && is_in_sync(member));
     let (mut own, mut of_others) = (None, Vec::new());
     for service in services {
         let Some(db) = objects::open_database(service, &observed.cluster) else { continue };
@@ -313,7 +318,7 @@ fn free_database(
     }
     let released = &ring.buckets.released;
     let unused = own.into_iter().chain(BUCKET_DATABASES).filter(|db| !released.contains(db));
-    let candidates = unused.chain(released.iter().copied().filter(|_| all_have_heard));
+    let candidates = unused.chain(released.iter().copied().filter(|_| are_all_current));
     let is_free = |db: &u8| {
         !ring.buckets.has_database(*db)
             && !of_others.contains(db)

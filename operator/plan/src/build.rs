@@ -27,20 +27,22 @@ use crate::{Spec, names};
 
 pub use addresses::addresses;
 pub use arguments::{member_arguments, member_environment};
-pub use budgets::{budgets, closed_budget};
+pub use budgets::{block_evictions_patch, pdbs};
 pub use limit_ranges::fit_limit_ranges;
 pub(crate) use migration::{SOURCE_SECRET_DIR, source_volume};
 pub use network_policy::network_policy;
-pub use outside::outside;
+pub use outside::proxy_service;
 pub(crate) use resize::has_grace_for;
-pub use resize::{resized_pod, resized_set};
+pub use resize::{resized_pod, resized_stateful_set};
 pub use resources::MemberMemory;
 pub use room_check::{ROOM_CHECK, room_check};
 pub use scheduling::with_less_affinity;
 pub use services::services;
 pub use stateful_set::{CONTAINER, GRACE_S, has_foreign_seeds, stateful_set};
 pub(crate) use stateful_set::{restricted_container, restricted_pod, token_volume};
-pub use volumes::{adopted_claim, grown_claim, owned_claim, protected_claim, storage_folders, wanted_volumes};
+pub use volumes::{
+    adopt_pvc_patch, desired_volumes, expand_pvc_patch, protect_pvc_patch, pvc_owner_patch, storage_folders,
+};
 
 /// Metadata for an object that is owned by the cluster, and so deleted with it.
 #[must_use]

@@ -24,7 +24,7 @@ pub fn secret_name(cluster: &str) -> String {
 
 /// The connection Secret to name in the status. A Secret that the cluster does not own is never named.
 pub(crate) fn binding(observed: &Observed) -> Option<LocalObjectReference> {
-    match &observed.surroundings.connection_secret {
+    match &observed.environment.connection_secret {
         Some(Ok(())) => Some(LocalObjectReference { name: secret_name(&observed.cluster.name_any()) }),
         Some(Err(problem)) if problem.reason == "NameTaken" => None,
         Some(Err(_)) | None => observed.cluster.status.as_ref()?.binding.clone(),

@@ -333,7 +333,7 @@ pub struct Resources {
 pub struct Cpu {
     /// CPU in cores, or in millicores with the suffix `m`: `500m` and `0.5` are both half a core. Default: `100m` as
     /// the request (or the limit, if one is set), and no limit.
-    #[schemars(schema_with = "processors")]
+    #[schemars(schema_with = "cpu_schema")]
     #[serde(skip_serializing_if = "Amount::is_none")]
     pub cpu: Amount,
 }
@@ -346,7 +346,7 @@ impl Cpu {
 
 /// The schema of a CPU quantity: a string or a number. A schema that allows both fractions and strings cannot have a
 /// type, and so cannot have a rule with a custom message. `spec` rejects invalid values that pass the pattern.
-fn processors(_: &mut SchemaGenerator) -> Schema {
+fn cpu_schema(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "x-kubernetes-preserve-unknown-fields": true,
         "pattern": r"^([0-9]+(\.[0-9]*)?|\.[0-9]+)?([munk]|[eE][-+]?[0-9]+)?$",

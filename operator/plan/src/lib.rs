@@ -23,9 +23,9 @@ mod words;
 
 pub use observed::Observed;
 pub use plan::{
-    AT_ONCE_MAX, Blocker, CAUGHT_UP, Guards, KILL_GRACE_S, NewMember, Note, OOM_KILLED, PERSISTENT, Plan, RESTING,
-    RESTORED, ROLL_ABORTED, Recovery, RecoveryStep, SETTLED, StaleCopies, Step, VolumeChange, VolumeStep, is_same_loss,
-    oom_report, plan, plan_refused, progress, recover, standstill,
+    Blocker, CAUGHT_UP, IDLE_REASONS, KILL_GRACE_S, NewMember, OOM_KILLED, PERSISTENT, PdbTargets, Plan, PlannedStep,
+    RESTORED, ROLL_ABORTED, Recovery, RecoveryStep, SETTLED, StaleCopies, Step, URGENT_MAX, VolumeChange, VolumeStep,
+    blocked_status, is_same_loss, oom_report, plan, plan_refused, progress, recover,
 };
 pub use quantity::{Bytes, QuantityError};
 pub use spec::{Spec, SpecProblem, parse_uid};

@@ -13,7 +13,7 @@ use crate::persistence::VolumePart;
 pub const LABEL_SHARD: &str = "ringmaster.dev/shard";
 pub const LABEL_MEMBER: &str = "ringmaster.dev/member";
 /// On a Service: which of its shard's stable addresses it provides.
-pub const LABEL_PLACE: &str = "ringmaster.dev/place";
+pub const LABEL_ADDRESS: &str = "ringmaster.dev/place";
 pub const LABEL_GENERATION: &str = "ringmaster.dev/generation";
 /// The UID of the `CacheCluster`, so that a later cluster with the same name selects none of its predecessor's objects.
 pub const LABEL_CLUSTER: &str = "ringmaster.dev/cluster";
@@ -68,25 +68,25 @@ pub const MANAGER: &str = "ringmaster";
 
 pub const CLIENT_PORT: u16 = 6379;
 /// The members' default proxy port, where the whole cluster looks like a single server.
-pub const OUTSIDE_PORT: u16 = 6378;
+pub const PROXY_PORT: u16 = 6378;
 /// The port for clients that connect through a stable address that is assigned to no member.
-pub const GUEST_PORT: u16 = 9379;
+pub const UNASSIGNED_PORT: u16 = 9379;
 /// The name of [`UNASSIGNED_PORT`] in a container.
-pub const PORT_OF_GUESTS: &str = "guests";
+pub const UNASSIGNED_PORT_NAME: &str = "guests";
 pub const PEER_PORT: u16 = 7379;
 pub const HTTP_PORT: u16 = 8379;
 /// Where members serve keys over HTTP, once the cluster has a bucket.
 pub const HTTP_API_PORT: u16 = 8080;
 /// The name of the memcached port, in a container and in a Service.
-pub const PORT_OF_MEMCACHED: &str = "memcached";
+pub const MEMCACHED_PORT_NAME: &str = "memcached";
 pub const SENTINEL_PORT: u16 = 26379;
-pub const PORT_OF_SENTINEL: &str = "sentinel";
+pub const SENTINEL_PORT_NAME: &str = "sentinel";
 
 /// Every port on which a member may serve clients.
 pub(crate) fn client_ports() -> impl Iterator<Item = RangeInclusive<u16>> {
     let of_bucket = |database: &u8| MEMCACHED_PORT + u16::from(*database);
     let open_buckets = of_bucket(BUCKET_DATABASES.start())..=of_bucket(BUCKET_DATABASES.end());
-    let single = [CLIENT_PORT, OUTSIDE_PORT, GUEST_PORT, HTTP_API_PORT, MEMCACHED_PORT, SENTINEL_PORT];
+    let single = [CLIENT_PORT, PROXY_PORT, UNASSIGNED_PORT, HTTP_API_PORT, MEMCACHED_PORT, SENTINEL_PORT];
     single.into_iter().map(|port| port..=port).chain([open_buckets])
 }
 
@@ -126,7 +126,7 @@ pub fn client_service(cluster: &str) -> String {
 
 /// The Service at which the whole cluster looks like one server.
 #[must_use]
-pub fn outside_service(cluster: &str) -> String {
+pub fn proxy_service(cluster: &str) -> String {
     format!("{cluster}-outside")
 }
 
@@ -185,24 +185,24 @@ pub fn disruption_budget(cluster: &str, shard: Option<ShardId>) -> String {
 /// with the same name.
 #[must_use]
 pub fn identity_secret(cluster: &str, uid: &str, generation: Generation) -> String {
-    format!("{cluster}-ring-{}-{generation}", short(uid))
+    format!("{cluster}-ring-{}-{generation}", short_uid(uid))
 }
 
 /// The Secret that records which member may bootstrap a generation of the ring.
 #[must_use]
-pub fn birth_secret(cluster: &str, uid: &str, generation: Generation) -> String {
-    format!("{cluster}-birth-{}-{generation}", short(uid))
+pub fn bootstrap_secret(cluster: &str, uid: &str, generation: Generation) -> String {
+    format!("{cluster}-birth-{}-{generation}", short_uid(uid))
 }
 
 /// The name of a volume in its pod; the PVC's name appends the pod's. It includes the cluster's UID, so that a later
 /// cluster with the same name does not pick up retained PVCs.
 #[must_use]
 pub fn volume(uid: &str, part: VolumePart) -> String {
-    format!("{}-{}", part.word(), short(uid))
+    format!("{}-{}", part.name(), short_uid(uid))
 }
 
 /// The first group of a UID, which is enough to distinguish clusters with the same name.
-pub(crate) fn short(uid: &str) -> &str {
+pub(crate) fn short_uid(uid: &str) -> &str {
     uid.split('-').next().unwrap_or(uid)
 }
 

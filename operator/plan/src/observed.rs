@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 use crate::build::GRACE_S;
 use crate::crd::CacheCluster;
 use crate::{Blocker, Bytes, NewMember, Spec, SpecProblem, Timestamp};
-pub use own_clock::OwnClock;
+pub use own_clock::LocalClock;
 pub use volumes::VolumeClaim;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -26,7 +26,7 @@ pub struct Observed {
     /// The identity of the newest generation that has one.
     pub identity: Option<Identity>,
     /// The bootstrap record of the same generation.
-    pub birth: Option<Birth>,
+    pub bootstrap: Option<BootstrapRecord>,
     /// The objects of each member. They are listed **after** [`Observed::ring`] and [`Observed::statuses`] were read.
     /// Any process in the ring had a pod before then, so a missing pod is really gone. A pod's status still lags,
     /// because the kubelet writes it, and may be older than the ring.
@@ -39,40 +39,40 @@ pub struct Observed {
     /// The newest ring of the newest generation that any member knows.
     pub ring: Option<Ring>,
     /// The Services that provide the stable addresses. Empty in the playground.
-    pub addresses: BTreeMap<(ShardId, StableAddress), PlaceAddress>,
-    pub surroundings: Surroundings,
+    pub addresses: BTreeMap<(ShardId, StableAddress), AddressService>,
+    pub environment: Environment,
 }
 
 /// A stable address, and the member that it currently points to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PlaceAddress {
+pub struct AddressService {
     /// The UID of the Service.
     pub uid: String,
     pub created_at: Timestamp,
     pub host: String,
-    pub leads_to: Option<AddressTarget>,
+    pub target: Option<AddressTarget>,
 }
 
 /// Other objects and events in the namespace that affect the members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Surroundings {
+pub struct Environment {
     /// The names of other PDBs that also select members.
-    pub budgets: Vec<String>,
+    pub foreign_pdbs: Vec<String>,
     /// What is wrong with the Secret that holds the clients' passwords.
     pub password: Option<PasswordProblem>,
     /// The passwords from the Secrets that `auth.users` references, by username. `None` if the Secrets were not read,
     /// or if the ring was read without its users. The ring's users are then left unchanged.
-    pub passwords_of_users: Option<BTreeMap<String, Result<PasswordDigests, PasswordProblem>>>,
+    pub user_passwords: Option<BTreeMap<String, Result<PasswordDigests, PasswordProblem>>>,
     /// The ACL rules and config settings in the resource that members would reject.
-    pub misfits: Vec<SpecProblem>,
+    pub invalid_settings: Vec<SpecProblem>,
     /// What is wrong with the Secret that `tls.secretName` names.
     pub certificate: Option<CertificateProblem>,
     /// The API server's error for each member whose StatefulSet could not create its pod.
-    pub refusals: BTreeMap<MemberId, String>,
+    pub pod_rejections: BTreeMap<MemberId, String>,
     /// Members for which an autoscaler is about to start a node.
-    pub nodes_on_the_way: BTreeSet<MemberId>,
+    pub pending_scale_ups: BTreeSet<MemberId>,
     /// The number of volumes left by each earlier cluster with this name, keyed by the UID to use in `adoptVolumesOf`.
-    pub volumes_of_namesakes: BTreeMap<String, usize>,
+    pub retained_volumes: BTreeMap<String, usize>,
     /// For members without a StatefulSet: the trial pods that check whether they fit on a node.
     pub room_checks: BTreeMap<MemberId, RoomCheck>,
     /// All members are addressed as `localhost`, so there is no need to wait for DNS records.
@@ -97,10 +97,10 @@ pub struct RoomCheck {
     pub lacks_class: bool,
 }
 
-impl Surroundings {
+impl Environment {
     /// Whether members would accept all values in this field of the resource.
-    pub(crate) fn makes_sense(&self, field: &str) -> bool {
-        self.misfits.iter().all(|misfit| !misfit.field.starts_with(field))
+    pub(crate) fn is_valid(&self, field: &str) -> bool {
+        self.invalid_settings.iter().all(|problem| !problem.field.starts_with(field))
     }
 }
 
@@ -178,7 +178,7 @@ pub struct Identity {
 /// Records the only member that may form a generation of the ring. It is written once, before that member is asked to
 /// do so.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Birth {
+pub struct BootstrapRecord {
     pub generation: Generation,
     pub founder: MemberId,
     /// Identifies the founder's data directory. A process with another directory does not form the ring.
@@ -205,7 +205,7 @@ pub struct StatefulSet {
     /// Its pod cannot share a node with another copy of its shard that has the same requirement.
     pub own_node_required: bool,
     /// A restart was requested, as by `kubectl rollout restart`.
-    pub restart_asked: bool,
+    pub restart_requested: bool,
     /// Its `replicas` was changed to a value other than 1.
     pub is_scaled: bool,
 }
@@ -222,7 +222,7 @@ impl StatefulSet {
             created_at: now,
             deleting: false,
             own_node_required: new.own_node_required,
-            restart_asked: false,
+            restart_requested: false,
             is_scaled: false,
         }
     }
@@ -297,10 +297,10 @@ impl Pod {
 
     /// Whether the process has started and the pod is not terminating.
     #[must_use]
-    pub fn runs(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         let can_start = self.problem.as_ref().is_none_or(|problem| problem.reason == crate::names::SIDECAR_NOT_READY);
-        let is_made = self.node.is_some() && self.starting_since.is_none() && can_start;
-        is_made && !self.is_deleting()
+        let is_created = self.node.is_some() && self.starting_since.is_none() && can_start;
+        is_created && !self.is_deleting()
     }
 }
 
@@ -361,7 +361,7 @@ const REMOVAL_TAINTS: [(&str, Option<&str>); 8] = [
 ];
 
 impl Taint {
-    fn says_removal(&self) -> bool {
+    fn is_removal(&self) -> bool {
         REMOVAL_TAINTS.iter().any(|(key, value)| *key == self.key && value.is_none_or(|value| value == self.value))
     }
 
@@ -379,8 +379,8 @@ impl Taint {
 impl Node {
     /// Why members should leave this node, if they should.
     #[must_use]
-    pub fn leaving(&self) -> Option<&str> {
-        let tainted = self.taints.iter().find(|taint| taint.says_removal()).map(|taint| taint.key.as_str());
+    pub fn leave_reason(&self) -> Option<&str> {
+        let tainted = self.taints.iter().find(|taint| taint.is_removal()).map(|taint| taint.key.as_str());
         match (self.unschedulable, self.deleting) {
             (true, _) => Some("cordoned"),
             (false, true) => Some("being deleted"),
@@ -391,21 +391,21 @@ impl Node {
     /// Whether this node is only marked for an update of its node group, and nothing shows that its drain has begun.
     #[must_use]
     pub fn is_drained_later(&self) -> bool {
-        let mut removals = self.taints.iter().filter(|taint| taint.says_removal());
-        self.leaving() == Some(EKS_UPDATE_TAINT) && removals.all(|taint| taint.key == EKS_UPDATE_TAINT)
+        let mut removals = self.taints.iter().filter(|taint| taint.is_removal());
+        self.leave_reason() == Some(EKS_UPDATE_TAINT) && removals.all(|taint| taint.key == EKS_UPDATE_TAINT)
     }
 
     /// Whether a new member with these rules may go to this node, which has this name. Only the scheduler knows whether
     /// the node has room.
     #[must_use]
     pub fn admits(&self, name: &str, rules: &crate::crd::PlacementRules) -> bool {
-        self.leaving().is_none() && self.would_take(name, rules)
+        self.leave_reason().is_none() && self.is_schedulable(name, rules)
     }
 
     /// Like [`Self::admits`], but by the scheduler's rules only. They can place a member that tolerates every taint on
     /// a node that it would have to leave.
     #[must_use]
-    pub fn would_take(&self, name: &str, rules: &crate::crd::PlacementRules) -> bool {
+    pub fn is_schedulable(&self, name: &str, rules: &crate::crd::PlacementRules) -> bool {
         let is_required = rules.node_affinity.as_ref();
         let fits = is_required.is_none_or(|affinity| affinity::admits(affinity, name, &self.labels));
         let selected = rules.node_selector.iter().all(|(key, value)| self.labels.get(key) == Some(value));
@@ -424,12 +424,12 @@ impl Node {
     /// Whether Karpenter provisioned this node. Karpenter adds nodes for unschedulable pods, and treats their
     /// preferences as requirements.
     #[must_use]
-    pub fn is_made_for_pods(&self) -> bool {
+    pub fn is_karpenter(&self) -> bool {
         self.labels.contains_key(KARPENTER_LABEL)
     }
 
     #[must_use]
-    pub fn is_of_openshift(&self) -> bool {
+    pub fn is_openshift(&self) -> bool {
         self.labels.contains_key(OPENSHIFT_LABEL)
     }
 

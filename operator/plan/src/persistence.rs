@@ -37,13 +37,13 @@ pub enum Medium {
 /// The volumes of a member with data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Volumes {
-    pub data: WantedVolume,
-    pub log: Option<WantedVolume>,
+    pub data: DesiredVolume,
+    pub log: Option<DesiredVolume>,
     pub on_delete: OnDelete,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WantedVolume {
+pub struct DesiredVolume {
     pub part: VolumePart,
     pub size: Bytes,
     /// None: the default class.
@@ -61,7 +61,7 @@ pub enum VolumePart {
 impl VolumePart {
     /// The word used in object names and labels.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::Data => "data",
             Self::Log => "log",
@@ -81,30 +81,33 @@ impl Persistence {
     /// Parses `spec.storage`. Returns `None` if data is kept only in memory.
     pub(crate) fn of(storage: &Storage, memory_max: Bytes) -> Result<Option<Self>, SpecProblem> {
         let Storage { r#type, size, limit, class_name, log_volume, sync, on_delete, tier } = storage;
-        let no = |field, why: &str| Err(SpecProblem { field, why: why.to_owned() });
+        let reject = |field, why: &str| Err(SpecProblem { field, why: why.to_owned() });
         if *r#type != StorageType::Volume && (!class_name.is_empty() || log_volume.is_some() || on_delete.is_some()) {
-            return no("spec.storage.type", "must be Volume for className, logVolume and onDelete");
+            return reject("spec.storage.type", "must be Volume for className, logVolume and onDelete");
         }
-        let size = named_size("spec.storage.size", size)?;
+        let size = parse_size("spec.storage.size", size)?;
         if size.is_some_and(|size| size < memory_max) {
-            return no("spec.storage.size", "must be at least memory.max; three times memory.max plus 2Gi is enough");
+            return reject(
+                "spec.storage.size",
+                "must be at least memory.max; three times memory.max plus 2Gi is enough",
+            );
         }
-        let limit = named_size("spec.storage.limit", limit)?;
+        let limit = parse_size("spec.storage.limit", limit)?;
         if limit.is_some() && *r#type != StorageType::Ephemeral {
-            return no("spec.storage.type", "must be Ephemeral for limit");
+            return reject("spec.storage.type", "must be Ephemeral for limit");
         }
         if limit.is_some_and(|limit| limit < size.unwrap_or(memory_max)) {
-            return no("spec.storage.limit", "must be at least storage.size and memory.max");
+            return reject("spec.storage.limit", "must be at least storage.size and memory.max");
         }
-        let tier = match tier.as_ref().map(|tier| named_size("spec.storage.tier.size", &tier.size)).transpose()? {
-            Some(None) => return no("spec.storage.tier.size", "is required, for example 40Gi"),
+        let tier = match tier.as_ref().map(|tier| parse_size("spec.storage.tier.size", &tier.size)).transpose()? {
+            Some(None) => return reject("spec.storage.tier.size", "is required, for example 40Gi"),
             named => named.flatten(),
         };
         let Bytes(tier_bytes) = tier.unwrap_or_default();
         // The minimum holds the tier's segments, of which up to a third is garbage, and one snapshot. It must never be
         // raised, because the specs of existing clusters and members would become invalid.
         if size.is_some_and(|size| size.0 < memory_max.0.saturating_add(tier_bytes.saturating_mul(3))) {
-            return no(
+            return reject(
                 "spec.storage.size",
                 "must be at least memory.max plus three times tier.size; the default is enough",
             );
@@ -113,23 +116,23 @@ impl Persistence {
         let default_log_size = Bytes(memory_max.0.saturating_add(tier_bytes).saturating_add(LOG_BESIDE_DATA));
         let medium = match r#type {
             StorageType::Memory if tier.is_some() => {
-                return no("spec.storage.type", "must be Volume or Ephemeral for tier");
+                return reject("spec.storage.type", "must be Volume or Ephemeral for tier");
             }
             StorageType::Memory if size.is_none() && sync.is_none() => return Ok(None),
-            StorageType::Memory => return no("spec.storage.type", "must be Volume or Ephemeral for size and sync"),
+            StorageType::Memory => return reject("spec.storage.type", "must be Volume or Ephemeral for size and sync"),
             StorageType::Ephemeral => Medium::Ephemeral { size, limit },
             StorageType::Volume => {
                 let log = match log_volume {
                     None => None,
-                    Some(log) => Some(WantedVolume {
+                    Some(log) => Some(DesiredVolume {
                         part: VolumePart::Log,
-                        size: named_size("spec.storage.logVolume.size", &log.size)?
+                        size: parse_size("spec.storage.logVolume.size", &log.size)?
                             .unwrap_or(default_log_size.round_up_to_mebibytes()),
                         class: class(&log.class_name).or_else(|| class(class_name)),
                     }),
                 };
                 let size = size.unwrap_or(default_size(memory_max, Bytes(tier_bytes)));
-                let data = WantedVolume { part: VolumePart::Data, size, class: class(class_name) };
+                let data = DesiredVolume { part: VolumePart::Data, size, class: class(class_name) };
                 Medium::Volumes(Volumes { data, log, on_delete: on_delete.unwrap_or_default() })
             }
         };
@@ -158,15 +161,15 @@ impl Persistence {
 impl Volumes {
     /// The volumes of a member of this shard. A witness gets one too, so that its vote outlives its pod.
     #[must_use]
-    pub fn of_member(&self, shard: Option<ShardId>) -> Vec<WantedVolume> {
+    pub fn of_member(&self, shard: Option<ShardId>) -> Vec<DesiredVolume> {
         match shard {
             Some(_) => std::iter::once(&self.data).chain(&self.log).cloned().collect(),
-            None => vec![WantedVolume { size: self.data.size.min(WITNESS_SIZE_MAX), ..self.data.clone() }],
+            None => vec![DesiredVolume { size: self.data.size.min(WITNESS_SIZE_MAX), ..self.data.clone() }],
         }
     }
 
     /// Whether no volume is smaller than it was.
-    pub(crate) fn hold_as_much_as(&self, former: &Self) -> bool {
+    pub(crate) fn are_at_least(&self, former: &Self) -> bool {
         let size_of_log = |volumes: &Self| volumes.log.as_ref().map(|log| log.size);
         self.data.size >= former.data.size && size_of_log(self) >= size_of_log(former)
     }
@@ -183,7 +186,7 @@ fn segment_bytes(Bytes(tier_bytes): Bytes) -> u64 {
     tier_bytes.saturating_add(tier_bytes / 2)
 }
 
-fn named_size(field: &'static str, size: &str) -> Result<Option<Bytes>, SpecProblem> {
+fn parse_size(field: &'static str, size: &str) -> Result<Option<Bytes>, SpecProblem> {
     match Bytes::parse(size) {
         _ if size.is_empty() => Ok(None),
         Ok(size) if size >= SIZE_MIN => Ok(Some(size)),

@@ -46,7 +46,7 @@ use ringmaster_ring::{Command, Formation, Generation, MemberId, Ring, ShardId};
 use crate::crd::CacheClusterStatus;
 use crate::{Bytes, Observed, Spec, SpecProblem, Timestamp};
 
-use crate::observed::{Birth, Identity};
+use crate::observed::{BootstrapRecord, Identity};
 pub use addresses::Addresses;
 pub use backups::RESTORED;
 pub use disks::PERSISTENT;
@@ -56,27 +56,27 @@ pub(crate) use following::is_forwarding;
 pub use following::{CAUGHT_UP, progress};
 pub use oom::{OOM_KILLED, oom_report};
 pub use recovery::{Recovery, RecoveryStep, StaleCopies, recover};
-use remembered::Remembered;
-pub use replace::{AT_ONCE_MAX, KILL_GRACE_S};
+use remembered::LastStatus;
+pub use replace::{KILL_GRACE_S, URGENT_MAX};
 pub(crate) use status::whole_seconds;
-pub use status::{RESTING, ROLL_ABORTED, SETTLED, is_same_loss, standstill};
+pub use status::{IDLE_REASONS, ROLL_ABORTED, SETTLED, blocked_status, is_same_loss};
 use view::View;
 pub use volumes::{VolumeChange, VolumeStep};
 
 /// The steps to take now, in order, and the status to write.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
-    pub steps: Vec<Note>,
+    pub steps: Vec<PlannedStep>,
     pub status: CacheClusterStatus,
     /// Work is in progress or a shard is unavailable, so the operator should reconcile again soon.
     pub busy: bool,
     /// The desired spec, and what the PDBs must protect. `None` if the resource is invalid or paused. All objects are
     /// built from this spec, because it has the effective image.
-    pub asked: Option<(Spec, Guards)>,
+    pub desired: Option<(Spec, PdbTargets)>,
     /// The desired Services for the stable addresses. `None` leaves the existing ones unchanged.
     pub addresses: Option<Addresses>,
     /// The operator creates no spares now, so the PDBs must allow no eviction.
-    pub closes_budgets: bool,
+    pub blocks_evictions: bool,
     /// The desired spec while the cluster is paused.
     paused: Option<Spec>,
 }
@@ -85,13 +85,13 @@ impl Plan {
     /// The spec to execute the steps with. `None` if the resource is invalid.
     #[must_use]
     pub fn spec(&self) -> Option<&Spec> {
-        self.asked.as_ref().map(|(spec, _)| spec).or(self.paused.as_ref())
+        self.desired.as_ref().map(|(spec, _)| spec).or(self.paused.as_ref())
     }
 }
 
 /// A step with its explanation, for events, logs and `ringmaster plan`.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Note {
+pub struct PlannedStep {
     pub step: Step,
     pub why: String,
 }
@@ -101,7 +101,7 @@ pub enum Step {
     /// Create the Secret of a generation, with a token drawn at random. Never overwrite one.
     CreateIdentity(Identity),
     /// Create the bootstrap Secret of a generation. Never overwrite one.
-    RecordBirth(Birth),
+    RecordBootstrap(BootstrapRecord),
     /// Ask the founder to form the ring.
     Form { founder: MemberId, formation: Box<Formation> },
     /// Propose a change of the ring.
@@ -140,15 +140,15 @@ pub struct NewMember {
     pub zone: Option<String>,
     /// It may share a node with members of other shards, as long as the cluster has three nodes. An autoscaler would
     /// otherwise start a node for each member.
-    pub packs: bool,
+    pub may_share_node: bool,
     /// On OpenShift the namespace determines the group that owns the volumes.
     pub on_openshift: bool,
     /// The hostnames of nodes to avoid if possible: the node on which the last spare was lost, and the nodes of other
     /// copies.
-    pub shuns: Vec<String>,
+    pub soft_avoid: Vec<String>,
     /// The hostnames of nodes that members must leave. The member must not be scheduled there, although its tolerations
     /// would allow it.
-    pub avoids: Vec<String>,
+    pub hard_avoid: Vec<String>,
     /// The keys of the taints that nodes have in normal operation. Empty unless `hard_avoid` names a node.
     pub ordinary_taints: Vec<String>,
     /// Its image guards its own memory limit, so its memory request can scale with the data size.
@@ -173,10 +173,10 @@ impl NewMember {
             generation,
             own_node_required: false,
             zone: None,
-            packs: false,
+            may_share_node: false,
             on_openshift: false,
-            shuns: Vec::new(),
-            avoids: Vec::new(),
+            soft_avoid: Vec::new(),
+            hard_avoid: Vec::new(),
             ordinary_taints: Vec::new(),
             guards_memory: false,
             data: Bytes(0),
@@ -200,7 +200,7 @@ impl NewMember {
 
 /// What the PDBs protect: the members that exist now, which may differ from those that the spec asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Guards {
+pub struct PdbTargets {
     /// How many copies of each shard the ring keeps in sync.
     pub copies: u16,
     pub shards: Vec<ShardId>,
@@ -209,14 +209,14 @@ pub struct Guards {
     pub witness: bool,
 }
 
-impl Guards {
+impl PdbTargets {
     fn of_ring(view: &View<'_>, ring: &Ring) -> Self {
         let of_members: BTreeSet<ShardId> = ring.members.values().filter_map(|member| member.shard).collect();
         Self {
             copies: ring.settings.copies,
             shards: ring.shards.keys().copied().collect(),
             empty_shards: of_members.into_iter().filter(|shard| !ring.shards.contains_key(shard)).collect(),
-            witness: view.spec.wants_witness() || view.seats(ring, None).next().is_some(),
+            witness: view.spec.wants_witness() || view.regular_members(ring, None).next().is_some(),
         }
     }
 
@@ -235,104 +235,112 @@ pub fn plan(observed: &Observed, now: Timestamp) -> Plan {
 /// Like [`plan`], but the status also reports the steps that were refused.
 #[must_use]
 pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) -> Plan {
-    let resized = resize::in_force(observed);
-    let observed = &*birth::in_force(&resized);
-    let remembered = Remembered::new(&observed.cluster, observed.birth.is_some(), now);
-    let cluster = tls::in_force(observed);
-    let spec = match Spec::of(&cluster, image_in_force(observed, remembered)) {
+    let resized = resize::with_current_templates(observed);
+    let observed = &*birth::with_record(&resized);
+    let last_status = LastStatus::new(&observed.cluster, observed.bootstrap.is_some(), now);
+    let cluster = tls::effective_cluster(observed);
+    let spec = match Spec::of(&cluster, default_image(observed, last_status)) {
         // Do not create a cluster with invalid users, because it would require no password.
-        Ok(_) if is_unborn(observed) && !observed.surroundings.misfits.is_empty() => {
-            return unreadable(observed, &observed.surroundings.misfits, now);
+        Ok(_) if is_new_cluster(observed) && !observed.environment.invalid_settings.is_empty() => {
+            return plan_invalid(observed, &observed.environment.invalid_settings, now);
         }
-        Ok(spec) => following::in_force(observed, users::in_force(observed, spec)),
-        Err(problems) => return unreadable(observed, &problems, now),
+        Ok(spec) => following::effective_spec(observed, users::effective_spec(observed, spec)),
+        Err(problems) => return plan_invalid(observed, &problems, now),
     };
-    let view = View::new(observed, &spec, remembered, now);
+    let view = View::new(observed, &spec, last_status, now);
     let mut draft = Draft::new(view.ring);
     if observed.cluster.metadata.deletion_timestamp.is_none() {
         match view.ring {
-            None => birth::give(&view, &mut draft),
-            Some(ring) if birth::misses_identity(&view, ring) => birth::say_identity_is_missing(&view, &mut draft),
-            Some(ring) if loss::has_nothing_left(&view, ring) => birth::start_over(&view, &mut draft),
+            None => birth::reconcile(&view, &mut draft),
+            Some(ring) if birth::is_identity_missing(&view, ring) => birth::report_missing_identity(&view, &mut draft),
+            Some(ring) if loss::is_total_loss(&view, ring) => birth::start_over(&view, &mut draft),
             Some(ring) => {
-                settings::follow(&view, ring, &mut draft);
-                users::follow(&view, ring, &mut draft);
-                addresses::follow(&view, ring, &mut draft);
-                remains::tell_who_is_gone(&view, ring, &mut draft);
-                replace::go_on(&view, ring, &mut draft);
-                copies::follow(&view, ring, &mut draft);
-                shards::follow(&view, ring, &mut draft);
-                resize::follow(&view, ring, &mut draft);
+                settings::reconcile(&view, ring, &mut draft);
+                users::reconcile(&view, ring, &mut draft);
+                addresses::reconcile(&view, ring, &mut draft);
+                remains::declare_gone(&view, ring, &mut draft);
+                replace::advance(&view, ring, &mut draft);
+                copies::reconcile(&view, ring, &mut draft);
+                shards::reconcile(&view, ring, &mut draft);
+                resize::reconcile(&view, ring, &mut draft);
                 replace::begin(&view, ring, &mut draft);
                 replace::make_room(&view, ring, &mut draft);
-                remains::clear(&view, ring, &mut draft);
-                loss::tell(&view, ring, &mut draft);
+                remains::reconcile(&view, ring, &mut draft);
+                loss::report(&view, ring, &mut draft);
             }
         }
         ownership::restore(&view, &mut draft);
-        volumes::follow(&view, &mut draft);
+        volumes::reconcile(&view, &mut draft);
     }
     replace::tell_of_canary(&view, &mut draft);
-    silence::tell(&view, &mut draft);
-    disks::tell(&view, &mut draft);
-    backups::tell(&view, &mut draft);
-    following::tell(&view, &mut draft);
-    warnings::tell(&view, &mut draft);
-    tls::tell(&view, &mut draft);
-    users::tell(&view, &mut draft);
-    oom::tell(&view, &mut draft);
-    pods::tell(&view, &mut draft);
+    silence::report(&view, &mut draft);
+    disks::report(&view, &mut draft);
+    backups::report_progress(&view, &mut draft);
+    following::report_progress(&view, &mut draft);
+    warnings::report(&view, &mut draft);
+    tls::report(&view, &mut draft);
+    users::report(&view, &mut draft);
+    oom::report(&view, &mut draft);
+    pods::report(&view, &mut draft);
     if view.ring.is_some_and(|ring| !shards::with_slots(ring).all(|(shard, _)| view.is_serving(ring, shard))) {
-        draft.doing.push("waiting for all shards to be available".to_owned());
+        draft.activities.push("waiting for all shards to be available".to_owned());
     }
     draft.blockers.extend(refused);
     if spec.paused {
         draft.pause();
-        draft.steps.extend(remains::only_who_is_gone(observed));
+        draft.steps.extend(remains::gone_steps(observed));
     }
     let status = status::report(&view, &draft);
-    let guards = match view.ring {
-        Some(ring) => Guards::of_ring(&view, ring),
+    let targets = match view.ring {
+        Some(ring) => PdbTargets::of_ring(&view, ring),
         // The bootstrap record is found through the identity. If the identity is missing, existing members may still
         // belong to a ring.
-        None if observed.birth.is_some() || observed.identity.is_none() && !observed.workloads.is_empty() => {
-            Guards::of_spec(&spec, spec.copies, spec.wants_witness())
+        None if observed.bootstrap.is_some() || observed.identity.is_none() && !observed.workloads.is_empty() => {
+            PdbTargets::of_spec(&spec, spec.copies, spec.wants_witness())
         }
         // No client depends on the members before there is a ring, so they must not block a node drain.
-        None => Guards::of_spec(&spec, 0, false),
+        None => PdbTargets::of_spec(&spec, 0, false),
     };
     let busy = draft.is_busy();
     let addresses = match view.ring {
-        Some(ring) => Some(addresses::wanted(&view, ring)),
-        None => addresses::at_birth(&view).filter(|_| is_unborn(observed)),
+        Some(ring) => Some(addresses::desired(&view, ring)),
+        None => addresses::at_bootstrap(&view).filter(|_| is_new_cluster(observed)),
     };
-    let closes_budgets = spec.paused || view.ring.is_some_and(|ring| birth::misses_identity(&view, ring));
-    let (asked, paused) = if spec.paused { (None, Some(spec)) } else { (Some((spec, guards)), None) };
-    Plan { steps: draft.steps, status, busy, asked, addresses, closes_budgets, paused }
+    let blocks_evictions = spec.paused || view.ring.is_some_and(|ring| birth::is_identity_missing(&view, ring));
+    let (desired, paused) = if spec.paused { (None, Some(spec)) } else { (Some((spec, targets)), None) };
+    Plan { steps: draft.steps, status, busy, desired, addresses, blocks_evictions, paused }
 }
 
 /// The members' image if the resource names none. It was recorded in the identity Secret at bootstrap. If that Secret
 /// is lost, it comes from the last status.
-fn image_in_force<'a>(observed: &'a Observed, remembered: Remembered<'a>) -> &'a str {
+fn default_image<'a>(observed: &'a Observed, last_status: LastStatus<'a>) -> &'a str {
     match (&observed.identity, &observed.ring) {
         (Some(identity), _) => &identity.image,
-        (None, Some(_)) => remembered.image().unwrap_or(&observed.defaults.image),
+        (None, Some(_)) => last_status.image().unwrap_or(&observed.defaults.image),
         (None, None) => &observed.defaults.image,
     }
 }
 
 /// Whether the cluster has never had a ring, so that no client depends on its members.
-fn is_unborn(observed: &Observed) -> bool {
+fn is_new_cluster(observed: &Observed) -> bool {
     let has_begun = match &observed.identity {
-        Some(identity) => identity.generation > Generation(1) || observed.birth.is_some(),
+        Some(identity) => identity.generation > Generation(1) || observed.bootstrap.is_some(),
         None => !observed.workloads.is_empty(),
     };
     !has_begun && observed.ring.is_none()
 }
 
 /// The plan for an invalid resource: it only reports dead processes to the ring, and the problems in the status.
-fn unreadable(observed: &Observed, problems: &[SpecProblem], now: Timestamp) -> Plan {
-    let status = status::refusal(&observed.cluster, problems, now);
-    let steps = remains::only_who_is_gone(observed);
-    Plan { busy: !steps.is_empty(), steps, status, asked: None, addresses: None, closes_budgets: true, paused: None }
+fn plan_invalid(observed: &Observed, problems: &[SpecProblem], now: Timestamp) -> Plan {
+    let status = status::invalid_spec(&observed.cluster, problems, now);
+    let steps = remains::gone_steps(observed);
+    Plan {
+        busy: !steps.is_empty(),
+        steps,
+        status,
+        desired: None,
+        addresses: None,
+        blocks_evictions: true,
+        paused: None,
+    }
 }

@@ -28,11 +28,11 @@ impl Bytes {
     }
 
     fn read(text: &str) -> Option<Self> {
-        Self::read_in(text, 1)
+        Self::parse_scaled(text, 1)
     }
 
     /// Parses a quantity and multiplies it by `scale_by`, for example by 1,000 to get millicores.
-    pub(crate) fn read_in(text: &str, parts: u128) -> Option<Self> {
+    pub(crate) fn parse_scaled(text: &str, scale_by: u128) -> Option<Self> {
         let binary = BINARY.iter().find_map(|(suffix, unit)| Some((text.strip_suffix(suffix)?, *unit, 0)));
         let decimal = || DECIMAL.iter().find_map(|(suffix, power)| Some((text.strip_suffix(suffix)?, 1, *power)));
         let exponent =
@@ -45,7 +45,7 @@ impl Bytes {
         if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
             return None;
         }
-        let scaled = digits.parse::<u128>().ok()?.checked_mul(unit)?.checked_mul(parts)?;
+        let scaled = digits.parse::<u128>().ok()?.checked_mul(unit)?.checked_mul(scale_by)?;
         let power: i32 = power - i32::try_from(fraction.len()).ok()?;
         let scale = 10_u128.checked_pow(power.unsigned_abs())?;
         let bytes = if power < 0 { scaled.div_ceil(scale) } else { scaled.checked_mul(scale)? };
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_quantity_is_refused() {
+    fn invalid_quantities_are_rejected() {
         for text in ["", ".", "Gi", "-1Gi", "1GiB", "one", "1e3k", "1e99", "99999999999Ei"] {
             assert!(Bytes::parse(text).is_err(), "{text}");
         }

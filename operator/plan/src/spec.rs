@@ -106,51 +106,54 @@ impl Spec {
     pub fn of(cluster: &CacheCluster, image: &str) -> Result<Self, Vec<SpecProblem>> {
         let cluster = &*cluster.with_password_secret();
         let mut problems = Vec::new();
-        let mut no = |field: &'static str, why: &str| problems.push(SpecProblem { field, why: why.to_owned() });
+        let mut reject = |field: &'static str, why: &str| problems.push(SpecProblem { field, why: why.to_owned() });
         let meta = &cluster.metadata;
         let spec = &cluster.spec;
         let name = meta.name.clone().unwrap_or_default();
         let uid = meta.uid.clone().unwrap_or_default();
         let uuid = parse_uid(cluster.ring_uid());
         if uuid.is_none() {
-            no(if spec.adopt_volumes_of.is_empty() { "metadata.uid" } else { "spec.adoptVolumesOf" }, "is no UUID");
+            reject(if spec.adopt_volumes_of.is_empty() { "metadata.uid" } else { "spec.adoptVolumesOf" }, "is no UUID");
         }
         let is_label = name.starts_with(|c: char| c.is_ascii_lowercase())
             && !name.ends_with('-')
             && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
         if name.len() > NAME_LENGTH_MAX || !is_label {
-            no("metadata.name", "must be at most 40 lower-case letters, digits and '-', and begin with a letter");
+            reject("metadata.name", "must be at most 40 lower-case letters, digits and '-', and begin with a letter");
         }
         if !(1..=200).contains(&spec.shards) {
-            no("spec.shards", "must be between 1 and 200");
+            reject("spec.shards", "must be between 1 and 200");
         }
         if !(1..=5).contains(&spec.copies) {
-            no("spec.copies", "must be between 1 and 5, the primary included");
+            reject("spec.copies", "must be between 1 and 5, the primary included");
         }
         if spec.shards.saturating_mul(spec.copies) > MEMBERS_MAX {
-            no("spec.shards", "times spec.copies must be at most 400");
+            reject("spec.shards", "times spec.copies must be at most 400");
         }
         if !spec.cluster_mode && spec.shards != 1 {
-            no("spec.clusterMode", "false needs shards: 1");
+            reject("spec.clusterMode", "false needs shards: 1");
         }
         let consistency = &spec.consistency;
         if !(1..=spec.copies.max(1)).contains(&consistency.min_in_sync) {
-            no("spec.consistency.minInSync", "must be between 1 and copies");
+            reject("spec.consistency.minInSync", "must be between 1 and copies");
         }
         let maintenance = &spec.maintenance;
         if maintenance.surge_max() == Some(0) {
-            no("spec.maintenance.maxSurge", "must be at least 1");
+            reject("spec.maintenance.maxSurge", "must be at least 1");
         }
         let memory_max = Bytes::parse(&spec.memory.max).ok().filter(|max| *max >= Bytes(16 << 20));
         if memory_max.is_none() {
-            no("spec.memory.max", "must be a quantity of at least 16Mi, in units such as Mi or Gi, for example 1Gi");
+            reject(
+                "spec.memory.max",
+                "must be a quantity of at least 16Mi, in units such as Mi or Gi, for example 1Gi",
+            );
         }
         let persistence = Persistence::of(&spec.storage, memory_max.unwrap_or_default()).unwrap_or_else(|problem| {
-            no(problem.field, &problem.why);
+            reject(problem.field, &problem.why);
             None
         });
         if spec.storage.sync == Some(crd::StorageSync::Always) && consistency.acks == crd::Acks::Primary {
-            no("spec.storage.sync", "always needs consistency.acks: inSync");
+            reject("spec.storage.sync", "always needs consistency.acks: inSync");
         }
         let on_data_loss = consistency.on_data_loss.unwrap_or(match spec.storage.r#type {
             crd::StorageType::Volume => crd::OnDataLoss::Wait,
@@ -158,52 +161,53 @@ impl Spec {
         });
         let client_memory = Some(&*spec.memory.clients).filter(|own| !own.is_empty()).map(Bytes::parse).transpose();
         if !client_memory.as_ref().is_ok_and(|own| own.is_none_or(|own| own >= CLIENT_MEMORY_MIN)) {
-            no("spec.memory.clients", "must be empty or a quantity of at least 64Mi, for example 256Mi");
+            reject("spec.memory.clients", "must be empty or a quantity of at least 64Mi, for example 256Mi");
         }
         let resources = &spec.resources;
-        let (cpu_request, cpu_limit) = (processors(&resources.requests.cpu), processors(&resources.limits.cpu));
+        let (cpu_request, cpu_limit) =
+            (parse_microcores(&resources.requests.cpu), parse_microcores(&resources.limits.cpu));
         for (field, cpu) in [("spec.resources.requests.cpu", &cpu_request), ("spec.resources.limits.cpu", &cpu_limit)] {
             if cpu.is_err() {
-                no(field, "must be a quantity such as 500m or 2");
+                reject(field, "must be a quantity such as 500m or 2");
             }
         }
         if let (Ok(Some(request)), Ok(Some(limit))) = (&cpu_request, &cpu_limit)
             && request > limit
         {
-            no("spec.resources.requests.cpu", "must not be above resources.limits.cpu");
+            reject("spec.resources.requests.cpu", "must not be above resources.limits.cpu");
         }
         let sync_limit = Some(&*maintenance.sync_bytes_per_second).filter(|limit| !limit.is_empty());
         let sync_bytes_per_second = sync_limit.map(Bytes::parse).transpose();
         if sync_bytes_per_second.is_err() {
-            no("spec.maintenance.syncBytesPerSecond", "must be empty or a quantity such as 50Mi");
+            reject("spec.maintenance.syncBytesPerSecond", "must be empty or a quantity such as 50Mi");
         }
         let window = maintenance.window.as_ref().map(MaintenanceWindow::of).transpose();
         if let Err(why) = &window {
-            no("spec.maintenance.window", why);
+            reject("spec.maintenance.window", why);
         }
-        let pod_extras = pod::read(&spec.pod, &mut no);
+        let pod_extras = pod::read(&spec.pod, &mut reject);
         let service = spec.service.clone().unwrap_or_default();
-        network::check_annotations(&service, &mut no);
-        let network_policy = spec.network_policy.as_ref().map(|policy| network::peers(policy, &mut no));
-        if let Some((field, why)) = wrong_in_users(&spec.auth) {
-            no(field, &why);
+        network::check_annotations(&service, &mut reject);
+        let network_policy = spec.network_policy.as_ref().map(|policy| network::peers(policy, &mut reject));
+        if let Some((field, why)) = auth_problem(&spec.auth) {
+            reject(field, &why);
         }
         if spec.tls.as_ref().is_some_and(|tls| tls.requires_client_certificates() && tls.mode == crd::TlsMode::Optional)
         {
-            no(
+            reject(
                 "spec.tls.clientCertificates.mode",
                 "must be Optional while tls.mode is Optional, because plaintext clients have no certificate",
             );
         }
-        migration::check(spec, &mut no);
+        migration::check(spec, &mut reject);
         let config: BTreeMap<String, String> =
             spec.config.iter().map(|(name, value)| (name.to_ascii_lowercase(), value.0.clone())).collect();
         if config.len() < spec.config.len() {
-            no("spec.config", "lists a setting twice (names are case-insensitive)");
+            reject("spec.config", "lists a setting twice (names are case-insensitive)");
         }
         let image = Some(spec.image.as_str()).filter(|own| !own.is_empty()).unwrap_or(image);
         if image.is_empty() {
-            no("spec.image", "is required because the operator has no default image");
+            reject("spec.image", "is required because the operator has no default image");
         }
         let (Some(uuid), Some(memory_max), Ok(client_memory), Ok(sync_bytes_per_second), Ok(window), true) =
             (uuid, memory_max, client_memory, sync_bytes_per_second, window, problems.is_empty())
@@ -221,8 +225,8 @@ impl Spec {
             ring_uid: cluster.ring_uid().to_owned(),
             uuid,
             observed_generation: meta.generation.unwrap_or_default(),
-            shards: narrow(spec.shards),
-            copies: narrow(spec.copies),
+            shards: saturating_u16(spec.shards),
+            copies: saturating_u16(spec.copies),
             image: image.to_owned(),
             image_pull_secrets: spec.image_pull_secrets.clone(),
             template: TemplateHash::of(spec, image),
@@ -231,8 +235,8 @@ impl Spec {
             policy: spec.memory.policy,
             cpu_request: some(&spec.resources.requests.cpu).or(cpu_default),
             cpu_limit,
-            threads: Some(narrow(spec.threads)).filter(|threads| *threads > 0),
-            min_in_sync: narrow(consistency.min_in_sync),
+            threads: Some(saturating_u16(spec.threads)).filter(|threads| *threads > 0),
+            min_in_sync: saturating_u16(consistency.min_in_sync),
             acks: match consistency.acks {
                 crd::Acks::InSync => Acks::InSync,
                 crd::Acks::Primary => Acks::Primary,
@@ -357,10 +361,10 @@ impl Spec {
     }
 
     /// Whether this spec and `former` create members that differ only by a larger `memory.max` or larger volumes.
-    pub(crate) fn only_adds_room_to(&self, former: &Self) -> bool {
+    pub(crate) fn only_enlarges(&self, former: &Self) -> bool {
         let (mut raised, wanted) = (former.source.clone(), &self.source);
         raised.memory.max = wanted.memory.max.clone();
-        if self.volumes().zip(former.volumes()).is_some_and(|(now, former)| !now.hold_as_much_as(former)) {
+        if self.volumes().zip(former.volumes()).is_some_and(|(now, former)| !now.are_at_least(former)) {
             return false;
         }
         if self.volumes().is_some() {
@@ -436,7 +440,7 @@ pub fn parse_uid(uid: &str) -> Option<ClusterUuid> {
 
 /// Repeats the API server's checks of `auth`. The ACL rules themselves are checked with the members' code: see
 /// [`crate::observed::Environment::invalid_settings`].
-fn wrong_in_users(auth: &crd::Auth) -> Option<(&'static str, String)> {
+fn auth_problem(auth: &crd::Auth) -> Option<(&'static str, String)> {
     if auth.generate_password && auth.password_secret.is_some() {
         return Some(("spec.auth.generatePassword", "cannot be combined with auth.passwordSecret".to_owned()));
     }
@@ -475,13 +479,13 @@ fn wrong_in_users(auth: &crd::Auth) -> Option<(&'static str, String)> {
 }
 
 /// Parses a CPU quantity into millionths of a core. `None` if it is empty.
-fn processors(cpu: &str) -> Result<Option<Bytes>, ()> {
+fn parse_microcores(cpu: &str) -> Result<Option<Bytes>, ()> {
     match cpu {
         "" => Ok(None),
-        cpu => Bytes::read_in(cpu, 1_000_000).filter(|cpu| cpu.0 > 0).map(Some).ok_or(()),
+        cpu => Bytes::parse_scaled(cpu, 1_000_000).filter(|cpu| cpu.0 > 0).map(Some).ok_or(()),
     }
 }
 
-fn narrow(number: i32) -> u16 {
+fn saturating_u16(number: i32) -> u16 {
     u16::try_from(number.max(0)).unwrap_or(u16::MAX)
 }

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_members_are_made_from_changes_the_hash_and_the_rest_does_not() {
+    fn only_fields_that_affect_members_change_the_hash() {
         let base = TemplateHash::of(&spec("{shards: 3, copies: 2}"), "a");
         assert_ne!(base, TemplateHash::of(&spec("{shards: 3, copies: 2}"), "b"));
         assert_ne!(base, TemplateHash::of(&spec("{shards: 3, copies: 2, resources: {requests: {cpu: 500m}}}"), "a"));

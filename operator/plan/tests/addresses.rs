@@ -16,7 +16,7 @@ fn world(spec: &str) -> World {
     World::new(serde_yaml::from_str(spec).unwrap(), &NODES)
 }
 
-fn settled(spec: &str) -> World {
+fn settled_world(spec: &str) -> World {
     let mut world = world(spec);
     world.settle(60);
     world
@@ -30,61 +30,61 @@ fn members(world: &World) -> BTreeSet<MemberId> {
     ring(world).members.iter().filter(|(_, member)| member.is_active()).map(|(id, _)| *id).collect()
 }
 
-fn counts(world: &World) -> Vec<usize> {
+fn address_counts(world: &World) -> Vec<usize> {
     ring(world).places.addresses.hosts.values().map(Vec::len).collect()
 }
 
 #[test]
 fn addresses_stay_while_every_member_is_replaced() {
-    let mut world = settled("{shards: 2, copies: 2, addresses: Services}");
-    let (told, before) = (ring(&world).places.clone(), members(&world));
-    assert_eq!(counts(&world), [3, 3]);
+    let mut world = settled_world("{shards: 2, copies: 2, addresses: Services}");
+    let (advertised, before) = (ring(&world).places.clone(), members(&world));
+    assert_eq!(address_counts(&world), [3, 3]);
     world.cluster.spec.image = "ringmaster-node:2".to_owned();
     *world.cluster.metadata.generation.as_mut().unwrap() += 1;
     while !members(&world).is_disjoint(&before) {
         world.turn(|| true);
-        assert_eq!(ring(&world).places, told);
+        assert_eq!(ring(&world).places, advertised);
     }
     world.settle(400);
     for member in members(&world) {
         assert!(ring(&world).stable_address_of(member).is_some(), "{member} has no address");
-        assert!(world.leads_to(ring(&world), member));
+        assert!(world.is_routed_to(ring(&world), member));
     }
 }
 
 #[test]
-fn a_new_cluster_tells_of_services_by_the_time_that_it_is_ready() {
+fn a_new_cluster_advertises_services_by_the_time_it_is_ready() {
     let mut world = world("{shards: 2, copies: 2}");
-    let mut before_the_ring = BTreeMap::new();
+    let mut before_bootstrap = BTreeMap::new();
     for turn in 0.. {
         assert!(turn < 60, "it does not get ready");
         let plan = world.turn(|| true);
         if world.ring.is_none() {
-            before_the_ring = plan.addresses.unwrap_or(before_the_ring);
+            before_bootstrap = plan.addresses.unwrap_or(before_bootstrap);
         }
         if plan.status.conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True") {
             break;
         }
     }
-    assert_eq!(counts(&world), [3, 3]);
-    assert_eq!(plan(&world.observed(), world.now).addresses, Some(before_the_ring), "none had to be led elsewhere");
+    assert_eq!(address_counts(&world), [3, 3]);
+    assert_eq!(plan(&world.observed(), world.now).addresses, Some(before_bootstrap), "none had to be led elsewhere");
 }
 
 #[test]
-fn a_cluster_that_was_made_without_services_keeps_telling_of_pods() {
-    let mut world = settled("{shards: 2, copies: 2, addresses: Pods}");
+fn a_cluster_created_without_services_keeps_advertising_pods() {
+    let mut world = settled_world("{shards: 2, copies: 2, addresses: Pods}");
     world.cluster.spec.addresses = None;
     world.cluster.spec.shards = 3;
     world.settle(200);
-    assert_eq!((counts(&world).len(), world.addresses.len()), (0, 0));
+    assert_eq!((address_counts(&world).len(), world.addresses.len()), (0, 0));
 }
 
 #[test]
-fn services_that_are_deleted_come_back_where_clients_know_them() {
-    let mut world = settled("{shards: 2, copies: 2}");
+fn deleted_services_are_recreated_at_the_same_addresses() {
+    let mut world = settled_world("{shards: 2, copies: 2}");
     world.addresses.clear();
     (0..20).for_each(|_| drop(world.turn(|| true)));
-    assert_eq!((counts(&world), world.addresses.len()), (vec![3, 3], 6));
+    assert_eq!((address_counts(&world), world.addresses.len()), (vec![3, 3], 6));
 }
 
 #[test]
@@ -98,16 +98,16 @@ fn a_new_cluster_that_cannot_get_all_its_services_does_without_them() {
     }
     reasons.dedup();
     assert!(reasons.ends_with(&["NoAddressesYet".to_owned(), "Serving".to_owned()]), "{reasons:?}");
-    assert_eq!((counts(&world).len(), world.addresses.len()), (0, 0));
+    assert_eq!((address_counts(&world).len(), world.addresses.len()), (0, 0));
     assert_eq!(plan(&world.observed(), world.now).status.state, "Settled");
 }
 
 /// A new Service is unreachable until its routing rules have propagated to the nodes.
 #[test]
-fn clients_are_told_of_a_service_once_it_has_been_there_for_a_while() {
-    let mut world = settled("{shards: 2, copies: 2, addresses: Pods}");
+fn a_service_is_advertised_only_after_a_propagation_delay() {
+    let mut world = settled_world("{shards: 2, copies: 2, addresses: Pods}");
     world.cluster.spec.addresses = Some(ClientAddresses::Services);
-    while counts(&world).is_empty() {
+    while address_counts(&world).is_empty() {
         world.turn(|| true);
     }
     let youngest = world.addresses.values().map(|address| address.created_at).max().unwrap();
@@ -115,23 +115,23 @@ fn clients_are_told_of_a_service_once_it_has_been_there_for_a_while() {
 }
 
 #[test]
-fn more_copies_have_more_addresses_and_fewer_give_them_back() {
-    let mut world = settled("{shards: 1, copies: 2, addresses: Services}");
+fn the_number_of_addresses_grows_and_shrinks_with_the_number_of_copies() {
+    let mut world = settled_world("{shards: 1, copies: 2, addresses: Services}");
     let two = ring(&world).places.of_shard(ShardId(0)).to_vec();
     world.cluster.spec.copies = 3;
     world.settle(90);
-    assert_eq!(counts(&world), [4]);
+    assert_eq!(address_counts(&world), [4]);
     assert_eq!(ring(&world).places.of_shard(ShardId(0))[..3], two);
     world.cluster.spec.copies = 1;
     world.settle(200);
-    let taken = ring(&world).members_of(ShardId(0)).filter_map(|(_, member)| member.place).max().unwrap();
-    assert_eq!(counts(&world), [usize::from(taken.0 + 1).max(2)]);
-    assert_eq!(world.addresses.len(), counts(&world)[0]);
+    let highest_assigned = ring(&world).members_of(ShardId(0)).filter_map(|(_, member)| member.place).max().unwrap();
+    assert_eq!(address_counts(&world), [usize::from(highest_assigned.0 + 1).max(2)]);
+    assert_eq!(world.addresses.len(), address_counts(&world)[0]);
 }
 
 #[test]
-fn the_addresses_of_a_dissolved_shard_stay_until_its_members_have_gone() {
-    let mut world = settled("{shards: 2, copies: 2, addresses: Services}");
+fn the_addresses_of_a_removed_shard_stay_until_its_members_are_gone() {
+    let mut world = settled_world("{shards: 2, copies: 2, addresses: Services}");
     world.cluster.spec.shards = 1;
     while !world.addresses.keys().all(|(shard, _)| *shard == ShardId(0)) {
         world.turn(|| true);
@@ -139,32 +139,32 @@ fn the_addresses_of_a_dissolved_shard_stay_until_its_members_have_gone() {
         let has_addresses = world.addresses.keys().any(|(shard, _)| *shard == ShardId(1));
         assert!(has_addresses || !has_members);
     }
-    assert_eq!(counts(&world), [3]);
+    assert_eq!(address_counts(&world), [3]);
 }
 
 #[test]
-fn clients_are_told_of_members_where_one_is_too_old_or_no_client_knows_the_cluster() {
-    let old = |level| {
+fn pods_are_advertised_if_a_member_is_too_old_or_cluster_mode_is_off() {
+    let at_level = |level| {
         let mut world = world("{shards: 1, copies: 2, addresses: Services}");
         world.level = FeatureLevel(level);
         world.settle(60);
         world
     };
-    for world in [old(5), settled("{shards: 1, copies: 2, addresses: Services, clusterMode: false}")] {
-        assert_eq!((world.addresses.len(), counts(&world).len()), (0, 0));
+    for world in [at_level(5), settled_world("{shards: 1, copies: 2, addresses: Services, clusterMode: false}")] {
+        assert_eq!((world.addresses.len(), address_counts(&world).len()), (0, 0));
     }
-    assert_eq!(old(6).addresses.len(), 3);
+    assert_eq!(at_level(6).addresses.len(), 3);
 }
 
 #[test]
-fn a_cluster_comes_to_these_addresses_and_back_without_another_member() {
-    let mut world = settled("{shards: 1, copies: 2, addresses: Pods}");
+fn switching_to_services_and_back_replaces_no_member() {
+    let mut world = settled_world("{shards: 1, copies: 2, addresses: Pods}");
     let before = members(&world);
-    assert_eq!((counts(&world).len(), world.addresses.len()), (0, 0));
-    for (addresses, told) in [(ClientAddresses::Services, 3), (ClientAddresses::Pods, 0)] {
+    assert_eq!((address_counts(&world).len(), world.addresses.len()), (0, 0));
+    for (addresses, expected) in [(ClientAddresses::Services, 3), (ClientAddresses::Pods, 0)] {
         world.cluster.spec.addresses = Some(addresses);
         (0..20).for_each(|_| drop(world.turn(|| true)));
-        assert_eq!((counts(&world).iter().sum::<usize>(), world.addresses.len()), (told, 3));
+        assert_eq!((address_counts(&world).iter().sum::<usize>(), world.addresses.len()), (expected, 3));
     }
     // An administrator deletes the Services once no client uses them.
     world.addresses.clear();
@@ -174,24 +174,25 @@ fn a_cluster_comes_to_these_addresses_and_back_without_another_member() {
 }
 
 #[test]
-fn nobody_is_told_before_there_is_an_address_for_each_place() {
-    let world = settled("{shards: 1, copies: 2, addresses: Services}");
+fn no_address_is_advertised_until_every_service_exists() {
+    let world = settled_world("{shards: 1, copies: 2, addresses: Services}");
     let mut observed = world.observed();
     let ring = observed.ring.as_mut().unwrap();
     ring.places = ringmaster_ring::Places::default();
-    let begins =
-        |observed: &Observed| plan(observed, world.now).steps.iter().any(|note| note.why.contains("stable addresses"));
-    assert!(begins(&observed));
+    let advertises = |observed: &Observed| {
+        plan(observed, world.now).steps.iter().any(|planned| planned.why.contains("stable addresses"))
+    };
+    assert!(advertises(&observed));
     observed.addresses.remove(&(ShardId(0), StableAddress(2)));
-    assert!(!begins(&observed));
+    assert!(!advertises(&observed));
 }
 
 #[test]
-fn the_service_of_a_place_selects_one_member_and_knows_its_guests() {
-    let world = settled("{shards: 1, copies: 2, addresses: Services}");
+fn each_service_selects_one_member_and_an_unassigned_one_uses_a_separate_port() {
+    let world = settled_world("{shards: 1, copies: 2, addresses: Services}");
     let spec = Spec::of(&world.cluster, "ringmaster-node:1").unwrap();
-    let wanted = plan(&world.observed(), world.now).addresses.unwrap();
-    let selected = build::addresses(&spec, &wanted).into_iter().map(|service| {
+    let desired = plan(&world.observed(), world.now).addresses.unwrap();
+    let selected = build::addresses(&spec, &desired).into_iter().map(|service| {
         let ServiceSpec { selector, ports, .. } = service.spec.unwrap();
         let (selector, port) = (selector.unwrap(), ports.unwrap().remove(0));
         assert!(names::selector(&spec.uid).iter().all(|(key, value)| selector.get(key) == Some(value)));
@@ -202,10 +203,14 @@ fn the_service_of_a_place_selects_one_member_and_knows_its_guests() {
     let selected: BTreeMap<String, (String, String)> = selected.collect();
     let primary = ring(&world).shards[&ShardId(0)].primary.member;
     let replica = *members(&world).iter().find(|member| **member != primary).unwrap();
-    let at = |place: u16, member: MemberId, port: &str| {
-        (format!("sessions-shard-0-{place}"), (member.to_string(), port.to_owned()))
+    let entry = |index: u16, member: MemberId, port: &str| {
+        (format!("sessions-shard-0-{index}"), (member.to_string(), port.to_owned()))
     };
-    let place = |member: MemberId| ring(&world).members[&member].place.unwrap().0;
-    let wanted = [at(place(primary), primary, "redis"), at(place(replica), replica, "redis"), at(2, primary, "guests")];
-    assert_eq!(selected, BTreeMap::from(wanted));
+    let index_of = |member: MemberId| ring(&world).members[&member].place.unwrap().0;
+    let expected = [
+        entry(index_of(primary), primary, "redis"),
+        entry(index_of(replica), replica, "redis"),
+        entry(2, primary, "guests"),
+    ];
+    assert_eq!(selected, BTreeMap::from(expected));
 }

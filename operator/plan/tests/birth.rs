@@ -8,7 +8,7 @@ const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("no
 
 /// The ring could later assign the same member number to another member, possibly in another shard.
 #[test]
-fn no_member_is_made_beside_a_ring_whose_members_have_all_just_restarted() {
+fn no_member_is_created_while_all_members_of_a_ring_have_just_restarted() {
     let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 3}").unwrap(), &NODES);
     world.settle(60);
     let mut observed = world.observed();
@@ -16,19 +16,21 @@ fn no_member_is_made_beside_a_ring_whose_members_have_all_just_restarted() {
     observed.statuses.values_mut().for_each(|status| status.ring_epoch = None);
     observed.cluster.spec.shards = 2;
     let steps = plan(&observed, world.now).steps;
-    assert!(!steps.iter().any(|note| matches!(note.step, Step::CreateMember(_))), "{steps:?}");
+    assert!(!steps.iter().any(|planned| matches!(planned.step, Step::CreateMember(_))), "{steps:?}");
 }
 
 /// Such a member was created while no member responded, and the ring has since assigned its number to another shard.
 #[test]
-fn a_member_that_runs_for_another_shard_than_the_rings_is_deleted() {
+fn a_member_whose_shard_does_not_match_the_ring_is_deleted() {
     let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 3}").unwrap(), &NODES);
     world.settle(60);
     let mut observed = world.observed();
     let deleted = |observed: &Observed| -> Vec<MemberId> {
         let steps = plan(observed, world.now).steps.into_iter();
         steps
-            .filter_map(|note| if let Step::DeleteMember { member, .. } = note.step { Some(member) } else { None })
+            .filter_map(
+                |planned| if let Step::DeleteMember { member, .. } = planned.step { Some(member) } else { None },
+            )
             .collect()
     };
     assert_eq!(deleted(&observed), []);
@@ -37,18 +39,18 @@ fn a_member_that_runs_for_another_shard_than_the_rings_is_deleted() {
 }
 
 #[test]
-fn a_lost_ring_is_followed_by_another_although_a_member_finds_no_node() {
-    lose_ring(&[MemberId(3)]);
+fn a_lost_ring_is_replaced_although_a_member_is_unschedulable() {
+    assert_lost_ring_is_replaced(&[MemberId(3)]);
 }
 
 #[test]
-fn a_lost_ring_is_followed_by_another_although_no_disk_tells_of_it() {
-    lose_ring(&[]);
+fn a_lost_ring_is_replaced_although_no_disk_has_a_record_of_it() {
+    assert_lost_ring_is_replaced(&[]);
 }
 
 /// Simulates a power cut that destroys the disks of all voters except `with_disks`, and leaves the founder's pod
 /// unscheduled. Asserts that a new generation is planned.
-fn lose_ring(with_disks: &[MemberId]) {
+fn assert_lost_ring_is_replaced(with_disks: &[MemberId]) {
     let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 3}").unwrap(), &NODES);
     world.settle(60);
     let mut observed = world.observed();
@@ -66,7 +68,9 @@ fn lose_ring(with_disks: &[MemberId]) {
     let next = |observed: &Observed| {
         let steps = plan(observed, world.now).steps.into_iter();
         steps
-            .filter_map(|note| if let Step::CreateIdentity(next) = note.step { Some(next.generation) } else { None })
+            .filter_map(
+                |planned| if let Step::CreateIdentity(next) = planned.step { Some(next.generation) } else { None },
+            )
             .next()
     };
     assert_eq!(next(&observed), Some(Generation(2)));
@@ -76,12 +80,12 @@ fn lose_ring(with_disks: &[MemberId]) {
 }
 
 #[test]
-fn the_generation_after_a_lost_ring_outwaits_the_long_lease_unless_shards_have_one_copy() {
+fn the_next_generation_waits_for_the_long_lease_to_expire_unless_shards_have_one_copy() {
     for (spec, waits) in [("{shards: 1, copies: 3}", true), ("{shards: 3, copies: 1}", false)] {
         let mut world = World::new(serde_yaml::from_str(spec).unwrap(), &NODES);
         world.settle(60);
         let mut observed = world.observed();
-        (observed.ring, observed.birth) = (None, None);
+        (observed.ring, observed.bootstrap) = (None, None);
         observed.identity.as_mut().unwrap().generation = Generation(2);
         observed.workloads.values_mut().for_each(|workload| workload.generation = Generation(2));
         for status in observed.statuses.values_mut() {
@@ -89,7 +93,10 @@ fn the_generation_after_a_lost_ring_outwaits_the_long_lease_unless_shards_have_o
         }
         observed.cluster.status = Some(plan(&observed, world.now).status);
         let forms = |after| {
-            plan(&observed, world.now + after).steps.iter().any(|note| matches!(note.step, Step::RecordBirth(_)))
+            plan(&observed, world.now + after)
+                .steps
+                .iter()
+                .any(|planned| matches!(planned.step, Step::RecordBootstrap(_)))
         };
         assert_eq!(forms(LONG_LEASE), !waits, "{spec}");
         assert!(forms(LONG_LEASE * 2), "{spec}");
@@ -98,7 +105,7 @@ fn the_generation_after_a_lost_ring_outwaits_the_long_lease_unless_shards_have_o
 
 /// A newly started operator uses this level to decide whether it may send the ring's token to a member in plaintext.
 #[test]
-fn the_status_keeps_the_rings_level_whatever_members_say() {
+fn the_feature_level_in_the_status_never_drops_whatever_members_report() {
     let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 3}").unwrap(), &NODES);
     world.settle(60);
     let mut observed = world.observed();
@@ -120,5 +127,5 @@ fn the_operator_leaves_raising_the_feature_level_to_the_rings_leader() {
     let mut observed = world.observed();
     observed.ring.as_mut().unwrap().feature_level = FeatureLevel(9);
     let steps = plan(&observed, world.now).steps;
-    assert!(!steps.iter().any(|note| matches!(note.step, Step::Propose(Command::RaiseFeatureLevel { .. }))));
+    assert!(!steps.iter().any(|planned| matches!(planned.step, Step::Propose(Command::RaiseFeatureLevel { .. }))));
 }

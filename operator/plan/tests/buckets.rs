@@ -4,7 +4,7 @@
 use crate::world::World;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::SignedDuration;
-use ringmaster_plan::buckets::{WantedBucket, password_of, plan_buckets, service, status};
+use ringmaster_plan::buckets::{DesiredBucket, password_of, plan_buckets, service, status};
 use ringmaster_plan::crd::CacheBucket;
 use ringmaster_plan::{NewMember, Observed, Spec, Timestamp, build};
 use ringmaster_ring::{
@@ -13,47 +13,47 @@ use ringmaster_ring::{
 };
 
 const NODES: [(&str, &str); 3] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3")];
-const CLOSED: &str = "auth: {passwordSecret: {name: admin}}";
+const WITH_PASSWORD: &str = "auth: {passwordSecret: {name: admin}}";
 
-fn world(more: &str) -> World {
+fn world(fields: &str) -> World {
     World::new(
-        serde_yaml::from_str(&format!("{{shards: 2, copies: 2, memory: {{max: 128Mi}}, {more}}}")).unwrap(),
+        serde_yaml::from_str(&format!("{{shards: 2, copies: 2, memory: {{max: 128Mi}}, {fields}}}")).unwrap(),
         &NODES,
     )
 }
 
-struct Bed {
+struct Fixture {
     observed: Observed,
     services: Vec<Service>,
     now: Timestamp,
 }
 
-fn bed(more: &str) -> Bed {
-    let mut world = world(more);
+fn new_fixture(fields: &str) -> Fixture {
+    let mut world = world(fields);
     world.settle(60);
     let mut observed = world.observed();
     observed.ring.as_mut().unwrap().feature_level = FeatureLevel::SUPPORTED;
-    Bed { observed, services: Vec::new(), now: world.now }
+    Fixture { observed, services: Vec::new(), now: world.now }
 }
 
-fn wanted(name: &str, spec: &str) -> WantedBucket {
+fn desired_bucket(name: &str, spec: &str) -> DesiredBucket {
     let mut resource = CacheBucket::new(name, serde_yaml::from_str(&format!("{{cluster: sessions, {spec}}}")).unwrap());
     resource.metadata.uid = Some(format!("uid-{name}"));
-    WantedBucket { resource, password: Ok(password_of(b"first").unwrap()) }
+    DesiredBucket { resource, password: Ok(password_of(b"first").unwrap()) }
 }
 
-impl Bed {
+impl Fixture {
     /// Applies the planned change to the ring. Returns each bucket's `Ready` status and its state, such as `True
     /// Served`.
-    fn follow(&mut self, wanted: &[WantedBucket]) -> Vec<String> {
-        if let Some(change) = plan_buckets(&self.observed, wanted, &self.services, self.now).change {
+    fn reconcile(&mut self, desired: &[DesiredBucket]) -> Vec<String> {
+        if let Some(change) = plan_buckets(&self.observed, desired, &self.services, self.now).change {
             let ring = self.observed.ring.take().unwrap().apply(&change).unwrap();
             self.observed.statuses.values_mut().for_each(|status| status.ring_epoch = Some(ring.epoch));
             self.observed.ring = Some(ring);
         }
-        let verdicts = plan_buckets(&self.observed, wanted, &self.services, self.now).verdicts;
+        let verdicts = plan_buckets(&self.observed, desired, &self.services, self.now).verdicts;
         let statuses =
-            wanted.iter().zip(&verdicts).map(|(bucket, verdict)| status(&bucket.resource, verdict, None, self.now));
+            desired.iter().zip(&verdicts).map(|(bucket, verdict)| status(&bucket.resource, verdict, None, self.now));
         statuses.map(|status| format!("{} {}", status.conditions[0].status, status.state)).collect()
     }
 
@@ -63,20 +63,23 @@ impl Bed {
 }
 
 #[test]
-fn a_bucket_comes_with_its_limits_and_a_service_and_nothing_changes_afterwards() {
-    let mut bed = bed(CLOSED);
+fn a_bucket_gets_its_limits_and_a_service_and_a_second_reconcile_changes_nothing() {
+    let mut fixture = new_fixture(WITH_PASSWORD);
     let all = [
-        wanted("blog", ""),
-        wanted("shop", "memory: 100Mi, requestsPerSecond: 50, ttl: {default: 1h30m, max: 24h}, memcached: Open"),
+        desired_bucket("blog", ""),
+        desired_bucket(
+            "shop",
+            "memory: 100Mi, requestsPerSecond: 50, ttl: {default: 1h30m, max: 24h}, memcached: Open",
+        ),
     ];
-    assert_eq!(bed.follow(&all), ["True Served"; 2]);
-    assert_eq!(plan_buckets(&bed.observed, &all, &[], bed.now).change, None);
-    let shop = bed.bucket("shop");
+    assert_eq!(fixture.reconcile(&all), ["True Served"; 2]);
+    assert_eq!(plan_buckets(&fixture.observed, &all, &[], fixture.now).change, None);
+    let shop = fixture.bucket("shop");
     let limits = (shop.memory_bytes, shop.requests_per_s, shop.ttl_default_ms, shop.ttl_max_ms);
     assert_eq!(limits, (100 << 20, Some(50), Some(5_400_000), Some(86_400_000)));
     let targets = [(0, "blog"), (1, "shop")].map(|(at, name)| {
         let service =
-            serde_json::to_value(service(&all[at].resource, &bed.observed.cluster, bed.bucket(name))).unwrap();
+            serde_json::to_value(service(&all[at].resource, &fixture.observed.cluster, fixture.bucket(name))).unwrap();
         [0, 1, 2].map(|port| service["spec"]["ports"][port]["targetPort"].as_u64().unwrap())
     });
     assert_eq!(targets, [[6378, 8080, 11211], [6378, 8080, 11228]]);
@@ -84,52 +87,52 @@ fn a_bucket_comes_with_its_limits_and_a_service_and_nothing_changes_afterwards()
 
 #[test]
 fn an_adopted_bucket_keeps_its_database_until_its_new_resource_is_deleted() {
-    let mut bed = bed(CLOSED);
-    bed.follow(&[wanted("blog", ""), wanted("shop", "")]);
-    let database = bed.bucket("shop").db;
-    let cluster = &mut bed.observed.cluster;
+    let mut fixture = new_fixture(WITH_PASSWORD);
+    fixture.reconcile(&[desired_bucket("blog", ""), desired_bucket("shop", "")]);
+    let database = fixture.bucket("shop").db;
+    let cluster = &mut fixture.observed.cluster;
     cluster.spec.adopt_volumes_of =
         cluster.metadata.uid.replace("11111111-0000-4000-8000-000000000002".into()).unwrap();
-    bed.follow(&[]);
-    let mut shop = wanted("shop", "");
+    fixture.reconcile(&[]);
+    let mut shop = desired_bucket("shop", "");
     shop.resource.metadata.uid = Some("new".to_owned());
-    assert_eq!(bed.follow(&[shop]), ["True Served"]);
-    assert_eq!(bed.bucket("shop").db, database);
-    bed.follow(&[]);
-    assert_eq!(bed.observed.ring.unwrap().buckets.buckets.keys().collect::<Vec<_>>(), ["blog"]);
+    assert_eq!(fixture.reconcile(&[shop]), ["True Served"]);
+    assert_eq!(fixture.bucket("shop").db, database);
+    fixture.reconcile(&[]);
+    assert_eq!(fixture.observed.ring.unwrap().buckets.buckets.keys().collect::<Vec<_>>(), ["blog"]);
 }
 
 #[test]
-fn each_refusal_names_its_cause_and_holds_up_no_other_bucket() {
+fn each_rejection_names_its_cause_and_blocks_no_other_bucket() {
     let users = "auth: {passwordSecret: {name: admin}, users: [{name: ann, rules: nopass}]}";
     let all = [
-        wanted("a", "memory: 200Mi"),
-        wanted("ann", "memory: 1Mi"),
-        wanted("b", "memory: 57Mi"),
-        wanted("c", "ttl: {default: 2h, max: 1h}"),
-        wanted("d", "memory: lots"),
-        wanted("e", "memory: 56Mi"),
+        desired_bucket("a", "memory: 200Mi"),
+        desired_bucket("ann", "memory: 1Mi"),
+        desired_bucket("b", "memory: 57Mi"),
+        desired_bucket("c", "ttl: {default: 2h, max: 1h}"),
+        desired_bucket("d", "memory: lots"),
+        desired_bucket("e", "memory: 56Mi"),
     ];
     let states =
         ["True Served", "False NameTaken", "False NoRoom", "False InvalidSpec", "False InvalidSpec", "True Served"];
-    assert_eq!(bed(users).follow(&all), states);
-    assert_eq!(bed("").follow(&all[..1]), ["False ClusterHasNoPassword"]);
-    let mut other = bed(CLOSED);
+    assert_eq!(new_fixture(users).reconcile(&all), states);
+    assert_eq!(new_fixture("").reconcile(&all[..1]), ["False ClusterHasNoPassword"]);
+    let mut other = new_fixture(WITH_PASSWORD);
     other.observed.cluster.spec.maintenance.paused = true;
-    assert_eq!(other.follow(&all[..1]), ["False Paused"]);
+    assert_eq!(other.reconcile(&all[..1]), ["False Paused"]);
     other.observed.ring.as_mut().unwrap().feature_level = FeatureLevel(7);
-    assert_eq!(other.follow(&all[..1]), ["False MembersTooOld"]);
+    assert_eq!(other.reconcile(&all[..1]), ["False MembersTooOld"]);
     other.observed.ring = None;
-    assert_eq!(other.follow(&all[..1]), ["False ClusterNotReady"]);
+    assert_eq!(other.reconcile(&all[..1]), ["False ClusterNotReady"]);
 }
 
 #[test]
-fn a_user_with_the_name_of_a_bucket_holds_up_no_other_user() {
-    let (mut bed, mut world) = (bed(CLOSED), world(CLOSED));
-    bed.follow(&[wanted("shop", "")]);
+fn a_user_with_the_name_of_a_bucket_blocks_no_other_user() {
+    let (mut fixture, mut world) = (new_fixture(WITH_PASSWORD), world(WITH_PASSWORD));
+    fixture.reconcile(&[desired_bucket("shop", "")]);
     world.settle(60);
-    world.ring = bed.observed.ring;
-    world.surroundings.passwords_of_users = Some(Default::default());
+    world.ring = fixture.observed.ring;
+    world.environment.user_passwords = Some(Default::default());
     world.cluster.spec.auth.users =
         serde_yaml::from_str("[{name: ann, rules: nopass}, {name: shop, rules: nopass}]").unwrap();
     let conditions = world.settle(10).status.conditions;
@@ -138,149 +141,153 @@ fn a_user_with_the_name_of_a_bucket_holds_up_no_other_user() {
 }
 
 #[test]
-fn a_password_that_is_on_its_way_to_the_members_does_not_count() {
-    let mut bed = bed("");
-    bed.observed.cluster.spec.auth = serde_yaml::from_str("{passwordSecret: {name: admin}}").unwrap();
-    assert_eq!(bed.follow(&[wanted("shop", "")]), ["False ClusterHasNoPassword"]);
+fn a_password_that_the_members_do_not_have_yet_does_not_count() {
+    let mut fixture = new_fixture("");
+    fixture.observed.cluster.spec.auth = serde_yaml::from_str("{passwordSecret: {name: admin}}").unwrap();
+    assert_eq!(fixture.reconcile(&[desired_bucket("shop", "")]), ["False ClusterHasNoPassword"]);
 }
 
 #[test]
 fn a_change_that_is_refused_leaves_the_bucket_as_it_was() {
-    let mut bed = bed(CLOSED);
-    bed.follow(&[wanted("shop", "")]);
-    let before = bed.bucket("shop").clone();
-    assert_eq!(bed.follow(&[wanted("shop", "memory: 1Gi")]), ["True NoRoom"]);
-    assert_eq!(bed.follow(&[wanted("shop", "ttl: {max: soon}")]), ["True InvalidSpec"]);
-    bed.observed.cluster.spec.auth.password_secret = None;
-    assert_eq!(bed.follow(&[wanted("shop", "")]), ["True ClusterHasNoPassword"]);
-    assert_eq!(*bed.bucket("shop"), before);
+    let mut fixture = new_fixture(WITH_PASSWORD);
+    fixture.reconcile(&[desired_bucket("shop", "")]);
+    let before = fixture.bucket("shop").clone();
+    assert_eq!(fixture.reconcile(&[desired_bucket("shop", "memory: 1Gi")]), ["True NoRoom"]);
+    assert_eq!(fixture.reconcile(&[desired_bucket("shop", "ttl: {max: soon}")]), ["True InvalidSpec"]);
+    fixture.observed.cluster.spec.auth.password_secret = None;
+    assert_eq!(fixture.reconcile(&[desired_bucket("shop", "")]), ["True ClusterHasNoPassword"]);
+    assert_eq!(*fixture.bucket("shop"), before);
 }
 
 #[test]
-fn the_former_password_holds_for_ten_minutes() {
-    let mut bed = bed(CLOSED);
-    bed.follow(&[wanted("shop", "")]);
-    let exchanged = [WantedBucket { password: Ok(password_of(b"second").unwrap()), ..wanted("shop", "") }];
+fn the_previous_password_stays_valid_for_ten_minutes() {
+    let mut fixture = new_fixture(WITH_PASSWORD);
+    fixture.reconcile(&[desired_bucket("shop", "")]);
+    let rotated = [DesiredBucket { password: Ok(password_of(b"second").unwrap()), ..desired_bucket("shop", "") }];
     for (after_s, valid) in [(0, &["second", "first"][..]), (599, &["second", "first"]), (1, &["second"])] {
-        bed.now += SignedDuration::from_secs(after_s);
-        bed.follow(&exchanged);
+        fixture.now += SignedDuration::from_secs(after_s);
+        fixture.reconcile(&rotated);
         assert!(
-            bed.bucket("shop").passwords().cloned().eq(valid.iter().map(|text| password_of(text.as_bytes()).unwrap()))
+            fixture
+                .bucket("shop")
+                .passwords()
+                .cloned()
+                .eq(valid.iter().map(|text| password_of(text.as_bytes()).unwrap()))
         );
     }
 }
 
 #[test]
-fn a_database_is_given_again_last_and_only_once_all_copies_are_rid_of_its_keys() {
-    let mut bed = bed(CLOSED);
-    let mut all: Vec<WantedBucket> = (0..201).map(|n| wanted(&format!("b{n:03}"), "memory: 1Mi")).collect();
-    bed.follow(&all[..2]);
+fn a_database_is_reused_last_and_only_after_all_copies_have_deleted_its_keys() {
+    let mut fixture = new_fixture(WITH_PASSWORD);
+    let mut all: Vec<DesiredBucket> = (0..201).map(|n| desired_bucket(&format!("b{n:03}"), "memory: 1Mi")).collect();
+    fixture.reconcile(&all[..2]);
     all[0].resource.metadata.uid = Some("a namesake".to_owned());
-    bed.follow(&all[..2]);
-    assert_eq!([bed.bucket("b000").db, bed.bucket("b001").db], [18, 17]);
-    let member = *bed.observed.statuses.iter().find(|(_, status)| status.in_sync).unwrap().0;
-    bed.observed.statuses.get_mut(&member).unwrap().buckets.insert(16, BucketUse { keys: 1, bytes: 200 });
-    assert_eq!(bed.follow(&all[..200])[198..], ["True Served", "False Pending"]);
-    let status = bed.observed.statuses.get_mut(&member).unwrap();
+    fixture.reconcile(&all[..2]);
+    assert_eq!([fixture.bucket("b000").db, fixture.bucket("b001").db], [18, 17]);
+    let member = *fixture.observed.statuses.iter().find(|(_, status)| status.in_sync).unwrap().0;
+    fixture.observed.statuses.get_mut(&member).unwrap().buckets.insert(16, BucketUse { keys: 1, bytes: 200 });
+    assert_eq!(fixture.reconcile(&all[..200])[198..], ["True Served", "False Pending"]);
+    let status = fixture.observed.statuses.get_mut(&member).unwrap();
     (status.buckets, status.ring_epoch) = ([].into(), Some(RingEpoch(1)));
-    assert_eq!(bed.follow(&all[..200])[199], "False Pending");
-    let epoch = bed.observed.ring.as_ref().unwrap().epoch;
-    bed.observed.statuses.get_mut(&member).unwrap().ring_epoch = Some(epoch);
-    assert_eq!(bed.follow(&all)[199..], ["True Served", "False TooManyBuckets"]);
-    assert_eq!(bed.bucket("b199").db, 16);
+    assert_eq!(fixture.reconcile(&all[..200])[199], "False Pending");
+    let epoch = fixture.observed.ring.as_ref().unwrap().epoch;
+    fixture.observed.statuses.get_mut(&member).unwrap().ring_epoch = Some(epoch);
+    assert_eq!(fixture.reconcile(&all)[199..], ["True Served", "False TooManyBuckets"]);
+    assert_eq!(fixture.bucket("b199").db, 16);
 }
 
 #[test]
-fn no_database_is_given_again_while_a_disk_may_hold_its_keys() {
-    let mut bed = bed(&format!("{CLOSED}, storage: {{type: Volume}}"));
-    let all: Vec<WantedBucket> = (0..201).map(|n| wanted(&format!("b{n:03}"), "memory: 1Mi")).collect();
-    bed.follow(&all[..200]);
-    let shard = bed.observed.ring.as_mut().unwrap().shards.values_mut().next().unwrap();
+fn no_database_is_reused_while_a_disk_may_hold_its_keys() {
+    let mut fixture = new_fixture(&format!("{WITH_PASSWORD}, storage: {{type: Volume}}"));
+    let all: Vec<DesiredBucket> = (0..201).map(|n| desired_bucket(&format!("b{n:03}"), "memory: 1Mi")).collect();
+    fixture.reconcile(&all[..200]);
+    let shard = fixture.observed.ring.as_mut().unwrap().shards.values_mut().next().unwrap();
     let replica = *shard.in_sync.keys().find(|member| **member != shard.primary.member).unwrap();
     shard.in_sync.remove(&replica);
-    let status = bed.observed.statuses.remove(&replica).unwrap();
-    bed.follow(&all[1..200]);
-    assert_eq!(bed.follow(&all[1..])[199], "False Pending");
-    let ring_epoch = bed.observed.ring.as_ref().map(|ring| ring.epoch);
-    bed.observed.statuses.insert(replica, MemberStatus { ring_epoch, ..status });
-    assert_eq!(bed.follow(&all[1..])[199], "True Served");
+    let status = fixture.observed.statuses.remove(&replica).unwrap();
+    fixture.reconcile(&all[1..200]);
+    assert_eq!(fixture.reconcile(&all[1..])[199], "False Pending");
+    let ring_epoch = fixture.observed.ring.as_ref().map(|ring| ring.epoch);
+    fixture.observed.statuses.insert(replica, MemberStatus { ring_epoch, ..status });
+    assert_eq!(fixture.reconcile(&all[1..])[199], "True Served");
 }
 
 #[test]
-fn in_a_new_ring_no_service_leads_into_another_bucket() {
-    let mut bed = bed(CLOSED);
-    let all = ["a", "b", "c", "d"].map(|name| wanted(name, if name == "c" { "" } else { "memcached: Open" }));
-    bed.follow(&all);
+fn in_a_new_ring_no_existing_service_points_to_another_bucket() {
+    let mut fixture = new_fixture(WITH_PASSWORD);
+    let all = ["a", "b", "c", "d"].map(|name| desired_bucket(name, if name == "c" { "" } else { "memcached: Open" }));
+    fixture.reconcile(&all);
     // The Service of bucket `a` still exists after the bucket was deleted.
-    let of = |it: &WantedBucket| {
-        service(&it.resource, &bed.observed.cluster, bed.bucket(it.resource.metadata.name.as_ref().unwrap()))
+    let service_of = |it: &DesiredBucket| {
+        service(&it.resource, &fixture.observed.cluster, fixture.bucket(it.resource.metadata.name.as_ref().unwrap()))
     };
-    bed.services = all.iter().map(of).collect();
-    bed.observed.ring.as_mut().unwrap().buckets = Default::default();
-    bed.follow(&[all[1].clone(), all[3].clone(), wanted("e", ""), wanted("f", "")]);
-    assert_eq!(["b", "d", "e", "f"].map(|name| bed.bucket(name).db), [17, 19, 18, 20]);
+    fixture.services = all.iter().map(service_of).collect();
+    fixture.observed.ring.as_mut().unwrap().buckets = Default::default();
+    fixture.reconcile(&[all[1].clone(), all[3].clone(), desired_bucket("e", ""), desired_bucket("f", "")]);
+    assert_eq!(["b", "d", "e", "f"].map(|name| fixture.bucket(name).db), [17, 19, 18, 20]);
 }
 
 #[test]
-fn nobody_gets_in_without_a_password_while_there_are_buckets() {
+fn authentication_cannot_be_turned_off_while_buckets_exist() {
     let open = "{users: [{name: default, rules: 'nopass ~* +@all'}]}";
-    for closed in [CLOSED, "auth: {users: [{name: default, rules: 'off'}]}"] {
+    for closed in [WITH_PASSWORD, "auth: {users: [{name: default, rules: 'off'}]}"] {
         for opened in ["{}", open] {
             let mut world = world(closed);
-            world.surroundings.passwords_of_users = Some(Default::default());
+            world.environment.user_passwords = Some(Default::default());
             world.settle(60);
-            let mut bed = Bed { observed: world.observed(), services: Vec::new(), now: world.now };
-            assert_eq!(bed.follow(&[wanted("shop", "")]), ["True Served"]);
-            world.ring = bed.observed.ring;
-            let guards = |world: &World| {
+            let mut fixture = Fixture { observed: world.observed(), services: Vec::new(), now: world.now };
+            assert_eq!(fixture.reconcile(&[desired_bucket("shop", "")]), ["True Served"]);
+            world.ring = fixture.observed.ring;
+            let users_and_members = |world: &World| {
                 let ring = world.ring.as_ref().unwrap();
                 (ring.users.clone(), ring.members.keys().copied().collect::<Vec<_>>())
             };
-            let before = guards(&world);
+            let before = users_and_members(&world);
             world.cluster.spec.auth = serde_yaml::from_str(opened).unwrap();
             assert_eq!(world.settle(10).status.state, "BucketsNeedPassword");
-            assert_eq!(guards(&world), before);
+            assert_eq!(users_and_members(&world), before);
             world.ring.as_mut().unwrap().buckets = Default::default();
             assert_ne!(world.turn(|| true).status.state, "BucketsNeedPassword");
-            assert_ne!(guards(&world), before);
+            assert_ne!(users_and_members(&world), before);
         }
     }
 }
 
 #[test]
-fn the_resource_does_not_open_what_a_client_has_closed_while_there_are_buckets() {
+fn the_spec_cannot_open_a_default_user_that_a_client_disabled_while_buckets_exist() {
     let mut world = world("");
-    world.surroundings.passwords_of_users = Some(Default::default());
+    world.environment.user_passwords = Some(Default::default());
     world.settle(60);
     let closed = RingUser { rules: UserRules("off".to_owned()), author: Author::Client };
     std::sync::Arc::make_mut(&mut world.ring.as_mut().unwrap().users)
         .users
         .insert("default".to_owned(), closed.clone());
-    let mut bed = Bed { observed: world.observed(), services: Vec::new(), now: world.now };
-    assert_eq!(bed.follow(&[wanted("shop", "")]), ["True Served"]);
-    world.ring = bed.observed.ring;
+    let mut fixture = Fixture { observed: world.observed(), services: Vec::new(), now: world.now };
+    assert_eq!(fixture.reconcile(&[desired_bucket("shop", "")]), ["True Served"]);
+    world.ring = fixture.observed.ring;
     world.cluster.spec.auth = serde_yaml::from_str("{users: [{name: default, rules: 'nopass ~* +@all'}]}").unwrap();
     assert_eq!(world.settle(10).status.state, "BucketsNeedPassword");
     assert_eq!(world.ring.unwrap().users.users["default"], closed);
 }
 
 #[test]
-fn a_pause_holds_up_everything_but_passwords() {
-    let mut bed = bed(CLOSED);
-    bed.follow(&[wanted("blog", ""), wanted("shop", "")]);
-    bed.observed.cluster.spec.maintenance.paused = true;
+fn a_pause_blocks_all_changes_except_passwords() {
+    let mut fixture = new_fixture(WITH_PASSWORD);
+    fixture.reconcile(&[desired_bucket("blog", ""), desired_bucket("shop", "")]);
+    fixture.observed.cluster.spec.maintenance.paused = true;
     let second = password_of(b"second").unwrap();
-    let shop = WantedBucket { password: Ok(second.clone()), ..wanted("shop", "memory: 1Mi") };
-    assert_eq!(bed.follow(&[shop]), ["True Paused"]);
+    let shop = DesiredBucket { password: Ok(second.clone()), ..desired_bucket("shop", "memory: 1Mi") };
+    assert_eq!(fixture.reconcile(&[shop]), ["True Paused"]);
     assert_eq!(
-        (&bed.bucket("shop").password, bed.bucket("shop").memory_bytes),
-        (&second, bed.bucket("blog").memory_bytes)
+        (&fixture.bucket("shop").password, fixture.bucket("shop").memory_bytes),
+        (&second, fixture.bucket("blog").memory_bytes)
     );
 }
 
 #[test]
 fn a_cluster_without_buckets_can_offer_memcached() {
-    let [without, spec] = ["", "memcached: true"].map(|more| Spec::of(&world(more).cluster, "image").unwrap());
+    let [without, spec] = ["", "memcached: true"].map(|fields| Spec::of(&world(fields).cluster, "image").unwrap());
     assert_ne!(spec.template, without.template);
     let new = NewMember::anywhere(MemberId(1), Some(ShardId(0)), Generation(1));
     let set = serde_json::to_string(&build::stateful_set(&spec, &new)).unwrap();
@@ -292,8 +299,8 @@ fn a_cluster_without_buckets_can_offer_memcached() {
     assert!(serde_json::to_string(&build::services(&spec)[0]).unwrap().contains(r#""targetPort":"memcached""#));
 }
 
-fn on_one_shard(name: &str, mebibytes: u32) -> WantedBucket {
-    wanted(name, &format!("placement: OneShard, memory: {mebibytes}Mi"))
+fn on_one_shard(name: &str, mebibytes: u32) -> DesiredBucket {
+    desired_bucket(name, &format!("placement: OneShard, memory: {mebibytes}Mi"))
 }
 
 /// The shard of each bucket with `placement: OneShard`, in the order of the buckets' names.
@@ -305,19 +312,23 @@ fn shards_of(ring: Option<&Ring>) -> Vec<u16> {
 
 #[test]
 fn a_bucket_on_one_shard_goes_to_the_emptiest_and_has_to_fit_there() {
-    let mut bed = bed(CLOSED);
-    assert_eq!(bed.follow(&[on_one_shard("a", 116)]), ["False NoRoom"]);
-    let all = [on_one_shard("a", 100), on_one_shard("b", 30), on_one_shard("c", 30), wanted("d", "memory: 40Mi")];
-    assert_eq!(bed.follow(&all), ["True Served", "True Served", "True Served", "False NoRoom"]);
-    assert_eq!(shards_of(bed.observed.ring.as_ref()), [0, 1, 1]);
-    assert_eq!(bed.follow(&[wanted("a", "")]), ["True InvalidSpec"]);
-    bed.observed.ring.as_mut().unwrap().feature_level = FeatureLevel(10);
-    assert_eq!(bed.follow(&[on_one_shard("e", 1), wanted("f", "whenFull: Reject")]), ["False MembersTooOld"; 2]);
+    let mut fixture = new_fixture(WITH_PASSWORD);
+    assert_eq!(fixture.reconcile(&[on_one_shard("a", 116)]), ["False NoRoom"]);
+    let all =
+        [on_one_shard("a", 100), on_one_shard("b", 30), on_one_shard("c", 30), desired_bucket("d", "memory: 40Mi")];
+    assert_eq!(fixture.reconcile(&all), ["True Served", "True Served", "True Served", "False NoRoom"]);
+    assert_eq!(shards_of(fixture.observed.ring.as_ref()), [0, 1, 1]);
+    assert_eq!(fixture.reconcile(&[desired_bucket("a", "")]), ["True InvalidSpec"]);
+    fixture.observed.ring.as_mut().unwrap().feature_level = FeatureLevel(10);
+    assert_eq!(
+        fixture.reconcile(&[on_one_shard("e", 1), desired_bucket("f", "whenFull: Reject")]),
+        ["False MembersTooOld"; 2]
+    );
 }
 
 #[test]
 fn scaling_moves_a_bucket_only_to_a_shard_with_room_for_it() {
-    let mut world = world(CLOSED);
+    let mut world = world(WITH_PASSWORD);
     world.level = FeatureLevel::SUPPORTED;
     world.settle(60);
     let all = [on_one_shard("a", 100), on_one_shard("b", 100)];
@@ -330,8 +341,11 @@ fn scaling_moves_a_bucket_only_to_a_shard_with_room_for_it() {
     for shards in [3, 2] {
         world.cluster.spec.shards = shards;
         world.settle(300);
-        let homes = shards_of(world.ring.as_ref());
-        assert!(homes[0] != homes[1] && homes.contains(&2) == (shards == 3), "{homes:?}");
+        let bucket_shards = shards_of(world.ring.as_ref());
+        assert!(
+            bucket_shards[0] != bucket_shards[1] && bucket_shards.contains(&2) == (shards == 3),
+            "{bucket_shards:?}"
+        );
         assert_eq!(world.ring.as_ref().unwrap().shards.len(), usize::try_from(shards).unwrap());
     }
     world.cluster.spec.shards = 1;

@@ -27,12 +27,12 @@ struct Case {
     nodes: BTreeMap<String, String>,
     /// The feature level that members support. Default: the newest.
     level: Option<FeatureLevel>,
-    script: Vec<Act>,
+    script: Vec<Action>,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-enum Act {
+enum Action {
     /// Runs until no work is in progress, for at most this many turns.
     Settle(u32),
     Turns(u32),
@@ -151,7 +151,7 @@ fn name_of(file: &Path) -> String {
 }
 
 #[test]
-fn every_case_goes_as_recorded() {
+fn every_case_matches_its_snapshot() {
     let mut failures = Vec::new();
     for (file, case) in cases() {
         let name = name_of(&file);
@@ -160,8 +160,8 @@ fn every_case_goes_as_recorded() {
         if std::env::var_os("RINGMASTER_RECORD").is_some() {
             std::fs::write(&snap, &record).unwrap();
         }
-        let present = std::fs::read_to_string(&snap).unwrap_or_default();
-        if present != record {
+        let recorded = std::fs::read_to_string(&snap).unwrap_or_default();
+        if recorded != record {
             failures.push(format!("{name} goes otherwise now:\n{record}"));
         }
     }
@@ -171,17 +171,17 @@ fn every_case_goes_as_recorded() {
 /// The last status is the operator's only memory. Whenever it is lost, the cluster must still reach the same final
 /// state: the same number of copies, and no additional data loss. It may take longer.
 #[test]
-fn a_status_that_is_wiped_costs_neither_a_copy_nor_an_end() {
+fn wiping_the_status_loses_no_copy_and_does_not_change_the_outcome() {
     let mut failures = Vec::new();
     for (file, case) in cases() {
         let name = name_of(&file);
-        let (kept, turns) = end_of(&name, &case, BTreeSet::new());
+        let (expected, turns) = final_state(&name, &case, BTreeSet::new());
         for seed in 1..=WIPED_RUNS {
             // Picks three turns of the case with a Lehmer random number generator.
             let wiped: BTreeSet<u32> = (1..=3).map(|nth| (seed * 3 + nth) * 48_271 % 65_521 % turns).collect();
-            let (end, _) = end_of(&name, &case, wiped.clone());
-            if end != kept {
-                failures.push(format!("{name}, wiped after turns {wiped:?}:\n{end}\ninstead of\n{kept}"));
+            let (actual, _) = final_state(&name, &case, wiped.clone());
+            if actual != expected {
+                failures.push(format!("{name}, wiped after turns {wiped:?}:\n{actual}\ninstead of\n{expected}"));
             }
         }
     }
@@ -190,21 +190,21 @@ fn a_status_that_is_wiped_costs_neither_a_copy_nor_an_end() {
 
 const WIPED_RUNS: u32 = 2;
 /// How many more turns a step may take when the status is wiped.
-const PATIENCE: u32 = 1_000;
+const EXTRA_TURNS: u32 = 1_000;
 
 /// Runs a case until it settles, wiping the status after the given turns. Returns a summary of the final state, and the
 /// number of turns that the script took.
-fn end_of(name: &str, case: &Case, wiped_after: BTreeSet<u32>) -> (String, u32) {
-    let mut world = world_of(case);
-    world.wiped_after = wiped_after;
-    for act in &case.script {
-        match act {
-            Act::Settle(turns) => drop(world.settle(turns + PATIENCE)),
-            Act::Drain(node) => world.drain(node, PATIENCE),
+fn final_state(name: &str, case: &Case, wiped_after: BTreeSet<u32>) -> (String, u32) {
+    let mut world = new_world(case);
+    world.wipe_status_after = wiped_after;
+    for action in &case.script {
+        match action {
+            Action::Settle(turns) => drop(world.settle(turns + EXTRA_TURNS)),
+            Action::Drain(node) => world.drain(node, EXTRA_TURNS),
             // Skips assertions, because a wiped status may delay the state that they expect.
-            Act::Expect { .. } | Act::ExpectMembers(_) | Act::ExpectMemory(_) | Act::ExpectImage(_) => {}
-            Act::ExpectVolumes(_) | Act::ExpectMoves(_) => {}
-            act => perform(name, &mut world, case, act),
+            Action::Expect { .. } | Action::ExpectMembers(_) | Action::ExpectMemory(_) | Action::ExpectImage(_) => {}
+            Action::ExpectVolumes(_) | Action::ExpectMoves(_) => {}
+            action => perform(name, &mut world, case, action),
         }
     }
     let turns = world.turns;
@@ -220,10 +220,10 @@ fn end_of(name: &str, case: &Case, wiped_after: BTreeSet<u32>) -> (String, u32) 
     let status = world.cluster.status.clone().unwrap_or_else(|| plan(&world.observed(), world.now).status);
     let losses: u32 = world.ring.iter().flat_map(|ring| ring.shards.values()).map(|shard| shard.losses).sum();
     let (copies, shards) = (status.copies.summary, status.shards.summary);
-    (format!("{copies} copies, {shards} shards served, {losses} lost, {} rings", world.formed), turns)
+    (format!("{copies} copies, {shards} shards served, {losses} lost, {} rings", world.rings_formed), turns)
 }
 
-fn world_of(case: &Case) -> World {
+fn new_world(case: &Case) -> World {
     let spec: CacheClusterSpec = serde_yaml::from_value(case.spec.clone()).unwrap();
     let default_nodes = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
     let own_nodes: Vec<(&str, &str)> = case.nodes.iter().map(|(name, zone)| (name.as_str(), zone.as_str())).collect();
@@ -233,11 +233,11 @@ fn world_of(case: &Case) -> World {
 }
 
 fn run(name: &str, case: &Case) -> String {
-    let mut world = world_of(case);
+    let mut world = new_world(case);
     let mut record = format!("{}\n", case.claim);
-    for act in &case.script {
-        writeln!(record, "\n## {act:?}").unwrap();
-        perform(name, &mut world, case, act);
+    for action in &case.script {
+        writeln!(record, "\n## {action:?}").unwrap();
+        perform(name, &mut world, case, action);
         for line in world.log.drain(..) {
             writeln!(record, "{line}").unwrap();
         }
@@ -264,13 +264,13 @@ fn run(name: &str, case: &Case) -> String {
     record
 }
 
-fn perform(name: &str, world: &mut World, case: &Case, act: &Act) {
-    match act {
-        Act::Settle(turns) => drop(world.settle(*turns)),
-        Act::Turns(turns) => (0..*turns).for_each(|_| drop(world.turn(|| true))),
-        Act::Cordon(node) => world.cordon(node, true),
-        Act::Uncordon(node) => world.cordon(node, false),
-        Act::Taint(node) => {
+fn perform(name: &str, world: &mut World, case: &Case, action: &Action) {
+    match action {
+        Action::Settle(turns) => drop(world.settle(*turns)),
+        Action::Turns(turns) => (0..*turns).for_each(|_| drop(world.turn(|| true))),
+        Action::Cordon(node) => world.cordon(node, true),
+        Action::Uncordon(node) => world.cordon(node, false),
+        Action::Taint(node) => {
             let taint = ringmaster_plan::observed::Taint {
                 key: "karpenter.sh/disrupted".to_owned(),
                 effect: "NoSchedule".to_owned(),
@@ -278,98 +278,98 @@ fn perform(name: &str, world: &mut World, case: &Case, act: &Act) {
             };
             world.nodes.get_mut(node).unwrap().taints.push(taint);
         }
-        Act::Drain(node) => world.drain(node, 200),
-        Act::DeletePodsOn(node) => world.members_on(node).into_iter().for_each(|id| world.delete_pod(id)),
-        Act::DeletePod(id) => world.delete_pod(MemberId(*id)),
-        Act::HandOver(to) => world.hand_over(MemberId(*to)),
-        Act::KillPod(id) => world.kill_pod(MemberId(*id)),
-        Act::ReplacePod(id) => world.replace_pod(MemberId(*id)),
-        Act::RestartProcess(id) => world.restart_process(MemberId(*id)),
-        Act::LoseNode(node) => world.lose_node(node),
-        Act::NotReady(node) => world.nodes.get_mut(node).unwrap().ready = false,
-        Act::RemoveNode(node) => world.remove_node(node),
-        Act::RefusePods(refuses) => world.refuses_pods = *refuses,
-        Act::LoseImage(image) => drop(world.missing_images.insert(image.clone())),
-        Act::FindImage(image) => drop(world.missing_images.remove(image)),
-        Act::Levels(levels) => world.levels.clone_from(levels),
-        Act::ReportsTake(turns) => world.report_turns = *turns,
-        Act::StartTakes(turns) => world.start_turns = *turns,
-        Act::HideIdentity(hides) => world.hides_identity = *hides,
-        Act::Room(pods) => world.room = *pods,
-        Act::FillNode(node) => drop(world.full.insert(node.clone())),
-        Act::EmptyNode(node) => drop(world.full.remove(node)),
-        Act::Hide(nodes) => world.hidden = nodes.iter().cloned().collect(),
-        Act::BreakNode(node) => drop(world.broken.insert(node.clone())),
-        Act::CutOff(nodes) => world.cut_off = nodes.iter().cloned().collect(),
-        Act::NeverRefresh(never) => world.never_refreshes = *never,
-        Act::KeysExpire(expire) => world.keys_expire = *expire,
-        Act::ExpectMoves(count) => assert_eq!(world.ring.as_ref().unwrap().moves.len(), *count, "{name}"),
-        Act::HoldData(mib) => world.hold_data(|_| *mib),
-        Act::HoldDataIn(mib) => world.hold_data(|shard| mib.get(&shard.0).copied().unwrap_or(0)),
-        Act::HoldHandovers(holds) => world.holds_handovers = *holds,
-        Act::UpgradeOperator(image) => image.clone_into(&mut world.operator_image),
-        Act::DeleteNode(node) => {
+        Action::Drain(node) => world.drain(node, 200),
+        Action::DeletePodsOn(node) => world.members_on(node).into_iter().for_each(|id| world.delete_pod(id)),
+        Action::DeletePod(id) => world.delete_pod(MemberId(*id)),
+        Action::HandOver(to) => world.hand_over(MemberId(*to)),
+        Action::KillPod(id) => world.kill_pod(MemberId(*id)),
+        Action::ReplacePod(id) => world.replace_pod(MemberId(*id)),
+        Action::RestartProcess(id) => world.restart_process(MemberId(*id)),
+        Action::LoseNode(node) => world.lose_node(node),
+        Action::NotReady(node) => world.nodes.get_mut(node).unwrap().ready = false,
+        Action::RemoveNode(node) => world.remove_node(node),
+        Action::RefusePods(refuses) => world.refuses_pods = *refuses,
+        Action::LoseImage(image) => drop(world.missing_images.insert(image.clone())),
+        Action::FindImage(image) => drop(world.missing_images.remove(image)),
+        Action::Levels(levels) => world.levels.clone_from(levels),
+        Action::ReportsTake(turns) => world.report_turns = *turns,
+        Action::StartTakes(turns) => world.start_turns = *turns,
+        Action::HideIdentity(hides) => world.hides_identity = *hides,
+        Action::Room(pods) => world.pods_per_node = *pods,
+        Action::FillNode(node) => drop(world.full_nodes.insert(node.clone())),
+        Action::EmptyNode(node) => drop(world.full_nodes.remove(node)),
+        Action::Hide(nodes) => world.hidden_nodes = nodes.iter().cloned().collect(),
+        Action::BreakNode(node) => drop(world.broken_nodes.insert(node.clone())),
+        Action::CutOff(nodes) => world.partitioned_nodes = nodes.iter().cloned().collect(),
+        Action::NeverRefresh(never) => world.has_stale_client = *never,
+        Action::KeysExpire(expire) => world.keys_expire = *expire,
+        Action::ExpectMoves(count) => assert_eq!(world.ring.as_ref().unwrap().moves.len(), *count, "{name}"),
+        Action::HoldData(mib) => world.set_data_size(|_| *mib),
+        Action::HoldDataIn(mib) => world.set_data_size(|shard| mib.get(&shard.0).copied().unwrap_or(0)),
+        Action::HoldHandovers(holds) => world.stalls_handovers = *holds,
+        Action::UpgradeOperator(image) => image.clone_into(&mut world.operator_image),
+        Action::DeleteNode(node) => {
             world.members_on(node).into_iter().for_each(|id| world.kill_pod(id));
             world.remove_node(node);
         }
-        Act::Passwords(users) => {
+        Action::Passwords(users) => {
             let read = |text: &Option<String>| {
                 let text = text.as_ref().ok_or(PasswordProblem::SecretMissing)?;
                 PasswordDigests::of(text.as_bytes()).ok_or(PasswordProblem::Empty)
             };
             let found = users.iter().map(|(user, text)| (user.clone(), read(text))).collect();
-            world.surroundings.passwords_of_users = Some(found);
+            world.environment.user_passwords = Some(found);
         }
-        Act::Recover => world.recover(None).unwrap_or_else(|why| panic!("{name}: {why}")),
-        Act::RefuseToRecover(words) => {
+        Action::Recover => world.recover(None).unwrap_or_else(|why| panic!("{name}: {why}")),
+        Action::RefuseToRecover(words) => {
             let why = world.recover(None).unwrap_err();
             assert!(why.contains(words), "{name}: {why}");
             world.log.extend(why.lines().map(str::to_owned));
         }
-        Act::RestartEveryProcess => {
+        Action::RestartEveryProcess => {
             world.workloads.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| world.restart_process(id));
         }
-        Act::AskForRestart(members) => {
+        Action::AskForRestart(members) => {
             for id in members {
                 let workload = world.workloads.get_mut(&MemberId(*id)).unwrap();
-                workload.set.as_mut().unwrap().restart_asked = true;
+                workload.set.as_mut().unwrap().restart_requested = true;
             }
         }
-        Act::WipeStatus => world.cluster.status = None,
-        Act::KillEveryPod => {
+        Action::WipeStatus => world.cluster.status = None,
+        Action::KillEveryPod => {
             world.workloads.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| world.kill_pod(id))
         }
-        Act::KillEveryMember => {
+        Action::KillEveryMember => {
             world.workloads.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| world.kill_pod(id));
             world.workloads.clear();
         }
-        Act::DeleteVolumes(id) => world.delete_volumes(MemberId(*id)),
-        Act::LoadTakes(turns) => world.storage.load_turns = *turns,
-        Act::DiskProblems(causes) => {
+        Action::DeleteVolumes(id) => world.delete_volumes(MemberId(*id)),
+        Action::LoadTakes(turns) => world.storage.load_turns = *turns,
+        Action::DiskProblems(causes) => {
             world.storage.problems = causes.iter().map(|(id, cause)| (MemberId(*id), *cause)).collect();
         }
-        Act::FillVolumes(mib) => world.storage.written_mib = *mib,
-        Act::ExpectVolumes(volumes) => assert_eq!(world.volumes().join(" "), *volumes, "{name}"),
-        Act::Spec(changes) => {
+        Action::FillVolumes(mib) => world.storage.written_mib = *mib,
+        Action::ExpectVolumes(volumes) => assert_eq!(world.volumes().join(" "), *volumes, "{name}"),
+        Action::Spec(changes) => {
             let mut spec = case.spec.as_mapping().unwrap().clone();
             spec.extend(changes.clone());
             world.cluster.spec = serde_yaml::from_value(spec.into()).unwrap();
             *world.cluster.metadata.generation.as_mut().unwrap() += 1;
         }
-        Act::Expect { condition, status, reason } => {
-            let told = world.cluster.status.clone().unwrap_or_default();
-            let found = told.conditions.iter().find(|c| c.type_ == *condition).unwrap();
+        Action::Expect { condition, status, reason } => {
+            let reported = world.cluster.status.clone().unwrap_or_default();
+            let found = reported.conditions.iter().find(|c| c.type_ == *condition).unwrap();
             assert_eq!((&found.status, &found.reason), (status, reason), "{name}: {}", found.message);
             if condition == "Degraded" && status == "True" {
-                let columns = (&told.state, &told.message);
+                let columns = (&reported.state, &reported.message);
                 assert_eq!(columns, (reason, &found.message), "{name}: the columns show the worst condition");
             }
         }
-        Act::ExpectImage(image) => assert_eq!(world.images(), BTreeSet::from([image.as_str()]), "{name}"),
-        Act::ExpectMemory(memory) => {
+        Action::ExpectImage(image) => assert_eq!(world.images(), BTreeSet::from([image.as_str()]), "{name}"),
+        Action::ExpectMemory(memory) => {
             assert_eq!(world.cluster.status.as_ref().unwrap().memory, *memory, "{name}");
         }
-        Act::ExpectMembers(members) => {
+        Action::ExpectMembers(members) => {
             let ring = world.ring.as_ref().unwrap();
             let present: Vec<u32> = ring.members.keys().map(|id| id.0).collect();
             assert_eq!(present, *members, "{name}");

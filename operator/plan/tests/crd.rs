@@ -8,19 +8,19 @@ use kube::CustomResourceExt;
 use ringmaster_plan::crd::{CacheCluster, definitions};
 use ringmaster_ring::{MemberId, ShardId};
 
-const COPIES: [&str; 2] = ["../../crds", "../../charts/ringmaster/files"];
+const CRD_FOLDERS: [&str; 2] = ["../../crds", "../../charts/ringmaster/files"];
 
 #[test]
 fn the_generated_resource_definition_is_up_to_date() {
     let kinds = definitions().map(|crd| (crd.spec.names.kind.to_lowercase(), crd));
-    for ((kind, crd), folder) in kinds.iter().flat_map(|kind| COPIES.map(|folder| (kind, folder))) {
-        let (made, copy) = (serde_yaml::to_string(crd).unwrap(), format!("{folder}/{kind}.yaml"));
+    for ((kind, crd), folder) in kinds.iter().flat_map(|kind| CRD_FOLDERS.map(|folder| (kind, folder))) {
+        let (generated, copy) = (serde_yaml::to_string(crd).unwrap(), format!("{folder}/{kind}.yaml"));
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(&copy);
         if std::env::var_os("RINGMASTER_RECORD").is_some() {
-            std::fs::write(&path, &made).unwrap();
+            std::fs::write(&path, &generated).unwrap();
         }
-        let present = std::fs::read_to_string(&path).unwrap();
-        assert_eq!(present, made, "{copy} is out of date: run `just generate`");
+        let checked_in = std::fs::read_to_string(&path).unwrap();
+        assert_eq!(checked_in, generated, "{copy} is out of date: run `just generate`");
     }
 }
 

@@ -11,28 +11,28 @@ use crate::world::World;
 const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
 const FOLLOW: &str = "follow: {url: 'redis://old', secretName: old, skipKeys: ['$$*']}";
 
-fn unborn(fields: &str) -> World {
+fn new_world(fields: &str) -> World {
     World::new(serde_yaml::from_str(&format!("{{shards: 1, copies: 2, {fields}}}")).unwrap(), &NODES)
 }
 
-fn born(fields: &str) -> World {
-    let mut world = unborn(fields);
-    turns(&mut world, 60);
+fn running_world(fields: &str) -> World {
+    let mut world = new_world(fields);
+    run_turns(&mut world, 60);
     world
 }
 
-fn turns(world: &mut World, count: u32) {
+fn run_turns(world: &mut World, count: u32) {
     (0..count).for_each(|_| drop(world.turn(|| true)));
 }
 
 fn edit(world: &mut World, change: impl FnOnce(&mut Follow)) {
     change(world.cluster.spec.follow.as_mut().unwrap());
-    turns(world, 2);
+    run_turns(world, 2);
 }
 
 fn report(world: &mut World, report: Value) {
-    world.surroundings.bridge = serde_json::from_value(report).unwrap();
-    turns(world, 1);
+    world.environment.bridge = serde_json::from_value(report).unwrap();
+    run_turns(world, 1);
 }
 
 /// Performs the bridge's steps of a cut-over. The operator has not observed the result yet.
@@ -40,16 +40,16 @@ fn cut_over(world: &mut World) {
     edit(world, |follow| follow.serve = Serve::Here);
     let ring = world.ring.clone().unwrap();
     let (if_version, settings) = (ring.settings_version, ring.settings.with_stage(FollowStage::Holding));
-    world.take(&Step::Propose(Command::Configure { if_version, settings })).unwrap();
+    world.execute(&Step::Propose(Command::Configure { if_version, settings })).unwrap();
     // The planner must not change the ring's settings while the bridge holds requests.
-    turns(world, 1);
+    run_turns(world, 1);
     let command = Command::CutOver { if_version: if_version.next(), if_epochs: ring.epochs(), writes: [].into() };
-    world.take(&Step::Propose(command)).unwrap();
+    world.execute(&Step::Propose(command)).unwrap();
 }
 
 fn lose_ring(world: &mut World) {
     world.workloads.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| world.kill_pod(id));
-    turns(world, 200);
+    run_turns(world, 200);
 }
 
 fn condition(world: &World, kind: &str) -> String {
@@ -81,18 +81,18 @@ fn arguments(pod: &Value) -> String {
 
 #[test]
 fn a_following_cluster_is_ready_at_once_and_caught_up_later() {
-    let mut world = born(FOLLOW);
+    let mut world = running_world(FOLLOW);
     let conditions = ["Ready", "Progressing", "CaughtUp", "Restored"].map(|kind| condition(&world, kind));
     assert_eq!(conditions, ["True Forwarding", "False Settled", "False NoBridge", ""]);
     let problem = json!({"reason": "SourceUnreachable", "message": ""});
-    for (said, caught_up) in [
+    for (sent, caught_up) in [
         (json!({"phase": "Copying"}), "False Copying"),
         (json!({"phase": "Following"}), "False Lagging"),
         (json!({"phase": "Following", "lagMs": 1_001}), "False Lagging"),
         (json!({"phase": "Following", "lagMs": 1_000}), "True Following"),
         (json!({"phase": "Following", "lagMs": 1, "problem": problem}), "False SourceUnreachable"),
     ] {
-        report(&mut world, said);
+        report(&mut world, sent);
         assert_eq!(condition(&world, "CaughtUp"), caught_up);
     }
     assert_eq!(condition(&world, "Degraded"), "True SourceUnreachable");
@@ -100,7 +100,7 @@ fn a_following_cluster_is_ready_at_once_and_caught_up_later() {
 
 #[test]
 fn a_cluster_is_not_caught_up_before_clients_can_use_it() {
-    let mut world = unborn(FOLLOW);
+    let mut world = new_world(FOLLOW);
     for _ in 0..60 {
         report(&mut world, json!({"phase": "Following", "lagMs": 1}));
         assert_eq!(condition(&world, "CaughtUp"), condition(&world, "Ready").replace("Forwarding", "Following"));
@@ -109,23 +109,23 @@ fn a_cluster_is_not_caught_up_before_clients_can_use_it() {
 
 #[test]
 fn the_status_does_not_change_with_each_report() {
-    let mut world = born(FOLLOW);
+    let mut world = running_world(FOLLOW);
     let reports: [fn(u64) -> Value; 3] = [
         |n| json!({"phase": "Copying", "bytesDone": 5_000 + n, "bytesTotal": 10_000}),
         |n| json!({"phase": "Copying", "keysDone": 5_000 + n}),
         |n| json!({"phase": "Following", "lagMs": n, "verification": {"equal": 5_000 + n}}),
     ];
-    for (said, progress) in reports.into_iter().zip(["50%", "5000 keys so far", ""]) {
-        report(&mut world, said(0));
+    for (report_of, progress) in reports.into_iter().zip(["50%", "5000 keys so far", ""]) {
+        report(&mut world, report_of(0));
         let before = world.cluster.status.clone();
-        report(&mut world, said(100));
+        report(&mut world, report_of(100));
         assert_eq!((&world.cluster.status, &*status(&world).progress), (&before, progress));
     }
 }
 
 #[test]
 fn requests_reach_the_ring_without_replacing_a_member_or_the_bridge() {
-    let mut world = born(FOLLOW);
+    let mut world = running_world(FOLLOW);
     let before = (members(&world), job(&world));
     let annotations = [(names::ANNOTATION_VERIFY, "1"), (names::ANNOTATION_ACCEPT_EMPTY, "id")];
     world.cluster.metadata.annotations = Some(annotations.map(|(key, value)| (key.into(), value.into())).into());
@@ -144,7 +144,7 @@ fn requests_reach_the_ring_without_replacing_a_member_or_the_bridge() {
 
 #[test]
 fn a_wrong_url_and_secret_can_be_corrected() {
-    let mut world = born(FOLLOW);
+    let mut world = running_world(FOLLOW);
     let before = job(&world);
     report(&mut world, json!({"phase": "Following", "lagMs": 1}));
     edit(&mut world, |follow| follow.url = "redis://right".to_owned());
@@ -158,17 +158,17 @@ fn a_wrong_url_and_secret_can_be_corrected() {
 
 #[test]
 fn removing_follow_too_early_changes_nothing() {
-    let mut world = born(FOLLOW);
+    let mut world = running_world(FOLLOW);
     let before = (members(&world), following(&world).cloned());
     world.cluster.spec.follow = None;
-    turns(&mut world, 60);
+    run_turns(&mut world, 60);
     assert_eq!((members(&world), following(&world).cloned()), before);
     assert_eq!((&*condition(&world, "Progressing"), job(&world)), ("False FollowRemoved", json!("FollowRemoved")));
 }
 
 #[test]
 fn after_the_cut_over_the_bridge_stays_with_its_source_until_follow_is_removed() {
-    let mut world = born(FOLLOW);
+    let mut world = running_world(FOLLOW);
     let before = job(&world);
     cut_over(&mut world);
     edit(&mut world, |it| (it.serve, it.url) = (Serve::Source, "redis://other".to_owned()));
@@ -183,7 +183,7 @@ fn after_the_cut_over_the_bridge_stays_with_its_source_until_follow_is_removed()
 
 #[test]
 fn a_new_ring_follows_again_only_before_the_cut_over() {
-    let mut world = born(FOLLOW);
+    let mut world = running_world(FOLLOW);
     lose_ring(&mut world);
     assert_eq!(following(&world).unwrap().stage, FollowStage::Forwarding);
     cut_over(&mut world);
@@ -195,9 +195,9 @@ fn a_new_ring_follows_again_only_before_the_cut_over() {
 }
 
 #[test]
-fn no_ring_is_formed_after_one_that_may_have_cut_over_unseen() {
+fn no_ring_is_formed_if_the_lost_one_may_have_cut_over_unobserved() {
     for loses_status in [false, true] {
-        let mut world = born(FOLLOW);
+        let mut world = running_world(FOLLOW);
         cut_over(&mut world);
         world.cluster.spec.follow.as_mut().unwrap().serve = Serve::Source;
         world.cluster.status.take_if(|_| loses_status);
@@ -208,7 +208,7 @@ fn no_ring_is_formed_after_one_that_may_have_cut_over_unseen() {
 
 #[test]
 fn survivors_that_missed_the_cut_over_do_not_forward_after_a_recovery() {
-    let mut world = born(FOLLOW);
+    let mut world = running_world(FOLLOW);
     for node in ["node1", "node3"] {
         world.members_on(node).into_iter().for_each(|id| world.kill_pod(id));
         world.remove_node(node);
@@ -217,9 +217,9 @@ fn survivors_that_missed_the_cut_over_do_not_forward_after_a_recovery() {
     observed.statuses.values_mut().for_each(|status| status.generation = Generation(2));
     for (stage, forwards) in [(Stage::Forwarding, true), (Stage::Serving, false)] {
         observed.cluster.status.as_mut().unwrap().follow.as_mut().unwrap().stage = stage;
-        let next = |births: &[_]| recover(&observed, births, Some(StaleCopies::Keep), world.now).unwrap().next;
-        let RecoveryStep::RecordBirth(birth) = next(&[]) else { panic!("{:?}", next(&[])) };
-        let RecoveryStep::Succeed { succession, .. } = next(&[birth]) else { panic!("{:?}", next(&[birth])) };
+        let next = |records: &[_]| recover(&observed, records, Some(StaleCopies::Keep), world.now).unwrap().next;
+        let RecoveryStep::RecordBootstrap(record) = next(&[]) else { panic!("{:?}", next(&[])) };
+        let RecoveryStep::Succeed { succession, .. } = next(&[record]) else { panic!("{:?}", next(&[record])) };
         let settings = succession.former.settings;
         assert_eq!((settings.following.is_some(), settings.restoring.is_some()), (forwards, forwards));
     }
@@ -228,9 +228,9 @@ fn survivors_that_missed_the_cut_over_do_not_forward_after_a_recovery() {
 #[test]
 fn founders_that_are_too_old_form_no_ring() {
     for fields in [FOLLOW, "restoreFrom: {url: 'memcached://old'}"] {
-        let mut world = unborn(fields);
+        let mut world = new_world(fields);
         world.level = FeatureLevel(11);
-        turns(&mut world, 60);
+        run_turns(&mut world, 60);
         assert_eq!((&world.ring, &*condition(&world, "Progressing")), (&None, "False MembersTooOld"));
     }
 }
@@ -246,14 +246,14 @@ fn a_wrong_spec_is_refused_without_repeating_a_password() {
         ("follow: {url: 'redis://old'}, restoreFrom: {url: 's3://b/p'}", "spec.follow"),
         ("sentinel: {name: 'my master'}", "spec.sentinel.name"),
     ] {
-        let problems = Spec::of(&unborn(fields).cluster, "image").unwrap_err();
+        let problems = Spec::of(&new_world(fields).cluster, "image").unwrap_err();
         assert!(problems[0].field == field && !problems[0].why.contains("hunter2"), "{problems:?}");
     }
 }
 
 #[test]
 fn the_bridge_has_a_spool_and_the_secret_but_no_deadline() {
-    let job = job(&born(FOLLOW));
+    let job = job(&running_world(FOLLOW));
     let (template, end) = (&job["spec"]["template"], "--spool-dir=/spool --secret-dir=/etc/ringmaster/source");
     assert!(arguments(&template["spec"]).ends_with(&format!("restore --url=redis://old --skip-keys=$$$$* {end}")));
     assert_eq!(template["spec"]["volumes"][1], json!({"name": "spool", "emptyDir": {}}));
@@ -264,8 +264,9 @@ fn the_bridge_has_a_spool_and_the_secret_but_no_deadline() {
 
 #[test]
 fn an_import_from_a_server_shows_progress_keeps_its_warnings_and_gets_no_s3_credentials() {
-    let mut world =
-        born("restoreFrom: {url: 'memcached://old', maxTtlSeconds: 60}, backup: {to: 's3://b', secretName: s3}");
+    let mut world = running_world(
+        "restoreFrom: {url: 'memcached://old', maxTtlSeconds: 60}, backup: {to: 's3://b', secretName: s3}",
+    );
     let pod = &job(&world)["spec"]["template"]["spec"];
     assert!(arguments(pod).contains("--max-ttl-seconds=60") && !pod.to_string().contains("\"s3\""), "{pod}");
     report(&mut world, json!({"keysDone": 1, "keysTotal": 4, "warnings": ["A key was dropped."]}));
@@ -277,7 +278,7 @@ fn an_import_from_a_server_shows_progress_keeps_its_warnings_and_gets_no_s3_cred
 #[test]
 fn members_with_data_get_the_secret_and_announce_the_service_to_sentinel_clients() {
     for (cluster_mode, port) in [(true, 6378), (false, 6379)] {
-        let world = unborn(&format!("{FOLLOW}, sentinel: {{name: mymaster}}, clusterMode: {cluster_mode}"));
+        let world = new_world(&format!("{FOLLOW}, sentinel: {{name: mymaster}}, clusterMode: {cluster_mode}"));
         let spec = Spec::of(&world.cluster, "image").unwrap();
         let set = |shard| json!(build::stateful_set(&spec, &NewMember::anywhere(MemberId(1), shard, Generation(1))));
         let [copy, witness] = [Some(ShardId(0)), None].map(|shard| set(shard)["spec"].to_string());
@@ -293,7 +294,7 @@ fn members_with_data_get_the_secret_and_announce_the_service_to_sentinel_clients
 
 #[test]
 fn scheduled_backups_start_with_the_cut_over() {
-    let mut world = born(&format!("{FOLLOW}, backup: {{to: 's3://b', schedule: '0 3 * * *'}}"));
+    let mut world = running_world(&format!("{FOLLOW}, backup: {{to: 's3://b', schedule: '0 3 * * *'}}"));
     world.cluster.metadata.creation_timestamp = serde_json::from_value(json!("2020-01-01T00:00:00Z")).unwrap();
     let (schedule, at) =
         (Schedule::of(&world.cluster, world.now).unwrap().unwrap(), "2027-01-16T03:00:00Z".parse().unwrap());
@@ -302,6 +303,6 @@ fn scheduled_backups_start_with_the_cut_over() {
     };
     assert_eq!(due(&world), (false, None));
     cut_over(&mut world);
-    turns(&mut world, 1);
+    run_turns(&mut world, 1);
     assert_eq!(due(&world), (true, Some(at.as_second() + 3_600)));
 }

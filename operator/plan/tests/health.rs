@@ -11,7 +11,7 @@ fn new_world() -> World {
     World::new(serde_yaml::from_str("{shards: 1, copies: 2}").unwrap(), &nodes)
 }
 
-fn settled() -> World {
+fn settled_world() -> World {
     let mut world = new_world();
     world.settle(60);
     world
@@ -55,7 +55,7 @@ fn naming_the_secret_of_a_generated_password_replaces_no_member() {
 
 #[test]
 fn an_invalid_spec_and_a_rollback_stall_until_the_spec_is_fixed() {
-    let mut world = settled();
+    let mut world = settled_world();
     for fields in
         ["auth: {generatePassword: true, passwordSecret: {name: a}}", "backup: {to: 's3://b', schedule: never}"]
     {
@@ -66,9 +66,9 @@ fn an_invalid_spec_and_a_rollback_stall_until_the_spec_is_fixed() {
 }
 
 #[test]
-fn a_problem_that_may_pass_stalls_only_after_the_deadline() {
+fn a_possibly_transient_problem_stalls_only_after_the_deadline() {
     let fields = "placement: {nodeSelector: {pool: missing}}";
-    for mut world in [new_world(), settled()] {
+    for mut world in [new_world(), settled_world()] {
         assert_eq!(states(&mut world, fields, 500), ["Reconciling"]);
         assert_eq!(states(&mut world, fields, 300), ["Reconciling", "Stalled Unschedulable"]);
         assert_eq!(states(&mut world, "", 200), ["Reconciling", "Healthy"]);
@@ -78,13 +78,13 @@ fn a_problem_that_may_pass_stalls_only_after_the_deadline() {
 #[test]
 fn a_paused_cluster_is_healthy_only_if_it_serves() {
     let fields = "threads: 2, maintenance: {paused: true}";
-    assert_eq!(states(&mut settled(), fields, 3), ["Healthy"]);
+    assert_eq!(states(&mut settled_world(), fields, 3), ["Healthy"]);
     assert_eq!(states(&mut new_world(), fields, 3), ["Reconciling"]);
 }
 
 #[test]
-fn silent_voters_are_reported_while_the_shards_still_serve() {
-    let world = settled();
+fn unresponsive_voters_are_reported_while_the_shards_still_serve() {
+    let world = settled_world();
     let mut observed = world.observed();
     observed.statuses.retain(|id, _| world.ring.as_ref().unwrap().is_primary(*id));
     let status = ringmaster_plan::plan(&observed, world.now).status;
@@ -95,10 +95,10 @@ fn silent_voters_are_reported_while_the_shards_still_serve() {
 #[test]
 fn a_backup_is_healthy_only_once_it_is_complete() {
     let backup = CacheBackup::new("now", serde_yaml::from_str("{cluster: sessions}").unwrap());
-    let holding = [BackupPhase::Running, BackupPhase::Failed, BackupPhase::Completed].map(|phase| {
+    let true_conditions = [BackupPhase::Running, BackupPhase::Failed, BackupPhase::Completed].map(|phase| {
         let why = Blocker { reason: String::new(), message: String::new() };
         let conditions = backups::status(&backup, phase, why, Timestamp::UNIX_EPOCH).conditions;
         conditions.into_iter().filter(|it| it.status == "True").map(|it| it.type_).collect::<String>()
     });
-    assert_eq!(holding, ["Reconciling", "Stalled", "Complete"]);
+    assert_eq!(true_conditions, ["Reconciling", "Stalled", "Complete"]);
 }

@@ -17,15 +17,15 @@ const PAIR: &str = "{shards: 1, copies: 2, maintenance: {canarySeconds: 3}}";
 fn settled_on(nodes: &[(&str, &str)], spec: &str) -> World {
     let mut world = World::new(serde_yaml::from_str(spec).unwrap(), nodes);
     world.settle(100);
-    pass(&mut world, 12);
+    run_turns(&mut world, 12);
     world
 }
 
-fn settled(spec: &str) -> World {
+fn settled_world(spec: &str) -> World {
     settled_on(&NODES, spec)
 }
 
-fn pass(world: &mut World, turns: u32) {
+fn run_turns(world: &mut World, turns: u32) {
     (0..turns).for_each(|_| drop(world.turn(|| true)));
 }
 
@@ -39,20 +39,20 @@ fn condition(world: &World, kind: &str) -> String {
     format!("{} {}: {}", found.status, found.reason, found.message)
 }
 
-fn assert_whole(world: &World) {
+fn assert_intact(world: &World) {
     let log = world.log.join("\n");
     assert!(condition(world, "DataLost").starts_with("False"), "{}\n{log}", condition(world, "DataLost"));
     assert!(
         condition(world, "Redundant").starts_with("True") && condition(world, "Ready").starts_with("True"),
         "{log}"
     );
-    assert_eq!(world.formed, 1, "{log}");
+    assert_eq!(world.rings_formed, 1, "{log}");
 }
 
 #[test]
-fn a_scaled_and_an_orphaned_stateful_set_are_put_right_without_a_replacement() {
-    let mut world = settled(PAIR);
-    world.scale_set(MemberId(1), 2);
+fn a_scaled_and_an_orphaned_stateful_set_are_repaired_without_a_replacement() {
+    let mut world = settled_world(PAIR);
+    world.scale_stateful_set(MemberId(1), 2);
     world.orphan(MemberId(2));
     world.settle(5);
     assert!(world.workloads.values().all(|workload| workload.set.as_ref().is_some_and(|set| !set.is_scaled)));
@@ -63,10 +63,10 @@ fn a_scaled_and_an_orphaned_stateful_set_are_put_right_without_a_replacement() {
 #[test]
 fn all_pods_deleted_under_a_full_quota_keep_the_data() {
     for (shards, copies) in [(1, 2), (1, 3), (3, 2), (2, 2)] {
-        let mut world = settled(&format!("{{shards: {shards}, copies: {copies}}}"));
+        let mut world = settled_world(&format!("{{shards: {shards}, copies: {copies}}}"));
         world.fill_quota();
         members(&world).into_iter().for_each(|id| world.delete_pod(id));
-        pass(&mut world, 20);
+        run_turns(&mut world, 20);
         assert!(
             condition(&world, "Progressing").contains("is killed at 2027-"),
             "{}",
@@ -74,30 +74,30 @@ fn all_pods_deleted_under_a_full_quota_keep_the_data() {
         );
         assert_eq!(world.fewest_copies, copies, "a copy was given up before the quota had its time");
         world.settle(900);
-        assert_whole(&world);
+        assert_intact(&world);
     }
 }
 
 #[test]
-fn the_copy_that_would_live_longest_is_not_given_up() {
-    let mut world = settled(PAIR);
+fn the_copy_with_the_longest_remaining_grace_period_is_not_stopped() {
+    let mut world = settled_world(PAIR);
     world.fill_quota();
     world.delete_pod(MemberId(2));
-    pass(&mut world, 320);
+    run_turns(&mut world, 320);
     let now = world.now;
     world.workloads.get_mut(&MemberId(1)).unwrap().pod.as_mut().unwrap().delete_within(30, now);
-    pass(&mut world, 5);
+    run_turns(&mut world, 5);
     assert!(!world.log.iter().any(|line| line.contains("Stopping sessions-2")), "{}", world.log.join("\n"));
     world.settle(900);
-    assert_whole(&world);
+    assert_intact(&world);
 }
 
 #[test]
 fn one_deleted_pod_waits_for_its_spare_as_long_as_it_can() {
-    let mut world = settled(PAIR);
+    let mut world = settled_world(PAIR);
     world.fill_quota();
     world.delete_pod(MemberId(2));
-    pass(&mut world, 500);
+    run_turns(&mut world, 500);
     world.quota = usize::MAX;
     world.settle(60);
     assert_eq!(world.fewest_copies, 2);
@@ -110,16 +110,16 @@ fn a_rolling_update_without_room_waits_and_suggests_the_field_that_lets_it_finis
         "{shards: 3, copies: 2, maintenance: {canarySeconds: 3}}",
         "{shards: 1, copies: 2, storage: {type: Volume}, maintenance: {canarySeconds: 3}}",
     ] {
-        let mut world = settled(spec);
+        let mut world = settled_world(spec);
         let before = members(&world);
         world.fill_quota();
         world.cluster.spec.image = "ringmaster-node:2".to_owned();
-        pass(&mut world, 100);
+        run_turns(&mut world, 100);
         assert!(condition(&world, "Progressing").contains("maintenance.onNoRoom: ReplaceInPlace"), "{spec}");
         assert_eq!(world.fewest_copies, 2);
         world.cluster.spec.maintenance.on_no_room = Some(OnNoRoom::ReplaceInPlace);
         world.settle(1_500);
-        assert_whole(&world);
+        assert_intact(&world);
         assert_eq!((world.images(), world.fewest_copies), (BTreeSet::from(["ringmaster-node:2"]), 1));
         assert!(members(&world).iter().all(|id| !before.contains(id)));
     }
@@ -127,42 +127,42 @@ fn a_rolling_update_without_room_waits_and_suggests_the_field_that_lets_it_finis
 
 #[test]
 fn a_primary_that_cannot_sync_its_spare_hands_over_first() {
-    let mut world = settled(PAIR);
+    let mut world = settled_world(PAIR);
     let primary = world.ring.as_ref().unwrap().shards[&ShardId(0)].primary.member;
     world.blocks_syncs = Some(primary);
     world.delete_pod(primary);
     world.settle(60);
     assert!(!members(&world).contains(&primary) && world.fewest_copies == 2);
-    assert_whole(&world);
+    assert_intact(&world);
 }
 
 #[test]
 fn a_bad_image_is_rolled_back_in_place() {
-    let mut world = settled("{shards: 1, copies: 2, maintenance: {onNoRoom: ReplaceInPlace}}");
+    let mut world = settled_world("{shards: 1, copies: 2, maintenance: {onNoRoom: ReplaceInPlace}}");
     world.fill_quota();
     world.cluster.spec.image = "bad".to_owned();
-    pass(&mut world, 500);
-    assert_whole(&world);
+    run_turns(&mut world, 500);
+    assert_intact(&world);
     assert!(condition(&world, "Progressing").starts_with("False RollAborted"));
 }
 
 #[test]
 fn full_nodes_are_drained_one_after_another_with_replacement_in_place() {
     let mut world = settled_on(&NODES[..3], "{shards: 1, copies: 2, maintenance: {onNoRoom: ReplaceInPlace}}");
-    world.room = 1;
+    world.pods_per_node = 1;
     for (node, _) in &NODES[..3] {
         world.drain(node, 400);
         world.cordon(node, false);
         world.settle(900);
     }
-    assert_whole(&world);
+    assert_intact(&world);
 }
 
 #[test]
 fn a_spec_that_no_node_satisfies_costs_no_copy() {
-    let mut world = settled("{shards: 1, copies: 2, maintenance: {onNoRoom: ReplaceInPlace}}");
+    let mut world = settled_world("{shards: 1, copies: 2, maintenance: {onNoRoom: ReplaceInPlace}}");
     world.cluster.spec.placement.node_selector.insert("pool".to_owned(), "mistyped".to_owned());
-    pass(&mut world, 400);
+    run_turns(&mut world, 400);
     assert_eq!(world.fewest_copies, 2);
 }
 
@@ -171,71 +171,71 @@ fn a_new_priority_class_preempts_no_member() {
     for (before, after) in [("", "high"), ("low", ""), ("high", "low"), ("deleted", "high")] {
         let spec = format!("{{shards: 1, copies: 1, pod: {{priorityClassName: '{before}'}}}}");
         let mut world = settled_on(&NODES[..1], &spec);
-        world.room = 1;
+        world.pods_per_node = 1;
         after.clone_into(&mut world.cluster.spec.pod.priority_class_name);
-        pass(&mut world, 700);
+        run_turns(&mut world, 700);
         assert!(condition(&world, "Progressing").contains("make room for one more pod"), "{before} to {after}");
-        world.room = 2;
+        world.pods_per_node = 2;
         world.settle(100);
-        assert_whole(&world);
+        assert_intact(&world);
         assert_eq!((world.preempted, members(&world).contains(&MemberId(1))), (0, false));
     }
 }
 
 #[test]
 fn a_pair_that_lost_both_copies_starts_empty_although_its_witness_survives() {
-    let mut world = settled(PAIR);
+    let mut world = settled_world(PAIR);
     [1, 2].into_iter().for_each(|id| world.kill_pod(MemberId(id)));
-    pass(&mut world, 3);
+    run_turns(&mut world, 3);
     assert!(condition(&world, "DataLost").starts_with("True"));
     assert!(!condition(&world, "Degraded").contains("--force"));
-    pass(&mut world, 5);
+    run_turns(&mut world, 5);
     // A witness that was the ring's leader still reports itself as the leader.
     let mut observed = world.observed();
     observed.statuses.values_mut().for_each(|status| status.ring_leader = Some(MemberId(3)));
     let later = plan(&observed, world.now + SignedDuration::from_secs(10));
-    assert!(later.steps.iter().any(|note| matches!(note.step, Step::CreateIdentity(_))), "{:?}", later.steps);
+    assert!(later.steps.iter().any(|planned| matches!(planned.step, Step::CreateIdentity(_))), "{:?}", later.steps);
     world.settle(150);
     assert!(condition(&world, "Ready").starts_with("True") && condition(&world, "DataLost").starts_with("True"));
-    assert_eq!((world.formed, world.workloads.len()), (2, 3));
+    assert_eq!((world.rings_formed, world.workloads.len()), (2, 3));
 }
 
 #[test]
 fn no_ring_starts_empty_while_a_copy_may_be_left_or_the_user_wants_to_wait() {
-    let mut world = settled(PAIR);
+    let mut world = settled_world(PAIR);
     world.kill_pod(MemberId(1));
     let node = world.node_of(MemberId(2)).unwrap().to_owned();
     world.lose_node(&node);
-    pass(&mut world, 400);
-    assert_eq!(world.formed, 1);
+    run_turns(&mut world, 400);
+    assert_eq!(world.rings_formed, 1);
     assert!(condition(&world, "DataLost").starts_with("False") && !condition(&world, "Degraded").contains("--force"));
 
-    let mut world = settled("{shards: 1, copies: 2, consistency: {onDataLoss: Wait}}");
+    let mut world = settled_world("{shards: 1, copies: 2, consistency: {onDataLoss: Wait}}");
     [1, 2].into_iter().for_each(|id| world.kill_pod(MemberId(id)));
-    pass(&mut world, 400);
-    assert_eq!(world.formed, 1);
+    run_turns(&mut world, 400);
+    assert_eq!(world.rings_formed, 1);
     assert!(condition(&world, "Progressing").starts_with("False EveryCopyLost"));
 }
 
 #[test]
 fn a_new_cluster_adopts_the_volumes_of_a_deleted_one_and_so_does_the_next() {
-    let mut world = settled("{shards: 2, copies: 2, storage: {type: Volume, sync: always}}");
+    let mut world = settled_world("{shards: 2, copies: 2, storage: {type: Volume, sync: always}}");
     let before = members(&world);
     for _ in 0..2 {
         world.delete_and_adopt();
         world.settle(200);
-        assert_whole(&world);
+        assert_intact(&world);
         assert_eq!(members(&world), before);
-        assert!(world.storage.claims.values().flatten().all(|claim| !claim.is_retained && !claim.deleting));
+        assert!(world.storage.pvcs.values().flatten().all(|claim| !claim.is_retained && !claim.deleting));
     }
 }
 
 #[test]
 fn a_cluster_with_fewer_shards_than_its_volumes_does_not_adopt_them() {
-    let mut world = settled("{shards: 2, copies: 1, storage: {type: Volume}}");
+    let mut world = settled_world("{shards: 2, copies: 1, storage: {type: Volume}}");
     world.delete_and_adopt();
     world.cluster.spec.shards = 1;
-    pass(&mut world, 5);
+    run_turns(&mut world, 5);
     assert!(world.identity.is_none() && condition(&world, "Progressing").contains("shards: 2"));
 }
 
@@ -243,35 +243,36 @@ fn a_cluster_with_fewer_shards_than_its_volumes_does_not_adopt_them() {
 fn a_cluster_that_finds_no_volumes_to_adopt_does_not_start_empty() {
     let spec = "{shards: 1, copies: 2, storage: {type: Volume}, adoptVolumesOf: 00000000-0000-4000-8000-000000000009}";
     let mut world = World::new(serde_yaml::from_str(spec).unwrap(), &NODES);
-    world.surroundings.volumes_of_namesakes.insert("the-right-uid".to_owned(), 3);
-    pass(&mut world, 10);
+    world.environment.retained_volumes.insert("the-right-uid".to_owned(), 3);
+    run_turns(&mut world, 10);
     assert!(world.identity.is_none() && condition(&world, "Stalled").contains("`adoptVolumesOf: the-right-uid`"));
 }
 
 #[test]
-fn a_deleted_birth_record_does_not_cost_the_volumes() {
-    let mut world = settled("{shards: 1, copies: 2, storage: {type: Volume, sync: always}}");
+fn a_deleted_bootstrap_record_does_not_lose_the_volumes() {
+    let mut world = settled_world("{shards: 1, copies: 2, storage: {type: Volume, sync: always}}");
     members(&world).into_iter().for_each(|id| world.kill_pod(id));
     world.workloads.clear();
-    world.birth = None;
+    world.bootstrap = None;
     world.settle(200);
-    assert_whole(&world);
+    assert_intact(&world);
     assert_eq!(members(&world), [1, 2, 3].map(MemberId));
 }
 
 #[test]
-fn budgets_admit_no_eviction_while_the_operator_makes_no_spares() {
-    let mut world = settled("{shards: 1, copies: 2, maintenance: {onCordon: Ignore}}");
+fn pdbs_block_evictions_while_the_operator_creates_no_spares() {
+    let mut world = settled_world("{shards: 1, copies: 2, maintenance: {onCordon: Ignore}}");
     let open = plan(&world.observed(), world.now);
-    let (spec, guards) = open.asked.as_ref().unwrap();
-    let closed =
-        build::budgets(spec, guards).into_iter().map(|it| build::closed_budget(&it, world.ring.as_ref().unwrap()));
+    let (spec, targets) = open.desired.as_ref().unwrap();
+    let closed = build::pdbs(spec, targets)
+        .into_iter()
+        .map(|it| build::block_evictions_patch(&it, world.ring.as_ref().unwrap()));
     assert_eq!(closed.map(|patch| patch.unwrap()["spec"]["minAvailable"].clone()).collect::<Vec<_>>(), [2, 1]);
     world.cluster.spec.maintenance.paused = true;
     let paused = plan(&world.observed(), world.now);
     (world.cluster.spec.maintenance.paused, world.cluster.spec.copies) = (false, 0);
     let invalid = plan(&world.observed(), world.now);
-    assert_eq!([open, paused, invalid].map(|plan| plan.closes_budgets), [false, true, true]);
+    assert_eq!([open, paused, invalid].map(|plan| plan.blocks_evictions), [false, true, true]);
 }
 
 /// An action of a careless administrator.
@@ -287,7 +288,7 @@ enum Mistake {
     Image(u8),
     AllowInPlace,
     WipeStatus,
-    Pass(u8),
+    Wait(u8),
 }
 
 fn mistake() -> impl Strategy<Value = Mistake> {
@@ -302,15 +303,15 @@ fn mistake() -> impl Strategy<Value = Mistake> {
         (1..3_u8).prop_map(Mistake::Image),
         Just(Mistake::AllowInPlace),
         Just(Mistake::WipeStatus),
-        (1..60_u8).prop_map(Mistake::Pass),
+        (1..60_u8).prop_map(Mistake::Wait),
     ]
 }
 
-fn commit(world: &mut World, mistake: &Mistake) {
+fn apply_mistake(world: &mut World, mistake: &Mistake) {
     let all = members(world);
     let nth = |nth: &usize| all[nth % all.len()];
     match mistake {
-        Mistake::Scale(member, replicas) => world.scale_set(nth(member), *replicas),
+        Mistake::Scale(member, replicas) => world.scale_stateful_set(nth(member), *replicas),
         Mistake::Orphan(member) => world.orphan(nth(member)),
         Mistake::DeletePod(member) => world.delete_pod(nth(member)),
         Mistake::DeleteShard(shard) => {
@@ -325,7 +326,7 @@ fn commit(world: &mut World, mistake: &Mistake) {
         Mistake::Image(version) => world.cluster.spec.image = format!("ringmaster-node:{version}"),
         Mistake::AllowInPlace => world.cluster.spec.maintenance.on_no_room = Some(OnNoRoom::ReplaceInPlace),
         Mistake::WipeStatus => world.cluster.status = None,
-        Mistake::Pass(turns) => pass(world, (*turns).into()),
+        Mistake::Wait(turns) => run_turns(world, (*turns).into()),
     }
 }
 
@@ -338,12 +339,12 @@ proptest! {
         (shards, copies) in prop::sample::select(&[(1, 2), (1, 3), (2, 2)][..]),
         mistakes in prop::collection::vec(mistake(), 1..9),
     ) {
-        let mut world = settled(&format!("{{shards: {shards}, copies: {copies}, maintenance: {{canarySeconds: 3}}}}"));
-        mistakes.iter().for_each(|mistake| commit(&mut world, mistake));
+        let mut world = settled_world(&format!("{{shards: {shards}, copies: {copies}, maintenance: {{canarySeconds: 3}}}}"));
+        mistakes.iter().for_each(|mistake| apply_mistake(&mut world, mistake));
         (0..650).take_while(|_| world.turn(|| true).busy).count();
         world.quota = usize::MAX;
         world.settle(1_500);
-        assert_whole(&world);
+        assert_intact(&world);
         prop_assert!(world.workloads.values().all(|workload| workload.set.as_ref().is_some_and(|set| !set.is_scaled)));
     }
 }

@@ -2,7 +2,7 @@
 
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use ringmaster_plan::crd::CacheCluster;
-use ringmaster_plan::{Guards, NewMember, Spec, build, names};
+use ringmaster_plan::{NewMember, PdbTargets, Spec, build, names};
 use ringmaster_ring::{
     Address, BootId, ClusterUuid, Feature, FeatureLevel, Formation, FoundingMember, Generation, MemberId, Placement,
     Presence, Ring, Settings, ShardId, SlotRange, VoterId,
@@ -16,8 +16,8 @@ fn spec(yaml: &str) -> Spec {
     Spec::of(&cluster, "ringmaster-node:1").unwrap()
 }
 
-fn guards(shards: u16, witness: bool) -> Guards {
-    Guards { copies: 2, shards: (0..shards).map(ShardId).collect(), empty_shards: Vec::new(), witness }
+fn pdb_targets(shards: u16, witness: bool) -> PdbTargets {
+    PdbTargets { copies: 2, shards: (0..shards).map(ShardId).collect(), empty_shards: Vec::new(), witness }
 }
 
 fn ring_of_one() -> Ring {
@@ -55,11 +55,11 @@ fn stateful_set(yaml: &str, shard: Option<u16>) -> Value {
 }
 
 #[test]
-fn there_is_one_budget_a_shard_and_none_by_role() {
-    let budgets = build::budgets(&spec("{shards: 3, copies: 2}"), &guards(3, false));
-    assert_eq!(budgets.len(), 3);
-    for (shard, budget) in budgets.iter().enumerate() {
-        let spec = serde_json::to_value(budget.spec.as_ref().unwrap()).unwrap();
+fn there_is_one_pdb_per_shard_and_none_per_role() {
+    let pdbs = build::pdbs(&spec("{shards: 3, copies: 2}"), &pdb_targets(3, false));
+    assert_eq!(pdbs.len(), 3);
+    for (shard, pdb) in pdbs.iter().enumerate() {
+        let spec = serde_json::to_value(pdb.spec.as_ref().unwrap()).unwrap();
         assert_eq!(spec["minAvailable"], json!(2));
         assert_eq!(spec["unhealthyPodEvictionPolicy"], json!("IfHealthyBudget"));
         assert_eq!(spec["selector"]["matchLabels"][names::LABEL_SHARD], json!(shard.to_string()));
@@ -69,16 +69,16 @@ fn there_is_one_budget_a_shard_and_none_by_role() {
 #[test]
 fn members_that_ignore_cordons_may_be_evicted_one_at_a_time() {
     let spec = spec("{shards: 1, copies: 2, maintenance: {onCordon: Ignore}}");
-    let budgets = build::budgets(&spec, &guards(1, true));
-    let ready: Vec<_> = budgets.into_iter().map(|budget| budget.spec.unwrap().min_available.unwrap()).collect();
+    let pdbs = build::pdbs(&spec, &pdb_targets(1, true));
+    let ready: Vec<_> = pdbs.into_iter().map(|pdb| pdb.spec.unwrap().min_available.unwrap()).collect();
     assert_eq!(ready, [IntOrString::Int(1), IntOrString::Int(0)]);
 }
 
 #[test]
-fn a_budget_selects_the_pods_of_its_shard() {
-    let budgets = build::budgets(&spec("{shards: 1, copies: 2}"), &guards(1, true));
-    for (budget, shard) in budgets.iter().zip([Some(0), None]) {
-        let selector = budget.spec.as_ref().unwrap().selector.as_ref().unwrap().match_labels.as_ref().unwrap();
+fn a_pdb_selects_the_pods_of_its_shard() {
+    let pdbs = build::pdbs(&spec("{shards: 1, copies: 2}"), &pdb_targets(1, true));
+    for (pdb, shard) in pdbs.iter().zip([Some(0), None]) {
+        let selector = pdb.spec.as_ref().unwrap().selector.as_ref().unwrap().match_labels.as_ref().unwrap();
         let set = build::stateful_set(&spec("{shards: 1, copies: 2}"), &new_member(shard));
         let labels = set.spec.unwrap().template.metadata.unwrap().labels.unwrap();
         assert!(selector.iter().all(|(key, value)| labels.get(key) == Some(value)), "{selector:?} {labels:?}");
@@ -95,16 +95,16 @@ fn clients_reach_members_that_are_ready_and_members_reach_all() {
 }
 
 #[test]
-fn an_address_for_all_shards_is_made_once_every_member_knows_it() {
+fn the_proxy_service_is_created_once_every_member_supports_it() {
     let (level, former) = (Feature::HandoverForwarding.level(), Feature::Tls.level());
-    let made = |yaml: &str, level: FeatureLevel| {
+    let proxy_service = |yaml: &str, level: FeatureLevel| {
         let mut ring = ring_of_one();
         ring.feature_level = level;
-        build::outside(&spec(yaml), Some(&ring)).map(|service| serde_json::to_value(service).unwrap())
+        build::proxy_service(&spec(yaml), Some(&ring)).map(|service| serde_json::to_value(service).unwrap())
     };
-    assert_eq!(made("{shards: 3, copies: 2}", level), None);
-    assert_eq!(made("{shards: 3, copies: 2, expose: {}}", former), None);
-    let plain = made("{shards: 3, copies: 2, expose: {}}", level).unwrap();
+    assert_eq!(proxy_service("{shards: 3, copies: 2}", level), None);
+    assert_eq!(proxy_service("{shards: 3, copies: 2, expose: {}}", former), None);
+    let plain = proxy_service("{shards: 3, copies: 2, expose: {}}", level).unwrap();
     assert_eq!((&plain["metadata"]["name"], &plain["spec"]["type"]), (&json!("sessions-outside"), &json!("ClusterIP")));
     assert_eq!(
         (&plain["spec"]["ports"][0]["port"], &plain["spec"]["ports"][0]["targetPort"]),
@@ -112,12 +112,12 @@ fn an_address_for_all_shards_is_made_once_every_member_knows_it() {
     );
     assert_eq!(plain["spec"]["selector"][names::LABEL_HOLDS], json!(names::HOLDS_DATA));
     let balanced = "{shards: 3, copies: 2, expose: {type: LoadBalancer, annotations: {scheme: internal}}}";
-    let balanced = made(balanced, level).unwrap();
+    let balanced = proxy_service(balanced, level).unwrap();
     assert_eq!(balanced["spec"]["type"], json!("LoadBalancer"));
     assert_eq!(balanced["metadata"]["annotations"]["scheme"], json!("internal"));
     // This annotation changes with `spec.expose`, so the operator can detect that the user has removed an annotation.
-    let made_from = |service: &Value| service["metadata"]["annotations"]["ringmaster.dev/expose"].clone();
-    assert_ne!(made_from(&plain), made_from(&balanced));
+    let expose_hash = |service: &Value| service["metadata"]["annotations"]["ringmaster.dev/expose"].clone();
+    assert_ne!(expose_hash(&plain), expose_hash(&balanced));
     let ports = &stateful_set("{shards: 3, copies: 2}", Some(0))["spec"]["template"]["spec"]["containers"][0]["ports"];
     assert!(ports.as_array().unwrap().iter().any(|port| port["containerPort"] == json!(6378)), "{ports}");
 }
@@ -141,7 +141,7 @@ fn members_are_confined() {
 }
 
 #[test]
-fn a_member_that_was_asked_to_end_has_time_to_be_replaced() {
+fn a_terminating_member_has_time_to_be_replaced() {
     let pod = &stateful_set("{shards: 1, copies: 2}", Some(0))["spec"]["template"]["spec"];
     assert_eq!(pod["terminationGracePeriodSeconds"], json!(600));
 }
@@ -156,16 +156,18 @@ fn a_member_that_hangs_is_killed_soon() {
 
 /// Karpenter treats preferred anti-affinity as required, so six members that prefer separate nodes would get six nodes.
 #[test]
-fn members_share_nodes_that_are_made_for_them_and_no_node_has_most() {
-    let pod = |packs| {
-        let set = build::stateful_set(&spec("{shards: 3, copies: 2}"), &NewMember { packs, ..new_member(Some(0)) });
+fn members_share_autoprovisioned_nodes_but_are_still_spread() {
+    let pod = |may_share_node| {
+        let set =
+            build::stateful_set(&spec("{shards: 3, copies: 2}"), &NewMember { may_share_node, ..new_member(Some(0)) });
         serde_json::to_value(set).unwrap()["spec"]["template"]["spec"].clone()
     };
-    let apart = |packs: bool| {
-        let rules = &pod(packs)["affinity"]["podAntiAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"];
+    let anti_affinity_count = |may_share_node: bool| {
+        let rules =
+            &pod(may_share_node)["affinity"]["podAntiAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"];
         rules.as_array().unwrap().len()
     };
-    assert_eq!((apart(false), apart(true)), (2, 1));
+    assert_eq!((anti_affinity_count(false), anti_affinity_count(true)), (2, 1));
     let over_nodes = &pod(true)["topologySpreadConstraints"][1];
     assert_eq!((&over_nodes["topologyKey"], &over_nodes["maxSkew"]), (&json!("kubernetes.io/hostname"), &json!(2)));
 }
@@ -179,7 +181,7 @@ fn the_memory_limit_holds_the_data_and_the_named_buffers() {
 }
 
 #[test]
-fn a_member_requests_processor_time() {
+fn a_member_requests_cpu() {
     let requested = |resources: &str| {
         let set = stateful_set(&format!("{{shards: 1, copies: 2, resources: {resources}}}"), Some(0));
         set["spec"]["template"]["spec"]["containers"][0]["resources"]["requests"]["cpu"].clone()
@@ -219,24 +221,24 @@ fn the_password_comes_from_the_secret_that_the_user_names() {
 }
 
 #[test]
-fn amounts_are_taken_as_people_type_them() {
+fn quantities_may_be_written_as_plain_numbers() {
     let typed = "{shards: 1, copies: 2, memory: {max: 268435456}, resources: {requests: {cpu: 0.5}, limits: {cpu: 2}}}";
     let container = |yaml| stateful_set(yaml, Some(0))["spec"]["template"]["spec"]["containers"][0].clone();
-    let made = container(typed);
+    let built = container(typed);
     // The sum of the data, a quarter of the data, 64Mi for the log, and 128Mi each for clients and the program.
     assert_eq!(
-        made["resources"],
+        built["resources"],
         json!({"requests": {"cpu": "0.5", "memory": "640Mi"}, "limits": {"cpu": "2", "memory": "640Mi"}})
     );
     let memory = |container: &serde_json::Value| container["env"].as_array().unwrap().last().cloned().unwrap();
-    assert_eq!(memory(&made), json!({"name": "RINGMASTER_CLIENT_MEMORY", "value": "134217728"}));
+    assert_eq!(memory(&built), json!({"name": "RINGMASTER_CLIENT_MEMORY", "value": "134217728"}));
     let generous = container("{shards: 1, copies: 2, memory: {max: 256Mi, clients: 1Gi}}");
     assert_eq!(generous["resources"]["limits"]["memory"], json!("1536Mi"));
     assert_eq!(memory(&generous)["value"], json!("1073741824"));
 }
 
 #[test]
-fn a_policy_finds_the_labels_that_it_demands() {
+fn pod_labels_and_settings_that_a_policy_may_require_are_applied() {
     let set = stateful_set(
         "{shards: 1, copies: 2, pod: {labels: {team: shop}, annotations: {a: b}, priorityClassName: high, serviceAccountName: cache}}",
         Some(0),
@@ -253,7 +255,7 @@ fn a_policy_finds_the_labels_that_it_demands() {
 }
 
 #[test]
-fn a_specification_that_makes_no_sense_names_its_field() {
+fn an_invalid_spec_is_rejected_with_the_name_of_the_field() {
     for (yaml, field) in [
         ("{shards: 0, copies: 2}", "spec.shards"),
         ("{shards: 1, copies: 9}", "spec.copies"),
@@ -282,12 +284,12 @@ fn a_specification_that_makes_no_sense_names_its_field() {
 }
 
 #[test]
-fn a_spare_is_drawn_to_the_zone_that_it_keeps() {
+fn a_spare_prefers_its_assigned_zone() {
     let rules = "{nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: []}}}";
-    let affinity = |shuns: &[&str]| {
+    let affinity = |soft_avoid: &[&str]| {
         let new = NewMember {
             zone: Some("a".to_owned()),
-            shuns: shuns.iter().map(|node| (*node).to_owned()).collect(),
+            soft_avoid: soft_avoid.iter().map(|node| (*node).to_owned()).collect(),
             ..new_member(Some(0))
         };
         let set = build::stateful_set(&spec(&format!("{{shards: 1, copies: 2, placement: {rules}}}")), &new);
@@ -295,10 +297,10 @@ fn a_spare_is_drawn_to_the_zone_that_it_keeps() {
     };
     let in_zone =
         json!({"matchExpressions": [{"key": "topology.kubernetes.io/zone", "operator": "In", "values": ["a"]}]});
-    let draws = affinity(&[]);
-    assert!(draws["requiredDuringSchedulingIgnoredDuringExecution"].is_object(), "what the resource says stays");
+    let zone_only = affinity(&[]);
+    assert!(zone_only["requiredDuringSchedulingIgnoredDuringExecution"].is_object(), "what the resource says stays");
     let preferred = "preferredDuringSchedulingIgnoredDuringExecution";
-    assert_eq!(draws[preferred], json!([{"weight": 100, "preference": in_zone}]));
+    assert_eq!(zone_only[preferred], json!([{"weight": 100, "preference": in_zone}]));
     // If a previous spare was lost on a node, avoiding that node outweighs the zone preference.
     let elsewhere =
         json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "NotIn", "values": ["n1"]}]});
@@ -307,10 +309,10 @@ fn a_spare_is_drawn_to_the_zone_that_it_keeps() {
 }
 
 #[test]
-fn a_member_is_kept_from_nodes_that_it_would_have_to_leave_again() {
-    let terms = |rules: &str, avoids: &[&str]| {
-        let avoids = avoids.iter().map(|node| (*node).to_owned()).collect();
-        let new = NewMember { avoids, ..new_member(Some(0)) };
+fn a_member_is_kept_off_nodes_that_it_would_have_to_leave_again() {
+    let terms = |rules: &str, hard_avoid: &[&str]| {
+        let hard_avoid = hard_avoid.iter().map(|node| (*node).to_owned()).collect();
+        let new = NewMember { hard_avoid, ..new_member(Some(0)) };
         let set = build::stateful_set(&spec(&format!("{{shards: 1, copies: 2, placement: {rules}}}")), &new);
         let affinity = &serde_json::to_value(set).unwrap()["spec"]["template"]["spec"]["affinity"]["nodeAffinity"];
         affinity["requiredDuringSchedulingIgnoredDuringExecution"]["nodeSelectorTerms"].clone()
@@ -328,7 +330,7 @@ fn a_member_is_kept_from_nodes_that_it_would_have_to_leave_again() {
 }
 
 #[test]
-fn a_member_that_takes_long_to_copy_has_as_long_to_end() {
+fn the_grace_period_grows_with_the_time_that_a_full_sync_takes() {
     let grace = |yaml| stateful_set(yaml, Some(0))["spec"]["template"]["spec"]["terminationGracePeriodSeconds"].clone();
     assert_eq!(grace("{shards: 1, copies: 2}"), json!(600));
     let slow = "{shards: 1, copies: 2, memory: {max: 32Gi}, maintenance: {syncBytesPerSecond: 32Mi}}";
@@ -338,14 +340,14 @@ fn a_member_that_takes_long_to_copy_has_as_long_to_end() {
 /// See the rule in `build/stateful_set.rs`. `WRITE_GOLDEN=1` regenerates the golden files. Do that only if the images
 /// of every release can start with the new StatefulSet.
 #[test]
-fn an_image_of_any_release_is_started_as_the_first_was() {
+fn the_stateful_set_stays_compatible_with_the_images_of_every_release() {
     for (name, shard) in [("copy", Some(0)), ("witness", None)] {
-        let made = serde_yaml::to_string(&stateful_set("{shards: 1, copies: 2}", shard)).unwrap();
+        let rendered = serde_yaml::to_string(&stateful_set("{shards: 1, copies: 2}", shard)).unwrap();
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/{name}.yaml"));
         if std::env::var_os("WRITE_GOLDEN").is_some() {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-            std::fs::write(&path, &made).unwrap();
+            std::fs::write(&path, &rendered).unwrap();
         }
-        assert_eq!(std::fs::read_to_string(&path).unwrap_or_default(), made, "{name} is started otherwise now");
+        assert_eq!(std::fs::read_to_string(&path).unwrap_or_default(), rendered, "{name} is started otherwise now");
     }
 }

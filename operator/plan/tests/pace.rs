@@ -10,7 +10,7 @@ use crate::world::World;
 
 const NODES: [(&str, &str); 5] = [("n1", "a"), ("n2", "b"), ("n3", "c"), ("n4", "d"), ("n5", "e")];
 
-fn born(spec: &str) -> World {
+fn settled_world(spec: &str) -> World {
     let mut world = World::new(serde_yaml::from_str(spec).unwrap(), &NODES);
     world.settle(100);
     world
@@ -28,7 +28,7 @@ fn spares(world: &World) -> Vec<ShardId> {
 }
 
 /// Runs `turns` turns, and returns the highest number of simultaneous spares. Asserts that no shard has two.
-fn most_spares(world: &mut World, turns: u32) -> usize {
+fn peak_spares(world: &mut World, turns: u32) -> usize {
     let counts = (0..turns).map(|_| {
         world.turn(|| true);
         let spares = spares(world);
@@ -46,41 +46,41 @@ fn not_replaced(world: &World) -> BTreeSet<ShardId> {
 
 #[test]
 fn a_rolling_update_replaces_a_quarter_of_the_members_at_a_time_unless_max_surge_is_set() {
-    for (spec, most) in [
+    for (spec, expected) in [
         ("{shards: 1, copies: 3}", 1),
         ("{shards: 3, copies: 2}", 2),
         ("{shards: 10, copies: 2}", 5),
         ("{shards: 3, copies: 2, maintenance: {maxSurge: 1}}", 1),
     ] {
-        let mut world = born(spec);
+        let mut world = settled_world(spec);
         world.cluster.spec.threads = 2;
-        assert_eq!(most_spares(&mut world, 100), most, "{spec}");
+        assert_eq!(peak_spares(&mut world, 100), expected, "{spec}");
         assert_eq!(not_replaced(&world), BTreeSet::new(), "{spec}");
         assert!(world.fewest_copies >= 2);
     }
 }
 
 /// Returns a cluster whose rolling update has reached three of eight members, and the first updated member.
-fn begun_update() -> (World, MemberId) {
-    let mut world = born("{shards: 4, copies: 2, maintenance: {maxSurge: 1}}");
+fn rollout_in_progress() -> (World, MemberId) {
+    let mut world = settled_world("{shards: 4, copies: 2, maintenance: {maxSurge: 1}}");
     let first = ring(&world).next_serial;
     world.cluster.spec.threads = 2;
     while ring(&world).next_serial.0 < first.0 + 3 {
         world.turn(|| true);
     }
     world.cluster.spec.maintenance.paused = true;
-    most_spares(&mut world, 15);
+    peak_spares(&mut world, 15);
     world.cluster.spec.maintenance.paused = false;
     world.cluster.spec.maintenance.max_surge = Some(8);
     (world, first)
 }
 
 #[test]
-fn a_shard_that_lacks_a_copy_holds_up_only_itself_unless_an_updated_member_has_crashed() {
-    let (world, updated) = begun_update();
-    let short = ring(&world).members[&updated].shard.unwrap();
+fn a_shard_that_lacks_a_copy_blocks_only_itself_unless_an_updated_member_has_crashed() {
+    let (world, updated) = rollout_in_progress();
+    let degraded_shard = ring(&world).members[&updated].shard.unwrap();
     let mut observed = world.observed();
-    observed.ring.as_mut().unwrap().shards.get_mut(&short).unwrap().in_sync.remove(&updated);
+    observed.ring.as_mut().unwrap().shards.get_mut(&degraded_shard).unwrap().in_sync.remove(&updated);
     for (restarts, waiting) in [(0, 1), (1, 5)] {
         observed.workloads.get_mut(&updated).unwrap().pod.as_mut().unwrap().restarts = restarts;
         let replacing = plan(&observed, world.now).status.replacing;
@@ -91,25 +91,25 @@ fn a_shard_that_lacks_a_copy_holds_up_only_itself_unless_an_updated_member_has_c
 
 #[test]
 fn a_retired_member_is_deleted_early_only_with_automatic_lingering_and_an_image_that_supports_it() {
-    for (more, level, deleted_after_s) in [
+    for (fields, level, deleted_after_s) in [
         ("", FeatureLevel::SUPPORTED, 6),
         ("", FeatureLevel(12), 60),
         ("maintenance: {lingerSeconds: 60}", FeatureLevel::SUPPORTED, 60),
         ("expose: {type: LoadBalancer}, auth: {passwordSecret: {name: p}}", FeatureLevel::SUPPORTED, 60),
     ] {
-        let mut world = born(&format!("{{shards: 3, copies: 2, {more}}}"));
+        let mut world = settled_world(&format!("{{shards: 3, copies: 2, {fields}}}"));
         let id = world.members_on("n2")[0];
-        world.never_refreshes = true;
+        world.has_stale_client = true;
         world.cordon("n2", true);
-        most_spares(&mut world, 30);
+        peak_spares(&mut world, 30);
         let mut observed = world.observed();
         let first = (0..100).find(|seconds| {
             let status = observed.statuses.get_mut(&id).unwrap();
             status.presence.feature_level = level;
             (status.retired_ms, status.last_client_use_ms) = (Some(seconds * 1_000), Some(seconds * 1_000));
-            plan(&observed, world.now).steps.iter().any(|note| matches!(note.step, Step::DeleteMember { .. }))
+            plan(&observed, world.now).steps.iter().any(|planned| matches!(planned.step, Step::DeleteMember { .. }))
         });
-        assert_eq!(first, Some(deleted_after_s), "{more} at {level}");
+        assert_eq!(first, Some(deleted_after_s), "{fields} at {level}");
     }
 }
 
@@ -128,15 +128,15 @@ fn in_eks_update() -> World {
 #[test]
 fn members_leave_the_old_nodes_of_an_eks_group_a_few_at_a_time() {
     let mut world = in_eks_update();
-    assert_eq!(most_spares(&mut world, 100), 2);
+    assert_eq!(peak_spares(&mut world, 100), 2);
     assert_eq!(not_replaced(&world), BTreeSet::new());
 }
 
 #[test]
 fn copies_share_a_new_eks_node_only_when_an_old_one_is_drained() {
     let mut world = in_eks_update();
-    world.full.insert("n5".to_owned());
-    most_spares(&mut world, 200);
+    world.full_nodes.insert("n5".to_owned());
+    peak_spares(&mut world, 200);
     let shards: Vec<_> = world.members_on("n4").iter().map(|id| ring(&world).members[id].shard).collect();
     assert_eq!((shards.len(), shards.iter().collect::<BTreeSet<_>>().len()), (4, 4));
     let old = ["n1", "n2", "n3"].into_iter().find(|node| !world.members_on(node).is_empty()).unwrap();

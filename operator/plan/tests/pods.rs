@@ -10,13 +10,13 @@ use crate::world::World;
 const SMALLEST: &str = "memory: {max: 16Mi, clients: 64Mi}";
 const COPY: Option<ShardId> = Some(ShardId(0));
 
-fn pair(fields: &str) -> World {
+fn new_pair(fields: &str) -> World {
     let nodes = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
     World::new(serde_yaml::from_str(&format!("{{shards: 1, copies: 2, {fields}}}")).unwrap(), &nodes)
 }
 
 fn spec(fields: &str) -> Result<Spec, Vec<SpecProblem>> {
-    Spec::of(&pair(fields).cluster, "image")
+    Spec::of(&new_pair(fields).cluster, "image")
 }
 
 fn template(fields: &str, shard: Option<ShardId>) -> Value {
@@ -34,7 +34,7 @@ fn memory(world: &World, kind: &str) -> Vec<Value> {
 
 #[test]
 fn the_smallest_pair_requests_384_mebibytes_and_keeps_its_limits() {
-    let mut world = pair(SMALLEST);
+    let mut world = new_pair(SMALLEST);
     world.settle(100);
     assert_eq!(memory(&world, "requests"), ["168Mi", "168Mi", "48Mi"]);
     assert_eq!(memory(&world, "limits"), ["276Mi", "276Mi", "256Mi"]);
@@ -45,15 +45,15 @@ fn the_smallest_pair_requests_384_mebibytes_and_keeps_its_limits() {
 }
 
 #[test]
-fn another_image_requests_less_once_the_ring_shows_that_it_guards_its_memory_and_no_member_is_replaced_for_it() {
-    for (level, of_spare) in [(Feature::Backups.level(), "276Mi"), (FeatureLevel::SUPPORTED, "168Mi")] {
-        let mut world = pair(&format!("{SMALLEST}, image: other"));
+fn a_custom_image_gets_smaller_requests_once_the_ring_shows_support_but_no_member_is_replaced_for_that() {
+    for (level, spare_request) in [(Feature::Backups.level(), "276Mi"), (FeatureLevel::SUPPORTED, "168Mi")] {
+        let mut world = new_pair(&format!("{SMALLEST}, image: other"));
         world.level = level;
         world.settle(100);
         assert_eq!(memory(&world, "requests"), ["276Mi", "276Mi", "256Mi"]);
         world.delete_pod(MemberId(2));
         world.settle(200);
-        assert_eq!(memory(&world, "requests"), ["276Mi", "256Mi", of_spare]);
+        assert_eq!(memory(&world, "requests"), ["276Mi", "256Mi", spare_request]);
     }
 }
 
@@ -71,7 +71,7 @@ fn a_witness_requests_little_cpu_and_guaranteed_pods_stay_guaranteed() {
 }
 
 #[test]
-fn threads_follow_the_requested_cpu_unless_they_are_named() {
+fn the_thread_count_follows_the_cpu_request_unless_it_is_set() {
     for (fields, shard, threads) in [
         ("resources: {requests: {cpu: 1999m}, limits: {cpu: 8}}", COPY, None),
         ("resources: {requests: {cpu: 2.5}}", COPY, Some("2")),
@@ -92,8 +92,8 @@ fn pod_settings_are_added_to_the_operators_own() {
         sidecars: [{name: agent, image: a, resources: {limits: {cpu: 0.5}}, securityContext: {runAsUser: 9}}],
         volumes: [{name: scratch, emptyDir: {}}], volumeMounts: [{name: scratch, mountPath: /logs}],
         env: [{name: RINGMASTER_LOG, value: debug}], securityContext: {fsGroup: 7}}";
-    let made = template(fields, COPY);
-    let (pod, last) = (&made["spec"], |list: &Value| list.as_array().unwrap().last().unwrap()["name"].clone());
+    let built = template(fields, COPY);
+    let (pod, last) = (&built["spec"], |list: &Value| list.as_array().unwrap().last().unwrap()["name"].clone());
     let sidecar = json!({
         "name": "agent", "image": "a", "restartPolicy": "Always", "resources": {"limits": {"cpu": "0.5"}},
         "securityContext": {"runAsUser": 9, "allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}},
@@ -108,10 +108,10 @@ fn pod_settings_are_added_to_the_operators_own() {
         (&pod["securityContext"]["fsGroup"], &pod["securityContext"]["runAsNonRoot"]),
         (&json!(7), &json!(true))
     );
-    assert_eq!(made["metadata"]["annotations"][names::ANNOTATION_SAFE_VOLUMES], "scratch");
-    let wanted = spec(fields).unwrap();
-    let again = Spec::from_recipe(&pair("").cluster, &wanted.recipe()).unwrap();
-    assert_eq!((again.template, again.pod_extras), (wanted.template, wanted.pod_extras));
+    assert_eq!(built["metadata"]["annotations"][names::ANNOTATION_SAFE_VOLUMES], "scratch");
+    let original = spec(fields).unwrap();
+    let restored = Spec::from_recipe(&new_pair("").cluster, &original.recipe()).unwrap();
+    assert_eq!((restored.template, restored.pod_extras), (original.template, original.pod_extras));
 }
 
 #[test]
@@ -119,8 +119,8 @@ fn a_bad_setting_is_named_in_the_status_and_changes_nothing() {
     let sidecar = |more: &str| format!("pod: {{sidecars: [{{name: a, image: a, {more}}}]}}");
     let mount = |path: &str| format!("pod: {{volumes: [{{name: v}}], volumeMounts: [{{name: v, mountPath: {path}}}]}}");
     let deep = format!("{}1{}", "{a: ".repeat(40), "}".repeat(40));
-    let claim = format!("{{volumeClaimTemplate: {{metadata: {{managedFields: [{{fieldsV1: {deep}}}]}}}}}}");
-    let mut world = pair("");
+    let pvc = format!("{{volumeClaimTemplate: {{metadata: {{managedFields: [{{fieldsV1: {deep}}}]}}}}}}");
+    let mut world = new_pair("");
     world.settle(100);
     for (fields, expected) in [
         (&*sidecar("resources: {limit: {}}"), "spec.pod.sidecars: unknown field resources.limit"),
@@ -136,7 +136,7 @@ fn a_bad_setting_is_named_in_the_status_and_changes_nothing() {
         ("pod: {volumes: [{name: v, projected: {sources: [{serviceAccountToken: {path: t}}]}}]}", "or the API"),
         (&mount("/etc"), "overlaps /etc/ringmaster"),
         (&mount("//data/raft"), "overlaps /data"),
-        (&format!("pod: {{volumes: [{{name: v, ephemeral: {claim}}}]}}"), "levels deep"),
+        (&format!("pod: {{volumes: [{{name: v, ephemeral: {pvc}}}]}}"), "levels deep"),
         ("pod: {sidecars: [{name: node, image: a}]}", "uses the name \"node\""),
         ("pod: {sidecars: [{name: a}]}", "image is required"),
         ("pod: {volumes: [{name: v}, {name: v}]}", "entry 2: the name \"v\" is listed twice"),
@@ -147,14 +147,14 @@ fn a_bad_setting_is_named_in_the_status_and_changes_nothing() {
         ("networkPolicy: {clients: [{ipBlock: {cidr: 10.0.0.1}}]}", "not a CIDR range"),
         ("networkPolicy: {monitoring: [{}]}", "needs either an ipBlock"),
     ] {
-        world.cluster.spec = pair(fields).cluster.spec;
+        world.cluster.spec = new_pair(fields).cluster.spec;
         let plan = world.turn(|| true);
         assert!(
             plan.status.state == "InvalidSpec" && plan.status.message.contains(expected),
             "{expected}: {}",
             plan.status.message
         );
-        assert!(plan.steps.is_empty() && plan.asked.is_none(), "{expected}");
+        assert!(plan.steps.is_empty() && plan.desired.is_none(), "{expected}");
     }
 }
 
@@ -173,9 +173,9 @@ fn run_with_failing_sidecars(world: &mut World, turns: u32) {
 
 #[test]
 fn a_sidecar_that_is_never_ready_stops_the_update_but_not_a_drain() {
-    let mut world = pair("");
+    let mut world = new_pair("");
     world.settle(100);
-    world.cluster.spec = pair("pod: {sidecars: [{name: agent, image: a}]}").cluster.spec;
+    world.cluster.spec = new_pair("pod: {sidecars: [{name: agent, image: a}]}").cluster.spec;
     run_with_failing_sidecars(&mut world, 100);
     assert_eq!(world.cluster.status.as_ref().unwrap().state, names::SIDECAR_NOT_READY);
     assert!(!world.log.iter().any(|line| line.starts_with("Retiring")), "{:#?}", world.log);
@@ -190,8 +190,8 @@ fn a_sidecar_that_is_never_ready_stops_the_update_but_not_a_drain() {
 }
 
 #[test]
-fn under_karpenter_a_spare_names_no_node_and_still_avoids_a_leaving_one() {
-    let mut world = pair("placement: {tolerations: [{operator: Exists}]}");
+fn under_karpenter_a_spare_avoids_a_draining_node_without_a_hostname_affinity() {
+    let mut world = new_pair("placement: {tolerations: [{operator: Exists}]}");
     for node in world.nodes.values_mut() {
         node.labels.insert("karpenter.sh/nodepool".to_owned(), "default".to_owned());
         node.taints.push(Taint { key: "pool".to_owned(), value: String::new(), effect: "NoSchedule".to_owned() });
@@ -205,7 +205,11 @@ fn under_karpenter_a_spare_names_no_node_and_still_avoids_a_leaving_one() {
         spare["tolerations"],
         json!([{"key": "pool", "operator": "Exists"}, {"effect": "NoExecute", "operator": "Exists"}])
     );
-    let second = NewMember { packs: true, shuns: vec![node], ..NewMember::anywhere(MemberId(5), COPY, Generation(1)) };
+    let second = NewMember {
+        may_share_node: true,
+        soft_avoid: vec![node],
+        ..NewMember::anywhere(MemberId(5), COPY, Generation(1))
+    };
     assert!(!json!(build::stateful_set(&spec("").unwrap(), &second)).to_string().contains("NotIn"));
 }
 

@@ -11,25 +11,25 @@ const NODES: [(&str, &str); 5] =
 
 /// An administrator's action during planned maintenance.
 #[derive(Clone, Debug)]
-enum Deed {
+enum Action {
     Cordon(usize),
     Uncordon(usize),
     DeletePod(usize),
     Image(u8),
     Surge(u8),
     Shards(u8),
-    Pass(u8),
+    Wait(u8),
 }
 
-fn deed() -> impl Strategy<Value = Deed> {
+fn any_action() -> impl Strategy<Value = Action> {
     prop_oneof![
-        (0..NODES.len()).prop_map(Deed::Cordon),
-        (0..NODES.len()).prop_map(Deed::Uncordon),
-        (0..12_usize).prop_map(Deed::DeletePod),
-        (1..4_u8).prop_map(Deed::Image),
-        (1..4_u8).prop_map(Deed::Surge),
-        (1..5_u8).prop_map(Deed::Shards),
-        (1..15_u8).prop_map(Deed::Pass),
+        (0..NODES.len()).prop_map(Action::Cordon),
+        (0..NODES.len()).prop_map(Action::Uncordon),
+        (0..12_usize).prop_map(Action::DeletePod),
+        (1..4_u8).prop_map(Action::Image),
+        (1..4_u8).prop_map(Action::Surge),
+        (1..5_u8).prop_map(Action::Shards),
+        (1..15_u8).prop_map(Action::Wait),
     ]
 }
 
@@ -41,18 +41,18 @@ fn shape() -> impl Strategy<Value = (i32, i32)> {
     prop_oneof![Just((1, 2)), Just((1, 3)), Just((2, 2)), Just((3, 1)), Just((3, 2))]
 }
 
-fn born(shards: i32, copies: i32) -> World {
+fn settled_world(shards: i32, copies: i32) -> World {
     let mut world = World::new(spec(shards, copies), &NODES);
     world.level = Feature::SlotMoves.level();
     world.settle(100);
     world
 }
 
-fn perform(world: &mut World, deed: &Deed, mut takes: impl FnMut() -> bool) {
-    match deed {
-        Deed::Cordon(node) => world.cordon(NODES[*node].0, true),
-        Deed::Uncordon(node) => world.cordon(NODES[*node].0, false),
-        Deed::DeletePod(nth) => {
+fn perform(world: &mut World, action: &Action, mut should_execute: impl FnMut() -> bool) {
+    match action {
+        Action::Cordon(node) => world.cordon(NODES[*node].0, true),
+        Action::Uncordon(node) => world.cordon(NODES[*node].0, false),
+        Action::DeletePod(nth) => {
             // Only `cases/spare_asked_to_end.yaml` deletes the pod of a spare. If the spare already holds its member's
             // vote, the replacement waits for the spare's grace period to expire, which this test does not model.
             let ring = world.ring.as_ref().unwrap();
@@ -62,21 +62,21 @@ fn perform(world: &mut World, deed: &Deed, mut takes: impl FnMut() -> bool) {
                 world.delete_pod(*id);
             }
         }
-        Deed::Image(version) => world.cluster.spec.image = format!("ringmaster-node:{version}"),
-        Deed::Surge(surge) => world.cluster.spec.maintenance.max_surge = Some(i32::from(*surge)),
-        Deed::Shards(shards) => world.cluster.spec.shards = i32::from(*shards),
-        Deed::Pass(turns) => (0..*turns).for_each(|_| drop(world.turn(&mut takes))),
+        Action::Image(version) => world.cluster.spec.image = format!("ringmaster-node:{version}"),
+        Action::Surge(surge) => world.cluster.spec.maintenance.max_surge = Some(i32::from(*surge)),
+        Action::Shards(shards) => world.cluster.spec.shards = i32::from(*shards),
+        Action::Wait(turns) => (0..*turns).for_each(|_| drop(world.turn(&mut should_execute))),
     }
 }
 
-fn everybody_may_rest(world: &mut World) {
+fn uncordon_and_settle(world: &mut World) {
     NODES.iter().for_each(|(node, _)| world.cordon(node, false));
     world.settle(900);
 }
 
-fn holds_as_planned(world: &World, copies: i32) -> Result<(), TestCaseError> {
+fn check_final_state(world: &World, copies: i32) -> Result<(), TestCaseError> {
     prop_assert!(world.fewest_copies >= copies as usize, "{} copies\n{}", world.fewest_copies, world.log.join("\n"));
-    prop_assert_eq!(world.formed, 1);
+    prop_assert_eq!(world.rings_formed, 1);
     let ring = world.ring.as_ref().unwrap();
     prop_assert!(ring.shards.values().all(|shard| shard.losses == 0), "data lost\n{}", world.log.join("\n"));
     let shards = world.cluster.spec.shards;
@@ -98,65 +98,65 @@ proptest! {
     /// Runs any planned maintenance in any order, while the operator dies between any two steps and sometimes loses its
     /// status. No copy is ever missing, and the cluster finally matches its spec.
     #[test]
-    fn planned_work_keeps_every_copy_and_ends(
+    fn planned_maintenance_keeps_every_copy_and_finishes(
         (shards, copies) in shape(),
-        deeds in prop::collection::vec(deed(), 0..12),
-        mut dice in prop::collection::vec(any::<bool>(), 1..200),
+        actions in prop::collection::vec(any_action(), 0..12),
+        mut coin_flips in prop::collection::vec(any::<bool>(), 1..200),
         wiped_after in prop::collection::btree_set(0..250_u32, 0..6),
     ) {
-        let mut world = born(shards, copies);
-        world.wiped_after = wiped_after;
-        for deed in &deeds {
-            perform(&mut world, deed, || {
-                dice.rotate_left(1);
-                dice[0]
+        let mut world = settled_world(shards, copies);
+        world.wipe_status_after = wiped_after;
+        for action in &actions {
+            perform(&mut world, action, || {
+                coin_flips.rotate_left(1);
+                coin_flips[0]
             });
         }
-        everybody_may_rest(&mut world);
-        holds_as_planned(&world, copies)?;
+        uncordon_and_settle(&mut world);
+        check_final_state(&world, copies)?;
     }
 
     /// Two operators act on the same cluster, and one of them on an observation that is several turns old.
     #[test]
-    fn a_second_operator_with_an_old_picture_does_no_harm(
+    fn a_second_operator_with_a_stale_observation_does_no_harm(
         (shards, copies) in shape(),
-        deeds in prop::collection::vec(deed(), 0..8),
+        actions in prop::collection::vec(any_action(), 0..8),
         age in 0..6_usize,
     ) {
-        let mut world = born(shards, copies);
-        let mut pictures: Vec<Observed> = Vec::new();
-        for deed in deeds.iter().chain([&Deed::Pass(12)]) {
-            perform(&mut world, deed, || true);
-            pictures.push(world.observed());
-            let old = &pictures[pictures.len().saturating_sub(age + 1)];
-            for note in plan(old, world.now).steps {
+        let mut world = settled_world(shards, copies);
+        let mut observations: Vec<Observed> = Vec::new();
+        for action in actions.iter().chain([&Action::Wait(12)]) {
+            perform(&mut world, action, || true);
+            observations.push(world.observed());
+            let old = &observations[observations.len().saturating_sub(age + 1)];
+            for planned in plan(old, world.now).steps {
                 // A stale step may be rejected: a serial is assigned only if the proposal expects that serial. A stale
                 // step may also recreate the StatefulSet of a member that the ring has removed.
-                let _refused = world.take(&note.step);
+                let _refused = world.execute(&planned.step);
             }
             world.turn(|| true);
         }
-        everybody_may_rest(&mut world);
-        holds_as_planned(&world, copies)?;
+        uncordon_and_settle(&mut world);
+        check_final_state(&world, copies)?;
     }
 
     /// Whatever the observation lacks, `plan` returns a plan, and the same one each time.
     #[test]
-    fn a_plan_is_total_and_remembers_nothing(
+    fn planning_never_panics_and_is_deterministic(
         (shards, copies) in shape(),
-        deeds in prop::collection::vec(deed(), 0..6),
+        actions in prop::collection::vec(any_action(), 0..6),
         missing in prop::collection::vec(any::<bool>(), 40),
         number in any::<i32>(),
         text in "\\PC{0,12}",
     ) {
-        let mut world = born(shards, copies);
-        deeds.iter().for_each(|deed| perform(&mut world, deed, || true));
+        let mut world = settled_world(shards, copies);
+        actions.iter().for_each(|action| perform(&mut world, action, || true));
         let mut observed = world.observed();
         let mut holes = missing.iter().copied();
         let mut is_missing = || holes.next().unwrap_or(false);
         if is_missing() { observed.ring = None; }
         if is_missing() { observed.identity = None; }
-        if is_missing() { observed.birth = None; }
+        if is_missing() { observed.bootstrap = None; }
         if is_missing() { observed.cluster.status = None; }
         if is_missing() { observed.cluster.metadata.uid = None; }
         if is_missing() { observed.cluster.spec.shards = number; }
@@ -172,7 +172,7 @@ proptest! {
     /// A settled cluster is left alone: the plan has no steps, and the status does not change.
     #[test]
     fn a_settled_cluster_stays_as_it_is((shards, copies) in shape()) {
-        let mut world = born(shards, copies);
+        let mut world = settled_world(shards, copies);
         // The last votes move without the operator, and each such change creates a new version of the ring.
         (0..5).for_each(|_| drop(world.turn(|| true)));
         let status = world.cluster.status.clone();
@@ -187,14 +187,14 @@ proptest! {
     #[test]
     fn nothing_is_deleted_that_the_ring_has_not_retired(
         (shards, copies) in shape(),
-        deeds in prop::collection::vec(deed(), 0..12),
+        actions in prop::collection::vec(any_action(), 0..12),
     ) {
-        let mut world = born(shards, copies);
-        for deed in &deeds {
-            perform(&mut world, deed, || true);
-            for note in plan(&world.observed(), world.now).steps {
+        let mut world = settled_world(shards, copies);
+        for action in &actions {
+            perform(&mut world, action, || true);
+            for planned in plan(&world.observed(), world.now).steps {
                 let ring = world.ring.as_ref().unwrap();
-                match note.step {
+                match planned.step {
                     Step::DeleteMember { member, .. } => {
                         prop_assert!(ring.members.get(&member).is_none_or(|member| !member.is_active()));
                     }

@@ -12,18 +12,18 @@ fn replica_that_missed_its_removal() -> World {
     let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 2}").unwrap(), &NODES);
     world.settle(60);
     world.lose_node("node2");
-    pass(&mut world, 10);
+    run_turns(&mut world, 10);
     assert_eq!(world.ring.as_ref().unwrap().fewest_copies(), 1);
     for node in ["node1", "node3"] {
         world.members_on(node).into_iter().for_each(|id| world.kill_pod(id));
         world.remove_node(node);
     }
-    world.find_node("node2");
-    pass(&mut world, 5);
+    world.restore_node("node2");
+    run_turns(&mut world, 5);
     world
 }
 
-fn pass(world: &mut World, turns: u32) {
+fn run_turns(world: &mut World, turns: u32) {
     (0..turns).for_each(|_| drop(world.turn(|| true)));
 }
 
@@ -34,7 +34,7 @@ fn condition(world: &World, kind: &str) -> (String, String) {
 }
 
 #[test]
-fn a_copy_that_missed_its_removal_is_used_with_consent_alone_and_counts_as_a_loss() {
+fn a_copy_that_missed_its_removal_is_used_only_with_consent_and_counts_as_a_loss() {
     let mut world = replica_that_missed_its_removal();
     let refusal = world.recover(None).unwrap_err();
     assert!(refusal.contains("--stale-copies"), "{refusal}");
@@ -47,10 +47,10 @@ fn a_copy_that_missed_its_removal_is_used_with_consent_alone_and_counts_as_a_los
 
 /// The status is rebuilt from the survivor's ring, which does not show whether the lost members had a newer one.
 #[test]
-fn without_the_status_the_outlook_says_what_cannot_be_known() {
+fn without_the_status_the_preview_reports_that_the_copy_may_be_stale() {
     let mut world = replica_that_missed_its_removal();
     world.cluster.status = None;
-    pass(&mut world, 5);
+    run_turns(&mut world, 5);
     let recovery = recover(&world.observed(), &[], None, world.now).unwrap();
     assert!(recovery.outcome.contains("does not show whether"), "{}", recovery.outcome);
 }
@@ -58,7 +58,7 @@ fn without_the_status_the_outlook_says_what_cannot_be_known() {
 /// The copy's primary has migrated slots away and deleted their data. Neither the copy nor the operator has received
 /// the ring that records the migration.
 #[test]
-fn a_copy_whose_data_is_newer_than_every_ring_is_used_with_consent_alone() {
+fn a_copy_whose_data_is_newer_than_every_ring_is_used_only_with_consent() {
     let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 2}").unwrap(), &NODES);
     world.settle(60);
     for node in ["node1", "node3"] {
@@ -88,7 +88,7 @@ fn a_copy_that_knows_the_newest_ring_is_in_sync() {
 }
 
 #[test]
-fn the_outlook_names_slots_that_may_have_moved_unheard() {
+fn the_preview_names_slots_whose_migration_may_have_finished_unobserved() {
     let mut world = World::new(serde_yaml::from_str("{shards: 2, copies: 2}").unwrap(), &NODES);
     world.settle(60);
     [1, 3].into_iter().for_each(|id| world.kill_pod(MemberId(id)));
@@ -101,7 +101,7 @@ fn the_outlook_names_slots_that_may_have_moved_unheard() {
 }
 
 #[test]
-fn a_lost_shard_is_said_to_wait_only_if_it_has_slots() {
+fn a_lost_shard_is_reported_as_waiting_only_if_it_has_slots() {
     let spec = "{shards: 3, copies: 1, consistency: {onDataLoss: Wait}}";
     let mut world = World::new(serde_yaml::from_str(spec).unwrap(), &NODES);
     world.settle(60);
@@ -114,7 +114,7 @@ fn a_lost_shard_is_said_to_wait_only_if_it_has_slots() {
 }
 
 #[test]
-fn a_process_that_the_ring_knows_may_live_although_its_kubelet_has_not_reported_it() {
+fn a_process_in_the_ring_may_be_running_although_its_kubelet_has_not_reported_it() {
     let mut world = World::new(serde_yaml::from_str("{shards: 2, copies: 2}").unwrap(), &NODES);
     world.settle(60);
     [1, 3].into_iter().for_each(|id| world.kill_pod(MemberId(id)));
@@ -127,7 +127,7 @@ fn a_process_that_the_ring_knows_may_live_although_its_kubelet_has_not_reported_
 
 /// During a rolling update, members 1 and 3 are lost with their disks, and the quorum with them.
 #[test]
-fn an_older_member_that_holds_data_is_named_before_anybody_begins_anew() {
+fn an_older_member_that_holds_data_is_reported_before_any_member_restarts() {
     let mut world = World::new(serde_yaml::from_str("{shards: 2, copies: 2}").unwrap(), &NODES);
     world.settle(60);
     [1, 3].into_iter().for_each(|id| world.kill_pod(MemberId(id)));
@@ -144,13 +144,13 @@ fn an_older_member_that_holds_no_data_is_left_out() {
     let mut world = World::new(serde_yaml::from_str("{shards: 2, copies: 2}").unwrap(), &NODES);
     world.settle(60);
     [1, 3].into_iter().for_each(|id| world.kill_pod(MemberId(id)));
-    pass(&mut world, 5);
+    run_turns(&mut world, 5);
     let mut observed = world.observed();
     // Member 1 has restarted empty since, and has received the ring.
     let ring_epoch = observed.statuses[&MemberId(2)].ring_epoch;
     let started = observed.statuses.get_mut(&MemberId(1)).unwrap();
     (started.ring_epoch, started.presence.feature_level) = (ring_epoch, FeatureLevel::FIRST);
     let next = recover(&observed, &[], None, world.now).unwrap().next;
-    let RecoveryStep::BeginAnew { members, .. } = next else { panic!("{next:?}") };
+    let RecoveryStep::Restart { members, .. } = next else { panic!("{next:?}") };
     assert_eq!(members, [MemberId(2), MemberId(4)]);
 }

@@ -10,7 +10,7 @@ fn forbidden() -> Vec<Blocker> {
 }
 
 #[test]
-fn a_refused_step_is_told_in_the_conditions_and_changes_no_step() {
+fn a_refused_step_is_reported_in_the_conditions_and_changes_no_step() {
     let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 3}").unwrap(), &NODES);
     world.settle(60);
     world.cordon("node1", true);

@@ -7,11 +7,11 @@ use ringmaster_ring::MemberId;
 use serde_json::Value;
 
 /// Two copies and a witness, whose `memory.max` has just been raised from 1Gi to 2Gi.
-fn raised() -> World {
+fn with_raised_memory() -> World {
     let nodes = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
     let spec = "{shards: 1, copies: 2, maintenance: {canarySeconds: 15}}";
     let mut world = World::new(serde_yaml::from_str(spec).unwrap(), &nodes);
-    world.tells_room = true;
+    world.reports_capacity = true;
     world.settle(100);
     world.cluster.spec.memory.max = "2Gi".into();
     world
@@ -27,8 +27,8 @@ fn allowed_gib(world: &World) -> u64 {
 
 #[test]
 fn more_memory_needs_no_new_member_and_less_does() {
-    let mut world = raised();
-    world.wiped_after.insert(world.turns + 1);
+    let mut world = with_raised_memory();
+    world.wipe_status_after.insert(world.turns + 1);
     assert_eq!(world.settle(5).status.memory, "2Gi");
     assert_eq!((members(&world), allowed_gib(&world)), (vec![1, 2, 3], 2));
     world.cluster.spec.memory.max = "1Gi".into();
@@ -37,9 +37,9 @@ fn more_memory_needs_no_new_member_and_less_does() {
 }
 
 #[test]
-fn a_member_on_a_full_node_is_replaced_and_the_data_waits_for_it() {
-    let mut world = raised();
-    world.full.insert(world.node_of(MemberId(2)).unwrap().to_owned());
+fn a_member_on_a_full_node_is_replaced_before_the_data_limit_is_raised() {
+    let mut world = with_raised_memory();
+    world.full_nodes.insert(world.node_of(MemberId(2)).unwrap().to_owned());
     (0..29).for_each(|_| drop(world.turn(|| true)));
     assert_eq!((members(&world), allowed_gib(&world)), (vec![1, 2, 3], 1));
     world.settle(100);
@@ -47,10 +47,10 @@ fn a_member_on_a_full_node_is_replaced_and_the_data_waits_for_it() {
 }
 
 #[test]
-fn older_members_and_another_change_beside_it_need_spares() {
-    let changes: [fn(&mut World); 2] = [|world| world.tells_room = false, |world| world.cluster.spec.threads = 2];
+fn older_members_or_a_second_spec_change_require_spares() {
+    let changes: [fn(&mut World); 2] = [|world| world.reports_capacity = false, |world| world.cluster.spec.threads = 2];
     for change in changes {
-        let mut world = raised();
+        let mut world = with_raised_memory();
         change(&mut world);
         world.settle(200);
         assert_eq!((members(&world)[0], allowed_gib(&world)), (4, 2), "none of the first three is left");
@@ -60,7 +60,7 @@ fn older_members_and_another_change_beside_it_need_spares() {
 
 #[test]
 fn the_former_specification_of_a_resized_member_has_its_new_size() {
-    let mut world = raised();
+    let mut world = with_raised_memory();
     world.settle(5);
     "slow:2".clone_into(&mut world.cluster.spec.image);
     world.settle(200);
@@ -74,11 +74,13 @@ fn the_former_specification_of_a_resized_member_has_its_new_size() {
 fn the_next_pod_of_a_resized_member_has_the_size_of_a_new_one() {
     let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 1}").unwrap(), &[("node1", "zone-1")]);
     let mut steps = (0..5).flat_map(|_| world.turn(|| true).steps);
-    let new = steps.find_map(|note| if let Step::CreateMember(new) = note.step { Some(new) } else { None }).unwrap();
+    let new =
+        steps.find_map(|planned| if let Step::CreateMember(new) = planned.step { Some(new) } else { None }).unwrap();
     let small = build::stateful_set(&Spec::of(&world.cluster, "a").unwrap(), &new);
     world.cluster.spec.memory.max = "8Gi".into();
     let spec = Spec::of(&world.cluster, "a").unwrap();
-    let patch = build::resized_set(&spec, &small, Some(build::MemberMemory::of(Bytes(8 << 30), None).limit()), true);
+    let patch =
+        build::resized_stateful_set(&spec, &small, Some(build::MemberMemory::of(Bytes(8 << 30), None).limit()), true);
     let large = serde_json::to_value(build::stateful_set(&spec, &new)).unwrap();
     assert_eq!(patch["metadata"]["annotations"], large["metadata"]["annotations"]);
     let mut patched = serde_json::to_value(small).unwrap();
@@ -90,9 +92,9 @@ fn the_next_pod_of_a_resized_member_has_the_size_of_a_new_one() {
 fn merge(into: &mut Value, patch: &Value) {
     match (into, patch) {
         (into, Value::Object(fields)) => fields.iter().for_each(|(key, value)| merge(&mut into[key], value)),
-        (Value::Array(present), Value::Array(items)) if items[0].is_object() => {
+        (Value::Array(existing), Value::Array(items)) if items[0].is_object() => {
             for item in items {
-                merge(present.iter_mut().find(|it| it["name"] == item["name"]).unwrap(), item);
+                merge(existing.iter_mut().find(|it| it["name"] == item["name"]).unwrap(), item);
             }
         }
         (into, _) => into.clone_from(patch),
@@ -101,7 +103,7 @@ fn merge(into: &mut Value, patch: &Value) {
 
 #[test]
 fn members_that_outgrow_their_grace_period_are_replaced_even_after_small_steps() {
-    let mut world = raised();
+    let mut world = with_raised_memory();
     for (max, expected) in [("4Gi", [1, 2, 3]), ("6Gi", [1, 2, 3]), ("8Gi", [3, 4, 5])] {
         world.cluster.spec.memory.max = max.into();
         world.settle(200);

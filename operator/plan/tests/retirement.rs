@@ -8,7 +8,7 @@ const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("no
 
 fn proposals(world: &World) -> Vec<Command> {
     let steps = plan(&world.observed(), world.now).steps.into_iter();
-    steps.filter_map(|note| if let Step::Propose(command) = note.step { Some(command) } else { None }).collect()
+    steps.filter_map(|it| if let Step::Propose(command) = it.step { Some(command) } else { None }).collect()
 }
 
 /// Returns a cluster in a drain whose next step retires a member, and the primary, which is not being drained.
@@ -27,7 +27,7 @@ fn before_a_retirement() -> (World, Holder) {
 }
 
 #[test]
-fn the_ring_hears_of_a_lost_copy_before_it_gives_up_another() {
+fn a_lost_copy_is_reported_to_the_ring_before_another_is_retired() {
     let (mut world, primary) = before_a_retirement();
     world.kill_pod(primary.member);
     assert_eq!(proposals(&world), [Command::Gone(primary)]);
@@ -37,7 +37,7 @@ fn the_ring_hears_of_a_lost_copy_before_it_gives_up_another() {
 fn no_retirement_counts_on_a_copy_that_is_gone() {
     let (mut world, primary) = before_a_retirement();
     world.kill_pod(primary.member);
-    world.take(&Step::Propose(Command::Gone(primary))).unwrap();
+    world.execute(&Step::Propose(Command::Gone(primary))).unwrap();
     let proposed = proposals(&world);
     assert!(!proposed.iter().any(|command| matches!(command, Command::Retire { .. })), "{proposed:?}");
     let replacing = plan(&world.observed(), world.now).status.replacing;
@@ -45,20 +45,20 @@ fn no_retirement_counts_on_a_copy_that_is_gone() {
 }
 
 #[test]
-fn the_ring_hears_of_a_deleted_pod_while_the_cluster_is_paused_or_its_spec_is_invalid() {
+fn a_deleted_pod_is_reported_to_the_ring_even_if_the_cluster_is_paused_or_its_spec_is_invalid() {
     for spec in ["{shards: 3, copies: 1, maintenance: {paused: true}}", "{shards: 3, copies: 1, memory: {max: 1Ki}}"] {
         let mut world = World::new(serde_yaml::from_str("{shards: 3, copies: 1}").unwrap(), &NODES);
         world.settle(60);
         let primary = world.ring.as_ref().unwrap().shards.values().next().unwrap().primary;
         world.cluster.spec = serde_yaml::from_str(spec).unwrap();
         let planned = plan(&world.observed(), world.now);
-        assert!(planned.asked.is_none() && planned.steps.is_empty(), "{spec}");
+        assert!(planned.desired.is_none() && planned.steps.is_empty(), "{spec}");
         world.kill_pod(primary.member);
         assert_eq!(proposals(&world), [Command::Gone(primary)], "{spec}");
-        let mut of_another = world.observed();
-        of_another.cluster.metadata.uid = Some("0dd00000-0000-4000-8000-000000000009".to_owned());
-        assert_eq!(plan(&of_another, world.now).steps, [], "{spec}");
-        world.take(&Step::Propose(Command::Gone(primary))).unwrap();
+        let mut other_cluster = world.observed();
+        other_cluster.cluster.metadata.uid = Some("0dd00000-0000-4000-8000-000000000009".to_owned());
+        assert_eq!(plan(&other_cluster, world.now).steps, [], "{spec}");
+        world.execute(&Step::Propose(Command::Gone(primary))).unwrap();
         assert_eq!(plan(&world.observed(), world.now).steps, [], "{spec}");
     }
 }

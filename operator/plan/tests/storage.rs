@@ -10,14 +10,14 @@ use serde_json::{Value, json};
 
 const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
 
-fn read(more: &str) -> Result<Spec, Vec<SpecProblem>> {
-    let spec = serde_yaml::from_str(&format!("{{shards: 1, copies: 2, {more}}}")).unwrap();
+fn parse_spec(fields: &str) -> Result<Spec, Vec<SpecProblem>> {
+    let spec = serde_yaml::from_str(&format!("{{shards: 1, copies: 2, {fields}}}")).unwrap();
     let mut cluster = CacheCluster::new("sessions", spec);
     cluster.metadata.uid = Some("6f1e5a4c-0000-4000-8000-000000000001".to_owned());
     Spec::of(&cluster, "ringmaster-node:1")
 }
 
-fn unborn(storage: &str) -> World {
+fn new_world(storage: &str) -> World {
     World::new(serde_yaml::from_str(&format!("{{shards: 1, copies: 2, storage: {storage}}}")).unwrap(), &NODES)
 }
 
@@ -25,12 +25,12 @@ fn unborn(storage: &str) -> World {
 fn first_members(mut world: World) -> Vec<Value> {
     world.turn(|| true);
     let plan = world.turn(|| false);
-    let (spec, _) = plan.asked.unwrap();
-    let made = plan.steps.iter().filter_map(|note| match &note.step {
+    let (spec, _) = plan.desired.unwrap();
+    let created = plan.steps.iter().filter_map(|planned| match &planned.step {
         Step::CreateMember(new) => Some(serde_json::to_value(build::stateful_set(&spec, new)).unwrap()),
         _ => None,
     });
-    made.collect()
+    created.collect()
 }
 
 fn pod(set: &Value) -> &Value {
@@ -39,26 +39,26 @@ fn pod(set: &Value) -> &Value {
 
 fn storage_variables(set: &Value) -> Vec<String> {
     let variables = pod(set)["containers"][0]["env"].as_array().unwrap().iter();
-    let told = |it: &Value| {
+    let format_variable = |it: &Value| {
         Some(format!("{}={}", it["name"].as_str()?.strip_prefix("RINGMASTER_STORAGE_")?, it["value"].as_str()?))
     };
-    variables.filter_map(told).collect()
+    variables.filter_map(format_variable).collect()
 }
 
 /// The name, size and storage class of each PVC template.
-fn claims(set: &Value) -> Value {
-    let claims = set["spec"]["volumeClaimTemplates"].as_array().into_iter().flatten();
-    let tell = |it: &Value| {
+fn pvc_templates(set: &Value) -> Value {
+    let templates = set["spec"]["volumeClaimTemplates"].as_array().into_iter().flatten();
+    let summarize = |it: &Value| {
         json!([it["metadata"]["name"], it["spec"]["resources"]["requests"]["storage"], it["spec"]["storageClassName"]])
     };
-    claims.map(tell).collect()
+    templates.map(summarize).collect()
 }
 
 #[test]
-fn each_member_claims_its_volumes_and_is_told_where_they_are() {
-    let sets = first_members(unborn("{type: Volume, size: 40Gi, className: ssd, logVolume: {}, sync: always}"));
+fn each_member_gets_its_pvcs_and_their_paths() {
+    let sets = first_members(new_world("{type: Volume, size: 40Gi, className: ssd, logVolume: {}, sync: always}"));
     let (copy, witness) = (&sets[0], &sets[2]);
-    assert_eq!(claims(copy), json!([["data-6f1e5a4c", "40Gi", "ssd"], ["log-6f1e5a4c", "3Gi", "ssd"]]));
+    assert_eq!(pvc_templates(copy), json!([["data-6f1e5a4c", "40Gi", "ssd"], ["log-6f1e5a4c", "3Gi", "ssd"]]));
     assert_eq!(storage_variables(copy), ["SYNC=always", "LASTS=true", "DIR=/data/shard", "LOG_DIR=/log/shard"]);
     let mounts = &pod(copy)["containers"][0]["volumeMounts"];
     assert_eq!(mounts[0], json!({"name": "data-6f1e5a4c", "mountPath": "/data"}));
@@ -67,15 +67,15 @@ fn each_member_claims_its_volumes_and_is_told_where_they_are() {
     assert_eq!(copy["spec"]["persistentVolumeClaimRetentionPolicy"], Value::Null, "the default retains");
     assert_eq!(pod(copy)["containers"][0]["startupProbe"]["failureThreshold"], json!(600));
 
-    assert_eq!(claims(witness), json!([["data-6f1e5a4c", "20Gi", "ssd"]]));
+    assert_eq!(pvc_templates(witness), json!([["data-6f1e5a4c", "20Gi", "ssd"]]));
     assert_eq!(storage_variables(witness), ["LASTS=true"]);
-    assert_eq!(claims(&first_members(unborn("{type: Volume}"))[0]), json!([["data-6f1e5a4c", "5Gi", null]]));
+    assert_eq!(pvc_templates(&first_members(new_world("{type: Volume}"))[0]), json!([["data-6f1e5a4c", "5Gi", null]]));
 }
 
 #[test]
-fn a_tier_is_told_to_members_with_data_and_their_volumes_have_room_for_it() {
-    let sets = first_members(unborn("{type: Volume, logVolume: {}, tier: {size: 10Gi}}"));
-    assert_eq!(claims(&sets[0]), json!([["data-6f1e5a4c", "50Gi", null], ["log-6f1e5a4c", "13Gi", null]]));
+fn data_members_get_the_tier_size_and_volumes_with_room_for_it() {
+    let sets = first_members(new_world("{type: Volume, logVolume: {}, tier: {size: 10Gi}}"));
+    assert_eq!(pvc_templates(&sets[0]), json!([["data-6f1e5a4c", "50Gi", null], ["log-6f1e5a4c", "13Gi", null]]));
     assert_eq!(pod(&sets[0])["containers"][0]["resources"]["limits"]["memory"], json!("1664Mi"));
     assert!(storage_variables(&sets[0]).contains(&format!("TIER_SIZE={}", 10u64 << 30)));
     assert_eq!(storage_variables(&sets[2]), ["LASTS=true"]);
@@ -88,7 +88,7 @@ fn the_smallest_volume_that_gets_no_advice_holds_a_full_tier() {
         for log_volume in ["", "logVolume: {}, "] {
             let is_enough = |size: u64| {
                 let storage = format!("{{type: Volume, {log_volume}size: {size}Mi, tier: {{size: {tier}Mi}}}}");
-                read(&format!("memory: {{max: {memory}Mi}}, storage: {storage}"))
+                parse_spec(&format!("memory: {{max: {memory}Mi}}, storage: {storage}"))
                     .is_ok_and(|spec| spec.advised_storage_size().is_none())
             };
             let (mut too_small, mut size) = (0, 1 << 24);
@@ -107,30 +107,30 @@ fn the_smallest_volume_that_gets_no_advice_holds_a_full_tier() {
 
 #[test]
 fn a_volume_that_is_too_small_for_a_full_tier_is_accepted_with_advice() {
-    let conditions = unborn("{type: Volume, size: 13Gi, tier: {size: 4Gi}}").settle(60).status.conditions;
+    let conditions = new_world("{type: Volume, size: 13Gi, tier: {size: 4Gi}}").settle(60).status.conditions;
     let persistent = conditions.iter().find(|condition| condition.type_ == PERSISTENT).unwrap();
     assert_eq!((&*persistent.status, &*persistent.reason), ("True", "OnDisk"));
     assert!(persistent.message.ends_with("a full tier needs a storage.size of 23Gi"), "{}", persistent.message);
 }
 
 #[test]
-fn an_image_that_does_not_know_the_tier_is_named() {
-    for (knows_no_tier, reason) in [(false, "OnDisk"), (true, "TierUnsupported")] {
-        let mut world = unborn("{type: Volume, tier: {size: 10Gi}}");
-        world.storage.knows_no_tier = knows_no_tier;
+fn an_image_without_tier_support_is_reported() {
+    for (lacks_tier_support, reason) in [(false, "OnDisk"), (true, "TierUnsupported")] {
+        let mut world = new_world("{type: Volume, tier: {size: 10Gi}}");
+        world.storage.lacks_tier_support = lacks_tier_support;
         let conditions = world.settle(60).status.conditions;
         assert_eq!(conditions.iter().find(|condition| condition.type_ == PERSISTENT).unwrap().reason, reason);
         assert_eq!(
             conditions.iter().any(|condition| condition.type_ == "Degraded" && condition.reason == reason),
-            knows_no_tier
+            lacks_tier_support
         );
     }
 }
 
 #[test]
-fn a_member_with_an_empty_dir_is_told_its_size_and_its_pods_limit() {
-    let sets = first_members(unborn("{type: Ephemeral, size: 8Gi}"));
-    assert_eq!(claims(&sets[0]), json!([]));
+fn a_member_with_an_empty_dir_gets_its_size_and_its_pods_limit() {
+    let sets = first_members(new_world("{type: Ephemeral, size: 8Gi}"));
+    assert_eq!(pvc_templates(&sets[0]), json!([]));
     assert_eq!(storage_variables(&sets[0]), ["SYNC=every-second", "DIR=/data/shard", "SIZE=8589934592"]);
     let variables = pod(&sets[0])["containers"][0]["env"].as_array().unwrap();
     assert_eq!(variables.last().unwrap()["valueFrom"]["resourceFieldRef"]["resource"], "limits.ephemeral-storage");
@@ -142,40 +142,40 @@ fn a_member_with_an_empty_dir_is_told_its_size_and_its_pods_limit() {
 }
 
 #[test]
-fn volumes_are_given_to_a_group_unless_openshift_names_one() {
+fn fs_group_is_set_except_on_openshift() {
     let group = |world| pod(&first_members(world)[0])["securityContext"]["fsGroup"].clone();
-    assert_eq!(group(unborn("{type: Volume}")), json!(65_532));
-    let mut openshift = unborn("{type: Volume}");
+    assert_eq!(group(new_world("{type: Volume}")), json!(65_532));
+    let mut openshift = new_world("{type: Volume}");
     let node = openshift.nodes.get_mut("node1").unwrap();
     node.labels.insert("node.openshift.io/os_id".to_owned(), "rhcos".to_owned());
     assert_eq!(group(openshift), Value::Null);
 }
 
 #[test]
-fn a_namesake_claims_other_volumes_and_tells_of_those_that_were_retained() {
-    let mut namesake = unborn("{type: Volume}");
-    namesake.cluster.metadata.uid = Some("0badcafe-0000-4000-8000-000000000002".to_owned());
-    namesake.surroundings.volumes_of_namesakes = [("uid".to_owned(), 3)].into();
-    let status = namesake.settle(60).status;
-    assert!(namesake.storage.claims.values().flatten().all(|claim| claim.name.starts_with("data-0badcafe-sessions-")));
+fn a_recreated_cluster_gets_new_pvcs_and_reports_the_retained_ones() {
+    let mut recreated = new_world("{type: Volume}");
+    recreated.cluster.metadata.uid = Some("0badcafe-0000-4000-8000-000000000002".to_owned());
+    recreated.environment.retained_volumes = [("uid".to_owned(), 3)].into();
+    let status = recreated.settle(60).status;
+    assert!(recreated.storage.pvcs.values().flatten().all(|pvc| pvc.name.starts_with("data-0badcafe-sessions-")));
     assert!(status.message.contains("left 3 unused PVCs"), "{}", status.message);
 }
 
 #[test]
-fn shards_wait_after_a_loss_where_they_have_volumes_and_nobody_said_otherwise() {
-    for (more, then) in [
+fn shards_with_volumes_wait_after_a_data_loss_by_default() {
+    for (fields, expected) in [
         ("", OnDataLoss::StartEmpty),
         ("storage: {type: Ephemeral}", OnDataLoss::StartEmpty),
         ("storage: {type: Volume}", OnDataLoss::Wait),
         ("storage: {type: Volume}, consistency: {onDataLoss: StartEmpty}", OnDataLoss::StartEmpty),
     ] {
-        assert_eq!(read(more).unwrap().on_data_loss, then, "{more}");
+        assert_eq!(parse_spec(fields).unwrap().on_data_loss, expected, "{fields}");
     }
 }
 
 #[test]
-fn storage_that_makes_no_sense_names_its_field() {
-    for (more, field) in [
+fn invalid_storage_is_rejected_with_the_name_of_the_field() {
+    for (fields, field) in [
         ("storage: {size: 4Gi}", "spec.storage.type"),
         ("storage: {sync: always}", "spec.storage.type"),
         ("storage: {type: Ephemeral, className: ssd}", "spec.storage.type"),
@@ -188,14 +188,14 @@ fn storage_that_makes_no_sense_names_its_field() {
         ("storage: {type: Volume, size: 12Gi, tier: {size: 4Gi}}", "spec.storage.size"),
         ("storage: {type: Volume, sync: always}, consistency: {acks: primary}", "spec.storage.sync"),
     ] {
-        let problems = read(more).unwrap_err();
-        assert_eq!(problems.iter().map(|problem| problem.field).collect::<Vec<_>>(), [field], "{more}");
+        let problems = parse_spec(fields).unwrap_err();
+        assert_eq!(problems.iter().map(|problem| problem.field).collect::<Vec<_>>(), [field], "{fields}");
     }
 }
 
 #[test]
-fn what_members_are_made_from_changes_their_template_and_the_rest_does_not() {
-    let template = |storage: &str| read(&format!("storage: {{type: Volume, {storage}}}")).unwrap().template;
+fn only_fields_that_affect_members_change_the_template_hash() {
+    let template = |storage: &str| parse_spec(&format!("storage: {{type: Volume, {storage}}}")).unwrap().template;
     assert_eq!(template(""), template("onDelete: Delete, sync: everySecond"));
     assert_eq!(template("size: 8Gi"), template("size: 8192Mi"));
     for other in ["size: 8Gi", "className: ssd", "logVolume: {}", "sync: always", "tier: {size: 8Gi}"] {
@@ -205,43 +205,44 @@ fn what_members_are_made_from_changes_their_template_and_the_rest_does_not() {
 
 #[test]
 fn a_cluster_without_storage_has_no_condition_for_it() {
-    let status = unborn("{}").settle(60).status;
+    let status = new_world("{}").settle(60).status;
     assert!(status.conditions.iter().all(|condition| condition.type_ != PERSISTENT));
 }
 
 /// Without its bootstrap record, a ring looks as if it had never been formed.
 #[test]
-fn no_volume_goes_because_objects_were_deleted() {
-    let mut world = unborn("{type: Volume}");
+fn no_volume_is_deleted_because_other_objects_were_deleted() {
+    let mut world = new_world("{type: Volume}");
     world.settle(60);
-    let nothing_else =
+    let only_volumes =
         Observed { workloads: Default::default(), statuses: Default::default(), ring: None, ..world.observed() };
-    for observed in [Observed { birth: None, ..nothing_else.clone() }, Observed { identity: None, ..nothing_else }] {
+    for observed in [Observed { bootstrap: None, ..only_volumes.clone() }, Observed { identity: None, ..only_volumes }]
+    {
         let steps = plan(&observed, world.now).steps;
-        assert!(steps.iter().all(|note| !matches!(note.step, Step::Volume(_))), "{steps:#?}");
+        assert!(steps.iter().all(|planned| !matches!(planned.step, Step::Volume(_))), "{steps:#?}");
     }
 }
 
 #[derive(Clone, Debug)]
-enum Deed {
+enum Action {
     Drain(usize),
     KillEveryPod,
     KillPod(usize),
     Class(&'static str),
     Size(u8),
     Shards(i32),
-    Pass(u8),
+    Wait(u8),
 }
 
-fn deed() -> impl Strategy<Value = Deed> {
+fn any_action() -> impl Strategy<Value = Action> {
     prop_oneof![
-        (0..NODES.len()).prop_map(Deed::Drain),
-        Just(Deed::KillEveryPod),
-        (0..8_usize).prop_map(Deed::KillPod),
-        prop_oneof![Just("ssd"), Just("fixed")].prop_map(Deed::Class),
-        (4..8_u8).prop_map(Deed::Size),
-        (1..4).prop_map(Deed::Shards),
-        (1..15_u8).prop_map(Deed::Pass),
+        (0..NODES.len()).prop_map(Action::Drain),
+        Just(Action::KillEveryPod),
+        (0..8_usize).prop_map(Action::KillPod),
+        prop_oneof![Just("ssd"), Just("fixed")].prop_map(Action::Class),
+        (4..8_u8).prop_map(Action::Size),
+        (1..4).prop_map(Action::Shards),
+        (1..15_u8).prop_map(Action::Wait),
     ]
 }
 
@@ -250,25 +251,25 @@ proptest! {
 
     /// `World` also panics if the planner deletes the volume of an active member.
     #[test]
-    fn power_cuts_in_any_planned_work_lose_nothing_and_leave_one_volume_a_member(
-        deeds in prop::collection::vec(deed(), 1..10),
-        mut dice in prop::collection::vec(any::<bool>(), 1..50),
+    fn power_cuts_during_maintenance_lose_nothing_and_leave_one_volume_per_member(
+        actions in prop::collection::vec(any_action(), 1..10),
+        mut coin_flips in prop::collection::vec(any::<bool>(), 1..50),
     ) {
-        let mut world = unborn("{type: Volume, size: 5Gi, sync: always}");
+        let mut world = new_world("{type: Volume, size: 5Gi, sync: always}");
         world.settle(60);
-        for deed in &deeds {
+        for action in &actions {
             let members: Vec<MemberId> = world.workloads.keys().copied().collect();
-            match deed {
-                Deed::Drain(node) => NODES.iter().for_each(|(name, _)| world.cordon(name, *name == NODES[*node].0)),
-                Deed::KillEveryPod => members.iter().for_each(|id| world.kill_pod(*id)),
-                Deed::KillPod(nth) => world.kill_pod(members[nth % members.len()]),
-                Deed::Class(class) => world.cluster.spec.storage.class_name = (*class).to_owned(),
-                Deed::Size(size) => world.cluster.spec.storage.size = format!("{size}Gi").as_str().into(),
-                Deed::Shards(shards) => world.cluster.spec.shards = *shards,
-                Deed::Pass(turns) => (0..*turns).for_each(|_| {
+            match action {
+                Action::Drain(node) => NODES.iter().for_each(|(name, _)| world.cordon(name, *name == NODES[*node].0)),
+                Action::KillEveryPod => members.iter().for_each(|id| world.kill_pod(*id)),
+                Action::KillPod(nth) => world.kill_pod(members[nth % members.len()]),
+                Action::Class(class) => world.cluster.spec.storage.class_name = (*class).to_owned(),
+                Action::Size(size) => world.cluster.spec.storage.size = format!("{size}Gi").as_str().into(),
+                Action::Shards(shards) => world.cluster.spec.shards = *shards,
+                Action::Wait(turns) => (0..*turns).for_each(|_| {
                     world.turn(|| {
-                        dice.rotate_left(1);
-                        dice[0]
+                        coin_flips.rotate_left(1);
+                        coin_flips[0]
                     });
                 }),
             }
@@ -277,39 +278,39 @@ proptest! {
         NODES.iter().for_each(|(node, _)| world.cordon(node, false));
         world.settle(1_500);
         let (ring, log) = (world.ring.as_ref().unwrap(), world.log.join("\n"));
-        prop_assert_eq!(world.formed, 1, "{}", log);
+        prop_assert_eq!(world.rings_formed, 1, "{}", log);
         prop_assert!(ring.shards.values().all(|shard| shard.losses + shard.disks.tails_lost == 0), "{}", log);
-        prop_assert!(world.storage.claims.keys().eq(ring.members.keys()), "{:?}\n{}", world.volumes(), log);
+        prop_assert!(world.storage.pvcs.keys().eq(ring.members.keys()), "{:?}\n{}", world.volumes(), log);
     }
 }
 
 #[test]
 fn the_limit_of_ephemeral_storage_can_be_set() {
-    let sets = first_members(unborn("{type: Ephemeral, size: 8Gi, limit: 10Gi}"));
+    let sets = first_members(new_world("{type: Ephemeral, size: 8Gi, limit: 10Gi}"));
     assert_eq!(pod(&sets[0])["containers"][0]["resources"]["limits"]["ephemeral-storage"], "10Gi");
     for wrong in
         ["{type: Volume, limit: 10Gi}", "{type: Ephemeral, size: 8Gi, limit: 4Gi}", "{type: Ephemeral, limit: 1}"]
     {
-        let world = unborn(wrong);
+        let world = new_world(wrong);
         assert!(ringmaster_plan::Spec::of(&world.cluster, "image").is_err(), "{wrong}");
     }
 }
 
 #[test]
 fn argo_cd_is_told_not_to_prune_or_delete_volumes() {
-    let sets = first_members(unborn("{type: Volume}"));
+    let sets = first_members(new_world("{type: Volume}"));
     let annotations = &sets[0]["spec"]["volumeClaimTemplates"][0]["metadata"]["annotations"];
     assert_eq!(annotations["argocd.argoproj.io/sync-options"], "Prune=false,Delete=false");
 }
 
 #[test]
 fn a_migration_that_exhausts_the_tier_is_aborted_at_once_and_not_repeated() {
-    let mut world = unborn("{type: Volume, tier: {size: 4Gi}}");
+    let mut world = new_world("{type: Volume, tier: {size: 4Gi}}");
     (world.cluster.spec.shards, world.cluster.spec.copies) = (2, 1);
     world.cluster.spec.memory.policy = ringmaster_plan::crd::EvictionPolicy::Noeviction;
     world.storage.values_stay_in_memory = true;
     world.settle(60);
-    world.hold_data(|_| 700);
+    world.set_data_size(|_| 700);
     world.cluster.spec.shards = 1;
     let migrating = (0..120).filter(|_| {
         world.turn(|| true);
@@ -319,14 +320,14 @@ fn a_migration_that_exhausts_the_tier_is_aborted_at_once_and_not_repeated() {
     let status = world.cluster.status.clone().unwrap();
     assert_eq!(status.state, "TooLittleMemory");
     assert!(status.message.contains("1400Mi") && !status.message.contains("tier.size"), "{}", status.message);
-    world.hold_data(|_| 400);
+    world.set_data_size(|_| 400);
     world.settle(200);
 }
 
 #[test]
 fn scaling_out_can_be_reverted_at_any_moment() {
     for turns in 1..8 {
-        let mut world = unborn("{type: Volume}");
+        let mut world = new_world("{type: Volume}");
         world.settle(60);
         world.cluster.spec.shards = 2;
         (0..turns).for_each(|_| drop(world.turn(|| true)));

@@ -7,19 +7,19 @@ use ringmaster_ring::{FeatureLevel, MemberId, TlsUse};
 
 const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
 
-fn settled() -> World {
+fn settled_world() -> World {
     let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 3}").unwrap(), &NODES);
     world.settle(60);
     world
 }
 
-fn ask(world: &mut World, tls: Option<TlsMode>) {
+fn set_tls(world: &mut World, tls: Option<TlsMode>) {
     world.cluster.spec.tls =
         tls.map(|mode| Tls { secret_name: "sessions-tls".to_owned(), mode, client_certificates: None });
     *world.cluster.metadata.generation.as_mut().unwrap() += 1;
 }
 
-fn in_ring(world: &World) -> TlsUse {
+fn ring_tls(world: &World) -> TlsUse {
     world.ring.as_ref().unwrap().settings.tls
 }
 
@@ -33,22 +33,22 @@ fn progressing(world: &World) -> String {
 }
 
 #[test]
-fn tls_is_in_force_once_every_member_offers_it_and_its_mode_replaces_nobody() {
-    let mut world = settled();
+fn tls_is_enabled_once_every_member_offers_it_and_a_mode_change_replaces_no_member() {
+    let mut world = settled_world();
     let before = members(&world);
-    ask(&mut world, Some(TlsMode::Optional));
+    set_tls(&mut world, Some(TlsMode::Optional));
     while members(&world).iter().any(|id| before.contains(id)) {
         world.turn(|| true);
         let has_old_one =
             world.ring.as_ref().unwrap().members.iter().any(|(id, m)| m.is_active() && before.contains(id));
-        assert!(!has_old_one || in_ring(&world) == TlsUse::Off);
+        assert!(!has_old_one || ring_tls(&world) == TlsUse::Off);
     }
     world.settle(400);
-    assert_eq!((in_ring(&world), world.fewest_copies), (TlsUse::Optional, 3));
+    assert_eq!((ring_tls(&world), world.fewest_copies), (TlsUse::Optional, 3));
     let with_tls = members(&world);
-    ask(&mut world, Some(TlsMode::Required));
+    set_tls(&mut world, Some(TlsMode::Required));
     world.settle(60);
-    assert_eq!((in_ring(&world), members(&world)), (TlsUse::Required, with_tls));
+    assert_eq!((ring_tls(&world), members(&world)), (TlsUse::Required, with_tls));
 }
 
 #[test]
@@ -58,20 +58,20 @@ fn tls_stays_until_no_client_uses_it() {
         &NODES,
     );
     world.settle(60);
-    assert_eq!(in_ring(&world), TlsUse::Optional, "from the ring's first moment");
+    assert_eq!(ring_tls(&world), TlsUse::Optional, "from the ring's first moment");
     let with_tls = members(&world);
     world.clients_over_tls = 2;
-    ask(&mut world, None);
+    set_tls(&mut world, None);
     (0..50).for_each(|_| drop(world.turn(|| true)));
     assert_eq!((progressing(&world).as_str(), members(&world)), ("ClientsUseTLS", with_tls.clone()));
     world.clients_over_tls = 0;
-    let silent = world.node_of(with_tls[0]).unwrap().to_owned();
-    world.hidden.insert(silent.clone());
+    let hidden_node = world.node_of(with_tls[0]).unwrap().to_owned();
+    world.hidden_nodes.insert(hidden_node.clone());
     world.turn(|| true);
-    assert_eq!(in_ring(&world), TlsUse::Optional, "its clients may use TLS");
-    world.hidden.remove(&silent);
+    assert_eq!(ring_tls(&world), TlsUse::Optional, "its clients may use TLS");
+    world.hidden_nodes.remove(&hidden_node);
     world.turn(|| true);
-    assert_eq!(in_ring(&world), TlsUse::Off, "before the first member goes");
+    assert_eq!(ring_tls(&world), TlsUse::Off, "before the first member goes");
     // A TLS client that connects from now on no longer delays the change.
     world.clients_over_tls = 1;
     world.settle(400);
@@ -80,31 +80,31 @@ fn tls_stays_until_no_client_uses_it() {
 
 #[test]
 fn a_certificate_that_clients_would_refuse_replaces_no_member() {
-    let mut world = settled();
+    let mut world = settled_world();
     let before = members(&world);
     let problem = |reason: &str, is_tolerable| {
         Some(CertificateProblem { reason: reason.to_owned(), message: "it is wrong".to_owned(), is_tolerable })
     };
-    world.surroundings.certificate = problem("CertificateExpired", false);
-    ask(&mut world, Some(TlsMode::Optional));
+    world.environment.certificate = problem("CertificateExpired", false);
+    set_tls(&mut world, Some(TlsMode::Optional));
     (0..50).for_each(|_| drop(world.turn(|| true)));
     assert_eq!(members(&world), before);
     let status = world.cluster.status.clone().unwrap();
     assert_eq!((status.state.as_str(), status.message.as_str()), ("CertificateExpired", "it is wrong"));
     assert_eq!(status.replacing[0].waiting_for, "a certificate that clients accept");
-    world.surroundings.certificate = problem("CertificateLacksName", true);
+    world.environment.certificate = problem("CertificateLacksName", true);
     world.settle(400);
-    assert_eq!(in_ring(&world), TlsUse::Optional);
+    assert_eq!(ring_tls(&world), TlsUse::Optional);
 }
 
 #[test]
-fn a_roll_keeps_the_last_good_certificate_and_a_drain_goes_on() {
-    let mut world = settled();
-    ask(&mut world, Some(TlsMode::Required));
+fn a_bad_certificate_blocks_a_rollout_but_not_a_drain() {
+    let mut world = settled_world();
+    set_tls(&mut world, Some(TlsMode::Required));
     world.settle(400);
     let before = members(&world);
     let (reason, message) = ("CertificateMismatched".to_owned(), "it is wrong".to_owned());
-    world.surroundings.certificate = Some(CertificateProblem { reason, message, is_tolerable: false });
+    world.environment.certificate = Some(CertificateProblem { reason, message, is_tolerable: false });
     world.cluster.spec.threads = 2;
     (0..50).for_each(|_| drop(world.turn(|| true)));
     assert_eq!(members(&world), before);
@@ -113,15 +113,15 @@ fn a_roll_keeps_the_last_good_certificate_and_a_drain_goes_on() {
     (0..200).for_each(|_| drop(world.turn(|| true)));
     assert_eq!(members(&world)[..2], before[1..]);
     world.nodes.get_mut(&node).unwrap().unschedulable = false;
-    world.surroundings.certificate = None;
+    world.environment.certificate = None;
     world.settle(600);
     assert!(members(&world).iter().all(|id| !before.contains(id)));
 }
 
 #[test]
-fn no_client_is_sent_to_a_member_whose_name_dns_may_still_deny() {
-    let mut world = settled();
-    ask(&mut world, Some(TlsMode::Required));
+fn no_client_is_sent_to_a_member_whose_dns_name_may_not_resolve_yet() {
+    let mut world = settled_world();
+    set_tls(&mut world, Some(TlsMode::Required));
     world.settle(400);
     let before = members(&world);
     (world.cluster.spec.threads, world.cluster.spec.maintenance.max_surge) = (2, Some(3));
@@ -142,46 +142,46 @@ fn no_client_is_sent_to_a_member_whose_name_dns_may_still_deny() {
 /// Older members drop the setting when they read the ring. If the planner still requested it, every reconcile would
 /// change the ring.
 #[test]
-fn what_older_members_do_not_know_is_not_asked_of_the_ring_again_and_again() {
+fn a_setting_that_older_members_do_not_support_is_not_proposed_repeatedly() {
     let mut world = World::new(
         serde_yaml::from_str("{shards: 1, copies: 3, tls: {secretName: sessions-tls, mode: Optional}}").unwrap(),
         &NODES,
     );
     world.level = FeatureLevel::FIRST;
     world.settle(60);
-    let settled = world.ring.clone().unwrap();
-    assert_eq!((settled.feature_level, settled.settings.tls), (FeatureLevel::FIRST, TlsUse::Off));
+    let before = world.ring.clone().unwrap();
+    assert_eq!((before.feature_level, before.settings.tls), (FeatureLevel::FIRST, TlsUse::Off));
     (0..10).for_each(|_| drop(world.turn(|| true)));
-    assert_eq!(world.ring.as_ref().unwrap().settings_version, settled.settings_version);
+    assert_eq!(world.ring.as_ref().unwrap().settings_version, before.settings_version);
 }
 
 #[test]
 fn tls_is_not_required_while_a_retired_member_without_it_runs() {
-    let mut world = settled();
+    let mut world = settled_world();
     let before = members(&world);
-    ask(&mut world, Some(TlsMode::Required));
+    set_tls(&mut world, Some(TlsMode::Required));
     let mut modes = Vec::new();
     while world.observed().statuses.keys().any(|id| before.contains(id)) {
         // The last member to be replaced lingers for a while, because it still has a client.
-        world.never_refreshes = members(&world).contains(&MemberId(6)) && !modes.ends_with(&[TlsUse::Optional; 5]);
-        modes.push(in_ring(&world));
+        world.has_stale_client = members(&world).contains(&MemberId(6)) && !modes.ends_with(&[TlsUse::Optional; 5]);
+        modes.push(ring_tls(&world));
         world.turn(|| true);
     }
     modes.dedup();
     assert_eq!(modes, [TlsUse::Off, TlsUse::Optional]);
     world.settle(400);
-    assert_eq!(in_ring(&world), TlsUse::Required);
+    assert_eq!(ring_tls(&world), TlsUse::Required);
 }
 
 #[test]
 fn a_condition_names_what_is_wrong_with_a_renewed_certificate() {
-    let mut world = settled();
-    ask(&mut world, Some(TlsMode::Optional));
+    let mut world = settled_world();
+    set_tls(&mut world, Some(TlsMode::Optional));
     world.settle(400);
     let before = members(&world);
     for reason in ["CertificateLacksName", "CertificateExpired", "CertificateUnreadable", "CertificateMismatched"] {
         let (message, is_tolerable) = ("it is wrong".to_owned(), reason == "CertificateLacksName");
-        world.surroundings.certificate = Some(CertificateProblem { reason: reason.to_owned(), message, is_tolerable });
+        world.environment.certificate = Some(CertificateProblem { reason: reason.to_owned(), message, is_tolerable });
         let conditions = world.turn(|| true).status.conditions;
         let degraded = conditions.iter().find(|condition| condition.type_ == "Degraded").unwrap();
         assert_eq!((&*degraded.status, &*degraded.reason, &*degraded.message), ("True", reason, "it is wrong"));
@@ -190,7 +190,7 @@ fn a_condition_names_what_is_wrong_with_a_renewed_certificate() {
 }
 
 fn require_certificates(world: &mut World) {
-    ask(world, Some(TlsMode::Required));
+    set_tls(world, Some(TlsMode::Required));
     world.cluster.spec.tls.as_mut().unwrap().client_certificates = serde_yaml::from_str("caSecretName: ca").unwrap();
 }
 
@@ -203,21 +203,21 @@ fn requiring(world: &World) -> Vec<bool> {
 
 #[test]
 fn no_member_requires_certificates_while_others_forward_in_plaintext() {
-    let mut world = settled();
-    let roll = |world: &mut World, mode, is_required| {
+    let mut world = settled_world();
+    let run_rollout = |world: &mut World, mode, is_required| {
         for _ in 0..900 {
             world.turn(|| true);
-            assert!(!requiring(world).contains(&true) || in_ring(world) == TlsUse::Required);
-            if progressing(world) == "Settled" && in_ring(world) == mode && requiring(world) == [is_required; 3] {
+            assert!(!requiring(world).contains(&true) || ring_tls(world) == TlsUse::Required);
+            if progressing(world) == "Settled" && ring_tls(world) == mode && requiring(world) == [is_required; 3] {
                 return;
             }
         }
         panic!("it stays at {}", progressing(world));
     };
     require_certificates(&mut world);
-    roll(&mut world, TlsUse::Required, true);
-    ask(&mut world, None);
-    roll(&mut world, TlsUse::Off, false);
+    run_rollout(&mut world, TlsUse::Required, true);
+    set_tls(&mut world, None);
+    run_rollout(&mut world, TlsUse::Off, false);
 }
 
 #[test]

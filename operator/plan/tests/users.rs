@@ -13,28 +13,28 @@ const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("no
 const OLD: &str = "#cba06b5736faf67e54b07b561eae94395e774c517a7d910a54369e1263ccfbd4";
 const NEW: &str = "#11507a0e2f5e69d5dfa40a62a1bd7b6ee57e6bcd85c67c9b8431b36fff21c437";
 const SHOP: &str = "{name: shop, rules: '~shop:* +@read', passwordSecret: {name: shop-cache}}";
-const NOBODY_ELSE: &str = "{name: default, rules: 'off'}";
+const DEFAULT_OFF: &str = "{name: default, rules: 'off'}";
 
-fn spec(more: &str) -> CacheClusterSpec {
-    serde_yaml::from_str(&format!("{{shards: 1, copies: 3, {more}}}")).unwrap()
+fn spec(fields: &str) -> CacheClusterSpec {
+    serde_yaml::from_str(&format!("{{shards: 1, copies: 3, {fields}}}")).unwrap()
 }
 
-fn settled(more: &str) -> World {
-    let mut world = World::new(spec(more), &NODES);
-    world.surroundings.passwords_of_users = Some(BTreeMap::new());
+fn settled_world(fields: &str) -> World {
+    let mut world = World::new(spec(fields), &NODES);
+    world.environment.user_passwords = Some(BTreeMap::new());
     world.settle(60);
     world
 }
 
-fn ask(world: &mut World, more: &str) {
-    world.cluster.spec = spec(more);
+fn set_spec(world: &mut World, fields: &str) {
+    world.cluster.spec = spec(fields);
     *world.cluster.metadata.generation.as_mut().unwrap() += 1;
 }
 
 /// Sets the contents of the password Secret of the user `shop`.
-fn hold(world: &mut World, passwords: Result<&str, PasswordProblem>) {
+fn set_secret(world: &mut World, passwords: Result<&str, PasswordProblem>) {
     let passwords = passwords.map(|text| PasswordDigests::of(text.as_bytes()).unwrap());
-    world.surroundings.passwords_of_users = Some(BTreeMap::from([("shop".to_owned(), passwords)]));
+    world.environment.user_passwords = Some(BTreeMap::from([("shop".to_owned(), passwords)]));
 }
 
 fn ring(world: &World) -> &Ring {
@@ -56,102 +56,102 @@ fn degraded(world: &World) -> (String, String) {
 }
 
 #[test]
-fn a_password_is_exchanged_in_its_secret_and_replaces_nobody() {
-    let mut world = settled("");
+fn a_password_is_rotated_in_its_secret_without_replacing_a_member() {
+    let mut world = settled_world("");
     let before = members(&world);
-    ask(&mut world, &format!("auth: {{users: [{SHOP}, {NOBODY_ELSE}]}}"));
-    hold(&mut world, Ok("old\n"));
+    set_spec(&mut world, &format!("auth: {{users: [{SHOP}, {DEFAULT_OFF}]}}"));
+    set_secret(&mut world, Ok("old\n"));
     world.settle(10);
     let shop = |digests: &str| format!("on ~shop:* +@read {digests}");
     assert_eq!(users(&world), [("default", "on off"), ("shop", &*shop(OLD))]);
     let version = ring(&world).users.version;
     world.settle(10);
     assert_eq!(ring(&world).users.version, version, "what is set already is no change");
-    hold(&mut world, Ok("old\r\nnew"));
+    set_secret(&mut world, Ok("old\r\nnew"));
     world.settle(10);
     assert_eq!(users(&world)[1].1, shop(&format!("{OLD} {NEW}")));
-    hold(&mut world, Ok("new"));
-    let told = plan(&world.observed(), world.now);
-    assert!(!told.steps.is_empty() && !format!("{told:?}").contains(&NEW[1..]), "{told:?}");
+    set_secret(&mut world, Ok("new"));
+    let planned = plan(&world.observed(), world.now);
+    assert!(!planned.steps.is_empty() && !format!("{planned:?}").contains(&NEW[1..]), "{planned:?}");
     world.settle(10);
     assert_eq!(users(&world)[1].1, shop(NEW));
-    ask(&mut world, "");
+    set_spec(&mut world, "");
     world.settle(10);
     assert!(users(&world).is_empty());
     assert_eq!(members(&world), before);
 }
 
 #[test]
-fn a_pause_holds_up_no_withdrawal_of_a_password() {
-    let mut world = settled("");
-    ask(&mut world, &format!("auth: {{users: [{SHOP}, {NOBODY_ELSE}]}}"));
-    hold(&mut world, Ok("old\nnew"));
+fn a_pause_does_not_block_revoking_a_password() {
+    let mut world = settled_world("");
+    set_spec(&mut world, &format!("auth: {{users: [{SHOP}, {DEFAULT_OFF}]}}"));
+    set_secret(&mut world, Ok("old\nnew"));
     world.settle(10);
     (world.cluster.spec.maintenance.paused, world.cluster.spec.threads) = (true, 2);
-    hold(&mut world, Ok("new"));
+    set_secret(&mut world, Ok("new"));
     let plan = world.turn(|| true);
-    assert_eq!((plan.steps.len(), plan.spec().is_some(), plan.asked), (1, true, None));
+    assert_eq!((plan.steps.len(), plan.spec().is_some(), plan.desired), (1, true, None));
     assert_eq!(users(&world)[1].1, format!("on ~shop:* +@read {NEW}"));
 }
 
 #[test]
-fn a_secret_that_is_missing_is_named_and_locks_nobody_out() {
-    let mut world = settled("");
-    ask(&mut world, &format!("auth: {{users: [{SHOP}, {NOBODY_ELSE}]}}"));
-    hold(&mut world, Err(PasswordProblem::SecretMissing));
+fn a_missing_secret_is_reported_and_locks_nobody_out() {
+    let mut world = settled_world("");
+    set_spec(&mut world, &format!("auth: {{users: [{SHOP}, {DEFAULT_OFF}]}}"));
+    set_secret(&mut world, Err(PasswordProblem::SecretMissing));
     world.settle(10);
     assert_eq!(users(&world), [("default", "on off")], "without a password nobody gets in");
     let (reason, message) = degraded(&world);
     assert_eq!(reason, "PasswordMissing");
     assert!(message.contains("user shop") && message.contains("secret generic shop-cache -n default"), "{message}");
-    hold(&mut world, Ok("old"));
+    set_secret(&mut world, Ok("old"));
     world.settle(10);
     let with_password = users(&world)[1].1.to_owned();
     let too_many: String = (0..17).map(|n| format!("{n}\n")).collect();
     for found in
         [Err(PasswordProblem::KeyMissing(vec!["pasword".to_owned()])), Err(PasswordProblem::Empty), Ok(&*too_many)]
     {
-        hold(&mut world, found);
+        set_secret(&mut world, found);
         world.settle(10);
         assert_eq!((users(&world)[1].1, &*degraded(&world).0), (&*with_password, "PasswordMissing"));
     }
 }
 
 #[test]
-fn a_secret_that_is_late_cuts_nobody_off_who_works_already() {
-    let mut world = settled("");
+fn a_late_secret_does_not_disable_an_existing_user() {
+    let mut world = settled_world("");
     let by_client = BTreeMap::from([("shop".to_owned(), UserRules("on nopass ~* +@all".to_owned()))]);
     let (if_version, deleted) = (ring(&world).users.version, Default::default());
     let change = UsersChange { if_version, author: Author::Client, users: by_client, deleted };
     world.ring = Some(ring(&world).apply(&Command::Users(change)).unwrap());
-    ask(
+    set_spec(
         &mut world,
         "auth: {users: [{name: default, rules: '~* +@all', passwordSecret: {name: late}}, SHOP]}"
             .replace("SHOP", SHOP)
             .as_str(),
     );
-    hold(&mut world, Err(PasswordProblem::SecretMissing));
+    set_secret(&mut world, Err(PasswordProblem::SecretMissing));
     world.settle(10);
     assert_eq!(users(&world), [("shop", "on nopass ~* +@all")]);
     assert_eq!(degraded(&world).0, "PasswordMissing");
-    hold(&mut world, Ok("old"));
+    set_secret(&mut world, Ok("old"));
     world.settle(10);
     assert_eq!(users(&world), [("shop", &*format!("on ~shop:* +@read {OLD}"))]);
 }
 
 #[test]
-fn a_new_cluster_is_closed_until_the_password_of_everybody_is_there() {
-    let world = settled("auth: {users: [{name: default, rules: '~* +@all', passwordSecret: {name: late}}]}");
+fn a_new_cluster_disables_the_default_user_until_its_password_exists() {
+    let world = settled_world("auth: {users: [{name: default, rules: '~* +@all', passwordSecret: {name: late}}]}");
     assert_eq!(users(&world), [("default", "off")]);
 }
 
 #[test]
 fn a_new_cluster_has_its_users_from_the_moment_its_ring_forms() {
     let late = "{name: default, rules: '~* +@all', passwordSecret: {name: late}}";
-    for (default, rules) in [(NOBODY_ELSE, "on off"), (late, "off")] {
+    for (default, rules) in [(DEFAULT_OFF, "on off"), (late, "off")] {
         let mut world = World::new(spec(""), &NODES);
-        ask(&mut world, &format!("auth: {{users: [{SHOP}, {default}]}}"));
-        hold(&mut world, Ok("old"));
+        set_spec(&mut world, &format!("auth: {{users: [{SHOP}, {default}]}}"));
+        set_secret(&mut world, Ok("old"));
         while world.ring.is_none() {
             let plan = world.turn(|| true);
             assert!(!format!("{plan:?}").contains(OLD));
@@ -164,11 +164,11 @@ fn a_new_cluster_has_its_users_from_the_moment_its_ring_forms() {
 }
 
 #[test]
-fn no_member_is_open_while_the_password_of_everybody_moves() {
-    let mut world = settled(&format!("auth: {{users: [{NOBODY_ELSE}]}}"));
+fn no_member_allows_anonymous_access_while_the_default_password_moves_to_a_file() {
+    let mut world = settled_world(&format!("auth: {{users: [{DEFAULT_OFF}]}}"));
     assert_eq!(users(&world), [("default", "on off")]);
     let before = members(&world);
-    ask(&mut world, "auth: {passwordSecret: {name: everybody}}");
+    set_spec(&mut world, "auth: {passwordSecret: {name: everybody}}");
     // Retired members also accept clients.
     while world.observed().statuses.keys().any(|id| before.contains(id)) {
         assert_eq!(users(&world), [("default", "on off")], "a member without the file would ask for no password");
@@ -179,14 +179,14 @@ fn no_member_is_open_while_the_password_of_everybody_moves() {
 }
 
 #[test]
-fn members_are_made_with_the_password_until_the_ring_has_the_user() {
+fn members_are_created_with_the_password_until_the_ring_has_the_user() {
     let mut world = World::new(spec("auth: {passwordSecret: {name: everybody}}"), &NODES);
-    world.surroundings.passwords_of_users = Some(BTreeMap::new());
+    world.environment.user_passwords = Some(BTreeMap::new());
     world.level = FeatureLevel(Feature::SharedUsers.level().0 - 1);
     world.settle(60);
     let before = members(&world);
-    let password = |world: &World| plan(&world.observed(), world.now).asked.unwrap().0.password.map(|key| key.name);
-    ask(&mut world, "auth: {users: [{name: default, rules: '~* +@all', passwordSecret: {name: late}}]}");
+    let password = |world: &World| plan(&world.observed(), world.now).desired.unwrap().0.password.map(|key| key.name);
+    set_spec(&mut world, "auth: {users: [{name: default, rules: '~* +@all', passwordSecret: {name: late}}]}");
     world.settle(30);
     assert_eq!((members(&world), password(&world).as_deref()), (before.clone(), Some("everybody")));
     // Members of a newer version are still created with the old password.
@@ -196,31 +196,31 @@ fn members_are_made_with_the_password_until_the_ring_has_the_user() {
     assert!(ring(&world).has(Feature::SharedUsers) && members(&world) != before);
     assert_eq!((users(&world).len(), password(&world).as_deref()), (0, Some("everybody")), "its Secret is missing");
     let found = PasswordDigests::of(b"old").unwrap();
-    world.surroundings.passwords_of_users = Some(BTreeMap::from([("default".to_owned(), Ok(found))]));
+    world.environment.user_passwords = Some(BTreeMap::from([("default".to_owned(), Ok(found))]));
     world.settle(600);
     assert_eq!((users(&world), password(&world)), (vec![("default", &*format!("on ~* +@all {OLD}"))], None));
 }
 
 #[test]
-fn what_members_do_not_know_yet_waits_for_them() {
-    for (more, feature) in [
-        (format!("auth: {{users: [{NOBODY_ELSE}]}}"), Feature::SharedUsers),
+fn users_and_settings_wait_until_the_members_support_them() {
+    for (fields, feature) in [
+        (format!("auth: {{users: [{DEFAULT_OFF}]}}"), Feature::SharedUsers),
         ("config: {timeout: 60}".to_owned(), Feature::SharedConfig),
     ] {
-        let mut world = World::new(spec(&more), &NODES);
-        world.surroundings.passwords_of_users = Some(BTreeMap::new());
+        let mut world = World::new(spec(&fields), &NODES);
+        world.environment.user_passwords = Some(BTreeMap::new());
         world.level = FeatureLevel(feature.level().0 - 1);
         world.settle(60);
         assert_eq!((users(&world).len(), ring(&world).config.settings.len()), (0, 0));
-        assert_eq!(degraded(&world).0, "MembersTooOld", "{more}");
+        assert_eq!(degraded(&world).0, "MembersTooOld", "{fields}");
     }
 }
 
 #[test]
-fn whoever_has_read_no_users_leaves_them_as_they_are() {
-    let mut world = settled(&format!("auth: {{users: [{NOBODY_ELSE}]}}"));
+fn users_are_left_unchanged_if_they_were_not_observed() {
+    let mut world = settled_world(&format!("auth: {{users: [{DEFAULT_OFF}]}}"));
     let mut observed = world.observed();
-    observed.surroundings.passwords_of_users = None;
+    observed.environment.user_passwords = None;
     observed.ring = Some(ring(&world).without_users());
     assert!(plan(&observed, world.now).steps.is_empty());
     world.settle(10);
@@ -228,7 +228,7 @@ fn whoever_has_read_no_users_leaves_them_as_they_are() {
 
 #[test]
 fn settings_follow_the_resource_and_leave_those_of_clients() {
-    let mut world = settled("config: {Notify-Keyspace-Events: Ex, timeout: 300}");
+    let mut world = settled_world("config: {Notify-Keyspace-Events: Ex, timeout: 300}");
     let before = members(&world);
     let settings = |world: &World| -> Vec<(String, String, Author)> {
         let settings = ring(world).config.settings.iter();
@@ -236,62 +236,62 @@ fn settings_follow_the_resource_and_leave_those_of_clients() {
     };
     let by_resource = |name: &str, value: &str| (name.to_owned(), value.to_owned(), Author::Resource);
     assert_eq!(settings(&world), [by_resource("notify-keyspace-events", "Ex"), by_resource("timeout", "300")]);
-    ask(&mut world, "config: {timeout: 60}");
+    set_spec(&mut world, "config: {timeout: 60}");
     world.settle(10);
     assert_eq!((settings(&world), members(&world)), (vec![by_resource("timeout", "60")], before));
 }
 
 #[test]
-fn what_members_cannot_make_sense_of_stays_and_everything_else_goes_on() {
-    let mut world = settled("");
-    ask(
+fn invalid_users_or_settings_are_not_applied_but_block_nothing_else() {
+    let mut world = settled_world("");
+    set_spec(
         &mut world,
-        &format!("config: {{timeout: 60}}, auth: {{users: [{NOBODY_ELSE}]}}, maintenance: {{lingerSeconds: 7}}"),
+        &format!("config: {{timeout: 60}}, auth: {{users: [{DEFAULT_OFF}]}}, maintenance: {{lingerSeconds: 7}}"),
     );
-    let misfit = |field, why: &str| SpecProblem { field, why: why.to_owned() };
-    world.surroundings.misfits = vec![misfit("spec.config", "nosuch: there is none")];
-    let guards = world.turn(|| true).asked.unwrap().1;
-    assert_eq!((guards.copies, guards.shards.len()), (3, 1), "budgets are kept");
+    let problem = |field, why: &str| SpecProblem { field, why: why.to_owned() };
+    world.environment.invalid_settings = vec![problem("spec.config", "nosuch: there is none")];
+    let pdb_targets = world.turn(|| true).desired.unwrap().1;
+    assert_eq!((pdb_targets.copies, pdb_targets.shards.len()), (3, 1), "budgets are kept");
     let (reason, message) = degraded(&world);
     assert!(reason == "InvalidSpec" && message.contains("spec.config: nosuch"), "{message}");
     world.settle(10);
     assert_eq!((ring(&world).config.settings.len(), ring(&world).settings.linger_s), (0, 7));
     assert_eq!(users(&world), [("default", "on off")], "these are understood");
-    world.surroundings.misfits = vec![misfit("spec.auth.users.rules", "of default: nosuch")];
-    ask(&mut world, "config: {timeout: 60}, auth: {users: [{name: default, rules: 'off nosuch'}]}");
+    world.environment.invalid_settings = vec![problem("spec.auth.users.rules", "of default: nosuch")];
+    set_spec(&mut world, "config: {timeout: 60}, auth: {users: [{name: default, rules: 'off nosuch'}]}");
     world.settle(10);
     assert_eq!((users(&world), ring(&world).config.settings.len()), (vec![("default", "on off")], 1));
 }
 
 #[test]
-fn a_new_cluster_waits_for_users_that_members_make_sense_of() {
-    let mut world = World::new(spec(&format!("auth: {{users: [{NOBODY_ELSE}]}}")), &NODES);
-    world.surroundings.misfits = vec![SpecProblem { field: "spec.auth.users.rules", why: "nosuch".to_owned() }];
+fn a_new_cluster_waits_until_its_users_are_valid() {
+    let mut world = World::new(spec(&format!("auth: {{users: [{DEFAULT_OFF}]}}")), &NODES);
+    world.environment.invalid_settings = vec![SpecProblem { field: "spec.auth.users.rules", why: "nosuch".to_owned() }];
     let plan = world.turn(|| true);
     let progressing = plan.status.conditions.iter().find(|condition| condition.type_ == "Progressing").unwrap();
     assert_eq!((progressing.reason.as_str(), plan.steps.len()), ("InvalidSpec", 0));
 }
 
 #[test]
-fn users_that_cannot_be_meant_are_refused_by_name() {
+fn invalid_users_are_rejected_by_name() {
     let refusal = |users: &str| {
         let mut cluster = CacheCluster::new("sessions", spec(&format!("auth: {{{users}}}")));
         cluster.metadata.uid = Some("6f1e5a4c-0000-4000-8000-000000000001".to_owned());
         let problems = Spec::of(&cluster, "image").err().unwrap_or_default();
         problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
     };
-    let ann = |rules: &str| format!("users: [{NOBODY_ELSE}, {{name: ann, rules: '{rules}'}}]");
-    assert_eq!(refusal(&format!("users: [{SHOP}, {NOBODY_ELSE}]")), "");
+    let ann = |rules: &str| format!("users: [{DEFAULT_OFF}, {{name: ann, rules: '{rules}'}}]");
+    assert_eq!(refusal(&format!("users: [{SHOP}, {DEFAULT_OFF}]")), "");
     assert_eq!(refusal(&format!("passwordSecret: {{name: all}}, users: [{SHOP}]")), "");
     for (users, why) in [
         (format!("users: [{SHOP}]"), "set auth.passwordSecret or list default"),
-        (format!("passwordSecret: {{name: all}}, users: [{NOBODY_ELSE}]"), "set auth.passwordSecret or list default"),
-        (format!("users: [{NOBODY_ELSE}, {NOBODY_ELSE}]"), "lists a user twice"),
+        (format!("passwordSecret: {{name: all}}, users: [{DEFAULT_OFF}]"), "set auth.passwordSecret or list default"),
+        (format!("users: [{DEFAULT_OFF}, {DEFAULT_OFF}]"), "lists a user twice"),
         (ann("on ~* +@all"), "ann needs passwordSecret, or nopass or off"),
         (ann("on >secret ~*"), "of ann contain a password: put passwords into a Secret"),
         (ann("off (~* #abc)"), "of ann contain a password"),
         (ann("off\t>secret "), "of ann contain a password"),
-        (format!("users: [{NOBODY_ELSE}, {{name: 'a b', rules: 'off'}}]"), "must be printable ASCII"),
+        (format!("users: [{DEFAULT_OFF}, {{name: 'a b', rules: 'off'}}]"), "must be printable ASCII"),
     ] {
         assert!(refusal(&users).contains(why), "{users}: {}", refusal(&users));
         assert!(!refusal(&users).contains("secret "), "no password is repeated");

@@ -9,7 +9,7 @@ use ringmaster_ring::{MemberId, SyncProgress};
 
 const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
 
-fn settled(spec: &str) -> World {
+fn settled_world(spec: &str) -> World {
     let mut world = World::new(serde_yaml::from_str(spec).unwrap(), &NODES);
     world.settle(60);
     world
@@ -21,47 +21,47 @@ fn condition(world: &World, observed: &Observed, kind: &str) -> (String, String)
     (found.status, found.reason)
 }
 
-fn is(status: &str, reason: &str) -> (String, String) {
+fn expected(status: &str, reason: &str) -> (String, String) {
     (status.to_owned(), reason.to_owned())
 }
 
 #[test]
-fn a_cluster_is_ready_once_a_service_leads_somewhere() {
-    let world = settled("{shards: 1, copies: 3}");
+fn a_cluster_is_ready_only_once_its_service_has_a_ready_pod() {
+    let world = settled_world("{shards: 1, copies: 3}");
     let mut observed = world.observed();
-    assert_eq!(condition(&world, &observed, "Ready"), is("True", "Serving"));
+    assert_eq!(condition(&world, &observed, "Ready"), expected("True", "Serving"));
     for workload in observed.workloads.values_mut() {
         workload.pod.as_mut().unwrap().ready_since = None;
     }
-    assert_eq!(condition(&world, &observed, "Ready"), is("False", "NoPodReady"));
+    assert_eq!(condition(&world, &observed, "Ready"), expected("False", "NoPodReady"));
 }
 
 #[test]
-fn members_for_which_karpenter_does_not_wait_are_told_of_where_it_runs() {
-    let mut world = settled("{shards: 1, copies: 3, placement: {tolerations: [{operator: Exists}]}}");
-    assert_eq!(condition(&world, &world.observed(), "Degraded"), is("False", "AsExpected"));
+fn tolerations_that_make_karpenter_skip_members_are_reported_only_under_karpenter() {
+    let mut world = settled_world("{shards: 1, copies: 3, placement: {tolerations: [{operator: Exists}]}}");
+    assert_eq!(condition(&world, &world.observed(), "Degraded"), expected("False", "AsExpected"));
     world.nodes.get_mut("node1").unwrap().labels.insert("karpenter.sh/nodepool".to_owned(), "default".to_owned());
-    assert_eq!(condition(&world, &world.observed(), "Degraded"), is("True", "DrainsDoNotWait"));
+    assert_eq!(condition(&world, &world.observed(), "Degraded"), expected("True", "DrainsDoNotWait"));
 }
 
 #[test]
-fn a_spare_is_missed_only_after_some_seconds() {
-    let mut world = settled("{shards: 1, copies: 3}");
+fn a_spare_is_reported_absent_only_after_some_seconds() {
+    let mut world = settled_world("{shards: 1, copies: 3}");
     world.cordon("node1", true);
     (0..3).for_each(|_| drop(world.turn(|| true)));
     let mut observed = world.observed();
     let spare = MemberId(4);
     observed.statuses.remove(&spare).unwrap();
     observed.ring.as_mut().unwrap().shards.values_mut().for_each(|shard| _ = shard.in_sync.remove(&spare));
-    assert_eq!(condition(&world, &observed, "Degraded"), is("False", "AsExpected"));
+    assert_eq!(condition(&world, &observed, "Degraded"), expected("False", "AsExpected"));
     observed.cluster.status = Some(plan(&observed, world.now).status);
     world.now += Duration::from_secs(10);
-    assert_eq!(condition(&world, &observed, "Degraded"), is("True", "MemberAbsent"));
+    assert_eq!(condition(&world, &observed, "Degraded"), expected("True", "MemberAbsent"));
 }
 
 #[test]
-fn a_sync_that_ends_after_its_drain_is_told_of_at_its_begin() {
-    let mut world = settled("{shards: 1, copies: 3}");
+fn a_sync_that_would_outlast_its_drain_is_reported_when_it_starts() {
+    let mut world = settled_world("{shards: 1, copies: 3}");
     world.cordon("node1", true);
     (0..3).for_each(|_| drop(world.turn(|| true)));
     let spare = MemberId(4);
@@ -71,45 +71,45 @@ fn a_sync_that_ends_after_its_drain_is_told_of_at_its_begin() {
         observed.statuses.get_mut(&spare).unwrap().sync = Some(sync);
         condition(world, &observed, "Degraded")
     };
-    assert_eq!(degraded(&world, 1), is("False", "AsExpected"));
-    assert_eq!(degraded(&world, 60), is("True", "SyncTooSlow"));
+    assert_eq!(degraded(&world, 1), expected("False", "AsExpected"));
+    assert_eq!(degraded(&world, 60), expected("True", "SyncTooSlow"));
     // 20 GiB syncs in time for a drain, but not within the ten-minute grace period of a deleted pod.
-    assert_eq!(degraded(&world, 20), is("False", "AsExpected"));
+    assert_eq!(degraded(&world, 20), expected("False", "AsExpected"));
     world.delete_pod(MemberId(1));
-    assert_eq!(degraded(&world, 20), is("True", "SyncTooSlow"));
+    assert_eq!(degraded(&world, 20), expected("True", "SyncTooSlow"));
 }
 
 #[test]
 fn a_spare_waits_for_the_node_that_an_autoscaler_starts() {
-    let given_up_after = |is_told: bool| {
+    let seconds_until_cancelled = |is_scaling_up: bool| {
         // The witness is on the third node.
-        let mut world = settled("{shards: 1, copies: 2}");
-        world.full.extend(["node3".to_owned(), "node4".to_owned()]);
-        world.surroundings.nodes_on_the_way.extend((1..99).filter(|_| is_told).map(MemberId));
+        let mut world = settled_world("{shards: 1, copies: 2}");
+        world.full_nodes.extend(["node3".to_owned(), "node4".to_owned()]);
+        world.environment.pending_scale_ups.extend((1..99).filter(|_| is_scaling_up).map(MemberId));
         world.cordon("node1", true);
         (0..600).position(|_| {
             world.turn(|| true);
             world.log.iter().any(|line| line.contains("cannot be scheduled on a node without another copy"))
         })
     };
-    let (alone, with_autoscaler) = (given_up_after(false).unwrap(), given_up_after(true).unwrap());
+    let (alone, with_autoscaler) = (seconds_until_cancelled(false).unwrap(), seconds_until_cancelled(true).unwrap());
     assert!((120..150).contains(&alone) && (420..450).contains(&with_autoscaler), "{alone} s, {with_autoscaler} s");
 }
 
 #[test]
-fn nodes_that_a_cloud_is_about_to_remove_are_known_by_their_taints() {
-    let leaves = |key: &str, value: &str| {
+fn nodes_that_a_cloud_is_about_to_remove_are_recognized_by_their_taints() {
+    let is_leaving = |key: &str, value: &str| {
         let taint = Taint { key: key.to_owned(), value: value.to_owned(), effect: "NoSchedule".to_owned() };
-        Node { taints: vec![taint], ready: true, ..Node::default() }.leaving().is_some()
+        Node { taints: vec![taint], ready: true, ..Node::default() }.leave_reason().is_some()
     };
-    assert!(leaves("remediator.kubernetes.azure.com/unschedulable", ""));
-    assert!(leaves("eks.amazonaws.com/nodegroup", "unschedulable"));
-    assert!(!leaves("eks.amazonaws.com/nodegroup", "caches"));
+    assert!(is_leaving("remediator.kubernetes.azure.com/unschedulable", ""));
+    assert!(is_leaving("eks.amazonaws.com/nodegroup", "unschedulable"));
+    assert!(!is_leaving("eks.amazonaws.com/nodegroup", "caches"));
 }
 
 #[test]
 fn a_loss_of_data_names_the_oom_kill_that_caused_it() {
-    let mut world = settled("{shards: 1, copies: 2}");
+    let mut world = settled_world("{shards: 1, copies: 2}");
     for id in [MemberId(1), MemberId(2)] {
         world.restart_process(id);
         world.workloads.get_mut(&id).unwrap().pod.as_mut().unwrap().oom_killed_at = Some(world.now);
@@ -123,13 +123,13 @@ fn a_loss_of_data_names_the_oom_kill_that_caused_it() {
     assert!(message.contains("OOMKilled"), "{message}");
     world.now += Duration::from_secs(3_600);
     assert_eq!(loss(&mut world), message);
-    assert_eq!(condition(&world, &world.observed(), "Degraded"), is("False", "AsExpected"));
+    assert_eq!(condition(&world, &world.observed(), "Degraded"), expected("False", "AsExpected"));
 }
 
 /// A changed message would otherwise raise the alert `DataLost` again after an upgrade of the operator.
 #[test]
-fn a_loss_in_the_words_of_an_earlier_release_is_not_a_new_loss() {
-    let mut world = settled("{shards: 1, copies: 2}");
+fn a_loss_message_from_an_earlier_release_is_not_a_new_loss() {
+    let mut world = settled_world("{shards: 1, copies: 2}");
     [MemberId(1), MemberId(2)].into_iter().for_each(|id| world.restart_process(id));
     (0..20).for_each(|_| drop(world.turn(|| true)));
     let conditions = world.cluster.status.unwrap().conditions;

@@ -16,8 +16,9 @@ fn zone_of_spare(more_nodes: &[(&str, &str)]) -> Option<String> {
     world.settle(200);
     world.cordon("node1", true);
     let steps = (0..10).flat_map(|_| world.turn(|| true).steps);
-    let mut made = steps.filter_map(|note| if let Step::CreateMember(new) = note.step { Some(new) } else { None });
-    made.find(|new| new.shard.is_some()).unwrap().zone
+    let mut created =
+        steps.filter_map(|planned| if let Step::CreateMember(new) = planned.step { Some(new) } else { None });
+    created.find(|new| new.shard.is_some()).unwrap().zone
 }
 
 #[test]

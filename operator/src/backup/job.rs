@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use ringmaster_node::LogFormat;
 use ringmaster_plan::Timestamp;
-use ringmaster_plan::backups::{EXIT_FAILED, Figures, JobReport, Location, RestoreOrigin, size};
+use ringmaster_plan::backups::{EXIT_FAILED, JobReport, JobStats, Location, RestoreOrigin, size};
 use ringmaster_ring::ClusterUuid;
 
 use super::{Credentials, Failure, Occasion, Reach, restore, take};
@@ -117,7 +117,7 @@ pub(crate) fn job(options: JobOptions) -> anyhow::Result<ExitCode> {
 }
 
 /// Restores a backup, or runs the bridge if the URL names files or a server.
-async fn fill(reach: Reach, credentials: Credentials, options: RestoreOptions) -> Result<Figures, Failure> {
+async fn fill(reach: Reach, credentials: Credentials, options: RestoreOptions) -> Result<JobStats, Failure> {
     let RestoreOptions { url, bucket, skip_keys, max_ttl_seconds: max_ttl_s, secret_dir, spool_dir: spool } = options;
     let origin = match url {
         RestoreOrigin::Local(path) => bridge::Origin::Local(path),

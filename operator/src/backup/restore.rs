@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use ringmaster_engine::PieceBuilder;
-use ringmaster_plan::backups::{Figures, Location};
+use ringmaster_plan::backups::{JobStats, Location};
 use ringmaster_ring::{Database, Ring, Settings, ShardEpoch, ShardId, SlotRange};
 use ringmaster_store::BackupIndex;
 use tokio::sync::mpsc;
@@ -31,11 +31,11 @@ pub(crate) async fn restore(
     credentials: &Credentials,
     at: &Location,
     renamed: &BTreeMap<String, String>,
-) -> Result<Figures, Failure> {
+) -> Result<JobStats, Failure> {
     // A failed restore is restarted anyway, so failing early costs nothing and shows the cause in the status.
     let index = Folder::open(at, credentials, RETRIED_BRIEFLY_FOR)?.index().await?;
     let folder = Folder::open(at, credentials, Duration::MAX)?;
-    let figures = Figures { bytes: index.bytes(), keys: index.keys(), ..Figures::default() };
+    let figures = JobStats { bytes: index.bytes(), keys: index.keys(), ..JobStats::default() };
     let Some(number) = with_attempts(|_| begin(reach, &index, renamed)).await? else { return Ok(figures) };
     let run = Run { reach, folder: &folder, index: &index, renamed, number };
     let mut filled = BTreeMap::new();

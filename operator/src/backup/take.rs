@@ -9,7 +9,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use ringmaster_engine::PieceBuilder;
 use ringmaster_node::backup::SnapshotSpec;
 use ringmaster_plan::Timestamp;
-use ringmaster_plan::backups::{Figures, Location};
+use ringmaster_plan::backups::{JobStats, Location};
 use ringmaster_ring::{Database, Feature, Ring};
 use ringmaster_store::{BackupIndex, BackupPart, ShardBackup};
 
@@ -40,7 +40,7 @@ pub(crate) async fn take(
     at: &Location,
     occasion: &Occasion,
     limit: Duration,
-) -> Result<Figures, Failure> {
+) -> Result<JobStats, Failure> {
     // Retry for only half of the time, so that a wrong endpoint is reported as such and not as a missed deadline.
     let folder = Folder::open(at, credentials, limit / 2)?;
     let run = match occasion {
@@ -64,7 +64,7 @@ pub(crate) async fn take(
         }
         filled?
     };
-    let mut figures = Figures { bytes: index.bytes(), keys: index.keys(), ..Figures::default() };
+    let mut figures = JobStats { bytes: index.bytes(), keys: index.keys(), ..JobStats::default() };
     if let Occasion::Schedule { keep } = occasion
         && reach.ring().await.is_ok_and(|ring| run_of_schedule(&ring) == owner.run)
     {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use ringmaster_plan::backups::Figures;
+use ringmaster_plan::backups::JobStats;
 use ringmaster_ring::{BridgePhase, Feature, FollowStage, Ring, Settings, SourceKind};
 use ringmaster_source::Source;
 use tokio::sync::watch;
@@ -17,7 +17,7 @@ use crate::backup::{Failure, Reach, with_attempts};
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 
 /// Returns once the cluster serves its own data and, if it has followed a source, `spec.follow` is removed.
-pub(crate) async fn run(reach: Arc<Reach>, task: Task) -> Result<Figures, Failure> {
+pub(crate) async fn run(reach: Arc<Reach>, task: Task) -> Result<JobStats, Failure> {
     let ring = with_attempts(|_| begin(&reach)).await?;
     let run = ring.settings.restoring.unwrap_or(u32::MAX);
     let (report, warnings) = Default::default();
@@ -28,11 +28,11 @@ pub(crate) async fn run(reach: Arc<Reach>, task: Task) -> Result<Figures, Failur
         never = send_reports(&bridge) => match never {},
     }
     let report = bridge.report.borrow();
-    Ok(Figures {
+    Ok(JobStats {
         bytes: report.bytes_done,
         keys: report.keys_done,
         warning: report.warnings.join(" "),
-        ..Figures::default()
+        ..JobStats::default()
     })
 }
 

@@ -15,8 +15,8 @@ use kube::runtime::events::{Event, EventType};
 use kube::{Resource, ResourceExt};
 use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, CanaryPhase, CanaryReport};
 use ringmaster_plan::{
-    Note, OOM_KILLED, Observed, Plan, RESTING, ROLL_ABORTED, Spec, Step, Timestamp, VolumeChange, is_same_loss, names,
-    oom_report, plan_refused, standstill,
+    IDLE_REASONS, OOM_KILLED, Observed, Plan, PlannedStep, ROLL_ABORTED, Spec, Step, Timestamp, VolumeChange,
+    blocked_status, is_same_loss, names, oom_report, plan_refused,
 };
 use ringmaster_ring::{Command, Member, Ring};
 
@@ -100,7 +100,7 @@ pub(super) async fn act(
         if tokio::time::timeout(super::REQUEST_TIMEOUT, told).await.is_err() {
             tracing::warn!(cluster = %name, "writing events timed out, so some were dropped");
         }
-        if plan.asked.is_some() {
+        if plan.desired.is_some() {
             handles.unexcluded.exclude(&context.client, &namespace).await;
         }
     }
@@ -127,7 +127,7 @@ pub(super) async fn act(
     }
     let is_kept = |condition: &Condition| {
         // An aborted rolling update resumes only when the resource changes, which triggers a reconciliation anyway.
-        let rests = RESTING.contains(&condition.reason.as_str()) || condition.reason == ROLL_ABORTED;
+        let rests = IDLE_REASONS.contains(&condition.reason.as_str()) || condition.reason == ROLL_ABORTED;
         condition.type_ == "Progressing" && condition.status == "False" && !rests
     };
     let is_problem = |condition: &Condition| condition.type_ == "Degraded" && condition.status == "True";
@@ -167,7 +167,7 @@ impl Actor<'_> {
             Step::CreateIdentity(identity) => {
                 self.create(spec, identity_secret(&self.observed.cluster, identity, random_token())).await
             }
-            Step::RecordBirth(birth) => self.create(spec, birth_secret(&self.observed.cluster, birth)).await,
+            Step::RecordBootstrap(birth) => self.create(spec, birth_secret(&self.observed.cluster, birth)).await,
             Step::CreateMember(new) => self.create_member(spec, new).await,
             Step::DeleteMember { member, uid } => self.delete_member(spec, *member, uid).await,
             Step::ResetReplicas { member, uid } => self.reset_replicas(spec, *member, uid).await,
@@ -225,7 +225,7 @@ impl Actor<'_> {
     }
 
     /// Writes an event for a step. Losing the event is harmless.
-    async fn tell(&self, note: &Note) {
+    async fn tell(&self, note: &PlannedStep) {
         let cluster = &self.observed.cluster;
         // Kubernetes merges events with the same action, even if their notes differ, so the action names the member.
         let action = about(&note.step);
@@ -277,7 +277,7 @@ pub(super) async fn tell_of_undecodable(context: &Context, object: &Unreadable) 
 
 async fn write_standstill(context: &Context, cluster: &CacheCluster, reason: &str, message: String) {
     let now = Timestamp::now();
-    let status = standstill(cluster, reason, message, now);
+    let status = blocked_status(cluster, reason, message, now);
     context.metrics.clusters.note(cluster, &status, now);
     if let Err(error) = write_status(&context.client, cluster, &status).await {
         tracing::warn!(%error, "failed to write the status");
@@ -386,7 +386,7 @@ pub(super) fn reason(step: &Step, ring: Option<&Ring>) -> &'static str {
 pub(crate) fn kind(step: &Step) -> &'static str {
     match step {
         Step::CreateIdentity(_) => "IdentityWritten",
-        Step::RecordBirth(_) => "BirthRecorded",
+        Step::RecordBootstrap(_) => "BirthRecorded",
         Step::Form { .. } => "RingFormed",
         Step::CreateMember(_) => "MemberCreated",
         Step::DeleteMember { .. } => "MemberDeleted",
@@ -398,7 +398,7 @@ pub(crate) fn kind(step: &Step) -> &'static str {
         Step::RecordSize { .. } => "MemberResized",
         Step::Volume(step) => match step.change {
             VolumeChange::Grow(_) => "VolumeGrowthBegun",
-            VolumeChange::GoWithCluster(_) => "VolumeOwnerSet",
+            VolumeChange::SetOwned(_) => "VolumeOwnerSet",
             VolumeChange::Protect => "VolumeProtected",
             VolumeChange::Adopt => "VolumeAdopted",
             VolumeChange::Delete => "VolumeDeleted",
@@ -432,7 +432,7 @@ pub(crate) fn kind(step: &Step) -> &'static str {
 fn about(step: &Step) -> String {
     match step {
         Step::CreateIdentity(identity) => format!("Generation{}", identity.generation),
-        Step::RecordBirth(birth) => format!("Generation{}", birth.generation),
+        Step::RecordBootstrap(birth) => format!("Generation{}", birth.generation),
         Step::Form { formation, .. } => format!("Generation{}", formation.generation),
         Step::CreateMember(new) | Step::CheckRoom { like: new, .. } => format!("Member{}", new.member),
         Step::Volume(step) => format!("Member{}", step.member),

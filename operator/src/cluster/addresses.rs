@@ -7,34 +7,34 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::api::{Api, DeleteParams, ObjectList, Preconditions};
 use kube::{Client, ResourceExt};
-use ringmaster_plan::observed::PlaceAddress;
+use ringmaster_plan::observed::AddressService;
 use ringmaster_plan::{Observed, Timestamp, names};
 use ringmaster_ring::{AddressTarget, ShardId, StableAddress};
 
 use super::refusals::Refusals;
 use super::{ClusterError, guards, within};
 
-pub(super) fn observed(services: &ObjectList<Service>) -> BTreeMap<(ShardId, StableAddress), PlaceAddress> {
+pub(super) fn observed(services: &ObjectList<Service>) -> BTreeMap<(ShardId, StableAddress), AddressService> {
     services.iter().filter_map(address).collect()
 }
 
 /// A Service that has no IP yet counts as missing.
-fn address(service: &Service) -> Option<((ShardId, StableAddress), PlaceAddress)> {
+fn address(service: &Service) -> Option<((ShardId, StableAddress), AddressService)> {
     let (shard, place) = place_of(service)?;
     let spec = service.spec.as_ref()?;
     let host = spec.cluster_ip.clone().filter(|ip| !ip.is_empty() && ip != "None")?;
     let member = spec.selector.as_ref().and_then(|selector| selector.get(names::LABEL_MEMBER)?.parse().ok());
-    let for_guests = IntOrString::String(names::PORT_OF_GUESTS.to_owned());
+    let for_guests = IntOrString::String(names::UNASSIGNED_PORT_NAME.to_owned());
     let stands_in = spec.ports.iter().flatten().any(|port| port.target_port.as_ref() == Some(&for_guests));
     let leads_to = member.map(|member| AddressTarget { member, is_fallback: stands_in });
     let uid = service.uid()?;
     let created_at = service.creation_timestamp().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
-    Some(((shard, place), PlaceAddress { uid, created_at, host, leads_to }))
+    Some(((shard, place), AddressService { uid, created_at, host, target: leads_to }))
 }
 
 fn place_of(service: &Service) -> Option<(ShardId, StableAddress)> {
     let number = |label| service.labels().get(label)?.parse().ok();
-    number(names::LABEL_SHARD).map(ShardId).zip(number(names::LABEL_PLACE).map(StableAddress))
+    number(names::LABEL_SHARD).map(ShardId).zip(number(names::LABEL_ADDRESS).map(StableAddress))
 }
 
 /// Recreates deleted Services with the IP that was advertised to clients, and returns their kinds and names. If that IP
@@ -61,7 +61,7 @@ pub(super) async fn drop_others(
 ) -> bool {
     let wanted: BTreeSet<String> = wanted.iter().map(ResourceExt::name_any).collect();
     let is_left = |service: &&Service| {
-        let is_of_place = service.labels().contains_key(names::LABEL_PLACE);
+        let is_of_place = service.labels().contains_key(names::LABEL_ADDRESS);
         is_of_place && !wanted.contains(&service.name_any()) && guards::belongs_to(*service, owner_uid)
     };
     let mut changed = false;

@@ -13,7 +13,7 @@ use kube::runtime::events::EventType;
 use kube::runtime::reflector::ObjectRef;
 use kube::{Resource, ResourceExt};
 use ringmaster_plan::backups::{
-    self, BackupPlan, Ground, JobState, Schedule, job_name, needs_restore_job, phase_of, plan_backup,
+    self, BackupPlan, ClusterContext, JobState, Schedule, job_name, needs_restore_job, phase_of, plan_backup,
 };
 use ringmaster_plan::crd::{BackupPhase, CacheBackup, CacheBackupStatus};
 use ringmaster_plan::observed::PodProblem;
@@ -33,13 +33,13 @@ const WHILE_UNDER_WAY: Duration = Duration::from_secs(2);
 /// failure to create it.
 pub(super) async fn observe(context: &Context, observed: &mut Observed) -> Result<Vec<CacheBackup>, ClusterError> {
     if needs_restore_job(observed) {
-        observed.surroundings.restore_problem = restore::keep_job(context, observed).await;
+        observed.environment.restore_problem = restore::keep_job(context, observed).await;
     }
     let cluster = &observed.cluster;
     let namespace = cluster.namespace().unwrap_or_default();
     let present = list(context, &namespace, &cluster.name_any(), cluster.spec.backup.is_some()).await?;
     let running = present.iter().find(|backup| phase_of(backup) == BackupPhase::Running);
-    observed.surroundings.running_backup = running.map(ResourceExt::name_any);
+    observed.environment.running_backup = running.map(ResourceExt::name_any);
     Ok(present)
 }
 
@@ -50,7 +50,7 @@ pub(super) async fn follow(
     present: Result<Vec<CacheBackup>, ClusterError>,
     outcome: &mut ActOutcome,
 ) {
-    let ground = Ground { observed, plan, jobs: &context.jobs };
+    let ground = ClusterContext { observed, plan, jobs: &context.jobs };
     if let Err(error) = async { try_to_follow(context, ground, present?, outcome).await }.await {
         tracing::warn!(cluster = %observed.cluster.name_any(), %error, "failed to reconcile backups, will retry");
         outcome.failed.get_or_insert(error.kind());
@@ -71,7 +71,7 @@ pub(super) async fn tell_of_absence(context: &Context, namespace: &str, cluster:
 
 async fn try_to_follow(
     context: &Context,
-    ground: Ground<'_>,
+    ground: ClusterContext<'_>,
     mut present: Vec<CacheBackup>,
     outcome: &mut ActOutcome,
 ) -> Result<(), ClusterError> {
@@ -96,14 +96,18 @@ async fn try_to_follow(
         outcome.due_in = Some(outcome.due_in.map_or(WHILE_UNDER_WAY, |due_in| due_in.min(WHILE_UNDER_WAY)));
     }
     context.metrics.clusters.note_backups(cluster, &present);
-    for over in backups::over(cluster, &present) {
+    for over in backups::obsolete(cluster, &present) {
         delete(&api, over).await?;
     }
     result
 }
 
 /// Executes the next step of an unfinished backup, and writes its status.
-async fn advance(context: &Context, ground: Option<Ground<'_>>, backup: &mut CacheBackup) -> Result<(), ClusterError> {
+async fn advance(
+    context: &Context,
+    ground: Option<ClusterContext<'_>>,
+    backup: &mut CacheBackup,
+) -> Result<(), ClusterError> {
     if phase_of(backup).is_final() {
         return Ok(());
     }
@@ -115,7 +119,7 @@ async fn advance(context: &Context, ground: Option<Ground<'_>>, backup: &mut Cac
         Ok(None) => None,
         Err(error) if matches!(&error, ClusterError::Api(kube::Error::Api(status)) if status.code == 403) => {
             let message = format!("the operator cannot read the Job: {}", said(&error));
-            Some(JobState::Hidden(Blocker { reason: reason(&error), message }))
+            Some(JobState::Forbidden(Blocker { reason: reason(&error), message }))
         }
         Err(error) => return Err(error),
     };
@@ -153,7 +157,7 @@ pub(super) async fn state_of(context: &Context, job: &Job) -> Result<JobState, C
     let waits_for_end = job.spec.as_ref().is_some_and(|spec| spec.pod_failure_policy.is_some());
     let lost = pods.iter().filter(|pod| waits_for_end && !has_failed(pod)).find_map(|pod| lost_node(context, pod));
     Ok(match (state, lost) {
-        (JobState::Runs | JobState::Stuck(_), Some(node)) => JobState::Failed(Blocker {
+        (JobState::Running | JobState::Stuck(_), Some(node)) => JobState::Failed(Blocker {
             reason: "NodeLost".to_owned(),
             message: format!("the backup's pod was evicted from node {node}, which is not ready: take another backup"),
         }),

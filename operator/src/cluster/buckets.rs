@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::{Secret, Service};
 use kube::api::{Api, ListParams, PostParams};
 use kube::{Client, ResourceExt};
 use rand::distributions::{Alphanumeric, DistString};
-use ringmaster_plan::buckets::{self, BucketVerdict, BucketsPlan, KEY_OF_PASSWORD, WantedBucket, plan_buckets};
+use ringmaster_plan::buckets::{self, BucketVerdict, BucketsPlan, DesiredBucket, KEY_OF_PASSWORD, plan_buckets};
 use ringmaster_plan::crd::{CacheBucket, CacheCluster};
 use ringmaster_plan::{Blocker, Observed, Timestamp};
 use ringmaster_ring::BucketPassword;
@@ -105,7 +105,7 @@ async fn try_to_follow(
     let ring_has_some = observed.ring.as_ref().is_some_and(|ring| !ring.buckets.is_empty());
     let resources = list(context, &cluster.namespace().unwrap_or_default(), &cluster.name_any(), ring_has_some).await?;
     let read = futures::stream::iter(resources).map(|resource| with_password(context, cluster, resource));
-    let wanted: Vec<WantedBucket> = read.buffered(READ_AT_A_TIME).collect().await;
+    let wanted: Vec<DesiredBucket> = read.buffered(READ_AT_A_TIME).collect().await;
     let services = services(&context.client, observed, &wanted).await?;
     let BucketsPlan { change, verdicts } = plan_buckets(observed, &wanted, &services, Timestamp::now());
     if let (Some(change), Some(token), Some(endpoint)) =
@@ -152,9 +152,13 @@ async fn list(
 }
 
 /// The namespace's bucket Services. They are only listed if some bucket still needs a database number.
-async fn services(client: &Client, observed: &Observed, wanted: &[WantedBucket]) -> Result<Vec<Service>, ClusterError> {
+async fn services(
+    client: &Client,
+    observed: &Observed,
+    wanted: &[DesiredBucket],
+) -> Result<Vec<Service>, ClusterError> {
     let Some(ring) = &observed.ring else { return Ok(Vec::new()) };
-    let is_in_ring = |bucket: &WantedBucket| {
+    let is_in_ring = |bucket: &DesiredBucket| {
         let known = ring.buckets.buckets.get(&bucket.resource.name_any());
         known.is_some_and(|known| known.uid == buckets::uid_in_ring(&observed.cluster, &bucket.resource))
     };
@@ -165,9 +169,9 @@ async fn services(client: &Client, observed: &Observed, wanted: &[WantedBucket])
     Ok(within("list services", api.list(&ListParams::default().labels(buckets::LABEL_SELECTOR))).await?.items)
 }
 
-async fn with_password(context: &Context, cluster: &CacheCluster, resource: CacheBucket) -> WantedBucket {
+async fn with_password(context: &Context, cluster: &CacheCluster, resource: CacheBucket) -> DesiredBucket {
     if let Some(look) = context.buckets.look_at(&resource) {
-        return WantedBucket { resource, password: Ok(look.password) };
+        return DesiredBucket { resource, password: Ok(look.password) };
     }
     let password = password(&context.client, cluster, &resource).await;
     if let Ok(password) = &password {
@@ -175,7 +179,7 @@ async fn with_password(context: &Context, cluster: &CacheCluster, resource: Cach
         let look = LastRead { at: Instant::now(), generation, annotations, password: password.clone(), service: None };
         context.buckets.looks().insert(resource.uid().unwrap_or_default(), look);
     }
-    WantedBucket { resource, password }
+    DesiredBucket { resource, password }
 }
 
 /// Reads the password from a bucket's Secret, creating the Secret if it is missing.
@@ -215,7 +219,7 @@ async fn show(
     mut verdict: BucketVerdict,
 ) -> Result<(), ClusterError> {
     let (uid, mut used) = (bucket.uid().unwrap_or_default(), None);
-    if let Some(in_force) = &verdict.in_force {
+    if let Some(in_force) = &verdict.applied {
         let service = buckets::service(&bucket, &observed.cluster, in_force);
         if context.buckets.look_at(&bucket).and_then(|look| look.service).as_ref() != Some(&service) {
             // Usage changes constantly, so it is only written when the Service is checked.

@@ -9,7 +9,7 @@ use kube::runtime::events::EventType;
 use kube::{Api, Client, ResourceExt};
 use rand::Rng;
 use ringmaster_plan::crd::CacheCluster;
-use ringmaster_plan::observed::{Birth, Identity};
+use ringmaster_plan::observed::{BootstrapRecord, Identity};
 use ringmaster_plan::{Observed, build, names};
 use ringmaster_ring::{Generation, MemberId};
 
@@ -106,12 +106,12 @@ pub(super) async fn birth(
     name: &str,
     uid: &str,
     generation: Generation,
-) -> Result<Option<Birth>, ClusterError> {
+) -> Result<Option<BootstrapRecord>, ClusterError> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
-    let secret_name = names::birth_secret(name, uid, generation);
+    let secret_name = names::bootstrap_secret(name, uid, generation);
     let Some(secret) = within("get secret", secrets.get_opt(&secret_name)).await? else { return Ok(None) };
     let birth = secret.data.as_ref().and_then(|data| {
-        Some(Birth {
+        Some(BootstrapRecord {
             generation: field(data, "generation")?,
             founder: field(data, "founder")?,
             voter: field(data, "voter")?,
@@ -151,11 +151,15 @@ pub(super) fn identity_secret(cluster: &CacheCluster, identity: &Identity, token
     )
 }
 
-pub(super) fn birth_secret(cluster: &CacheCluster, birth: &Birth) -> Secret {
-    let Birth { generation, founder, voter } = birth;
+pub(super) fn birth_secret(cluster: &CacheCluster, birth: &BootstrapRecord) -> Secret {
+    let BootstrapRecord { generation, founder, voter } = birth;
     let fields =
         [("generation", generation.to_string()), ("founder", founder.to_string()), ("voter", voter.to_string())];
-    secret(cluster, names::birth_secret(&cluster.name_any(), &cluster.uid().unwrap_or_default(), *generation), &fields)
+    secret(
+        cluster,
+        names::bootstrap_secret(&cluster.name_any(), &cluster.uid().unwrap_or_default(), *generation),
+        &fields,
+    )
 }
 
 fn secret(cluster: &CacheCluster, name: String, fields: &[(&str, String)]) -> Secret {

@@ -27,7 +27,7 @@ pub(super) fn stateful_set(set: &StatefulSet) -> observed::StatefulSet {
         created_at: set.creation_timestamp().map_or(Timestamp::UNIX_EPOCH, |time| time.0),
         deleting: set.metadata.deletion_timestamp.is_some(),
         own_node_required: set.labels().contains_key(names::LABEL_OWN_NODE),
-        restart_asked: is_restart_asked(set),
+        restart_requested: is_restart_asked(set),
         is_scaled: set.spec.as_ref().and_then(|spec| spec.replicas).is_some_and(|replicas| replicas != 1),
     }
 }
@@ -233,7 +233,7 @@ mod tests {
         ] {
             let status = json!({"initContainerStatuses": inits, "containerStatuses": containers});
             let pod = pod(&serde_json::from_value(json!({"spec": {"nodeName": "n"}, "status": status})).unwrap());
-            assert_eq!((pod.restarts, pod.never_ran, pod.runs()), (0, never_ran, !never_ran));
+            assert_eq!((pod.restarts, pod.never_ran, pod.is_running()), (0, never_ran, !never_ran));
             let problem = pod.problem.unwrap();
             assert_eq!(problem.reason, reason);
             assert!(problem.message.starts_with("the container agent is in CrashLoopBackOff"), "{problem:?}");
@@ -246,7 +246,7 @@ mod tests {
             let recipe = json!({"shards": 1, "copies": 1, "pod": {"annotations": in_spec}}).to_string();
             let template = json!({"metadata": {"annotations": {ANNOTATION_RESTART: "noon"}}});
             let set = json!({"metadata": {"annotations": {names::ANNOTATION_RECIPE: recipe}}, "spec": {"template": template}});
-            stateful_set(&serde_json::from_value(set).unwrap()).restart_asked
+            stateful_set(&serde_json::from_value(set).unwrap()).restart_requested
         };
         assert!(!is_asked(json!({ANNOTATION_RESTART: "noon"})));
         assert!(is_asked(json!({ANNOTATION_RESTART: "dawn"})) && is_asked(json!({})));

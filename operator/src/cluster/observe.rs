@@ -13,7 +13,7 @@ use kube::runtime::watcher::Event;
 use kube::{Client, ResourceExt};
 use ringmaster_plan::crd::CacheCluster;
 use ringmaster_plan::names;
-use ringmaster_plan::observed::{Defaults, Surroundings, Workload};
+use ringmaster_plan::observed::{Defaults, Environment, Workload};
 use ringmaster_plan::{Observed, parse_uid};
 use ringmaster_ring::{MemberId, MemberStatus};
 
@@ -106,24 +106,25 @@ pub(super) async fn observe_at(
     let (surroundings, passwords) = tokio::join!(surroundings(client, &cluster, &pods, &workloads), passwords);
     // A ring that was read without the token omits its users.
     let passwords_of_users = (members.takes_tokens() && token.is_some()).then_some(passwords);
-    let surroundings = Surroundings { passwords_of_users, volumes_of_namesakes: volumes.of_namesakes, ..surroundings };
+    let surroundings =
+        Environment { user_passwords: passwords_of_users, retained_volumes: volumes.of_namesakes, ..surroundings };
     let mut observed = Observed {
         cluster,
         defaults,
         identity,
-        birth,
+        bootstrap: birth,
         workloads,
         volumes: volumes.own,
         nodes: nodes.iter().map(|node| (node.name_any(), objects::node(node))).collect(),
         statuses,
         ring,
         addresses: addresses::observed(&services),
-        surroundings,
+        environment: surroundings,
     };
     if let Some(token) = token.as_ref().filter(|_| members.takes_tokens()) {
-        observed.surroundings.bridge = bridge_report(members, &endpoints, token, &observed).await;
+        observed.environment.bridge = bridge_report(members, &endpoints, token, &observed).await;
     }
-    observed.surroundings.room_checks = room_checks::observe(client, &observed).await?;
+    observed.environment.room_checks = room_checks::observe(client, &observed).await?;
     let unexcluded = Unexcluded { sets: unlabelled(sets.iter()), claims: volumes.unexcluded };
     Ok((observed, Handles { endpoints, token, services: services.items, budgets: budgets.items, unexcluded }))
 }

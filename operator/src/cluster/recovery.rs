@@ -5,7 +5,7 @@ use kube::Client;
 use kube::api::{Api, PostParams};
 use ringmaster_plan::crd::CacheCluster;
 use ringmaster_plan::names;
-use ringmaster_plan::observed::{Birth, Defaults, Identity};
+use ringmaster_plan::observed::{BootstrapRecord, Defaults, Identity};
 
 use super::identity::{birth_secret, identity_secret};
 use super::observe::Handles;
@@ -66,7 +66,7 @@ impl Site for KubernetesSite {
         Ok(Survey { observed, endpoints, token: token.unwrap_or_default(), births })
     }
 
-    async fn record_birth(&mut self, birth: Birth) -> anyhow::Result<()> {
+    async fn record_birth(&mut self, birth: BootstrapRecord) -> anyhow::Result<()> {
         self.create(birth_secret(self.cluster()?, &birth)).await
     }
 

@@ -67,10 +67,10 @@ async fn try_to_keep_job(context: &Context, observed: &Observed) -> Result<Optio
     }
     match (kept.first(), &wanted) {
         // A bridge that is reporting has recovered from whatever stopped its previous container.
-        (Some(_), _) if follows && observed.surroundings.bridge.is_some() => Ok(None),
+        (Some(_), _) if follows && observed.environment.bridge.is_some() => Ok(None),
         (Some(job), _) => Ok(match state_of(context, job).await? {
-            JobState::Stuck(why) | JobState::Hidden(why) | JobState::Failed(why) => Some(why),
-            JobState::Runs | JobState::Done(_) => None,
+            JobState::Stuck(why) | JobState::Forbidden(why) | JobState::Failed(why) => Some(why),
+            JobState::Running | JobState::Done(_) => None,
         }),
         (None, Some(wanted)) => create_job(context, &api, wanted.clone()).await.map(|()| None),
         (None, None) => Ok(None),
@@ -91,7 +91,7 @@ fn has_lost_its_pod(job: &Job) -> bool {
 /// report a failed login.
 async fn missing_secret(context: &Context, observed: &Observed) -> Option<Blocker> {
     let RestoreTask { origin, secret_name, .. } = RestoreTask::of(observed).ok()??;
-    let is_healthy = observed.surroundings.bridge.as_ref().is_some_and(|report| report.problem.is_none());
+    let is_healthy = observed.environment.bridge.as_ref().is_some_and(|report| report.problem.is_none());
     if is_healthy || secret_name.is_empty() || !matches!(origin, RestoreOrigin::Server(_)) {
         return None;
     }

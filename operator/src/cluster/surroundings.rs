@@ -11,7 +11,7 @@ use kube::api::{Api, ListParams, ObjectList};
 use kube::core::{Selector, SelectorExt};
 use kube::{Client, ResourceExt};
 use ringmaster_plan::crd::{CacheCluster, ClientAddresses, SecretKey};
-use ringmaster_plan::observed::{CertificateProblem, PasswordProblem, Surroundings, Workload};
+use ringmaster_plan::observed::{CertificateProblem, Environment, PasswordProblem, Workload};
 use ringmaster_plan::{Timestamp, build, names};
 use ringmaster_ring::MemberId;
 
@@ -26,7 +26,7 @@ pub(super) async fn surroundings(
     cluster: &CacheCluster,
     pods: &ObjectList<Pod>,
     workloads: &BTreeMap<MemberId, Workload>,
-) -> Surroundings {
+) -> Environment {
     let namespace = cluster.namespace().unwrap_or_default();
     let (budgets, password, certificate, (refusals, nodes_on_the_way)) = tokio::join!(
         budgets_of_others(client, &namespace, pods),
@@ -35,7 +35,15 @@ pub(super) async fn surroundings(
         told_in_events(client, &namespace, workloads),
     );
     let misfits = misfits(cluster);
-    Surroundings { budgets, password, misfits, certificate, refusals, nodes_on_the_way, ..Surroundings::default() }
+    Environment {
+        foreign_pdbs: budgets,
+        password,
+        invalid_settings: misfits,
+        certificate,
+        pod_rejections: refusals,
+        pending_scale_ups: nodes_on_the_way,
+        ..Environment::default()
+    }
 }
 
 pub(super) async fn limit_ranges(client: &Client, namespace: &str) -> Vec<LimitRange> {

@@ -69,7 +69,7 @@ pub(super) async fn observe(
     let answers = futures::stream::iter(asked).map(|uid| complaint(events.clone(), uid));
     let mut complaints: BTreeMap<String, Option<String>> = answers.buffer_unordered(ASKED_ABOUT_MAX).collect().await;
     for claim in found.own.values_mut().flatten() {
-        claim.complaint = complaints.remove(&claim.uid).flatten();
+        claim.bind_error = complaints.remove(&claim.uid).flatten();
     }
     Ok(found)
 }
@@ -88,7 +88,7 @@ fn may_have_volumes(cluster: &CacheCluster, sets: &ObjectList<StatefulSet>) -> b
 /// Returns `None` for a PVC that was not created by one of the operator's StatefulSets.
 fn volume_claim(claim: &PersistentVolumeClaim, cluster_uid: &str) -> Option<VolumeClaim> {
     let word = claim.labels().get(names::LABEL_VOLUME)?;
-    let part = [VolumePart::Data, VolumePart::Log].into_iter().find(|part| part.word() == word)?;
+    let part = [VolumePart::Data, VolumePart::Log].into_iter().find(|part| part.name() == word)?;
     let mut of_member = Workload::default();
     objects::labelled(&mut of_member, claim.labels());
     let storage = |amounts: &BTreeMap<String, Quantity>| Bytes::parse(&amounts.get("storage")?.0).ok();
@@ -103,10 +103,10 @@ fn volume_claim(claim: &PersistentVolumeClaim, cluster_uid: &str) -> Option<Volu
         requested: requested.unwrap_or_default(),
         capacity: claim.status.as_ref().and_then(|status| storage(status.capacity.as_ref()?)),
         deleting: claim.metadata.deletion_timestamp.is_some(),
-        goes_with_cluster: claim.owner_references().iter().any(|owner| owner.uid == cluster_uid),
+        is_owned_by_cluster: claim.owner_references().iter().any(|owner| owner.uid == cluster_uid),
         is_protected: claim.annotations().contains_key(names::ANNOTATION_ARGO_SYNC),
         is_retained: claim.labels().get(names::LABEL_CLUSTER).is_none_or(|uid| uid != cluster_uid),
-        complaint: None,
+        bind_error: None,
     })
 }
 
@@ -127,10 +127,10 @@ pub(super) async fn take(client: &Client, spec: &Spec, step: &VolumeStep) -> Res
         within("patch persistentvolumeclaim", api.patch(name, &own_patch(), &Patch::Strategic(patch))).await.map(drop)
     };
     let done = match *change {
-        VolumeChange::Grow(size) => patch(build::grown_claim(uid, size)).await,
-        VolumeChange::GoWithCluster(goes) => patch(build::owned_claim(spec, uid, goes)).await,
-        VolumeChange::Protect => patch(build::protected_claim(uid)).await,
-        VolumeChange::Adopt => patch(build::adopted_claim(spec, uid)).await,
+        VolumeChange::Grow(size) => patch(build::expand_pvc_patch(uid, size)).await,
+        VolumeChange::SetOwned(goes) => patch(build::pvc_owner_patch(spec, uid, goes)).await,
+        VolumeChange::Protect => patch(build::protect_pvc_patch(uid)).await,
+        VolumeChange::Adopt => patch(build::adopt_pvc_patch(spec, uid)).await,
         VolumeChange::Delete => {
             let preconditions = Some(Preconditions { uid: Some(uid.clone()), resource_version: None });
             let params = DeleteParams { preconditions, ..DeleteParams::default() };

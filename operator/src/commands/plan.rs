@@ -10,7 +10,7 @@ use kube::api::{Api, ListParams};
 use kube::runtime::reflector::Store;
 use kube::{Client, ResourceExt};
 use ringmaster_plan::crd::CacheCluster;
-use ringmaster_plan::observed::{Defaults, OwnClock};
+use ringmaster_plan::observed::{Defaults, LocalClock};
 use ringmaster_plan::{Bytes, Observed, SETTLED, Timestamp, names};
 use ringmaster_ring::{Member, MemberId, Ring};
 
@@ -103,7 +103,7 @@ async fn observe(client: &Client, nodes: &Store<Node>, cluster: CacheCluster) ->
     let defaults = Defaults { image: OPERATORS_IMAGE.to_owned() };
     let passwords = cluster::Passwords::default();
     let (mut observed, _) = cluster::observe(client, &members(client), nodes, &passwords, cluster, defaults).await?;
-    OwnClock::default().translate(&mut observed.workloads, &mut observed.addresses, Timestamp::now());
+    LocalClock::default().translate(&mut observed.workloads, &mut observed.addresses, Timestamp::now());
     Ok(observed)
 }
 
@@ -160,7 +160,7 @@ fn drained(mut observed: Observed, node: &str, now: Timestamp) -> String {
 /// fail.
 fn verdict(observed: &Observed, plan: &ringmaster_plan::Plan) -> String {
     let mut text = obstacles(plan);
-    let is_blocked = !text.is_empty() || !observed.surroundings.budgets.is_empty();
+    let is_blocked = !text.is_empty() || !observed.environment.foreign_pdbs.is_empty();
     let degraded = plan.status.conditions.iter().find(|found| found.type_ == "Degraded" && found.status == "True");
     if let Some(degraded) = degraded.filter(|degraded| !text.contains(&degraded.message)) {
         text += &format!("{}: {}\n", degraded.reason, degraded.message);
@@ -212,14 +212,14 @@ mod tests {
             cluster,
             defaults: Defaults { image: OPERATORS_IMAGE.to_owned() },
             identity: None,
-            birth: None,
+            bootstrap: None,
             workloads: Default::default(),
             volumes: Default::default(),
             nodes: Default::default(),
             statuses: Default::default(),
             ring: None,
             addresses: Default::default(),
-            surroundings: Default::default(),
+            environment: Default::default(),
         }
     }
 
@@ -246,7 +246,7 @@ mod tests {
         let mut observed = observed("{shards: 1, copies: 2}");
         let told = |observed: &Observed| verdict(observed, &ringmaster_plan::plan(observed, Timestamp::UNIX_EPOCH));
         assert_eq!(told(&observed), "Nothing blocks the drain.\n");
-        observed.surroundings.budgets.push("everything".to_owned());
+        observed.environment.foreign_pdbs.push("everything".to_owned());
         let text = told(&observed);
         assert!(text.starts_with("SeveralBudgets: ") && text.contains("delete everything"), "{text}");
         assert!(!text.contains("Nothing blocks"), "{text}");

@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use clap::Args;
 use kube::ResourceExt;
 use ringmaster_plan::crd::{CacheCluster, MemberCondition, MemberReport, MemberRole};
-use ringmaster_plan::names::{self, OUTSIDE_PORT};
+use ringmaster_plan::names::{self, PROXY_PORT};
 
 use super::forward::Forward;
 use super::{Target, blocking, client, read};
@@ -22,7 +22,7 @@ pub(crate) struct PortForward {
     #[command(flatten)]
     target: Target,
     /// The port to listen on at 127.0.0.1. If it is in use, the next free port is used.
-    #[arg(long, default_value_t = OUTSIDE_PORT)]
+    #[arg(long, default_value_t = PROXY_PORT)]
     port: u16,
 }
 
@@ -80,7 +80,7 @@ impl Forwards {
         }
         let mut failure = anyhow::anyhow!("no member of {} is in sync", cluster.name_any());
         for MemberReport { name, .. } in serving() {
-            match Forward::to(&cluster.namespace().unwrap_or_default(), &names::pod_of(name), OUTSIDE_PORT).await {
+            match Forward::to(&cluster.namespace().unwrap_or_default(), &names::pod_of(name), PROXY_PORT).await {
                 Ok(forward) => return Ok(self.0.entry(name.clone()).or_insert(forward).port),
                 Err(error) => failure = error,
             }

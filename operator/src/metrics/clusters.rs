@@ -110,7 +110,7 @@ impl Clusters {
         self.note(&observed.cluster, status, now);
         self.count_replacements(observed, status, now);
         self.lock().entry(key(&observed.cluster)).or_default().has_wrong_certificate =
-            observed.surroundings.certificate.is_some();
+            observed.environment.certificate.is_some();
     }
 
     /// Records a new status. `cluster.status` is still the previous one.
@@ -339,7 +339,7 @@ mod tests {
             created_at: time(100),
             deleting: false,
             own_node_required: false,
-            restart_asked: false,
+            restart_requested: false,
             is_scaled: false,
         };
         let spare = Workload { set: Some(set), ..Workload::default() };
@@ -347,14 +347,14 @@ mod tests {
             cluster: sessions(Some(former)),
             defaults: Defaults::default(),
             identity: None,
-            birth: None,
+            bootstrap: None,
             workloads: BTreeMap::from([(MemberId(3), spare.clone())]),
             volumes: BTreeMap::new(),
             nodes: BTreeMap::new(),
             statuses: BTreeMap::new(),
             ring: Some(ring.clone()),
             addresses: Default::default(),
-            surroundings: Default::default(),
+            environment: Default::default(),
         };
         let metrics = Metrics::new();
         let look = |former: &CacheClusterStatus, now: &CacheClusterStatus| {

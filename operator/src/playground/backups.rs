@@ -111,7 +111,7 @@ impl PlayedBackups {
     /// Records in `observed` whether a backup is running.
     pub(super) fn follow(&mut self, observed: &mut Observed) {
         self.takers.retain(|process| test_kill_process(*process).is_ok());
-        observed.surroundings.running_backup = self.takers.first().map(|process| format!("of process {process}"));
+        observed.environment.running_backup = self.takers.first().map(|process| format!("of process {process}"));
     }
 }
 

@@ -3,7 +3,7 @@
 
 use anyhow::ensure;
 use kube::ResourceExt;
-use ringmaster_plan::buckets::{BucketsPlan, KEY_OF_PASSWORD, WantedBucket, password_of, plan_buckets, status};
+use ringmaster_plan::buckets::{BucketsPlan, DesiredBucket, KEY_OF_PASSWORD, password_of, plan_buckets, status};
 use ringmaster_plan::{Blocker, Observed, Timestamp};
 use ringmaster_ring::Command;
 
@@ -12,7 +12,7 @@ use crate::loopback::HOST;
 use crate::manifest::Documents;
 
 pub(super) struct PlayedBuckets {
-    wanted: Vec<WantedBucket>,
+    wanted: Vec<DesiredBucket>,
     /// For each bucket, its generated password (which the user must be shown), and the last message printed about it.
     drawn: Vec<Option<String>>,
     said: Vec<String>,
@@ -20,7 +20,7 @@ pub(super) struct PlayedBuckets {
 
 impl PlayedBuckets {
     pub(super) fn of(manifest: &Documents) -> anyhow::Result<Self> {
-        let (mut wanted, mut drawn) = (Vec::<WantedBucket>::new(), Vec::new());
+        let (mut wanted, mut drawn) = (Vec::<DesiredBucket>::new(), Vec::new());
         for mut resource in manifest.buckets.iter().cloned() {
             let (name, cluster) = (resource.name_any(), manifest.cluster.name_any());
             ensure!(
@@ -37,7 +37,7 @@ impl PlayedBuckets {
             let new = given.is_none().then(new_password);
             let password = password_of(&given.or(new.clone().map(String::into_bytes)).unwrap_or_default());
             let message = format!("the key {KEY_OF_PASSWORD} of the Secret {name} is empty");
-            wanted.push(WantedBucket {
+            wanted.push(DesiredBucket {
                 resource,
                 password: password.ok_or(Blocker { reason: "PasswordMissing".to_owned(), message }),
             });
@@ -63,7 +63,7 @@ impl PlayedBuckets {
                 _ if verdict.is_pending() || observed.ring.is_none() => continue,
                 None if verdict.refusal.is_none() => continue,
                 Some((port, memcached)) if verdict.refusal.is_none() => {
-                    let open = verdict.in_force.as_ref().filter(|bucket| bucket.is_open);
+                    let open = verdict.applied.as_ref().filter(|bucket| bucket.is_open);
                     let open = open.map(|bucket| memcached.saturating_add(bucket.db.into()));
                     let open =
                         open.map(|port| format!("\nOpen bucket {name}: memcached without a password at {HOST}:{port}"));

@@ -260,7 +260,7 @@ impl Kubelet {
         let taken: Vec<String> = self.members.values().filter_map(node_of).collect();
         let zone = |node: &str| nodes.get(node).map(|node| node.labels.clone());
         let preferred = self.members.get(&id).and_then(|member| member.zone.as_ref());
-        let fitting = nodes.iter().filter(|(_, node)| node.ready && node.leaving().is_none());
+        let fitting = nodes.iter().filter(|(_, node)| node.ready && node.leave_reason().is_none());
         let best = fitting.min_by_key(|(name, node)| {
             let in_zone = copies.iter().filter(|copy| zone(copy) == zone(name)).count();
             let is_preferred = preferred.is_some_and(|zone| node.labels.values().any(|value| value == zone));

@@ -98,8 +98,8 @@ impl RestoreJob {
         if self.stage.is_some() && self.report.is_some() {
             self.problem = None;
         }
-        observed.surroundings.restore_problem.clone_from(&self.problem);
-        observed.surroundings.bridge.clone_from(&self.report);
+        observed.environment.restore_problem.clone_from(&self.problem);
+        observed.environment.bridge.clone_from(&self.report);
         Ok(())
     }
 

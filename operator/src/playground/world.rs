@@ -7,7 +7,9 @@ use anyhow::Context as _;
 use rand::Rng;
 use ringmaster_node::{Certificate, CertificateFiles};
 use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, ClientAddresses, StorageType, Tls, TlsMode};
-use ringmaster_plan::observed::{Birth, Defaults, Identity, Node, PasswordDigests, PasswordProblem, Surroundings};
+use ringmaster_plan::observed::{
+    BootstrapRecord, Defaults, Environment, Identity, Node, PasswordDigests, PasswordProblem,
+};
 use ringmaster_plan::{Observed, Spec, Step, Timestamp, names};
 use ringmaster_ring::{BridgeReport, MemberId, MemberStatus, Ring};
 
@@ -35,9 +37,9 @@ const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("no
 pub(super) struct World {
     cluster: CacheCluster,
     identity: Option<Identity>,
-    birth: Option<Birth>,
+    birth: Option<BootstrapRecord>,
     /// The bootstrap records of generations that are not formed yet.
-    next_births: Vec<Birth>,
+    next_births: Vec<BootstrapRecord>,
     token: String,
     nodes: BTreeMap<String, Node>,
     kubelet: Kubelet,
@@ -153,21 +155,21 @@ impl World {
             cluster: self.cluster.clone(),
             defaults: Defaults { image: IMAGE.to_owned() },
             identity: self.identity.clone(),
-            birth: self.birth,
+            bootstrap: self.birth,
             workloads: self.kubelet.workloads(),
             volumes: self.kubelet.volumes(),
             nodes: self.nodes.clone(),
             statuses: self.statuses.clone(),
             ring: self.ring.clone(),
             addresses: BTreeMap::new(),
-            surroundings: Surroundings {
+            environment: Environment {
                 is_one_machine: true,
                 certificate: self
                     .kubelet
                     .certificate_files()
                     .and_then(|files| certificate::of_files(files, NAME_OVER_TLS, Timestamp::now())),
-                passwords_of_users: Some(self.passwords_of_users.clone()),
-                ..Surroundings::default()
+                user_passwords: Some(self.passwords_of_users.clone()),
+                ..Environment::default()
             },
         }
     }
@@ -181,7 +183,7 @@ impl World {
                     self.birth = None;
                 }
             }
-            Step::RecordBirth(birth) => {
+            Step::RecordBootstrap(birth) => {
                 self.birth.get_or_insert(*birth);
             }
             Step::CreateMember(new) => self.kubelet.create(spec, new, self.migration_variables(), Timestamp::now()),
@@ -428,7 +430,7 @@ impl Site for World {
         Ok(Survey { observed, endpoints, token: self.token.clone(), births })
     }
 
-    async fn record_birth(&mut self, birth: Birth) -> anyhow::Result<()> {
+    async fn record_birth(&mut self, birth: BootstrapRecord) -> anyhow::Result<()> {
         if self.next_births.iter().all(|present| present.generation != birth.generation) {
             self.next_births.push(birth);
         }

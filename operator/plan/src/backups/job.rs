@@ -31,13 +31,13 @@ pub const JOB_CONTAINERS: [&str; 2] = [BACKUP, RESTORE];
 pub const EXIT_FAILED: u8 = 3;
 /// The process enforces its own deadline, so that it can report how far it got. Kubernetes kills it this many seconds
 /// later.
-pub(super) const AFTER_DEADLINE_S: i64 = 30;
+pub(super) const DEADLINE_GRACE_S: i64 = 30;
 /// The memory that a Job needs in addition to the largest records: a few backup parts of two shards.
 const MEMORY: Bytes = Bytes(256 << 20);
 /// How long a finished Job is kept: for its logs, and in case the operator is down when it finishes.
-const KEPT_S: i32 = 86_400;
+const FINISHED_TTL_S: i32 = 86_400;
 /// If a Job has had no pod for this many seconds, its pod is assumed to have been rejected.
-const WITHOUT_POD_S: i64 = 30;
+const POD_CREATE_TIMEOUT_S: i64 = 30;
 /// A restarted restore that has run for this many seconds has probably got past its previous failure.
 const PAST_FAILURE_S: i64 = 30;
 
@@ -45,13 +45,13 @@ const PAST_FAILURE_S: i64 = 30;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum JobReport {
-    Done(Figures),
+    Done(JobStats),
     Failed { reason: String, message: String },
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Figures {
+pub struct JobStats {
     pub bytes: u64,
     pub keys: u64,
     /// The URL of the oldest remaining scheduled backup, if all older ones were deleted.
@@ -63,13 +63,13 @@ pub struct Figures {
 /// The progress of a Job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JobState {
-    Runs,
+    Running,
     /// The Job's process is not running, but may still start.
     Stuck(Blocker),
     /// The operator lacks permission to read Jobs, so it does not know whether one exists.
-    Hidden(Blocker),
+    Forbidden(Blocker),
     /// The statistics are `None` if the Job's pod is gone.
-    Done(Option<Figures>),
+    Done(Option<JobStats>),
     Failed(Blocker),
 }
 
@@ -80,7 +80,7 @@ impl JobState {
         let containers = pods.iter().filter_map(|pod| pod.status.as_ref()?.container_statuses.as_ref()).flatten();
         // Ignore the containers of injected sidecars.
         let states = containers.filter(|container| JOB_CONTAINERS.contains(&container.name.as_str()));
-        let ends = states.filter_map(|container| {
+        let exits = states.filter_map(|container| {
             let state = container.state.as_ref()?;
             let since = state.running.as_ref().and_then(|running| running.started_at.as_ref());
             let is_past = since.is_some_and(|since| now.as_second() - since.0.as_second() > PAST_FAILURE_S);
@@ -89,33 +89,33 @@ impl JobState {
                 .as_ref()
                 .or_else(|| container.last_state.as_ref()?.terminated.as_ref().filter(|_| !is_past))
         });
-        let last_end = ends.max_by_key(|end| end.finished_at.as_ref().map(|at| at.0));
+        let last_exit = exits.max_by_key(|end| end.finished_at.as_ref().map(|at| at.0));
         let conditions = job.status.iter().flat_map(|status| status.conditions.iter().flatten());
-        let holds = |kind: &str| conditions.clone().find(|it| it.type_ == kind && it.status == "True");
+        let true_condition = |kind: &str| conditions.clone().find(|it| it.type_ == kind && it.status == "True");
         let age_s = job.creation_timestamp().map_or(0, |created| now.as_second() - created.0.as_second());
-        match last_end.and_then(|end| serde_json::from_str(end.message.as_ref()?).ok()) {
+        match last_exit.and_then(|end| serde_json::from_str(end.message.as_ref()?).ok()) {
             Some(JobReport::Done(figures)) => Self::Done(Some(figures)),
             Some(JobReport::Failed { reason, message }) => Self::Failed(Blocker { reason, message }),
-            None if holds("Complete").is_some() => Self::Done(None),
-            None if let Some(failed) = holds("Failed") => Self::Failed(Blocker {
+            None if true_condition("Complete").is_some() => Self::Done(None),
+            None if let Some(failed) = true_condition("Failed") => Self::Failed(Blocker {
                 reason: failed.reason.clone().unwrap_or_else(|| "JobFailed".to_owned()),
-                message: last_end.map(said_of).or(failed.message.clone()).unwrap_or_default(),
+                message: last_exit.map(describe_exit).or(failed.message.clone()).unwrap_or_default(),
             }),
             None if let Some(Blocker { reason, message }) = stuck => {
-                let ended = last_end.map(|end| format!("; {}", said_of(end))).unwrap_or_default();
+                let ended = last_exit.map(|end| format!("; {}", describe_exit(end))).unwrap_or_default();
                 let message = format!("the pod of the Job {} cannot start: {message}{ended}", job.name_any());
                 Self::Stuck(Blocker { reason, message })
             }
-            None if pods.is_empty() && age_s > WITHOUT_POD_S => Self::Stuck(Blocker {
+            None if pods.is_empty() && age_s > POD_CREATE_TIMEOUT_S => Self::Stuck(Blocker {
                 reason: "PodRefused".to_owned(),
                 message: format!("the Job has no pod: see `kubectl describe job {}`", job.name_any()),
             }),
-            None => Self::Runs,
+            None => Self::Running,
         }
     }
 }
 
-fn said_of(end: &ContainerStateTerminated) -> String {
+fn describe_exit(end: &ContainerStateTerminated) -> String {
     format!("the Job's container exited with code {} ({})", end.exit_code, end.reason.as_deref().unwrap_or("Error"))
 }
 
@@ -128,7 +128,7 @@ pub struct JobSettings {
 
 /// Builds the Jobs of one cluster.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct JobMaker<'a> {
+pub(super) struct JobBuilder<'a> {
     pub(super) spec: &'a Spec,
     pub(super) ring: &'a Ring,
     pub(super) settings: &'a JobSettings,
@@ -145,7 +145,7 @@ pub fn restore_selector(uid: &str) -> String {
     format!("app.kubernetes.io/component={RESTORE},{}={uid}", names::LABEL_CLUSTER)
 }
 
-impl JobMaker<'_> {
+impl JobBuilder<'_> {
     /// Builds a backup Job, owned by its `CacheBackup`. A pod that is evicted or lost is replaced.
     pub(super) fn backup(&self, backup: &CacheBackup, arguments: Vec<String>, secret: &str, left_s: i64) -> Job {
         let mut job = self.job(BACKUP, job_name(backup), arguments, secret, "Never");
@@ -171,7 +171,7 @@ impl JobMaker<'_> {
             }]),
         };
         let spec = job.spec.get_or_insert_default();
-        spec.active_deadline_seconds = Some(left_s + AFTER_DEADLINE_S);
+        spec.active_deadline_seconds = Some(left_s + DEADLINE_GRACE_S);
         spec.backoff_limit = Some(2);
         spec.pod_failure_policy = Some(PodFailurePolicy { rules: vec![failed, evicted] });
         job
@@ -183,12 +183,12 @@ impl JobMaker<'_> {
         &self,
         arguments: Vec<String>,
         secret: &str,
-        equip: impl FnOnce(&mut PodTemplateSpec),
+        customize: impl FnOnce(&mut PodTemplateSpec),
     ) -> Job {
         let mut job = self.job(RESTORE, String::new(), arguments, secret, "OnFailure");
-        equip(&mut job.spec.get_or_insert_default().template);
-        let made_from = digest(&serde_json::to_string(&job).unwrap_or_default());
-        job.metadata.name = Some(format!("{}-{RESTORE}-{made_from}", self.spec.name));
+        customize(&mut job.spec.get_or_insert_default().template);
+        let hash = digest(&serde_json::to_string(&job).unwrap_or_default());
+        job.metadata.name = Some(format!("{}-{RESTORE}-{hash}", self.spec.name));
         job.spec.get_or_insert_default().backoff_limit = Some(i32::MAX);
         job
     }
@@ -212,7 +212,7 @@ impl JobMaker<'_> {
             metadata: ObjectMeta { labels: Some(labels), ..owned(spec, name) },
             spec: Some(JobSpec {
                 template: PodTemplateSpec { metadata, spec: Some(pod) },
-                ttl_seconds_after_finished: Some(KEPT_S),
+                ttl_seconds_after_finished: Some(FINISHED_TTL_S),
                 ..JobSpec::default()
             }),
             status: None,

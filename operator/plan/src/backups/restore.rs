@@ -3,7 +3,7 @@
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, PodTemplateSpec, Toleration, Volume};
 
-use super::{JobSettings, RestoreOrigin, blocker, maker_for, own_or};
+use super::{JobSettings, RestoreOrigin, blocker, job_builder, own_or_cluster};
 use crate::build::{SOURCE_SECRET_DIR, literal, mount, source_volume};
 use crate::plan::is_forwarding;
 use crate::{Blocker, Observed, Spec, names};
@@ -11,7 +11,7 @@ use crate::{Blocker, Observed, Spec, names};
 const SPOOL: &str = "spool";
 const SPOOL_DIR: &str = "/spool";
 /// How long the bridge's pod tolerates a lost node. The Kubernetes default is five minutes.
-const ON_LOST_NODE_S: i64 = 30;
+const LOST_NODE_TOLERATION_S: i64 = 30;
 
 /// What `ringmaster job restore` is asked to do, on Kubernetes and in the playground.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ impl RestoreTask {
         };
         let origin = url.parse::<RestoreOrigin>().map_err(|error| blocker("InvalidSpec", error.to_string()))?;
         let secret_name = match origin {
-            RestoreOrigin::Bucket(_) => own_or(secret_name, cluster, |settings| &settings.secret_name),
+            RestoreOrigin::Bucket(_) => own_or_cluster(secret_name, cluster, |settings| &settings.secret_name),
             RestoreOrigin::Server(_) | RestoreOrigin::Local(_) => secret_name,
         };
         let mut arguments = vec![format!("--url={url}")];
@@ -72,18 +72,18 @@ pub fn restore_job(observed: &Observed, settings: &JobSettings) -> Result<Option
     let Some(RestoreTask { origin, secret_name, arguments, .. }) = RestoreTask::of(observed)? else { return Ok(None) };
     // The members' image is irrelevant to a Job, so any default image will do.
     let spec = Spec::of(&observed.cluster, &settings.image).ok();
-    let maker = maker_for(observed, spec.as_ref(), settings)?;
+    let builder = job_builder(observed, spec.as_ref(), settings)?;
     let arguments = arguments.iter().map(|argument| literal(argument)).collect();
     match origin {
-        RestoreOrigin::Bucket(_) => Ok(Some(maker.restore(arguments, &secret_name, |_| {}))),
-        RestoreOrigin::Server(_) => Ok(Some(maker.restore(arguments, "", |pod| equip_bridge(pod, &secret_name)))),
+        RestoreOrigin::Bucket(_) => Ok(Some(builder.restore(arguments, &secret_name, |_| {}))),
+        RestoreOrigin::Server(_) => Ok(Some(builder.restore(arguments, "", |pod| configure_bridge(pod, &secret_name)))),
         RestoreOrigin::Local(_) => {
             Err(blocker("InvalidSpec", "restoreFrom.url must be a URL: only the playground reads local files"))
         }
     }
 }
 
-fn equip_bridge(template: &mut PodTemplateSpec, secret_name: &str) {
+fn configure_bridge(template: &mut PodTemplateSpec, secret_name: &str) {
     // Without this an autoscaler never removes the bridge's node.
     let annotations = template.metadata.get_or_insert_default().annotations.get_or_insert_default();
     annotations.insert(names::ANNOTATION_SAFE_VOLUMES.to_owned(), SPOOL.to_owned());
@@ -92,7 +92,7 @@ fn equip_bridge(template: &mut PodTemplateSpec, secret_name: &str) {
         key: Some(format!("node.kubernetes.io/{state}")),
         operator: Some("Exists".to_owned()),
         effect: Some("NoExecute".to_owned()),
-        toleration_seconds: Some(ON_LOST_NODE_S),
+        toleration_seconds: Some(LOST_NODE_TOLERATION_S),
         value: None,
     }));
     let spool =

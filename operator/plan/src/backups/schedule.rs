@@ -117,7 +117,7 @@ pub(super) fn is_scheduled(backup: &CacheBackup, cluster: &CacheCluster) -> bool
 /// Returns the scheduled `CacheBackup` resources to delete: those whose data a later backup has pruned, and failed ones
 /// beyond the newest few.
 #[must_use]
-pub fn over<'a>(cluster: &CacheCluster, present: &'a [CacheBackup]) -> Vec<&'a CacheBackup> {
+pub fn obsolete<'a>(cluster: &CacheCluster, present: &'a [CacheBackup]) -> Vec<&'a CacheBackup> {
     let mut scheduled: Vec<&CacheBackup> = present.iter().filter(|backup| is_scheduled(backup, cluster)).collect();
     scheduled.sort_by_key(|backup| std::cmp::Reverse(backup.name_any()));
     let statuses = scheduled.iter().filter_map(|backup| backup.status.as_ref());

@@ -20,9 +20,9 @@ pub fn service(resource: &CacheBucket, cluster: &CacheCluster, bucket: &Bucket) 
     let mut selector = names::selector(&cluster.uid().unwrap_or_default());
     selector.insert(names::LABEL_HOLDS.to_owned(), names::HOLDS_DATA.to_owned());
     let ports = [
-        ("redis", names::CLIENT_PORT, names::OUTSIDE_PORT),
+        ("redis", names::CLIENT_PORT, names::PROXY_PORT),
         ("http", 80, names::HTTP_API_PORT),
-        (names::PORT_OF_MEMCACHED, MEMCACHED_PORT, bucket.memcached_port().unwrap_or(MEMCACHED_PORT)),
+        (names::MEMCACHED_PORT_NAME, MEMCACHED_PORT, bucket.memcached_port().unwrap_or(MEMCACHED_PORT)),
     ];
     let ports = ports.map(|(name, port, target)| ServicePort {
         name: Some(name.to_owned()),

@@ -6,7 +6,7 @@ use super::blocker;
 use crate::{Blocker, Bytes};
 
 /// The maximum sum of the bucket quotas on one shard. Above it, members scale all quotas down.
-pub(crate) const fn room_for_quotas(memory_max: Bytes) -> u64 {
+pub(crate) const fn quota_capacity(memory_max: Bytes) -> u64 {
     memory_max.0 - memory_max.0 / 10
 }
 
@@ -24,7 +24,7 @@ pub(crate) fn reserved_bytes<'a>(ring: &Ring, shard: ShardId, buckets: impl Into
 pub(super) fn check_shards(ring: &Ring, memory_max: Bytes, others: &[&Bucket], new: &Bucket) -> Result<(), Blocker> {
     for &shard in ring.shards.keys() {
         let is_here = |bucket: &Bucket| bucket.database().slot().is_some_and(|slot| ring.holds_slot(shard, slot));
-        let left = room_for_quotas(memory_max).saturating_sub(reserved_bytes(ring, shard, others.iter().copied()));
+        let left = quota_capacity(memory_max).saturating_sub(reserved_bytes(ring, shard, others.iter().copied()));
         let needed = reserved_bytes(ring, shard, [new]);
         if needed > left && others.iter().copied().chain([new]).any(is_here) {
             let (needed, left) = (Bytes(needed).round_up_to_mebibytes(), Bytes(left >> 20 << 20));

@@ -18,7 +18,7 @@ const PERMANENT: [&str; 5] = ["InvalidSpec", "NoRoom", "TooManyBuckets", "NameTa
 #[derive(Clone, Debug, PartialEq)]
 pub struct BucketVerdict {
     /// The bucket's current entry in the ring.
-    pub in_force: Option<Bucket>,
+    pub applied: Option<Bucket>,
     /// Why that entry differs from the spec.
     pub refusal: Option<Blocker>,
     /// Why clients cannot use the bucket although it is in the ring.
@@ -27,7 +27,7 @@ pub struct BucketVerdict {
 
 impl BucketVerdict {
     pub(super) fn refused(why: Blocker) -> Self {
-        Self { in_force: None, refusal: Some(why), outage: None }
+        Self { applied: None, refusal: Some(why), outage: None }
     }
 
     #[must_use]
@@ -39,7 +39,7 @@ impl BucketVerdict {
     #[must_use]
     pub fn is_pending(&self) -> bool {
         self.refusal.as_ref().is_some_and(|why| why.reason == "Pending")
-            || self.in_force.is_some() && self.outage.is_some()
+            || self.applied.is_some() && self.outage.is_some()
     }
 }
 
@@ -61,8 +61,8 @@ pub fn status(
     now: Timestamp,
 ) -> CacheBucketStatus {
     let former = resource.status.clone().unwrap_or_default();
-    let BucketVerdict { in_force, refusal, outage } = verdict;
-    let not_ready = if in_force.is_some() { outage } else { refusal };
+    let BucketVerdict { applied, refusal, outage } = verdict;
+    let not_ready = if applied.is_some() { outage } else { refusal };
     let (served, accepted) = (
         blocker("Served", "the bucket is available".to_owned()),
         blocker("Accepted", "the spec is applied".to_owned()),
@@ -84,7 +84,7 @@ pub fn status(
     let count =
         |of: fn(BucketUse) -> u64, former| used.map_or(former, |used| i64::try_from(of(used)).unwrap_or(i64::MAX));
     // Once a bucket has an endpoint it keeps it, even while the ring is unknown.
-    let has_objects = in_force.is_some() || former.binding.is_some();
+    let has_objects = applied.is_some() || former.binding.is_some();
     let mut conditions = vec![condition("Ready", not_ready, &served), condition("Accepted", refusal, &accepted)];
     conditions.extend(conditions.iter().rfind(|condition| condition.status == "False").map(|cause| {
         let kind = if PERMANENT.contains(&cause.reason.as_str()) { health::STALLED } else { health::RECONCILING };

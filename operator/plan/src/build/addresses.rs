@@ -18,11 +18,11 @@ fn address(spec: &Spec, shard: ShardId, place: StableAddress, behind: AddressTar
     let mut metadata = annotated(spec, names::address(&spec.name, shard, place), &spec.service.member_annotations);
     let labels = metadata.labels.get_or_insert_default();
     labels.insert(names::LABEL_SHARD.to_owned(), names::shard_label(Some(shard)));
-    labels.insert(names::LABEL_PLACE.to_owned(), place.to_string());
+    labels.insert(names::LABEL_ADDRESS.to_owned(), place.to_string());
     let mut selector = names::selector(&spec.uid);
     selector.insert(names::LABEL_MEMBER.to_owned(), member.to_string());
     // A member that stands in for an unassigned address needs a separate port to recognize that address's clients.
-    let target = if stands_in { names::PORT_OF_GUESTS } else { "redis" };
+    let target = if stands_in { names::UNASSIGNED_PORT_NAME } else { "redis" };
     let target_port = Some(IntOrString::String(target.to_owned()));
     let port = ServicePort { target_port, ..port("redis", names::CLIENT_PORT) };
     let service = ServiceSpec {

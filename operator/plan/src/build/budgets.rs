@@ -9,27 +9,27 @@ use serde_json::{Value, json};
 
 use super::owned;
 use crate::crd::OnCordon;
-use crate::plan::Guards;
+use crate::plan::PdbTargets;
 use crate::{Spec, names};
 
 /// By default members leave a cordoned node on their own, so the PDBs allow no eviction until they have left. With
 /// `onCordon: Ignore` they stay, and the eviction itself triggers the replacement. The PDBs then allow one eviction at
 /// a time, and the evicted member serves until its spare has taken over.
 #[must_use]
-pub fn budgets(spec: &Spec, guards: &Guards) -> Vec<PodDisruptionBudget> {
+pub fn pdbs(spec: &Spec, guards: &PdbTargets) -> Vec<PodDisruptionBudget> {
     let evicted = match spec.on_cordon {
         OnCordon::Replace => 0,
         OnCordon::Ignore => 1,
     };
-    let shards = guards.shards.iter().map(|shard| budget(spec, Some(*shard), guards.copies.saturating_sub(evicted)));
-    let empty = guards.empty_shards.iter().map(|shard| budget(spec, Some(*shard), 0));
-    let witness = guards.witness.then(|| budget(spec, None, 1 - evicted));
+    let shards = guards.shards.iter().map(|shard| pdb(spec, Some(*shard), guards.copies.saturating_sub(evicted)));
+    let empty = guards.empty_shards.iter().map(|shard| pdb(spec, Some(*shard), 0));
+    let witness = guards.witness.then(|| pdb(spec, None, 1 - evicted));
     shards.chain(empty).chain(witness).collect()
 }
 
 /// A merge patch that makes an existing PDB forbid the eviction of any ready member. `None` if it already does.
 #[must_use]
-pub fn closed_budget(budget: &PodDisruptionBudget, ring: &Ring) -> Option<Value> {
+pub fn block_evictions_patch(budget: &PodDisruptionBudget, ring: &Ring) -> Option<Value> {
     let budget = budget.spec.as_ref()?;
     let ready = match budget.selector.as_ref()?.match_labels.as_ref()?.get(names::LABEL_SHARD)?.parse() {
         Ok(shard) => ring.shards.contains_key(&shard).then_some(ring.settings.copies)?,
@@ -39,7 +39,7 @@ pub fn closed_budget(budget: &PodDisruptionBudget, ring: &Ring) -> Option<Value>
     (!is_closed).then(|| json!({"spec": {"minAvailable": ready, "maxUnavailable": null}}))
 }
 
-fn budget(spec: &Spec, shard: Option<ShardId>, ready: u16) -> PodDisruptionBudget {
+fn pdb(spec: &Spec, shard: Option<ShardId>, ready: u16) -> PodDisruptionBudget {
     let mut selector = names::selector(&spec.uid);
     selector.insert(names::LABEL_SHARD.to_owned(), names::shard_label(shard));
     PodDisruptionBudget {

@@ -18,7 +18,7 @@ pub fn fit_limit_ranges(pod: &mut PodSpec, ranges: &[LimitRange]) {
     let rules = || ranges.iter().flat_map(|range| range.spec.iter().flat_map(|spec| &spec.limits));
     let rules = || rules().filter(|rule| rule.type_ == "Container" || rule.type_ == "Pod");
     for (name, unit, suffix) in [("cpu", 1_000, "m"), ("memory", 1, "")] {
-        let read = |amounts: &Amounts, unit| Some(Bytes::read_in(&amounts.as_ref()?.get(name)?.0, unit)?.0);
+        let read = |amounts: &Amounts, unit| Some(Bytes::parse_scaled(&amounts.as_ref()?.get(name)?.0, unit)?.0);
         let raise = |amounts: &mut Amounts, least: u64| {
             if read(amounts, unit).is_some_and(|present| present < least) {
                 amounts.get_or_insert_default().insert(name.to_owned(), Quantity(format!("{least}{suffix}")));

@@ -23,7 +23,7 @@ pub(super) fn environment(spec: &Spec, new: &NewMember) -> Vec<(&'static str, St
     let mut variables = Vec::from_iter(secret.map(|_| ("RINGMASTER_SOURCE_SECRET_DIR", SOURCE_SECRET_DIR.to_owned())));
     if let Some(name) = new.shard.and(spec.sentinel.as_ref()) {
         // Sentinel clients have no cluster support.
-        let port = if spec.cluster_mode { names::OUTSIDE_PORT } else { names::CLIENT_PORT };
+        let port = if spec.cluster_mode { names::PROXY_PORT } else { names::CLIENT_PORT };
         let service = names::client_service(&spec.name);
         variables.extend([
             ("RINGMASTER_SENTINEL_NAME", literal(name)),

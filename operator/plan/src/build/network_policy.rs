@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::owned;
-use super::scheduling::everybody;
+use super::scheduling::all_members;
 use crate::spec::AllowedPeers;
 use crate::{Spec, names};
 
@@ -39,7 +39,7 @@ pub fn network_policy(spec: &Spec, operator_namespace: &str) -> Option<NetworkPo
     // A rule without peers would admit everybody.
     let rules = rules.into_iter().filter(|(from, _)| !from.is_empty());
     let policy = NetworkPolicySpec {
-        pod_selector: Some(everybody(spec)),
+        pod_selector: Some(all_members(spec)),
         policy_types: Some(vec!["Ingress".to_owned()]),
         ingress: Some(rules.map(|(from, ports)| NetworkPolicyIngressRule { from: Some(from), ports }).collect()),
         egress: None,

@@ -13,19 +13,19 @@ const ANNOTATION_EXPOSE: &str = "ringmaster.dev/expose";
 
 /// Returns `None` without `spec.expose`, and while some members are too old to have the proxy port.
 #[must_use]
-pub fn outside(spec: &Spec, ring: Option<&Ring>) -> Option<Service> {
+pub fn proxy_service(spec: &Spec, ring: Option<&Ring>) -> Option<Service> {
     let expose = spec.expose.as_ref().filter(|_| ring.is_some_and(|ring| ring.has(Feature::HandoverForwarding)))?;
     let mut selector = names::selector(&spec.uid);
     selector.insert(names::LABEL_HOLDS.to_owned(), names::HOLDS_DATA.to_owned());
     let port = ServicePort {
         name: Some("redis".to_owned()),
-        port: i32::from(names::OUTSIDE_PORT),
+        port: i32::from(names::PROXY_PORT),
         // A number and not a name, because pods that were created before the port had a name also serve it.
-        target_port: Some(IntOrString::Int(i32::from(names::OUTSIDE_PORT))),
+        target_port: Some(IntOrString::Int(i32::from(names::PROXY_PORT))),
         protocol: Some("TCP".to_owned()),
         ..ServicePort::default()
     };
-    let mut metadata = owned(spec, names::outside_service(&spec.name));
+    let mut metadata = owned(spec, names::proxy_service(&spec.name));
     let mut annotations = expose.annotations.clone();
     annotations.insert(ANNOTATION_EXPOSE.to_owned(), serde_json::to_string(expose).unwrap_or_default());
     metadata.annotations = Some(annotations);

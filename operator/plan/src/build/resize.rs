@@ -18,7 +18,7 @@ pub fn resized_pod(spec: &Spec, uid: &str, limit: Bytes, guards_memory: bool) ->
 /// The patch for a StatefulSet, so that its next pod starts with the size of the resized pod. Everything else stays as
 /// it was rendered.
 #[must_use]
-pub fn resized_set(spec: &Spec, set: &StatefulSet, limit: Option<Bytes>, guards_memory: bool) -> Value {
+pub fn resized_stateful_set(spec: &Spec, set: &StatefulSet, limit: Option<Bytes>, guards_memory: bool) -> Value {
     let annotations = json!({names::ANNOTATION_TEMPLATE: spec.template.0, names::ANNOTATION_RECIPE: spec.recipe()});
     let metadata = json!({"uid": set.metadata.uid, "annotations": annotations});
     let Some(limit) = limit else { return json!({"metadata": metadata}) };

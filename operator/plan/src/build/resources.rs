@@ -148,5 +148,5 @@ fn requested_millicores(spec: &Spec) -> Option<u64> {
 }
 
 fn millicores(cpu: &str) -> Option<u64> {
-    Bytes::read_in(cpu, 1_000_000).map(|microcores| microcores.0.div_ceil(1_000))
+    Bytes::parse_scaled(cpu, 1_000_000).map(|microcores| microcores.0.div_ceil(1_000))
 }

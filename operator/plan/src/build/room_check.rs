@@ -11,9 +11,9 @@ use crate::{NewMember, Spec, names};
 /// The Job's `app.kubernetes.io/component`, which no Service or PDB selects.
 pub const ROOM_CHECK: &str = "room-check";
 /// The pod is terminated this long after it was scheduled, even if an injected sidecar keeps running.
-const RUNS_S: i64 = 10;
+const ACTIVE_DEADLINE_S: i64 = 10;
 /// How long the finished Job is kept, and so how long its result is valid.
-const KEPT_S: i32 = 20;
+const FINISHED_TTL_S: i32 = 20;
 
 #[must_use]
 pub fn room_check(spec: &Spec, like: &NewMember, priority_class: &str) -> Job {
@@ -21,7 +21,7 @@ pub fn room_check(spec: &Spec, like: &NewMember, priority_class: &str) -> Job {
     let mut pod = PodSpec {
         priority_class_name: Some(priority_class.to_owned()).filter(|class| !class.is_empty()),
         restart_policy: Some("Never".to_owned()),
-        active_deadline_seconds: Some(RUNS_S),
+        active_deadline_seconds: Some(ACTIVE_DEADLINE_S),
         termination_grace_period_seconds: Some(1),
         ..template.spec.unwrap_or_default()
     };
@@ -42,7 +42,7 @@ pub fn room_check(spec: &Spec, like: &NewMember, priority_class: &str) -> Job {
         spec: Some(JobSpec {
             template: PodTemplateSpec { metadata: Some(of_pod), spec: Some(pod) },
             backoff_limit: Some(0),
-            ttl_seconds_after_finished: Some(KEPT_S),
+            ttl_seconds_after_finished: Some(FINISHED_TTL_S),
             ..JobSpec::default()
         }),
         status: None,

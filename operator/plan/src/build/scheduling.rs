@@ -16,13 +16,13 @@ use crate::{NewMember, Spec, names};
 /// own rules.
 #[must_use]
 pub fn with_less_affinity(spec: &Spec, new: &NewMember) -> [StatefulSet; 2] {
-    let unnamed = NewMember { shuns: Vec::new(), avoids: Vec::new(), ..new.clone() };
+    let unnamed = NewMember { soft_avoid: Vec::new(), hard_avoid: Vec::new(), ..new.clone() };
     let mut spread_only = stateful_set(spec, &NewMember { own_node_required: false, ..unnamed.clone() });
     if let Some(pod) = spread_only.spec.as_mut().and_then(|set| set.template.spec.as_mut()) {
         pod.affinity.get_or_insert_default().pod_anti_affinity = None;
         let constraints = pod.topology_spread_constraints.get_or_insert_default();
         constraints.retain(|constraint| constraint.topology_key != HOSTNAME_LABEL);
-        constraints.push(over(1, HOSTNAME_LABEL, peers(spec, new)));
+        constraints.push(spread_over(1, HOSTNAME_LABEL, peers(spec, new)));
     }
     [stateful_set(spec, &unnamed), spread_only]
 }
@@ -30,7 +30,7 @@ pub fn with_less_affinity(spec: &Spec, new: &NewMember) -> [StatefulSet; 2] {
 /// The user's tolerations. Under Karpenter a pod cannot name the nodes to avoid, so while there are such nodes it does
 /// not tolerate the taints that mark them.
 pub(super) fn tolerations(spec: &Spec, new: &NewMember) -> Vec<Toleration> {
-    if !new.packs || new.avoids.is_empty() {
+    if !new.may_share_node || new.hard_avoid.is_empty() {
         return spec.placement.tolerations.clone();
     }
     let mut narrowed = Vec::new();
@@ -64,12 +64,12 @@ fn peers(spec: &Spec, new: &NewMember) -> LabelSelector {
 pub(super) fn spread(spec: &Spec, new: &NewMember) -> Vec<TopologySpreadConstraint> {
     let third = i32::from(spec.shards).saturating_mul(i32::from(spec.copies)).saturating_add(2) / 3;
     // The API server rejects two constraints with the same key.
-    let over_nodes =
-        (new.packs && spec.placement.spread != HOSTNAME_LABEL).then(|| over(third, HOSTNAME_LABEL, everybody(spec)));
-    std::iter::once(over(1, &spec.placement.spread, peers(spec, new))).chain(over_nodes).collect()
+    let over_nodes = (new.may_share_node && spec.placement.spread != HOSTNAME_LABEL)
+        .then(|| spread_over(third, HOSTNAME_LABEL, all_members(spec)));
+    std::iter::once(spread_over(1, &spec.placement.spread, peers(spec, new))).chain(over_nodes).collect()
 }
 
-fn over(max_skew: i32, topology_key: &str, selector: LabelSelector) -> TopologySpreadConstraint {
+fn spread_over(max_skew: i32, topology_key: &str, selector: LabelSelector) -> TopologySpreadConstraint {
     TopologySpreadConstraint {
         max_skew,
         topology_key: topology_key.to_owned(),
@@ -79,7 +79,7 @@ fn over(max_skew: i32, topology_key: &str, selector: LabelSelector) -> TopologyS
     }
 }
 
-pub(super) fn everybody(spec: &Spec) -> LabelSelector {
+pub(super) fn all_members(spec: &Spec) -> LabelSelector {
     LabelSelector { match_labels: Some(names::selector(&spec.uid)), ..LabelSelector::default() }
 }
 
@@ -90,8 +90,8 @@ pub(super) fn affinity(spec: &Spec, new: &NewMember) -> Affinity {
         ..PodAffinityTerm::default()
     };
     let weighted = |weight, term| WeightedPodAffinityTerm { weight, pod_affinity_term: term };
-    let from_everybody = (!new.packs).then(|| weighted(10, on_one_node(everybody(spec))));
-    let preferred = from_everybody.into_iter().chain([weighted(100, on_one_node(peers(spec, new)))]).collect();
+    let from_all = (!new.may_share_node).then(|| weighted(10, on_one_node(all_members(spec))));
+    let preferred = from_all.into_iter().chain([weighted(100, on_one_node(peers(spec, new)))]).collect();
     // A pod's required anti-affinity also repels later pods for as long as it exists. The rule therefore selects only
     // pods that were created with the same rule. When nodes are scarce, spares are created without it, and no member
     // repels them.
@@ -115,7 +115,8 @@ pub(super) fn affinity(spec: &Spec, new: &NewMember) -> Affinity {
 fn node_affinity(spec: &Spec, new: &NewMember) -> Option<NodeAffinity> {
     let mut affinity = spec.placement.node_affinity.clone();
     // Karpenter starts no node for a pod whose node affinity has the hostname label.
-    let (shuns, avoids): (&[String], &[String]) = if new.packs { (&[], &[]) } else { (&new.shuns, &new.avoids) };
+    let (soft_avoid, hard_avoid): (&[String], &[String]) =
+        if new.may_share_node { (&[], &[]) } else { (&new.soft_avoid, &new.hard_avoid) };
     // Match the hostname label, because an autoscaler starts no node for a pod that uses `matchFields`.
     let is_not = |node: &String| NodeSelectorRequirement {
         key: HOSTNAME_LABEL.to_owned(),
@@ -133,14 +134,14 @@ fn node_affinity(spec: &Spec, new: &NewMember) -> Option<NodeAffinity> {
             values: Some(vec![zone.clone()]),
         };
         // Avoiding the `soft_avoid` nodes matters more than getting the preferred zone.
-        let weight = if shuns.is_empty() { 100 } else { 50 };
+        let weight = if soft_avoid.is_empty() { 100 } else { 50 };
         prefer(NodeSelectorTerm { match_expressions: Some(vec![in_zone]), match_fields: None }, weight);
     }
-    if !shuns.is_empty() {
-        let elsewhere = shuns.iter().map(is_not).collect();
+    if !soft_avoid.is_empty() {
+        let elsewhere = soft_avoid.iter().map(is_not).collect();
         prefer(NodeSelectorTerm { match_expressions: Some(elsewhere), match_fields: None }, 100);
     }
-    if !avoids.is_empty() {
+    if !hard_avoid.is_empty() {
         let required = &mut affinity.get_or_insert_default().required_during_scheduling_ignored_during_execution;
         let terms = &mut required.get_or_insert_default().node_selector_terms;
         if terms.is_empty() {
@@ -148,7 +149,7 @@ fn node_affinity(spec: &Spec, new: &NewMember) -> Option<NodeAffinity> {
         }
         // Terms are ORed, so each of them needs the exclusion.
         for term in terms {
-            term.match_expressions.get_or_insert_default().extend(avoids.iter().map(is_not));
+            term.match_expressions.get_or_insert_default().extend(hard_avoid.iter().map(is_not));
         }
     }
     affinity

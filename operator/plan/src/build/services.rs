@@ -14,10 +14,10 @@ pub fn services(spec: &Spec) -> [Service; 2] {
     let mut data = names::selector(&spec.uid);
     data.insert(names::LABEL_HOLDS.to_owned(), names::HOLDS_DATA.to_owned());
     // The proxy port lets `kubectl port-forward` reach all shards.
-    let mut ports = vec![port("redis", names::CLIENT_PORT), port("outside", names::OUTSIDE_PORT)];
+    let mut ports = vec![port("redis", names::CLIENT_PORT), port("outside", names::PROXY_PORT)];
     // The target port is a name, so the Service skips members that were created without that port.
-    ports.extend(spec.memcached.then(|| port(names::PORT_OF_MEMCACHED, ringmaster_ring::MEMCACHED_PORT)));
-    ports.extend(spec.sentinel.as_ref().map(|_| port(names::PORT_OF_SENTINEL, names::SENTINEL_PORT)));
+    ports.extend(spec.memcached.then(|| port(names::MEMCACHED_PORT_NAME, ringmaster_ring::MEMCACHED_PORT)));
+    ports.extend(spec.sentinel.as_ref().map(|_| port(names::SENTINEL_PORT_NAME, names::SENTINEL_PORT)));
     let client = ServiceSpec { type_: Some("ClusterIP".to_owned()), ..selecting(data, ports) };
     let members = ServiceSpec {
         cluster_ip: Some("None".to_owned()),

@@ -22,8 +22,8 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use super::migration::{self, SOURCE_SECRET_DIR, SOURCE_VOLUME, source_volume};
 use super::resources::{data_medium, memory, resources};
 use super::scheduling::{affinity, spread, tolerations};
-use super::volumes::{claim_templates, mount_path};
-use super::{member_arguments, member_environment, mount, owned, storage_folders, wanted_volumes};
+use super::volumes::{mount_path, pvc_templates};
+use super::{desired_volumes, member_arguments, member_environment, mount, owned, storage_folders};
 use crate::crd::Tls;
 use crate::persistence::Medium;
 use crate::plan::NewMember;
@@ -91,7 +91,7 @@ pub fn stateful_set(spec: &Spec, new: &NewMember) -> StatefulSet {
                 ..StatefulSetUpdateStrategy::default()
             }),
             revision_history_limit: Some(1),
-            volume_claim_templates: claim_templates(spec, new, &labels),
+            volume_claim_templates: pvc_templates(spec, new, &labels),
             template: PodTemplateSpec {
                 metadata: Some(ObjectMeta {
                     labels: Some(labels),
@@ -181,9 +181,9 @@ pub(crate) fn restricted_pod(spec: &Spec) -> PodSpec {
         // As PID 1, the process would ignore a SIGTERM that arrives before its handler is installed, and a pod deleted
         // during startup would stay for the whole grace period. With a shared namespace, another process is PID 1.
         share_process_namespace: Some(true),
-        service_account_name: named(&spec.pod.service_account_name),
+        service_account_name: non_empty(&spec.pod.service_account_name),
         automount_service_account_token: Some(false),
-        priority_class_name: named(&spec.pod.priority_class_name),
+        priority_class_name: non_empty(&spec.pod.priority_class_name),
         enable_service_links: Some(false),
         security_context: Some(security),
         ..PodSpec::default()
@@ -200,19 +200,19 @@ pub(crate) fn restricted_container() -> SecurityContext {
     }
 }
 
-fn named(name: &str) -> Option<String> {
+fn non_empty(name: &str) -> Option<String> {
     Some(name.to_owned()).filter(|name| !name.is_empty())
 }
 
 fn container(spec: &Spec, new: &NewMember) -> Container {
     let ports = [
         ("redis", names::CLIENT_PORT),
-        ("outside", names::OUTSIDE_PORT),
+        ("outside", names::PROXY_PORT),
         ("peer", names::PEER_PORT),
         ("http", names::HTTP_PORT),
     ];
-    let guests = has_guests(spec, new).then_some((names::PORT_OF_GUESTS, names::GUEST_PORT));
-    let sentinel = new.shard.and(spec.sentinel.as_ref()).map(|_| (names::PORT_OF_SENTINEL, names::SENTINEL_PORT));
+    let unassigned = serves_unassigned(spec, new).then_some((names::UNASSIGNED_PORT_NAME, names::UNASSIGNED_PORT));
+    let sentinel = new.shard.and(spec.sentinel.as_ref()).map(|_| (names::SENTINEL_PORT_NAME, names::SENTINEL_PORT));
     Container {
         name: CONTAINER.to_owned(),
         image: Some(spec.image.clone()),
@@ -222,9 +222,9 @@ fn container(spec: &Spec, new: &NewMember) -> Container {
         ports: Some(
             ports
                 .into_iter()
-                .chain(guests)
+                .chain(unassigned)
                 .chain(sentinel)
-                .chain(memcached_port(spec, new).map(|port| (names::PORT_OF_MEMCACHED, port)))
+                .chain(memcached_port(spec, new).map(|port| (names::MEMCACHED_PORT_NAME, port)))
                 .map(|(name, number)| ContainerPort {
                     name: Some(name.to_owned()),
                     container_port: i32::from(number),
@@ -253,7 +253,7 @@ fn container(spec: &Spec, new: &NewMember) -> Container {
 }
 
 /// Whether the member may receive clients of unassigned stable addresses, and so needs a port for them.
-fn has_guests(spec: &Spec, new: &NewMember) -> bool {
+fn serves_unassigned(spec: &Spec, new: &NewMember) -> bool {
     new.shard.is_some() && spec.cluster_mode
 }
 
@@ -262,15 +262,18 @@ fn memcached_port(spec: &Spec, new: &NewMember) -> Option<u16> {
 }
 
 fn environment(spec: &Spec, new: &NewMember) -> Vec<EnvVar> {
-    let mut told = member_environment(spec, new);
-    told.insert(0, (BESIDE_DATA, memory(spec, new).beside_data().0.to_string()));
-    told.extend(storage_folders(spec, new, mount_path));
-    told.extend(memcached_port(spec, new).map(|port| ("RINGMASTER_MEMCACHED_PORT", port.to_string())));
-    told.extend(migration::environment(spec, new));
+    let mut variables = member_environment(spec, new);
+    variables.insert(0, (BESIDE_DATA, memory(spec, new).beside_data().0.to_string()));
+    variables.extend(storage_folders(spec, new, mount_path));
+    variables.extend(memcached_port(spec, new).map(|port| ("RINGMASTER_MEMCACHED_PORT", port.to_string())));
+    variables.extend(migration::environment(spec, new));
     let limit_min = new.replaced_limit.map(|replaced| replaced.min(memory(spec, new).limit()));
-    told.extend(limit_min.map(|limit| (names::MEMORY_LIMIT_MIN, limit.0.to_string())));
-    let told =
-        told.into_iter().map(|(name, value)| EnvVar { name: name.to_owned(), value: Some(value), value_from: None });
+    variables.extend(limit_min.map(|limit| (names::MEMORY_LIMIT_MIN, limit.0.to_string())));
+    let variables = variables.into_iter().map(|(name, value)| EnvVar {
+        name: name.to_owned(),
+        value: Some(value),
+        value_from: None,
+    });
     let of_pod = [
         from_pod("RINGMASTER_ANNOUNCE_HOST", "status.podIP"),
         from_pod("RINGMASTER_NODE_NAME", "spec.nodeName"),
@@ -281,12 +284,12 @@ fn environment(spec: &Spec, new: &NewMember) -> Vec<EnvVar> {
         from_pod(NAMESPACE_VARIABLE, "metadata.namespace"),
     ];
     // An environment variable, so that an older image still starts.
-    let guests = has_guests(spec, new).then(|| EnvVar {
+    let unassigned = serves_unassigned(spec, new).then(|| EnvVar {
         name: "RINGMASTER_GUEST_PORT".to_owned(),
-        value: Some(names::GUEST_PORT.to_string()),
+        value: Some(names::UNASSIGNED_PORT.to_string()),
         value_from: None,
     });
-    of_pod.into_iter().chain(guests).chain(told).chain(ephemeral_storage_bounds(spec, new)).collect()
+    of_pod.into_iter().chain(unassigned).chain(variables).chain(ephemeral_storage_bounds(spec, new)).collect()
 }
 
 fn arguments(spec: &Spec, new: &NewMember) -> Vec<String> {
@@ -388,7 +391,7 @@ fn volume_mounts(spec: &Spec, new: &NewMember) -> Vec<VolumeMount> {
         .as_ref()
         .and_then(Tls::client_ca_secret)
         .map(|_| mount("client-ca", "/etc/ringmaster/client-ca", true));
-    let parts = wanted_volumes(spec, new).into_iter().map(|volume| volume.part);
+    let parts = desired_volumes(spec, new).into_iter().map(|volume| volume.part);
     let claimed = parts.map(|part| mount(&names::volume(&spec.ring_uid, part), &mount_path(part), false));
     data.into_iter()
         .chain(claimed)

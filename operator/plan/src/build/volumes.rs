@@ -11,18 +11,18 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use serde_json::{Value, json};
 
 use super::owned;
-use crate::persistence::{VolumePart, WantedVolume};
+use crate::persistence::{DesiredVolume, VolumePart};
 use crate::plan::NewMember;
 use crate::{Bytes, Spec, names};
 
 /// The path at which a pod mounts a volume.
 pub(super) fn mount_path(part: VolumePart) -> String {
-    format!("/{}", part.word())
+    format!("/{}", part.name())
 }
 
 /// The volumes that a member gets.
 #[must_use]
-pub fn wanted_volumes(spec: &Spec, new: &NewMember) -> Vec<WantedVolume> {
+pub fn desired_volumes(spec: &Spec, new: &NewMember) -> Vec<DesiredVolume> {
     new.spec(spec).volumes().map(|volumes| volumes.of_member(new.shard)).unwrap_or_default()
 }
 
@@ -45,14 +45,14 @@ pub fn storage_folders(
 }
 
 /// The PVCs get their member's `labels`, so that the member can be recreated from the PVCs alone.
-pub(super) fn claim_templates(
+pub(super) fn pvc_templates(
     spec: &Spec,
     new: &NewMember,
     labels: &BTreeMap<String, String>,
 ) -> Option<Vec<PersistentVolumeClaim>> {
-    let template = |WantedVolume { part, size, class }| {
+    let template = |DesiredVolume { part, size, class }| {
         let mut labels = labels.clone();
-        labels.insert(names::LABEL_VOLUME.to_owned(), VolumePart::word(part).to_owned());
+        labels.insert(names::LABEL_VOLUME.to_owned(), VolumePart::name(part).to_owned());
         if spec.ring_uid != spec.uid {
             labels.insert(names::LABEL_RING.to_owned(), spec.ring_uid.clone());
         }
@@ -73,7 +73,7 @@ pub(super) fn claim_templates(
             status: None,
         }
     };
-    let templates: Vec<PersistentVolumeClaim> = wanted_volumes(spec, new).into_iter().map(template).collect();
+    let templates: Vec<PersistentVolumeClaim> = desired_volumes(spec, new).into_iter().map(template).collect();
     (!templates.is_empty()).then_some(templates)
 }
 
@@ -89,27 +89,27 @@ fn protection() -> BTreeMap<String, String> {
 
 /// A strategic merge patch that keeps Argo CD from deleting the PVC with this UID.
 #[must_use]
-pub fn protected_claim(uid: &str) -> Value {
+pub fn protect_pvc_patch(uid: &str) -> Value {
     json!({"metadata": {"uid": uid, "annotations": protection()}})
 }
 
 /// A strategic merge patch that labels the retained PVC with this UID as the cluster's.
 #[must_use]
-pub fn adopted_claim(spec: &Spec, uid: &str) -> Value {
+pub fn adopt_pvc_patch(spec: &Spec, uid: &str) -> Value {
     json!({"metadata": {"uid": uid, "labels": {names::LABEL_CLUSTER: spec.uid, names::LABEL_RING: spec.ring_uid}}})
 }
 
 /// A strategic merge patch that expands the PVC with this UID.
 #[must_use]
-pub fn grown_claim(uid: &str, size: Bytes) -> Value {
+pub fn expand_pvc_patch(uid: &str, size: Bytes) -> Value {
     json!({"metadata": {"uid": uid}, "spec": {"resources": {"requests": {"storage": size.to_string()}}}})
 }
 
 /// A strategic merge patch that adds or removes the cluster as an owner of the PVC, and so decides whether the PVC is
 /// deleted with it.
 #[must_use]
-pub fn owned_claim(spec: &Spec, uid: &str, goes_with_cluster: bool) -> Value {
-    let owners = match goes_with_cluster {
+pub fn pvc_owner_patch(spec: &Spec, uid: &str, is_owned: bool) -> Value {
+    let owners = match is_owned {
         true => {
             // The StatefulSet controller complains about a PVC that has another controller.
             let plain = |owner| OwnerReference { controller: None, block_owner_deletion: None, ..owner };

@@ -56,7 +56,7 @@ pub(crate) const USERS_MAX: usize = 64;
 impl Auth {
     /// The Secret with the password of the `default` user, which clients without a username log in as.
     #[must_use]
-    pub fn of_default(&self) -> Option<&SecretKey> {
+    pub fn default_secret(&self) -> Option<&SecretKey> {
         let listed = self.users.iter().find(|user| user.name == "default");
         self.password_secret.as_ref().or(listed.and_then(|user| user.password_secret.as_ref()))
     }
@@ -74,7 +74,7 @@ impl CacheCluster {
     /// Where the password of the `default` user is, whether it is generated or not.
     #[must_use]
     pub fn default_password(&self) -> Option<SecretKey> {
-        self.generated_password().or_else(|| self.spec.auth.of_default().cloned())
+        self.generated_password().or_else(|| self.spec.auth.default_secret().cloned())
     }
 
     /// The same cluster with `generatePassword` spelled out as the `passwordSecret` that it stands for.

@@ -24,8 +24,8 @@ impl Embedded {
         quote_quantities(&mut value, false);
         let mut unknown = None;
         // `?` stands for an `Option` in the path.
-        let mut note = |path: serde_ignored::Path<'_>| unknown = Some(path.to_string().replace("?.", ""));
-        let decoded = serde_path_to_error::deserialize(serde_ignored::Deserializer::new(&value, &mut note));
+        let mut record = |path: serde_ignored::Path<'_>| unknown = Some(path.to_string().replace("?.", ""));
+        let decoded = serde_path_to_error::deserialize(serde_ignored::Deserializer::new(&value, &mut record));
         match unknown {
             Some(path) => Err(format!("unknown field {path}")),
             None => decoded.map_err(|error| error.to_string()),

@@ -18,11 +18,11 @@ fn term_admits(term: &NodeSelectorTerm, name: &str, labels: &BTreeMap<String, St
     let name_of = |field: &str| (field == "metadata.name").then_some(name);
     let label_of = |key: &str| labels.get(key).map(String::as_str);
     !(expressions.is_empty() && fields.is_empty())
-        && expressions.iter().all(|wanted| holds(wanted, label_of(&wanted.key)))
-        && fields.iter().all(|wanted| holds(wanted, name_of(&wanted.key)))
+        && expressions.iter().all(|wanted| is_satisfied(wanted, label_of(&wanted.key)))
+        && fields.iter().all(|wanted| is_satisfied(wanted, name_of(&wanted.key)))
 }
 
-fn holds(wanted: &NodeSelectorRequirement, present: Option<&str>) -> bool {
+fn is_satisfied(wanted: &NodeSelectorRequirement, present: Option<&str>) -> bool {
     let values = wanted.values.as_deref().unwrap_or_default();
     let is_listed = present.is_some_and(|present| values.iter().any(|value| value == present));
     let compared = || {
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn terms_are_alternatives_and_their_requirements_hold_together() {
+    fn terms_are_ored_and_their_requirements_are_anded() {
         let web = json!({"key": "pool", "operator": "In", "values": ["web"]});
         let cache = json!({"key": "pool", "operator": "In", "values": ["cache"]});
         assert!(fits(json!([{"matchExpressions": [web]}, {"matchExpressions": [cache]}])));

@@ -8,20 +8,20 @@ use std::collections::BTreeMap;
 
 use ringmaster_ring::{MemberId, ShardId, StableAddress};
 
-use super::{PlaceAddress, Workload};
+use super::{AddressService, Workload};
 use crate::Timestamp;
 
 /// The local times at which the events of one cluster were first seen. A newly started operator has no such history, so
 /// it uses each written timestamp, capped at the current time.
 #[derive(Clone, Debug, Default)]
-pub struct OwnClock {
+pub struct LocalClock {
     /// None before the first translation.
-    begun: Option<BTreeMap<(String, What), Begun>>,
+    seen: Option<BTreeMap<(String, ObjectEvent), Sighting>>,
 }
 
 /// The timestamped events of an object, which is identified by its UID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum What {
+enum ObjectEvent {
     Created,
     Starting,
     Ready,
@@ -29,48 +29,48 @@ enum What {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Begun {
+struct Sighting {
     /// The timestamp as the other machine wrote it.
     written: Timestamp,
     at: Timestamp,
 }
 
-impl OwnClock {
+impl LocalClock {
     /// Replaces each timestamp in `workloads` and `addresses` with local time. An event that was absent in the previous
     /// call is dated `now`.
     pub fn translate(
         &mut self,
         workloads: &mut BTreeMap<MemberId, Workload>,
-        addresses: &mut BTreeMap<(ShardId, StableAddress), PlaceAddress>,
+        addresses: &mut BTreeMap<(ShardId, StableAddress), AddressService>,
         now: Timestamp,
     ) {
-        let before = self.begun.take();
-        let mut begun = BTreeMap::new();
-        let mut told = |uid: &str, what: What, written: Timestamp| {
-            let key = (uid.to_owned(), what);
+        let before = self.seen.take();
+        let mut seen = BTreeMap::new();
+        let mut to_local = |uid: &str, event: ObjectEvent, written: Timestamp| {
+            let key = (uid.to_owned(), event);
             let at = match &before {
                 None => written.min(now),
                 Some(before) => before.get(&key).filter(|known| known.written == written).map_or(now, |known| known.at),
             };
-            begun.insert(key, Begun { written, at });
+            seen.insert(key, Sighting { written, at });
             at
         };
         for address in addresses.values_mut() {
-            address.created_at = told(&address.uid, What::Created, address.created_at);
+            address.created_at = to_local(&address.uid, ObjectEvent::Created, address.created_at);
         }
         for workload in workloads.values_mut() {
             if let Some(set) = &mut workload.set {
-                set.created_at = told(&set.uid, What::Created, set.created_at);
+                set.created_at = to_local(&set.uid, ObjectEvent::Created, set.created_at);
             }
             let Some(pod) = &mut workload.pod else { continue };
-            pod.starting_since = pod.starting_since.map(|written| told(&pod.uid, What::Starting, written));
-            pod.ready_since = pod.ready_since.map(|written| told(&pod.uid, What::Ready, written));
+            pod.starting_since = pod.starting_since.map(|written| to_local(&pod.uid, ObjectEvent::Starting, written));
+            pod.ready_since = pod.ready_since.map(|written| to_local(&pod.uid, ObjectEvent::Ready, written));
             let grace_s = pod.grace_s;
-            pod.killed_at = pod
-                .killed_at
-                .map(|written| later(told(&pod.uid, What::Deleted, later(written, grace_s.saturating_neg())), grace_s));
+            pod.killed_at = pod.killed_at.map(|written| {
+                later(to_local(&pod.uid, ObjectEvent::Deleted, later(written, grace_s.saturating_neg())), grace_s)
+            });
         }
-        self.begun = Some(begun);
+        self.seen = Some(seen);
     }
 }
 
@@ -89,7 +89,7 @@ mod tests {
     }
 
     /// Returns the translated pod, after `change` has set the times that its kubelet and the API server wrote.
-    fn look(clock: &mut OwnClock, now: i64, change: impl FnOnce(&mut Pod)) -> Pod {
+    fn poll(clock: &mut LocalClock, now: i64, change: impl FnOnce(&mut Pod)) -> Pod {
         let mut pod = Pod::created("a".to_owned());
         change(&mut pod);
         let mut workloads = BTreeMap::from([(MemberId(1), Workload { pod: Some(pod), ..Workload::default() })]);
@@ -98,34 +98,34 @@ mod tests {
     }
 
     #[test]
-    fn what_begins_between_two_looks_began_at_the_second_whatever_its_clock_says() {
+    fn an_event_between_two_polls_is_dated_at_the_second_poll_despite_clock_skew() {
         for written in [1, 1_000, 9_000] {
-            let mut clock = OwnClock::default();
-            look(&mut clock, 999, |_| {});
+            let mut clock = LocalClock::default();
+            poll(&mut clock, 999, |_| {});
             for now in [1_000, 1_010] {
-                let pod = look(&mut clock, now, |pod| pod.ready_since = Some(at(written)));
+                let pod = poll(&mut clock, now, |pod| pod.ready_since = Some(at(written)));
                 assert_eq!(pod.ready_since, Some(at(1_000)), "{written} at {now}");
             }
             // A new timestamp means that the pod was briefly not ready.
-            let pod = look(&mut clock, 1_020, |pod| pod.ready_since = Some(at(written + 15)));
+            let pod = poll(&mut clock, 1_020, |pod| pod.ready_since = Some(at(written + 15)));
             assert_eq!(pod.ready_since, Some(at(1_020)));
         }
     }
 
     #[test]
-    fn a_process_that_has_just_started_takes_no_time_that_is_still_to_come() {
-        for (written, told) in [(400, 400), (9_000, 1_000)] {
-            let mut clock = OwnClock::default();
-            let pod = look(&mut clock, 1_000, |pod| pod.starting_since = Some(at(written)));
-            assert_eq!(pod.starting_since, Some(at(told)));
+    fn a_newly_started_operator_caps_future_timestamps_at_now() {
+        for (written, expected) in [(400, 400), (9_000, 1_000)] {
+            let mut clock = LocalClock::default();
+            let pod = poll(&mut clock, 1_000, |pod| pod.starting_since = Some(at(written)));
+            assert_eq!(pod.starting_since, Some(at(expected)));
         }
     }
 
     #[test]
     fn a_deleted_pod_has_its_grace_from_when_it_was_deleted() {
-        let mut clock = OwnClock::default();
-        look(&mut clock, 999, |_| {});
+        let mut clock = LocalClock::default();
+        poll(&mut clock, 999, |_| {});
         let deleted = |pod: &mut Pod| (pod.killed_at, pod.grace_s) = (Some(at(9_030)), 30);
-        assert_eq!(look(&mut clock, 1_000, deleted).killed_at, Some(at(1_030)));
+        assert_eq!(poll(&mut clock, 1_000, deleted).killed_at, Some(at(1_030)));
     }
 }

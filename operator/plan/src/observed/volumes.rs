@@ -2,7 +2,7 @@
 
 use ringmaster_ring::{Generation, ShardId};
 
-use crate::persistence::{VolumePart, WantedVolume};
+use crate::persistence::{DesiredVolume, VolumePart};
 use crate::plan::{NewMember, VolumeChange};
 use crate::{Bytes, Spec, build, names};
 
@@ -20,20 +20,20 @@ pub struct VolumeClaim {
     pub capacity: Option<Bytes>,
     pub deleting: bool,
     /// The cluster owns the PVC, so Kubernetes deletes them together.
-    pub goes_with_cluster: bool,
+    pub is_owned_by_cluster: bool,
     /// It has sync options for Argo CD, ours or the user's.
     pub is_protected: bool,
     /// It still has the labels of the deleted cluster that this one adopts.
     pub is_retained: bool,
     /// The message of Kubernetes' latest event about why the PVC is unbound.
-    pub complaint: Option<String>,
+    pub bind_error: Option<String>,
 }
 
 impl VolumeClaim {
     /// The PVCs of a newly created member, assuming that they bind immediately. Their names serve as their UIDs.
     #[must_use]
     pub fn created(spec: &Spec, new: &NewMember) -> Vec<Self> {
-        let claim = |WantedVolume { part, size, class: _ }| {
+        let claim = |DesiredVolume { part, size, class: _ }| {
             let name = format!("{}-{}", names::volume(&spec.ring_uid, part), names::pod(&spec.name, new.member));
             Self {
                 uid: name.clone(),
@@ -44,20 +44,20 @@ impl VolumeClaim {
                 requested: size,
                 capacity: Some(size),
                 deleting: false,
-                goes_with_cluster: false,
+                is_owned_by_cluster: false,
                 is_protected: true,
                 is_retained: false,
-                complaint: None,
+                bind_error: None,
             }
         };
-        build::wanted_volumes(spec, new).into_iter().map(claim).collect()
+        build::desired_volumes(spec, new).into_iter().map(claim).collect()
     }
 
     /// Applies a change as the API server would. The underlying volume is updated later.
     pub fn change(&mut self, change: VolumeChange) {
         match change {
             VolumeChange::Grow(size) => self.requested = size,
-            VolumeChange::GoWithCluster(goes) => self.goes_with_cluster = goes,
+            VolumeChange::SetOwned(goes) => self.is_owned_by_cluster = goes,
             VolumeChange::Protect => self.is_protected = true,
             VolumeChange::Adopt => self.is_retained = false,
             VolumeChange::Delete => self.deleting = true,

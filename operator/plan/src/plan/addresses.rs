@@ -18,21 +18,21 @@ use super::view::View;
 use super::{Step, shards};
 use crate::crd::ClientAddresses;
 use crate::names;
-use crate::observed::PlaceAddress;
+use crate::observed::AddressService;
 
 /// How old a Service must be before it is advertised. Nodes need a moment to program its routes, and until then
 /// connections to it fail.
-const FOLLOWED_S: i64 = 10;
+const PROPAGATION_S: i64 = 10;
 /// How long a new cluster waits for its addresses before it becomes ready without them. A quota may keep it from ever
 /// getting all of them.
-const AWAITED_S: i64 = 40;
+const CREATE_TIMEOUT_S: i64 = 40;
 
 /// The member that each stable address's Service should point to.
 pub type Addresses = BTreeMap<(ShardId, StableAddress), AddressTarget>;
 
 /// The Services of a cluster that has no ring yet. They are created while the pods start, with the targets that the
 /// first ring will assign.
-pub(super) fn at_birth(view: &View<'_>) -> Option<Addresses> {
+pub(super) fn at_bootstrap(view: &View<'_>) -> Option<Addresses> {
     if !view.spec.cluster_mode || view.spec.addresses == Some(ClientAddresses::Pods) {
         return None;
     }
@@ -52,39 +52,39 @@ pub(super) fn at_birth(view: &View<'_>) -> Option<Addresses> {
 /// The Services that should exist. Those of a dissolved shard stay until its members are gone, because retired members
 /// still redirect clients. If the cluster switches back to pod addresses, some clients still use the Services, so
 /// existing ones stay until the user deletes them.
-pub(super) fn wanted(view: &View<'_>, ring: &Ring) -> Addresses {
+pub(super) fn desired(view: &View<'_>, ring: &Ring) -> Addresses {
     let of_members = ring.members.values().filter_map(|member| member.shard);
     let shards: BTreeSet<ShardId> = ring.shards.keys().copied().chain(of_members).collect();
     let places = shards.iter().flat_map(|&shard| {
         // An address is kept for as long as it is advertised.
-        let told = u16::try_from(ring.places.of_shard(shard).len()).unwrap_or(0);
-        let count = count(view, ring, shard).max(told);
+        let advertised = u16::try_from(ring.places.of_shard(shard).len()).unwrap_or(0);
+        let count = count(view, ring, shard).max(advertised);
         (0..count).map(move |place| (shard, StableAddress(place)))
     });
     let present = view.observed.addresses.keys().copied();
-    let were_told = has_told(ring) && !have_addresses(view, ring);
-    let still_known = present.filter(|(shard, _)| were_told && shards.contains(shard));
+    let were_advertised = has_advertised(ring) && !uses_stable_addresses(view, ring);
+    let still_known = present.filter(|(shard, _)| were_advertised && shards.contains(shard));
     let places: BTreeSet<(ShardId, StableAddress)> = places.chain(still_known).collect();
-    let known = places.into_iter().filter_map(|(shard, place)| Some(((shard, place), leads_to(ring, shard, place)?)));
+    let known = places.into_iter().filter_map(|(shard, place)| Some(((shard, place), target(ring, shard, place)?)));
     // The observed ring may be stale. Shard numbers are never reused, so a shard beyond the ring's last is a new one
     // and not a dissolved one.
     let later = view.observed.addresses.iter().filter(|((shard, _), _)| *shard >= ring.next_shard());
-    known.chain(later.filter_map(|(place, address)| Some((*place, address.leads_to?)))).collect()
+    known.chain(later.filter_map(|(place, address)| Some((*place, address.target?)))).collect()
 }
 
 /// Proposes the addresses to the ring once all of them are known.
-pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
+pub(super) fn reconcile(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     if !ring.has(Feature::StableAddresses) {
         return;
     }
-    let is_followed = |address: &&PlaceAddress| view.seconds_since(address.created_at) >= FOLLOWED_S;
-    let address = |shard, place| view.observed.addresses.get(&(shard, StableAddress(place))).filter(is_followed);
+    let is_propagated = |address: &&AddressService| view.seconds_since(address.created_at) >= PROPAGATION_S;
+    let address = |shard, place| view.observed.addresses.get(&(shard, StableAddress(place))).filter(is_propagated);
     let host = |shard, place| address(shard, place).map(|address| address.host.clone());
     let hosts_of = |shard| (0..count(view, ring, shard)).map(|place| host(shard, place)).collect::<Option<Vec<_>>>();
-    let shards = shards::all(ring).into_iter().filter(|_| have_addresses(view, ring));
+    let shards = shards::all(ring).into_iter().filter(|_| uses_stable_addresses(view, ring));
     let hosts = shards.map(|shard| Some((shard, hosts_of(shard)?))).collect::<Option<BTreeMap<_, _>>>();
     let Some(hosts) = hosts else {
-        return draft.doing.push("waiting for the Services to get their addresses".to_owned());
+        return draft.activities.push("waiting for the Services to get their addresses".to_owned());
     };
     if hosts == ring.places.addresses.hosts {
         return;
@@ -99,33 +99,33 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
 }
 
 /// Whether the address that is advertised for a member actually points to it.
-pub(super) fn are_right(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
+pub(super) fn point_to(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
     let Some((shard, place, host)) = ring.stable_address_of(id) else { return true };
     let leads_there = Some(AddressTarget { member: id, is_fallback: false });
     let address = view.observed.addresses.get(&(shard, place));
-    address.is_some_and(|address| address.host == host && address.leads_to == leads_there)
+    address.is_some_and(|address| address.host == host && address.target == leads_there)
 }
 
 /// Whether a cluster that is not ready yet is about to advertise its Services. A client that connected now would learn
 /// pod addresses, and some clients never refresh them.
-pub(super) fn are_awaited(view: &View<'_>, ring: &Ring) -> bool {
-    have_addresses(view, ring) && !has_told(ring) && is_any_new(view) && !view.remembered.was_ready()
+pub(super) fn are_pending(view: &View<'_>, ring: &Ring) -> bool {
+    uses_stable_addresses(view, ring) && !has_advertised(ring) && is_any_new(view) && !view.last_status.was_ready()
 }
 
 /// Whether stable addresses were ever advertised to clients.
-fn has_told(ring: &Ring) -> bool {
+fn has_advertised(ring: &Ring) -> bool {
     !ring.places.are_untouched()
 }
 
 fn is_any_new(view: &View<'_>) -> bool {
-    view.observed.addresses.values().any(|address| view.seconds_since(address.created_at) < AWAITED_S)
+    view.observed.addresses.values().any(|address| view.seconds_since(address.created_at) < CREATE_TIMEOUT_S)
 }
 
 /// Whether the cluster uses stable addresses. Without cluster mode it does not, because no member is advertised.
-fn have_addresses(view: &View<'_>, ring: &Ring) -> bool {
+fn uses_stable_addresses(view: &View<'_>, ring: &Ring) -> bool {
     let are_wanted = match view.spec.addresses {
         Some(named) => named == ClientAddresses::Services,
-        None if has_told(ring) => !view.observed.addresses.is_empty() || !ring.places.addresses.hosts.is_empty(),
+        None if has_advertised(ring) => !view.observed.addresses.is_empty() || !ring.places.addresses.hosts.is_empty(),
         // The user did not ask for the Services. If some could not be created, the others only waste quota.
         None => {
             let has_all = |shard: &ShardId| {
@@ -141,7 +141,7 @@ fn have_addresses(view: &View<'_>, ring: &Ring) -> bool {
 /// The number of stable addresses of a shard: one more than `copies`, or more if members left from a higher `copies`
 /// still use them.
 fn count(view: &View<'_>, ring: &Ring, shard: ShardId) -> u16 {
-    if !have_addresses(view, ring) {
+    if !uses_stable_addresses(view, ring) {
         return 0;
     }
     let taken = ring.members_of(shard).filter_map(|(_, member)| member.place).max();
@@ -149,7 +149,7 @@ fn count(view: &View<'_>, ring: &Ring, shard: ShardId) -> u16 {
     copies.saturating_add(1).max(taken.map_or(0, |place| place.next().0))
 }
 
-fn leads_to(ring: &Ring, shard: ShardId, place: StableAddress) -> Option<AddressTarget> {
+fn target(ring: &Ring, shard: ShardId, place: StableAddress) -> Option<AddressTarget> {
     // Before a shard is founded and after it is dissolved, each address points to the last member that had it.
     let of_shard = || ring.members.iter().rev().filter(|(_, member)| member.shard == Some(shard));
     let was_there = || of_shard().find(|(_, member)| member.place == Some(place)).or_else(|| of_shard().next());

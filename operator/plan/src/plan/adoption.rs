@@ -13,8 +13,8 @@ use crate::{counted, names};
 
 pub(super) fn adopt(view: &View<'_>, draft: &mut Draft) {
     let members = view.observed.volumes.keys().copied();
-    let claims = || members.clone().flat_map(|id| volumes::kept(view, id));
-    let recovered: BTreeSet<_> = members.clone().filter(|id| volumes::kept(view, *id).next().is_some()).collect();
+    let claims = || members.clone().flat_map(|id| volumes::live_pvcs(view, id));
+    let recovered: BTreeSet<_> = members.clone().filter(|id| volumes::live_pvcs(view, *id).next().is_some()).collect();
     let (Some(&first_serial), Some(generation)) = (recovered.first(), claims().map(|claim| claim.generation).max())
     else {
         let found = retained(view).unwrap_or_else(|| "no earlier cluster with this name left any".to_owned());
@@ -29,7 +29,7 @@ pub(super) fn adopt(view: &View<'_>, draft: &mut Draft) {
         let message = format!("adopting these volumes needs storage.type: Volume and shards: {shards}");
         return draft.block("InvalidSpec", message);
     }
-    draft.doing.push("adopting the retained volumes".to_owned());
+    draft.activities.push("adopting the retained volumes".to_owned());
     let why = format!("Adopting the volumes of {}.", counted(recovered.len(), "member"));
     let image = view.observed.defaults.image.clone();
     let identity = Identity { uuid: view.spec.uuid, generation, first_serial, image, recovered };
@@ -38,7 +38,7 @@ pub(super) fn adopt(view: &View<'_>, draft: &mut Draft) {
 
 /// Names the volumes that earlier clusters with this name have left, and what can be done with them.
 pub(super) fn retained(view: &View<'_>) -> Option<String> {
-    let (found, spec) = (&view.observed.surroundings.volumes_of_namesakes, view.spec);
+    let (found, spec) = (&view.observed.environment.retained_volumes, view.spec);
     let (name, namespace, label, uid) = (&spec.name, &spec.namespace, names::LABEL_CLUSTER, &spec.uid);
     let choices: Vec<String> = found.keys().map(|uid| format!("`adoptVolumesOf: {uid}`")).collect();
     (!found.is_empty()).then(|| {

@@ -17,24 +17,24 @@ pub const RESTORED: &str = "Restored";
 /// The initial [`Settings::restoring`](ringmaster_ring::Settings::restoring) of a generation. A later generation
 /// follows a loss, and only resumes an unfinished restore. Otherwise it could load a backup that is months old, which
 /// the user did not ask for.
-pub(super) fn at_birth(view: &View<'_>, generation: Generation) -> Option<u32> {
-    let is_due = generation == Generation(1) || view.remembered.was_restored() == Some(false);
+pub(super) fn at_bootstrap(view: &View<'_>, generation: Generation) -> Option<u32> {
+    let is_due = generation == Generation(1) || view.last_status.was_restored() == Some(false);
     (view.observed.cluster.spec.restore_from.is_some() && is_due).then_some(0)
 }
 
 /// The [`RESTORED`] condition: whether the restore has finished, with the reason. `None` without `restoreFrom`, or if
 /// that can no longer be determined.
-pub(super) fn verdict(view: &View<'_>) -> Option<(bool, Blocker)> {
+pub(super) fn condition(view: &View<'_>) -> Option<(bool, Blocker)> {
     let url = &view.observed.cluster.spec.restore_from.as_ref()?.url;
-    let (observed, before) = (view.observed, view.remembered.was_restored());
+    let (observed, before) = (view.observed, view.last_status.was_restored());
     let is_first = observed.identity.as_ref().is_none_or(|identity| identity.generation == Generation(1));
     let has_ended = match view.ring {
         // The ring may come from a lagging member that still lists a finished restore.
         Some(ring) if ring.settings.restoring.is_some() => before == Some(true),
         Some(ring) => before.map(|_| true).or((ring.generation == Generation(1)).then_some(true))?,
-        None if is_first && observed.birth.is_none() && observed.workloads.is_empty() => false,
+        None if is_first && observed.bootstrap.is_none() && observed.workloads.is_empty() => false,
         // No ring is known. A later generation may be about to form, which says nothing about the earlier rings.
-        None => before.or((is_first && !view.remembered.ring_was_known()).then_some(false))?,
+        None => before.or((is_first && !view.last_status.ring_was_known()).then_some(false))?,
     };
     let (reason, message) = match has_ended {
         true => (RESTORED, "the data was restored completely".to_owned()),
@@ -53,8 +53,8 @@ pub(super) fn refuse_old_founders(
 ) -> bool {
     let origin = view.observed.cluster.spec.restore_from.as_ref().and_then(|from| from.url.parse().ok());
     let (field, feature) = match origin {
-        _ if following::at_birth(view, generation).is_some() => ("follow", Feature::Following),
-        _ if at_birth(view, generation).is_none() => return false,
+        _ if following::at_bootstrap(view, generation).is_some() => ("follow", Feature::Following),
+        _ if at_bootstrap(view, generation).is_none() => return false,
         Some(RestoreOrigin::Server(_) | RestoreOrigin::Local(_)) => ("restoreFrom", Feature::Following),
         Some(RestoreOrigin::Bucket(_)) | None => ("restoreFrom", Feature::Backups),
     };
@@ -68,30 +68,30 @@ pub(super) fn refuse_old_founders(
 }
 
 /// The operation that slot migrations must wait for, if any.
-pub(super) fn holding_slots(view: &View<'_>, ring: &Ring) -> Option<String> {
-    let backup = view.observed.surroundings.running_backup.as_ref().map(|name| format!("the backup {name}"));
+pub(super) fn migration_blocker(view: &View<'_>, ring: &Ring) -> Option<String> {
+    let backup = view.observed.environment.running_backup.as_ref().map(|name| format!("the backup {name}"));
     let filling = if following::is_forwarding(ring) { "the cut-over" } else { "the restore" };
     ring.settings.restoring.map(|_| filling.to_owned()).or(backup)
 }
 
 /// The warnings about what an import skipped. They stay in the status as long as `restoreFrom` stays in the spec.
 pub(super) fn import_warnings(view: &View<'_>) -> Vec<String> {
-    match (&view.observed.cluster.spec.restore_from, &view.observed.surroundings.bridge) {
+    match (&view.observed.cluster.spec.restore_from, &view.observed.environment.bridge) {
         (None, _) => Vec::new(),
         (Some(_), Some(report)) => report.warnings.clone(),
-        (Some(_), None) => view.remembered.import_warnings().to_vec(),
+        (Some(_), None) => view.last_status.import_warnings().to_vec(),
     }
 }
 
-pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
+pub(super) fn report_progress(view: &View<'_>, draft: &mut Draft) {
     if let Err(why) = Schedule::of(&view.observed.cluster, view.now) {
         draft.warn("InvalidSpec", format!("no scheduled backups are taken: {why}"));
     }
     if view.ring.is_none_or(|ring| ring.settings.restoring.is_none() || ring.settings.following.is_some()) {
         return;
     }
-    let report = view.observed.surroundings.bridge.as_ref();
-    let of_job = view.observed.surroundings.restore_problem.as_ref().map(|it| (&it.reason, &it.message));
+    let report = view.observed.environment.bridge.as_ref();
+    let of_job = view.observed.environment.restore_problem.as_ref().map(|it| (&it.reason, &it.message));
     let problem = of_job.or(report.and_then(|report| report.problem.as_ref()).map(|it| (&it.reason, &it.message)));
     let progress = report.map(|report| format!(": {}", following::progress(report))).unwrap_or_default();
     match (&view.observed.cluster.spec.restore_from, problem) {
@@ -102,6 +102,6 @@ pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
         (Some(from), Some((reason, message))) => {
             draft.block(reason, format!("the restore from {} failed and is being retried: {message}", from.url));
         }
-        (Some(from), None) => draft.doing.push(format!("restoring {}{progress}", from.url)),
+        (Some(from), None) => draft.activities.push(format!("restoring {}{progress}", from.url)),
     }
 }

@@ -17,42 +17,43 @@ use super::replace::{KILL_GRACE_S, new_member};
 use super::view::View;
 use super::{NewMember, Step, adoption, backups, disks, following, loss, reasons, recovery, users, volumes};
 use crate::names::{self, PEER_PORT};
-use crate::observed::{Birth, Identity, Observed, Pod, Workload};
+use crate::observed::{BootstrapRecord, Identity, Observed, Pod, Workload};
 
 /// Synthesizes the bootstrap record of a ring that is known to have been formed, if its Secret is missing. The record
 /// names a voter that does not exist, so no member can form that ring again.
-pub(super) fn in_force(observed: &Observed) -> Cow<'_, Observed> {
+pub(super) fn with_record(observed: &Observed) -> Cow<'_, Observed> {
     let was_formed = |identity: &&Identity| {
         let status = observed.cluster.status.as_ref().filter(|status| status.ring_generation == identity.generation.0);
         !identity.recovered.is_empty() || status.is_some_and(|status| status.ring_epoch.is_some())
     };
-    let is_missing = observed.birth.is_none() && observed.ring.is_none();
+    let is_missing = observed.bootstrap.is_none() && observed.ring.is_none();
     match observed.identity.as_ref().filter(|_| is_missing).filter(was_formed) {
-        Some(&Identity { generation, first_serial: founder, .. }) => {
-            Cow::Owned(Observed { birth: Some(Birth { generation, founder, voter: VoterId(0) }), ..observed.clone() })
-        }
+        Some(&Identity { generation, first_serial: founder, .. }) => Cow::Owned(Observed {
+            bootstrap: Some(BootstrapRecord { generation, founder, voter: VoterId(0) }),
+            ..observed.clone()
+        }),
         None => Cow::Borrowed(observed),
     }
 }
 
-pub(super) fn give(view: &View<'_>, draft: &mut Draft) {
+pub(super) fn reconcile(view: &View<'_>, draft: &mut Draft) {
     match &view.observed.identity {
         None => write_identity(view, draft),
         Some(identity) if identity.uuid != view.spec.uuid => draft.block(
             "FormerClusterRemains",
             "the ring's Secret belongs to an earlier cluster with this name: delete it first",
         ),
-        Some(identity) => found(view, identity, draft),
+        Some(identity) => form_ring(view, identity, draft),
     }
 }
 
 /// Whether the Secret of the ring's generation is missing, or only an earlier generation's exists. Without its token,
 /// members reject the operator's commands and new members cannot start.
-pub(super) fn misses_identity(view: &View<'_>, ring: &Ring) -> bool {
+pub(super) fn is_identity_missing(view: &View<'_>, ring: &Ring) -> bool {
     view.observed.identity.as_ref().is_none_or(|identity| identity.generation < ring.generation)
 }
 
-pub(super) fn say_identity_is_missing(view: &View<'_>, draft: &mut Draft) {
+pub(super) fn report_missing_identity(view: &View<'_>, draft: &mut Draft) {
     let next = view.observed.identity.as_ref().map_or(Generation(1), |identity| identity.generation.next());
     let generation = view.ring.map_or(next, |ring| ring.generation);
     let secret = names::identity_secret(&view.spec.name, &view.spec.uid, generation);
@@ -71,13 +72,13 @@ pub(super) fn say_identity_is_missing(view: &View<'_>, draft: &mut Draft) {
 
 fn write_identity(view: &View<'_>, draft: &mut Draft) {
     if !view.observed.workloads.is_empty() {
-        say_identity_is_missing(view, draft);
+        report_missing_identity(view, draft);
         return;
     }
     if view.spec.ring_uid != view.spec.uid {
         return adoption::adopt(view, draft);
     }
-    draft.doing.push("creating the ring's identity".to_owned());
+    draft.activities.push("creating the ring's identity".to_owned());
     let identity = Identity {
         uuid: view.spec.uuid,
         generation: Generation(1),
@@ -88,75 +89,79 @@ fn write_identity(view: &View<'_>, draft: &mut Draft) {
     draft.step(Step::CreateIdentity(identity), "Creating the Secret with the ring's identity.");
 }
 
-fn found(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
+fn form_ring(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
     let knows_a_ring = |status: &&MemberStatus| status.ring_epoch.is_some() && status.generation == identity.generation;
     if view.observed.statuses.values().any(|status| knows_a_ring(&status)) {
-        draft.doing.push("reading the ring from the members".to_owned());
+        draft.activities.push("reading the ring from the members".to_owned());
         return;
     }
     drop_former_generations(view, identity, draft);
-    let birth = view.observed.birth.filter(|birth| birth.generation == identity.generation);
-    if birth.is_none() {
+    let record = view.observed.bootstrap.filter(|record| record.generation == identity.generation);
+    if record.is_none() {
         drop_outdated_founders(view, identity, draft);
-    } else if volumes::await_answers(view, identity, draft) {
+    } else if volumes::await_members(view, identity, draft) {
         return;
     }
-    let founders = founders(view, identity, birth.is_some());
+    let founders = founders(view, identity, record.is_some());
     create_founders(view, identity, &founders, draft);
-    let Some(answers) = answers_of_all(view, identity, &founders) else {
+    let Some(answers) = founder_statuses(view, identity, &founders) else {
         // An unscheduled founder has no disk, so its answer is not needed to decide whether the ring is lost.
-        let is_past_forming = |birth| was_formed(view, identity) || !view.has_founder(birth);
-        if birth.is_some_and(is_past_forming) && is_ring_lost(view) {
+        let is_past_forming = |record| was_formed(view, identity) || !view.has_founder(record);
+        if record.is_some_and(is_past_forming) && is_ring_lost(view) {
             succeed_lost_generation(view, identity, draft);
         } else {
-            say_who_is_missing(view, identity, &founders, birth.is_some(), draft);
+            report_missing_founders(view, identity, &founders, record.is_some(), draft);
         }
         return;
     };
     let level = answers.values().map(|status| status.presence.feature_level).min();
-    if birth.is_none()
+    if record.is_none()
         && level.is_some_and(|level| backups::refuse_old_founders(view, identity.generation, level, draft))
     {
         return;
     }
     let since = answers.keys().filter_map(|id| view.without_ring_since(*id)).min();
     let (waited_s, wait_s) = (since.map_or(0, |since| view.seconds_since(since)), lease_wait_s(view, identity));
-    match birth {
+    match record {
         None => {
             let Some((founder, status)) = answers.first_key_value() else { return };
             if waited_s < wait_s {
                 return loss::await_long_lease("all members", draft);
             }
-            draft.doing.push("forming the ring".to_owned());
-            let birth = Birth { generation: identity.generation, founder: *founder, voter: status.presence.voter };
-            draft.step(Step::RecordBirth(birth), format!("Selecting {} to bootstrap the ring.", view.name(*founder)));
+            draft.activities.push("forming the ring".to_owned());
+            let record =
+                BootstrapRecord { generation: identity.generation, founder: *founder, voter: status.presence.voter };
+            draft.step(
+                Step::RecordBootstrap(record),
+                format!("Selecting {} to bootstrap the ring.", view.name(*founder)),
+            );
         }
-        Some(birth) if may_form(view, birth, &answers) => {
+        Some(record) if can_form(view, record, &answers) => {
             if following::refuse_unknown_stage(view, identity.generation, draft) {
                 return;
             }
-            draft.doing.push("forming the ring".to_owned());
+            draft.activities.push("forming the ring".to_owned());
             let formation = Box::new(formation(view, identity, &answers));
-            let step = Step::Form { founder: birth.founder, formation };
-            draft.step(step, format!("Bootstrapping the ring on {}.", view.name(birth.founder)));
-            if waited_s >= wait_s + UNKNOWN_FOR_S {
-                say_ring_stays_unknown(view, identity, draft);
+            let step = Step::Form { founder: record.founder, formation };
+            draft.step(step, format!("Bootstrapping the ring on {}.", view.name(record.founder)));
+            if waited_s >= wait_s + NO_RING_TIMEOUT_S {
+                report_missing_ring(view, identity, draft);
             }
         }
         Some(_) if is_ring_lost(view) => succeed_lost_generation(view, identity, draft),
         Some(_) => {
-            draft.doing.push("waiting for voters that may come back".to_owned());
-            say_ring_stays_unknown(view, identity, draft);
+            draft.activities.push("waiting for voters that may come back".to_owned());
+            report_missing_ring(view, identity, draft);
         }
     }
 }
 
 /// Whether the founder responds with its original disk, and is not a survivor of a ring that it already formed. Asking
 /// it again is harmless while the other voters may come back, and pointless once they cannot.
-fn may_form(view: &View<'_>, birth: Birth, answers: &BTreeMap<MemberId, &MemberStatus>) -> bool {
+fn can_form(view: &View<'_>, record: BootstrapRecord, answers: &BTreeMap<MemberId, &MemberStatus>) -> bool {
     // Data on a disk show that the ring was formed.
     let is_new = disks::with_data(view).next().is_none();
-    let founder = answers.get(&birth.founder).filter(|founder| is_new && founder.presence.voter == birth.voter);
+    let founder = answers.get(&record.founder).filter(|founder| is_new && founder.presence.voter == record.voter);
     founder.is_some_and(|founder| !has_votes(founder) || !is_ring_lost(view))
 }
 
@@ -182,17 +187,17 @@ fn founders(view: &View<'_>, identity: &Identity, is_recorded: bool) -> Vec<Foun
     // outside the ring would take a later member's number, possibly with a different shard.
     let was_formed = was_formed(view, identity);
     let mut founders = Vec::new();
-    for shard in view.places() {
+    for shard in view.groups() {
         let present = of_generation(view, identity).filter(|(id, workload)| {
             let is_outdated = workload.set.as_ref().is_some_and(|set| set.template != view.spec.template.0);
-            let is_lost = has_no_ground(view, *id, is_recorded);
+            let is_lost = is_on_bad_node(view, *id, is_recorded);
             // A founder that was deleted because of its node may keep its pod for as long as that node is unreachable.
             let is_wanted = if is_recorded { !is_lost || workload.set.is_some() } else { !is_lost && !is_outdated };
             workload.shard == shard && is_wanted
         });
         let mut members: Vec<Founder> =
-            present.take(view.wanted_seats(shard)).map(|(member, _)| Founder { member, shard }).collect();
-        while !was_formed && members.len() < view.wanted_seats(shard) {
+            present.take(view.desired_count(shard)).map(|(member, _)| Founder { member, shard }).collect();
+        while !was_formed && members.len() < view.desired_count(shard) {
             members.push(Founder { member: next_serial, shard });
             next_serial = next_serial.next();
         }
@@ -202,8 +207,8 @@ fn founders(view: &View<'_>, identity: &Identity, is_recorded: bool) -> Vec<Foun
 }
 
 /// Whether the founder's node is lost or, before the bootstrap is recorded, about to be removed.
-fn has_no_ground(view: &View<'_>, id: MemberId, is_recorded: bool) -> bool {
-    view.stands_on_lost_node(id) || !is_recorded && reasons::stands_on_leaving_node(view, id)
+fn is_on_bad_node(view: &View<'_>, id: MemberId, is_recorded: bool) -> bool {
+    view.is_on_lost_node(id) || !is_recorded && reasons::is_on_leaving_node(view, id)
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -243,7 +248,7 @@ fn of_generation<'a>(view: &View<'a>, identity: &'a Identity) -> impl Iterator<I
 
 fn create_founders(view: &View<'_>, identity: &Identity, founders: &[Founder], draft: &mut Draft) {
     // A running but unreachable member may have the ring. Founders created outside that ring would be orphans.
-    if view.remembered.ring_was_known() && view.observed.workloads.keys().any(|id| view.is_silent(*id)) {
+    if view.last_status.ring_was_known() && view.observed.workloads.keys().any(|id| view.is_silent(*id)) {
         return;
     }
     let mut zones = zones(view, founders);
@@ -265,7 +270,7 @@ fn drop_former_generations(view: &View<'_>, identity: &Identity, draft: &mut Dra
     for (id, workload) in view.observed.workloads.iter().filter(|(id, w)| is_lost(id, w)) {
         // A member that still has the lost ring would wait for that ring to retire it.
         let is_waiting =
-            |pod: &&Pod| pod.grace_s > KILL_GRACE_S && view.status(*id).is_some() && !view.knows_no_ring(*id);
+            |pod: &&Pod| pod.grace_s > KILL_GRACE_S && view.status(*id).is_some() && !view.has_no_ring(*id);
         if let Some(pod) = workload.pod.as_ref().filter(is_waiting) {
             let why = format!("Stopping {}: no ring will replace it.", view.name(*id));
             draft.step(Step::KillPod { member: *id, uid: pod.uid.clone() }, why);
@@ -281,13 +286,13 @@ fn drop_outdated_founders(view: &View<'_>, identity: &Identity, draft: &mut Draf
     for (id, workload) in of_generation(view, identity) {
         let Some(set) = workload.set.as_ref().filter(|set| !set.deleting) else { continue };
         // A running but unreachable member may belong to a ring that no other member can report now.
-        let why = if view.is_silent(id) && view.remembered.ring_was_known() {
+        let why = if view.is_silent(id) && view.last_status.ring_was_known() {
             continue;
         } else if set.template != view.spec.template.0 {
             "was created from an older spec"
-        } else if view.stands_on_lost_node(id) {
+        } else if view.is_on_lost_node(id) {
             "is on a node that is not ready"
-        } else if reasons::stands_on_leaving_node(view, id) {
+        } else if reasons::is_on_leaving_node(view, id) {
             "is on a node that is being removed"
         } else {
             continue;
@@ -299,7 +304,7 @@ fn drop_outdated_founders(view: &View<'_>, identity: &Identity, draft: &mut Draf
 
 /// The statuses of all founders. `None` while any of them does not respond, is loading or terminating, or belongs to
 /// another ring.
-fn answers_of_all<'a>(
+fn founder_statuses<'a>(
     view: &View<'a>,
     identity: &Identity,
     founders: &[Founder],
@@ -316,7 +321,7 @@ fn answers_of_all<'a>(
     Some(answers)
 }
 
-fn say_who_is_missing(
+fn report_missing_founders(
     view: &View<'_>,
     identity: &Identity,
     founders: &[Founder],
@@ -327,7 +332,7 @@ fn say_who_is_missing(
         founders.iter().map(|founder| founder.member).filter(|member| view.status(*member).is_none()).collect();
     let total = founders.len();
     let answering = total - silent.len();
-    draft.doing.push(match is_recorded {
+    draft.activities.push(match is_recorded {
         true => format!("waiting for members that may have the ring: {answering} of {total} responding"),
         false => format!("waiting for the initial members: {answering} of {total} started"),
     });
@@ -342,18 +347,18 @@ fn say_who_is_missing(
         }
     }
     if identity.generation > Generation(1) {
-        draft.doing.push(format!("forming generation {} of the ring", identity.generation));
+        draft.activities.push(format!("forming generation {} of the ring", identity.generation));
     }
 }
 
 /// The founders hold no data, so all of them start in sync.
 fn formation(view: &View<'_>, identity: &Identity, answers: &BTreeMap<MemberId, &MemberStatus>) -> Formation {
     let spec = view.spec;
-    let following = following::at_birth(view, identity.generation);
-    let restoring = following.as_ref().map(|_| 0).or(backups::at_birth(view, identity.generation));
+    let following = following::at_bootstrap(view, identity.generation);
+    let restoring = following.as_ref().map(|_| 0).or(backups::at_bootstrap(view, identity.generation));
     let defaults = Settings { copies: spec.copies, restoring, following, ..Settings::default() };
     let members = answers.iter().map(|(id, status)| {
-        let set = view.set(*id);
+        let set = view.stateful_set(*id);
         let node = view.pod(*id).and_then(|pod| pod.node.clone()).unwrap_or_default();
         let zone = view.node(*id).map(|node| node.zone(&spec.placement).to_owned()).unwrap_or_default();
         let member = FoundingMember {
@@ -372,7 +377,7 @@ fn formation(view: &View<'_>, identity: &Identity, answers: &BTreeMap<MemberId, 
         members: members.collect(),
         shards: spec.shard_ids().zip(SlotRange::split(spec.shards).into_iter().map(|range| vec![range])).collect(),
         next_serial: next_serial.max(identity.first_serial),
-        users: users::first(view),
+        users: users::initial(view),
     }
 }
 
@@ -385,16 +390,16 @@ pub(super) fn start_over(view: &View<'_>, draft: &mut Draft) {
 /// unknown whether that ring was ever formed, so the next generation uses new serials.
 fn succeed_lost_generation(view: &View<'_>, lost: &Identity, draft: &mut Draft) {
     if let Some(member) = disks::with_data(view).next() {
-        let (name, recover) = (view.name(member), recovery::way_to_recover(view));
+        let (name, recover) = (view.name(member), recovery::recover_hint(view));
         let message = format!(
             "a majority of the ring's voters lost their disks, but the disk of {name} still has data, so the operator deletes nothing. {recover}"
         );
         draft.block("RingLost", message);
         return;
     }
-    if view.spec.on_data_loss == OnDataLoss::Wait && view.remembered.ring_was_known() {
-        let restores = backups::at_birth(view, lost.generation.next()).is_some();
-        let then = match following::at_birth(view, lost.generation.next()) {
+    if view.spec.on_data_loss == OnDataLoss::Wait && view.last_status.ring_was_known() {
+        let restores = backups::at_bootstrap(view, lost.generation.next()).is_some();
+        let then = match following::at_bootstrap(view, lost.generation.next()) {
             Some(_) => "follow the source again",
             None if restores => "restore the backup again",
             None => "restart empty",
@@ -405,7 +410,7 @@ fn succeed_lost_generation(view: &View<'_>, lost: &Identity, draft: &mut Draft) 
         );
         return;
     }
-    draft.doing.push("starting a new generation of the ring".to_owned());
+    draft.activities.push("starting a new generation of the ring".to_owned());
     let last = view.observed.workloads.keys().next_back().copied().unwrap_or(lost.first_serial);
     let identity = Identity {
         generation: Generation(lost.generation.0.saturating_add(1)),
@@ -425,7 +430,7 @@ fn succeed_lost_generation(view: &View<'_>, lost: &Identity, draft: &mut Draft) 
 /// long lease (rule L11). The founders were created after its last renewal.
 fn lease_wait_s(view: &View<'_>, identity: &Identity) -> i64 {
     let has_long_leases = |status: &MemberStatus| status.presence.feature_level.has(Feature::ReplicaLeases);
-    let succeeds_a_ring = identity.generation.0 > 1 && view.remembered.ring_was_known();
+    let succeeds_a_ring = identity.generation.0 > 1 && view.last_status.ring_was_known();
     match succeeds_a_ring && view.spec.copies > 1 && view.observed.statuses.values().any(has_long_leases) {
         // Add a second, because the status rounds times down.
         true => LONG_LEASE.as_secs().cast_signed() + 1,
@@ -435,19 +440,19 @@ fn lease_wait_s(view: &View<'_>, identity: &Identity) -> i64 {
 
 /// How long members may be without a ring before that indicates a problem. Connected voters elect a leader within
 /// seconds, and a kubelet reports a restart about as quickly.
-const UNKNOWN_FOR_S: i64 = 60;
+const NO_RING_TIMEOUT_S: i64 = 60;
 
-pub(super) fn has_known_no_ring_for_long(view: &View<'_>, id: MemberId) -> bool {
-    view.without_ring_since(id).is_some_and(|since| view.seconds_since(since) >= UNKNOWN_FOR_S)
+pub(super) fn is_ring_overdue(view: &View<'_>, id: MemberId) -> bool {
+    view.without_ring_since(id).is_some_and(|since| view.seconds_since(since) >= NO_RING_TIMEOUT_S)
 }
 
 /// Reports how to proceed if every responding member has been without a ring for too long. None of them has data in
 /// memory to lose, because a member gets data only once it has a ring.
-fn say_ring_stays_unknown(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
-    if view.observed.statuses.keys().all(|id| has_known_no_ring_for_long(view, *id)) {
+fn report_missing_ring(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
+    if view.observed.statuses.keys().all(|id| is_ring_overdue(view, *id)) {
         let way_out = match disks::with_data(view).next().is_none() && loss::all_respond(view) {
-            true => recovery::way_to_start_empty(view),
-            false => recovery::way_to_recover(view),
+            true => recovery::start_empty_hint(view),
+            false => recovery::recover_hint(view),
         };
         draft.block(
             "RingLost",
@@ -473,7 +478,7 @@ fn is_ring_lost(view: &View<'_>) -> bool {
             Some(electorates) => !loss::could_win_election(view, electorates),
             // An older version does not report its voters. Its first process on a disk has never been a voter if it
             // never had a ring.
-            None => pod.restarts == 0 && has_known_no_ring_for_long(view, *id),
+            None => pod.restarts == 0 && is_ring_overdue(view, *id),
         };
         cannot_lead && !pod.is_deleting()
     })

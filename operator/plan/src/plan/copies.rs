@@ -7,24 +7,26 @@ use super::draft::Draft;
 use super::view::{View, holder};
 use super::{disks, image, reasons, replace};
 
-pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
-    for place in view.places() {
-        say_who_is_missing(view, ring, place, draft);
-        let (present, wanted) = (view.seats(ring, place).count(), view.wanted_seats(place));
+pub(super) fn reconcile(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
+    for group in view.groups() {
+        report_out_of_sync(view, ring, group, draft);
+        let (present, wanted) = (view.regular_members(ring, group).count(), view.desired_count(group));
         if present < wanted {
             for _ in present..wanted {
-                add(view, ring, place, draft);
+                add(view, ring, group, draft);
             }
         } else {
-            let surplus = surplus(view, ring, place);
+            let surplus = surplus(view, ring, group);
             let stays = |id: &MemberId| surplus.iter().all(|(other, _)| other != id);
-            let mut staying = view.seats(ring, place).map(|(id, _)| id).filter(stays);
+            let mut staying = view.regular_members(ring, group).map(|(id, _)| id).filter(stays);
             let keeps_a_disk = staying.any(|id| view.is_in_sync(ring, id) && disks::is_writing(view, id));
             // A shard that was abandoned before it was initialized has no data, and keeps no member.
             let lacks_a_disk = wanted > 0 && !keeps_a_disk && view.spec.persistence.is_some();
             for &(id, member) in &surplus {
                 if lacks_a_disk && disks::is_writing(view, id) {
-                    draft.doing.push(format!("keeping {} until a remaining copy writes to its disk", view.name(id)));
+                    draft
+                        .activities
+                        .push(format!("keeping {} until a remaining copy writes to its disk", view.name(id)));
                 } else {
                     remove(view, ring, id, member, draft);
                 }
@@ -34,27 +36,27 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
 }
 
 /// Reports members that are out of sync and not being replaced: they are starting, syncing or unable to start.
-fn say_who_is_missing(view: &View<'_>, ring: &Ring, place: Option<ShardId>, draft: &mut Draft) {
+fn report_out_of_sync(view: &View<'_>, ring: &Ring, group: Option<ShardId>, draft: &mut Draft) {
     let missing = |id: MemberId| !view.is_in_sync(ring, id) && ring.spare_of(id).is_none();
-    for (id, member) in view.seats(ring, place).filter(|(id, _)| missing(*id)) {
+    for (id, member) in view.regular_members(ring, group).filter(|(id, _)| missing(*id)) {
         if let Some(problem) = replace::problem(view, id) {
             draft.cannot_start(view.name(id), problem);
         }
-        draft.doing.push(format!("waiting for {}", replace::waiting_for(view, id, member)));
+        draft.activities.push(format!("waiting for {}", replace::waiting_for(view, id, member)));
     }
 }
 
 /// The members of a shard beyond the desired number, least valuable first. Empty until the ring has the lower `copies`.
 /// The primary is never included.
-pub(super) fn surplus<'r>(view: &View<'_>, ring: &'r Ring, place: Option<ShardId>) -> Vec<(MemberId, &'r Member)> {
-    let mut seats: Vec<(MemberId, &Member)> = view.seats(ring, place).collect();
+pub(super) fn surplus<'r>(view: &View<'_>, ring: &'r Ring, group: Option<ShardId>) -> Vec<(MemberId, &'r Member)> {
+    let mut members: Vec<(MemberId, &Member)> = view.regular_members(ring, group).collect();
     let is_settled = ring.settings.copies == view.spec.copies;
-    let too_many = seats.len().saturating_sub(view.wanted_seats(place));
+    let too_many = members.len().saturating_sub(view.desired_count(group));
     if too_many == 0 || !is_settled {
         return Vec::new();
     }
-    seats.retain(|(id, _)| !ring.is_primary(*id));
-    seats.sort_by_key(|(id, member)| {
+    members.retain(|(id, _)| !ring.is_primary(*id));
+    members.sort_by_key(|(id, member)| {
         let is_unwanted = reasons::reason(view, ring, *id, member).is_some();
         (
             !member.leaving,
@@ -64,16 +66,16 @@ pub(super) fn surplus<'r>(view: &View<'_>, ring: &'r Ring, place: Option<ShardId
             std::cmp::Reverse(*id),
         )
     });
-    seats.truncate(too_many);
-    seats
+    members.truncate(too_many);
+    members
 }
 
-fn add(view: &View<'_>, ring: &Ring, place: Option<ShardId>, draft: &mut Draft) {
-    let what = place.map_or_else(|| "a witness".to_owned(), |shard| format!("a copy of shard {shard}"));
-    draft.doing.push(format!("adding {what}"));
+fn add(view: &View<'_>, ring: &Ring, group: Option<ShardId>, draft: &mut Draft) {
+    let what = group.map_or_else(|| "a witness".to_owned(), |shard| format!("a copy of shard {shard}"));
+    draft.activities.push(format!("adding {what}"));
     let wanted = ReserveMember {
         if_next_serial: MemberId(0),
-        shard: place,
+        shard: group,
         template: image::proven_template(view, ring),
         replaces: None,
         reason: None,
@@ -84,7 +86,7 @@ fn add(view: &View<'_>, ring: &Ring, place: Option<ShardId>, draft: &mut Draft) 
 fn remove(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft: &mut Draft) {
     let name = view.name(id);
     draft.dismissed.insert(id);
-    draft.doing.push(format!("retiring {name}, which is no longer needed"));
+    draft.activities.push(format!("retiring {name}, which is no longer needed"));
     if ring.spare_of(id).is_some() {
         // `replace` cancels its spare first.
         return;
@@ -96,7 +98,7 @@ fn remove(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft: &m
             format!("Retiring {name}: it is no longer needed."),
         ),
         // Marking the member as leaving makes the ring move its vote away.
-        Some(replace::RetirementBlocker::Votes) => {
+        Some(replace::RetirementBlocker::Voter) => {
             if let Some(process) = holder(id, member).filter(|_| !member.leaving) {
                 draft.propose_on(member.shard, Command::Leave(process), format!("Preparing to retire {name}."));
             }

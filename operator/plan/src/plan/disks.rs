@@ -20,7 +20,7 @@ pub(super) const WAITING_FOR_VOLUMES: &str = "WaitingForVolumes";
 /// The usage at which the operator warns that a volume is filling up.
 const ALMOST_FULL_PERCENT: u64 = 80;
 /// The time within which deleted pods normally come back.
-const BACK_WITHIN_S: i64 = 30;
+const POD_RETURN_TIMEOUT_S: i64 = 30;
 
 fn storage<'a>(view: &View<'a>, id: MemberId) -> Option<&'a StorageStatus> {
     view.status(id)?.storage.as_ref()
@@ -44,7 +44,7 @@ pub(super) fn is_loading(status: &MemberStatus) -> bool {
 }
 
 /// Whether a member is loading its data from disk or writing a full snapshot, and so cannot join the in-sync set yet.
-pub(super) fn is_at_work(status: &MemberStatus) -> bool {
+pub(super) fn is_busy(status: &MemberStatus) -> bool {
     let has_data = status.sync.is_none() && status.position > Position::default();
     let writes_snapshot = status.storage.as_ref().is_some_and(|storage| storage.state == StorageState::Snapshotting);
     is_loading(status) || has_data && writes_snapshot
@@ -80,11 +80,11 @@ pub(super) fn is_awaited(ring: &Ring, id: MemberId) -> bool {
 
 /// What a replacement waits for if its spare is in sync but has not persisted the data yet. A drain does not wait for a
 /// disk that has stopped writing.
-pub(super) fn holds_up_swap(view: &View<'_>, ring: &Ring, id: MemberId, spare_id: MemberId) -> Option<String> {
+pub(super) fn swap_blocker(view: &View<'_>, ring: &Ring, id: MemberId, spare_id: MemberId) -> Option<String> {
     let (member, spare) = (ring.members.get(&id)?, ring.members.get(&spare_id)?);
     let state = storage(view, spare_id).map(|storage| storage.state);
     let is_needless = state.is_none() && !spare.has_disk() || spare.shard.is_none() || !view.is_in_sync(ring, id);
-    let is_pressed = || {
+    let is_urgent = || {
         let reason = reasons::reason(view, ring, id, member);
         matches!(reason, Some(ReplaceReason::NodeCordoned | ReplaceReason::Terminating))
     };
@@ -92,7 +92,7 @@ pub(super) fn holds_up_swap(view: &View<'_>, ring: &Ring, id: MemberId, spare_id
     match state {
         _ if is_needless => None,
         Some(StorageState::Writing) => None,
-        Some(StorageState::Stopped) if is_pressed() => None,
+        Some(StorageState::Stopped) if is_urgent() => None,
         Some(StorageState::Stopped) => Some(format!("the disk of {name} to work")),
         Some(StorageState::Loading | StorageState::Snapshotting) | None => {
             Some(format!("{name} to write its data to disk"))
@@ -102,13 +102,13 @@ pub(super) fn holds_up_swap(view: &View<'_>, ring: &Ring, id: MemberId, spare_id
 
 /// An in-sync copy of the shard that has any disk problem. A slot migration commits only once every disk of the target
 /// shard has the data.
-pub(super) fn holds_up_move(view: &View<'_>, ring: &Ring, shard: ShardId) -> Option<MemberId> {
+pub(super) fn copy_with_problem(view: &View<'_>, ring: &Ring, shard: ShardId) -> Option<MemberId> {
     ring.members_of(shard).map(|(id, _)| id).find(|id| view.is_in_sync(ring, *id) && problem(view, *id).is_some())
 }
 
 /// An in-sync copy of the shard whose disk will not resume writing soon. A migration to this shard would be interrupted
 /// repeatedly and never commit.
-pub(super) fn thwarts_move(view: &View<'_>, ring: &Ring, shard: ShardId) -> Option<MemberId> {
+pub(super) fn copy_with_failure(view: &View<'_>, ring: &Ring, shard: ShardId) -> Option<MemberId> {
     let has_stopped = |id| problem(view, id).is_some_and(|problem| problem.cause != StorageCause::Slow);
     ring.members_of(shard).map(|(id, _)| id).find(|id| view.is_in_sync(ring, *id) && has_stopped(*id))
 }
@@ -118,22 +118,22 @@ pub(super) fn is_writing(view: &View<'_>, id: MemberId) -> bool {
     storage(view, id).is_some_and(|storage| storage.state == StorageState::Writing)
 }
 
-pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
+pub(super) fn report(view: &View<'_>, draft: &mut Draft) {
     let Some(ring) = view.ring else { return };
     for Blocker { reason, message } in
-        stopped(view, ring).into_iter().chain(almost_full(view, ring)).chain(without_tier(view, ring))
+        write_problems(view, ring).into_iter().chain(almost_full(view, ring)).chain(without_tier(view, ring))
     {
         draft.warn(&reason, message);
     }
-    for (id, _) in with_copies(ring).filter(|(id, _)| view.status(*id).is_some_and(is_loading)) {
-        draft.doing.push(format!("waiting for {} to load its data from disk", view.name(id)));
+    for (id, _) in data_members(ring).filter(|(id, _)| view.status(*id).is_some_and(is_loading)) {
+        draft.activities.push(format!("waiting for {} to load its data from disk", view.name(id)));
     }
     for shard in ring.shards.keys() {
-        tell_what_is_awaited(view, ring, *shard, draft);
+        report_awaited_volumes(view, ring, *shard, draft);
     }
 }
 
-fn tell_what_is_awaited(view: &View<'_>, ring: &Ring, shard: ShardId, draft: &mut Draft) {
+fn report_awaited_volumes(view: &View<'_>, ring: &Ring, shard: ShardId, draft: &mut Draft) {
     let Some(RecoveryOutlook::AwaitsDisks { members, best }) = ring.recovery_outlook(shard) else { return };
     let names = members.iter().map(|id| view.name(*id)).collect::<Vec<_>>().join(", ");
     let is_read = ring.shards.get(&shard).is_some_and(|shard| ring.is_loading_disk(shard));
@@ -150,91 +150,93 @@ fn tell_what_is_awaited(view: &View<'_>, ring: &Ring, shard: ShardId, draft: &mu
         draft.block(WAITING_FOR_VOLUMES, message);
     }
     let waits_for_ever = !is_read && best.is_none() && ring.on_data_loss(shard) == OnDataLoss::Wait;
-    if waits_for_ever && view.remembered.has_not_served_for(BACK_WITHIN_S) {
+    if waits_for_ever && view.last_status.is_unavailable_for(POD_RETURN_TIMEOUT_S) {
         let message = format!(
             "the only data of shard {shard} is on the volumes of {names}, and the shard is waiting for them because consistency.onDataLoss is Wait. If they are permanently lost, set it to StartEmpty to restart the shard empty"
         );
         draft.block(WAITING_FOR_VOLUMES, message);
     } else {
-        draft.doing.push(format!("shard {shard} is waiting for the volumes of {names}"));
+        draft.activities.push(format!("shard {shard} is waiting for the volumes of {names}"));
     }
 }
 
 /// The [`PERSISTENT`] condition: whether it is true, and why. `None` for a cluster with neither storage nor leftover
 /// volumes.
-pub(super) fn verdict(view: &View<'_>, without_ring: impl FnOnce() -> Blocker) -> Option<(bool, Blocker)> {
+pub(super) fn condition(view: &View<'_>, without_ring: impl FnOnce() -> Blocker) -> Option<(bool, Blocker)> {
     if view.spec.persistence.is_none() {
         let message = "storage.type is Memory, and some volumes have not been deleted yet";
-        return (!view.observed.volumes.is_empty()).then(|| (false, said(CHANGING, message)));
+        return (!view.observed.volumes.is_empty()).then(|| (false, blocker(CHANGING, message)));
     }
     let Some(ring) = view.ring else { return Some((false, without_ring())) };
-    if let Some(problem) = together(stopped(view, ring)).or_else(|| unwritten(view, ring)) {
+    if let Some(problem) = merge(write_problems(view, ring)).or_else(|| unwritten(view, ring)) {
         return Some((false, problem));
     }
     let is_well = || {
         let advice =
             view.spec.advised_storage_size().map(|size| format!("; a full tier needs a storage.size of {size}"));
-        said("OnDisk", format!("every in-sync copy writes to its disk{}", advice.unwrap_or_default()))
+        blocker("OnDisk", format!("every in-sync copy writes to its disk{}", advice.unwrap_or_default()))
     };
-    Some((true, together(almost_full(view, ring)).or_else(|| without_tier(view, ring)).unwrap_or_else(is_well)))
+    Some((true, merge(almost_full(view, ring)).or_else(|| without_tier(view, ring)).unwrap_or_else(is_well)))
 }
 
 /// The condition's reason while members are being replaced to match a changed `spec.storage`.
 const CHANGING: &str = "StorageChanging";
 
-fn said(reason: &str, message: impl Into<String>) -> Blocker {
+fn blocker(reason: &str, message: impl Into<String>) -> Blocker {
     Blocker { reason: reason.to_owned(), message: message.into() }
 }
 
 /// Merges problems into one, with the reason of the first and the messages of all.
-fn together(problems: Vec<Blocker>) -> Option<Blocker> {
+fn merge(problems: Vec<Blocker>) -> Option<Blocker> {
     problems
         .into_iter()
         .reduce(|first, next| Blocker { message: format!("{}; {}", first.message, next.message), ..first })
 }
 
-fn with_copies(ring: &Ring) -> impl Iterator<Item = (MemberId, &Member)> {
+fn data_members(ring: &Ring) -> impl Iterator<Item = (MemberId, &Member)> {
     let active = ring.members.iter().filter(|(_, member)| member.is_active() && member.shard.is_some());
     active.map(|(id, member)| (*id, member))
 }
 
 /// The problems that keep members with storage from writing to disk.
-fn stopped(view: &View<'_>, ring: &Ring) -> Vec<Blocker> {
-    let is_deaf = |(id, member): &(MemberId, &Member)| {
-        let was_told = || match view.is_outdated(member) {
+fn write_problems(view: &View<'_>, ring: &Ring) -> Vec<Blocker> {
+    let is_unsupported = |(id, member): &(MemberId, &Member)| {
+        let is_configured = || match view.is_outdated(member) {
             false => view.spec.persistence.is_some(),
-            true => view.made_from(*id, &member.template).is_some_and(|spec| spec.persistence.is_some()),
+            true => view.member_spec(*id, &member.template).is_some_and(|spec| spec.persistence.is_some()),
         };
-        view.spec.persistence.is_some() && view.status(*id).is_some_and(|status| status.storage.is_none()) && was_told()
+        view.spec.persistence.is_some()
+            && view.status(*id).is_some_and(|status| status.storage.is_none())
+            && is_configured()
     };
-    let too_old = with_copies(ring).find(is_deaf).map(|(id, _)| {
+    let too_old = data_members(ring).find(is_unsupported).map(|(id, _)| {
         let image = view.image(id).unwrap_or_else(|| view.spec.image.clone());
         let message = format!(
             "data is only in memory, because {image} does not support storage: set spec.image to the current version"
         );
-        said("StorageUnsupported", message)
+        blocker("StorageUnsupported", message)
     });
-    let problems = with_copies(ring).filter_map(|(id, _)| Some(of_problem(view, id, problem(view, id)?)));
+    let problems = data_members(ring).filter_map(|(id, _)| Some(of_problem(view, id, problem(view, id)?)));
     too_old.into_iter().chain(problems).collect()
 }
 
 /// Reports a member that was configured with a disk tier but runs without one.
 fn without_tier(view: &View<'_>, ring: &Ring) -> Option<Blocker> {
     view.spec.tier()?;
-    let is_deaf = |(id, member): &(MemberId, &Member)| {
+    let is_unsupported = |(id, member): &(MemberId, &Member)| {
         !view.is_outdated(member) && storage(view, *id).is_some_and(|storage| storage.tier.is_none())
     };
-    let image = view.image(with_copies(ring).find(is_deaf)?.0).unwrap_or_else(|| view.spec.image.clone());
+    let image = view.image(data_members(ring).find(is_unsupported)?.0).unwrap_or_else(|| view.spec.image.clone());
     let message = format!(
         "shards are limited to memory.max, because {image} does not support storage.tier: set spec.image to the current version"
     );
-    Some(said("TierUnsupported", message))
+    Some(blocker("TierUnsupported", message))
 }
 
 fn of_problem(view: &View<'_>, id: MemberId, StorageProblem { cause, message }: &StorageProblem) -> Blocker {
     let replaced = "The operator replaces the member".to_owned();
     let give_up = |what_else: &str| {
-        let claims: Vec<&str> = volumes::kept(view, id).map(|claim| claim.name.as_str()).collect();
+        let claims: Vec<&str> = volumes::live_pvcs(view, id).map(|claim| claim.name.as_str()).collect();
         let (kind, names) = match claims.is_empty() {
             true => ("pod", crate::names::pod(&view.spec.name, id)),
             false => ("pvc", claims.join(" ")),
@@ -260,12 +262,12 @@ fn of_problem(view: &View<'_>, id: MemberId, StorageProblem { cause, message }: 
             ("FilesOfLaterVersion", "its files were written by a newer version", give_up("Return to the newer image"))
         }
     };
-    said(reason, format!("{} stopped writing to disk because {what}: {message}. {help}", view.name(id)))
+    blocker(reason, format!("{} stopped writing to disk because {what}: {message}. {help}", view.name(id)))
 }
 
 fn almost_full(view: &View<'_>, ring: &Ring) -> Vec<Blocker> {
     let mut found = Vec::new();
-    for (id, _) in with_copies(ring).filter(|(id, _)| problem(view, *id).is_none()) {
+    for (id, _) in data_members(ring).filter(|(id, _)| problem(view, *id).is_none()) {
         let Some(storage) = storage(view, id) else { continue };
         let data = (VolumePart::Data, storage.used_bytes, storage.capacity_bytes);
         for (part, used, capacity) in [data, (VolumePart::Log, storage.log_used_bytes, storage.log_capacity_bytes)] {
@@ -278,9 +280,9 @@ fn almost_full(view: &View<'_>, ring: &Ring) -> Vec<Blocker> {
                 false => "free disk space on its node, or raise storage.limit if its pod has a limit".to_owned(),
             };
             // Report the threshold and not the exact usage, which would cause constant status updates.
-            let (name, part) = (view.name(id), part.word());
+            let (name, part) = (view.name(id), part.name());
             let message = format!("the {part} volume of {name} is at least {ALMOST_FULL_PERCENT}% full: {help}");
-            found.push(said("VolumeAlmostFull", message));
+            found.push(blocker("VolumeAlmostFull", message));
         }
     }
     found
@@ -293,15 +295,18 @@ fn unwritten(view: &View<'_>, ring: &Ring) -> Option<Blocker> {
         let disk = member.present.as_ref().and_then(|present| present.disk.as_ref());
         view.is_in_sync(ring, *id) && view.is_outdated(member) && disk.is_none_or(|disk| wants_volumes && !disk.lasts)
     };
-    if !ring.has(Feature::Storage) || with_copies(ring).any(|member| lacks_disk(&member)) {
-        return Some(said(CHANGING, "some members were created without this storage and have not been replaced yet"));
+    if !ring.has(Feature::Storage) || data_members(ring).any(|member| lacks_disk(&member)) {
+        return Some(blocker(
+            CHANGING,
+            "some members were created without this storage and have not been replaced yet",
+        ));
     }
     shards::with_slots(ring).find_map(|(id, shard)| {
         let states: Vec<StorageState> =
             view.copies_left(ring, shard).filter_map(|copy| Some(storage(view, copy)?.state)).collect();
         let is_written = !states.is_empty() && states.iter().all(|state| *state == StorageState::Writing);
         (!is_written).then(|| {
-            said(
+            blocker(
                 "NotWriting",
                 format!("shard {id} has no in-sync copy, or a copy that has not written its data to disk yet"),
             )
@@ -313,7 +318,7 @@ fn unwritten(view: &View<'_>, ring: &Ring) -> Option<Blocker> {
 pub(super) fn lost_tails(view: &View<'_>, ring: &Ring) -> Vec<String> {
     const MOST_RECENTLY: &str = ", most recently those after";
     let with_loss = ring.shards.iter().filter(|(_, shard)| shard.disks.tails_lost > 0);
-    let tell = with_loss.map(|(id, shard)| {
+    let messages = with_loss.map(|(id, shard)| {
         let (times, last) = (shard.disks.tails_lost, shard.disks.recovery.filter(|recovery| !recovery.is_complete));
         let written = last.filter(|last| last.written_ms > 0).and_then(|last| {
             let at = Timestamp::from_millisecond(i64::try_from(last.written_ms).ok()?).ok()?;
@@ -325,9 +330,9 @@ pub(super) fn lost_tails(view: &View<'_>, ring: &Ring) -> Vec<String> {
         // message would count as a new loss.
         let is_this_loss =
             |former: &&str| former.starts_with(&format!("shard {id} ")) && former.contains(&format!(" {times} time"));
-        let former = view.remembered.data_loss().into_iter().flat_map(|former| former.message.split("; "));
+        let former = view.last_status.data_loss().into_iter().flat_map(|former| former.message.split("; "));
         let remembered = former.filter(is_this_loss).find_map(|former| former.get(former.find(MOST_RECENTLY)?..));
         loss + written.as_deref().or(remembered).unwrap_or_default()
     });
-    tell.collect()
+    messages.collect()
 }

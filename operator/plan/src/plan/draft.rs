@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ringmaster_ring::{Command, MemberId, ReserveMember, Ring, ShardId};
 
-use super::{Note, Step};
+use super::{PlannedStep, Step};
 use crate::Timestamp;
 use crate::crd::{CanaryReport, StallReport};
 use crate::observed::PodProblem;
 
 #[derive(Debug)]
 pub(super) struct Draft {
-    pub(super) steps: Vec<Note>,
+    pub(super) steps: Vec<PlannedStep>,
     /// The shards for which a change is already proposed; `None` stands for witnesses. A second change would name
     /// versions that the first one increments, so it is left to the next plan.
     touched: BTreeSet<Option<ShardId>>,
@@ -19,12 +19,12 @@ pub(super) struct Draft {
     /// Members that are removed without a replacement: cancelled spares and surplus copies.
     pub(super) dismissed: BTreeSet<MemberId>,
     /// Members for which no better node was found.
-    pub(super) sought_in_vain: BTreeSet<MemberId>,
+    pub(super) placement_failed: BTreeSet<MemberId>,
     /// For each member whose spare did not start: the spare's template hash.
     pub(super) failed_templates: BTreeMap<MemberId, String>,
     /// For each member whose spare was lost or did not start: the spare's node.
     pub(super) lost_spares: BTreeMap<MemberId, String>,
-    pub(super) replacing: Vec<Replacing>,
+    pub(super) replacing: Vec<Replacement>,
     /// Members that are resized in place instead of being replaced.
     pub(super) resizing: BTreeSet<MemberId>,
     /// When each resize started, including resizes that have timed out.
@@ -33,21 +33,21 @@ pub(super) struct Draft {
     /// Slot migrations that are stalled or were aborted because their target is full.
     pub(super) stalls: Vec<StallReport>,
     /// Replacements that begin once the maintenance window opens.
-    pub(super) postponed: Vec<Replacing>,
+    pub(super) postponed: Vec<Replacement>,
     /// Problems that block progress until time passes or the user acts.
     pub(super) blockers: Vec<Blocker>,
-    not_starting: Vec<NotStarting>,
+    start_failures: Vec<StartFailure>,
     /// Current or upcoming problems that do not block progress.
     pub(super) warnings: Vec<Blocker>,
     /// Descriptions of the work in progress, other than replacements.
-    pub(super) doing: Vec<String>,
+    pub(super) activities: Vec<String>,
     /// Notes on leftovers that disappear on their own or not at all. They do not trigger an early reconciliation.
     pub(super) leftovers: Vec<String>,
 }
 
 /// A replacement that is in progress or due.
 #[derive(Clone, Debug)]
-pub(super) struct Replacing {
+pub(super) struct Replacement {
     pub(super) member: MemberId,
     pub(super) spare: Option<MemberId>,
     pub(super) reason: String,
@@ -56,7 +56,7 @@ pub(super) struct Replacing {
 
 /// Members that cannot start because of the same problem, which is reported only once.
 #[derive(Debug)]
-struct NotStarting {
+struct StartFailure {
     problem: PodProblem,
     members: Vec<String>,
     /// Its index in `Draft::blockers`.
@@ -66,7 +66,7 @@ struct NotStarting {
 /// How many members a message lists by name. The rest are only counted.
 const NAMED_MAX: usize = 3;
 
-impl NotStarting {
+impl StartFailure {
     fn message(&self) -> String {
         let Self { problem: PodProblem { reason, message }, members, .. } = self;
         let named = members.iter().take(NAMED_MAX).cloned().collect::<Vec<_>>().join(", ");
@@ -93,7 +93,7 @@ impl Draft {
             touched: BTreeSet::new(),
             next_serial: ring.map_or(MemberId(1), |ring| ring.next_serial),
             dismissed: BTreeSet::new(),
-            sought_in_vain: BTreeSet::new(),
+            placement_failed: BTreeSet::new(),
             failed_templates: BTreeMap::new(),
             lost_spares: BTreeMap::new(),
             replacing: Vec::new(),
@@ -103,15 +103,15 @@ impl Draft {
             stalls: Vec::new(),
             postponed: Vec::new(),
             blockers: Vec::new(),
-            not_starting: Vec::new(),
+            start_failures: Vec::new(),
             warnings: Vec::new(),
-            doing: Vec::new(),
+            activities: Vec::new(),
             leftovers: Vec::new(),
         }
     }
 
     pub(super) fn step(&mut self, step: Step, why: impl Into<String>) {
-        self.steps.push(Note { step, why: why.into() });
+        self.steps.push(PlannedStep { step, why: why.into() });
     }
 
     /// Proposes a change of a shard or of one of its members, unless another change of the shard is proposed already.
@@ -152,16 +152,16 @@ impl Draft {
     }
 
     /// Reports that the member described by `name` cannot start.
-    pub(super) fn cannot_start(&mut self, who: String, problem: PodProblem) {
-        let known = self.not_starting.iter().position(|it| it.problem == problem);
+    pub(super) fn cannot_start(&mut self, name: String, problem: PodProblem) {
+        let known = self.start_failures.iter().position(|it| it.problem == problem);
         let index = known.unwrap_or_else(|| {
             let (reason, message) = (problem.reason.clone(), String::new());
-            self.not_starting.push(NotStarting { problem, members: Vec::new(), blocker: self.blockers.len() });
+            self.start_failures.push(StartFailure { problem, members: Vec::new(), blocker: self.blockers.len() });
             self.blockers.push(Blocker { reason, message });
-            self.not_starting.len() - 1
+            self.start_failures.len() - 1
         });
-        let Some(it) = self.not_starting.get_mut(index).filter(|it| !it.members.contains(&who)) else { return };
-        it.members.push(who);
+        let Some(it) = self.start_failures.get_mut(index).filter(|it| !it.members.contains(&name)) else { return };
+        it.members.push(name);
         if let Some(blocker) = self.blockers.get_mut(it.blocker) {
             blocker.message = it.message();
         }
@@ -175,8 +175,8 @@ impl Draft {
     /// status would have recorded about the dropped steps.
     pub(super) fn pause(&mut self) {
         self.steps.retain(|note| matches!(note.step, Step::Propose(Command::Users(_))));
-        self.doing.clear();
-        self.sought_in_vain.clear();
+        self.activities.clear();
+        self.placement_failed.clear();
         self.failed_templates.clear();
         self.lost_spares.clear();
         self.resizing_since.clear();
@@ -187,6 +187,6 @@ impl Draft {
     }
 
     pub(super) fn is_busy(&self) -> bool {
-        !(self.steps.is_empty() && self.replacing.is_empty() && self.doing.is_empty())
+        !(self.steps.is_empty() && self.replacing.is_empty() && self.activities.is_empty())
     }
 }

@@ -12,10 +12,10 @@ use crate::crd::{CacheClusterSpec, Follow, FollowProblem, FollowStatus, Serve, S
 use crate::{Observed, Spec, names};
 
 pub use status::{CAUGHT_UP, progress};
-pub(super) use status::{report, verdict};
+pub(super) use status::{condition, report};
 
 /// Reasons for which a cut-over waits although nothing is wrong.
-const PASSING: [&str; 2] = ["NotCaughtUp", "ClusterChanged"];
+const TRANSIENT: [&str; 2] = ["NotCaughtUp", "ClusterChanged"];
 
 /// Whether the ring sends requests to a source, or may do so again.
 pub(crate) fn is_forwarding(ring: &Ring) -> bool {
@@ -23,7 +23,7 @@ pub(crate) fn is_forwarding(ring: &Ring) -> bool {
 }
 
 /// Members keep the source's Secret for as long as they forward, even if `follow` was removed too early.
-pub(super) fn in_force(observed: &Observed, spec: Spec) -> Spec {
+pub(super) fn effective_spec(observed: &Observed, spec: Spec) -> Spec {
     if observed.cluster.spec.follow.is_some() || !observed.ring.as_ref().is_some_and(is_forwarding) {
         return spec;
     }
@@ -36,11 +36,11 @@ pub(super) fn in_force(observed: &Observed, spec: Spec) -> Spec {
 
 /// The initial `following` setting of a new ring. A later generation follows the source only if no earlier one can have
 /// cut over.
-pub(super) fn at_birth(view: &View<'_>, generation: Generation) -> Option<Box<FollowSettings>> {
+pub(super) fn at_bootstrap(view: &View<'_>, generation: Generation) -> Option<Box<FollowSettings>> {
     let follow = view.observed.cluster.spec.follow.as_ref()?;
     let was_forwarding = |former: &FollowStatus| former.stage == Stage::Forwarding && !former.cut_over_pending;
     let is_due = generation == Generation(1)
-        || follow.serve == Serve::Source && view.remembered.follow().is_some_and(was_forwarding);
+        || follow.serve == Serve::Source && view.last_status.follow().is_some_and(was_forwarding);
     let wanted = requests(view, follow);
     is_due.then(|| Box::new(FollowSettings { url: follow.url.clone(), stage: FollowStage::Forwarding, wanted }))
 }
@@ -48,8 +48,8 @@ pub(super) fn at_birth(view: &View<'_>, generation: Generation) -> Option<Box<Fo
 /// Blocks the bootstrap if it is unknown whether the lost ring had cut over. Forwarding could bring back outdated data,
 /// and serving would split the applications between two writers. Returns whether it blocked.
 pub(super) fn refuse_unknown_stage(view: &View<'_>, generation: Generation, draft: &mut Draft) -> bool {
-    let has_followed = view.observed.cluster.spec.follow.is_some() || view.remembered.follow().is_some();
-    let is_unknown = has_followed && at_birth(view, generation).is_none() && !view.remembered.has_cut_over();
+    let has_followed = view.observed.cluster.spec.follow.is_some() || view.last_status.follow().is_some();
+    let is_unknown = has_followed && at_bootstrap(view, generation).is_none() && !view.last_status.has_cut_over();
     if is_unknown {
         draft.block(
             "CutOverUnknown",
@@ -61,14 +61,14 @@ pub(super) fn refuse_unknown_stage(view: &View<'_>, generation: Generation, draf
 
 /// The settings with which survivors recover. They may have missed the cut-over.
 pub(super) fn after_recovery(view: &View<'_>, ring: &Ring) -> Settings {
-    match is_forwarding(ring) && view.remembered.has_cut_over() {
+    match is_forwarding(ring) && view.last_status.has_cut_over() {
         true => Settings { restoring: None, following: None, ..ring.settings.clone() },
         false => ring.settings.clone(),
     }
 }
 
 /// What [`Settings::following`] should be.
-pub(super) fn wanted(view: &View<'_>, ring: &Ring) -> Option<Box<FollowSettings>> {
+pub(super) fn desired(view: &View<'_>, ring: &Ring) -> Option<Box<FollowSettings>> {
     let mut following = ring.settings.following.clone()?;
     match (&view.observed.cluster.spec.follow, following.stage.is_serving()) {
         (None, true) => return None,
@@ -102,7 +102,7 @@ fn requests(view: &View<'_>, follow: &Follow) -> FollowRequests {
     }
 }
 
-pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
+pub(super) fn report_progress(view: &View<'_>, draft: &mut Draft) {
     let Some(ring) = view.ring else { return };
     if view.spec.sentinel.is_some() && !ring.has(Feature::Following) {
         draft.warn("MembersTooOld", "some members are too old for sentinel: set spec.image to a newer version");
@@ -122,7 +122,7 @@ pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
     }
     if let Some(FollowProblem { reason, message }) = status.cut_over_problem.as_ref()
         && status.cut_over_pending
-        && !PASSING.contains(&reason.as_str())
+        && !TRANSIENT.contains(&reason.as_str())
     {
         draft.warn(reason, format!("the cut-over is waiting: {message}"));
     }
@@ -133,9 +133,9 @@ pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
             "the cluster serves its own data and cannot forward to the source: set follow.serve to Here, or remove follow",
         ),
         (Stage::Serving, Serve::Here) => draft.leftovers.push("remove follow once the source is retired".to_owned()),
-        (_, Serve::Here) => draft.doing.push("cutting over".to_owned()),
-        _ if !status.progress.is_empty() => draft.doing.push(format!("copying {}: {}", follow.url, status.progress)),
-        _ if is_verifying => draft.doing.push("comparing the data with the source".to_owned()),
+        (_, Serve::Here) => draft.activities.push("cutting over".to_owned()),
+        _ if !status.progress.is_empty() => draft.activities.push(format!("copying {}: {}", follow.url, status.progress)),
+        _ if is_verifying => draft.activities.push("comparing the data with the source".to_owned()),
         _ => draft.leftovers.push(format!("following {} until the cut-over", follow.url)),
     }
 }

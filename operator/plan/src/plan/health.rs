@@ -5,7 +5,7 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
 use super::loss::EVERY_COPY_LOST;
-use super::{Blocker, RESTING, ROLL_ABORTED, SETTLED, whole_seconds};
+use super::{Blocker, IDLE_REASONS, ROLL_ABORTED, SETTLED, whole_seconds};
 use crate::Timestamp;
 use crate::crd::CacheCluster;
 
@@ -53,7 +53,7 @@ pub(super) fn of_cluster<'a>(
         let message = super::status::truncate(message);
         return Some(Condition { reason, message, ..summary(STALLED, progressing, former, now) });
     }
-    if RESTING.contains(&progressing.reason.as_str()) {
+    if IDLE_REASONS.contains(&progressing.reason.as_str()) {
         let mut required = ["Ready", "Redundant"].into_iter().filter_map(|kind| find(conditions, kind));
         return required.find(|it| it.status != "True").map(|unmet| summary(RECONCILING, unmet, former, now));
     }

@@ -37,10 +37,10 @@ pub(super) enum Trust {
 
 pub(super) fn trust(view: &View<'_>, ring: &Ring) -> Trust {
     let spec = view.spec;
-    if seated(ring).all(|member| !view.is_outdated(member)) {
+    if established(ring).all(|member| !view.is_outdated(member)) {
         return Trust::Proven;
     }
-    let aborted = view.remembered.canary().filter(|canary| canary.phase == CanaryPhase::Aborted);
+    let aborted = view.last_status.canary().filter(|canary| canary.phase == CanaryPhase::Aborted);
     if aborted.is_some_and(|canary| canary.template == spec.template.0 && canary.seconds == spec.canary_s) {
         Trust::Refused
     } else if needs_canary(view, ring, &spec.template.0) {
@@ -52,29 +52,29 @@ pub(super) fn trust(view: &View<'_>, ring: &Ring) -> Trust {
 
 /// The spare that is testing an image. The spec may name a different image by now.
 pub(super) fn canary(view: &View<'_>, ring: &Ring) -> Option<MemberId> {
-    let rolls = |spare: &Member| spare.replaces.as_ref().is_some_and(|it| it.reason == ReplaceReason::Outdated);
+    let is_rollout = |spare: &Member| spare.replaces.as_ref().is_some_and(|it| it.reason == ReplaceReason::Outdated);
     let is_refused = |spare: &Member| view.trust == Trust::Refused && !view.is_outdated(spare);
     let spares = ring.members.iter().filter(|(_, m)| m.is_active() && replaced_by(ring, m).is_some());
-    let mut spares = spares.filter(|(_, spare)| spare.shard.is_some() && rolls(spare));
+    let mut spares = spares.filter(|(_, spare)| spare.shard.is_some() && is_rollout(spare));
     spares.find(|(_, spare)| is_refused(spare) || needs_canary(view, ring, &spare.template)).map(|(id, _)| *id)
 }
 
 /// The template hash for a member that is not a canary: the current spec's if its image is proven, otherwise the newest
 /// member's.
 pub(super) fn proven_template(view: &View<'_>, ring: &Ring) -> String {
-    let mut former = seated(ring).rev().filter(|member| view.trust != Trust::Proven && view.is_outdated(member));
+    let mut former = established(ring).rev().filter(|member| view.trust != Trust::Proven && view.is_outdated(member));
     let former = former.find(|member| view.spec_of(&member.template).is_some());
     former.map_or(&view.spec.template.0, |member| &member.template).clone()
 }
 
 /// What keeps a member from running, if its image may be the cause.
 pub(super) fn problem<'a>(view: &View<'a>, id: MemberId) -> Option<&'a PodProblem> {
-    let problem = view.pod(id)?.problem.as_ref().filter(|_| !view.stands_on_lost_node(id));
+    let problem = view.pod(id)?.problem.as_ref().filter(|_| !view.is_on_lost_node(id));
     problem.filter(|problem| IMAGE_PROBLEMS.contains(&problem.reason.as_str()))
 }
 
 fn needs_canary(view: &View<'_>, ring: &Ring, template: &str) -> bool {
-    let templates: BTreeSet<&str> = seated(ring).map(|member| member.template.as_str()).collect();
+    let templates: BTreeSet<&str> = established(ring).map(|member| member.template.as_str()).collect();
     if view.spec.canary_s == 0 || templates.contains(template) {
         return false;
     }
@@ -87,7 +87,7 @@ fn needs_canary(view: &View<'_>, ring: &Ring, template: &str) -> bool {
 }
 
 /// The data members that have run and are not spares.
-fn seated(ring: &Ring) -> impl DoubleEndedIterator<Item = &Member> {
+fn established(ring: &Ring) -> impl DoubleEndedIterator<Item = &Member> {
     let have_run = ring.members.values().filter(|m| m.is_active() && m.shard.is_some() && m.present.is_some());
     have_run.filter(|member| replaced_by(ring, member).is_none())
 }

@@ -25,7 +25,7 @@ const LEADERLESS_S: i64 = 10;
 
 /// Whether a ring that members still have has lost all data and can never elect a leader again. This requires that no
 /// unreachable member could bring back a vote or a copy.
-pub(super) fn has_nothing_left(view: &View<'_>, ring: &Ring) -> bool {
+pub(super) fn is_total_loss(view: &View<'_>, ring: &Ring) -> bool {
     let is_spent = |status: &MemberStatus| {
         // A leader that has lost its majority still calls itself the leader.
         let could_lead = match &status.electorates {
@@ -39,7 +39,7 @@ pub(super) fn has_nothing_left(view: &View<'_>, ring: &Ring) -> bool {
         && all_respond(view)
         && view.observed.statuses.values().all(is_spent)
         && shards::with_slots(ring).all(|(id, _)| has_no_copy(view, ring, id))
-        && view.remembered.has_not_served_for(LEADERLESS_S)
+        && view.last_status.is_unavailable_for(LEADERLESS_S)
 }
 
 /// Whether every in-sync copy of a shard is proven gone, and left no disk. A ring without a quorum cannot record this
@@ -68,15 +68,15 @@ pub(super) fn could_win_election(view: &View<'_>, electorates: &[BTreeSet<VoterI
     !electorates.is_empty() && electorates.iter().all(has_majority)
 }
 
-pub(super) fn tell(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
-    tell_lost(ring, draft);
-    tell_long_leases(ring, draft);
-    tell_cut_off(view, ring, draft);
-    tell_out_of_touch(view, ring, draft);
+pub(super) fn report(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
+    report_lost(ring, draft);
+    report_long_leases(ring, draft);
+    report_lost_nodes(view, ring, draft);
+    report_partitioned(view, ring, draft);
 }
 
 /// Reports shards that could resume, but must wait because their former copies may still be running.
-fn tell_long_leases(ring: &Ring, draft: &mut Draft) {
+fn report_long_leases(ring: &Ring, draft: &mut Draft) {
     for (id, shard) in shards::with_slots(ring) {
         let would_resume = match ring.recovery_outlook(id) {
             Some(RecoveryOutlook::Lost) => ring.settings.on_data_loss == OnDataLoss::StartEmpty,
@@ -90,18 +90,18 @@ fn tell_long_leases(ring: &Ring, draft: &mut Draft) {
 
 pub(super) fn await_long_lease(lost: &str, draft: &mut Draft) {
     let seconds = LONG_LEASE.as_secs();
-    draft.doing.push(format!(
+    draft.activities.push(format!(
         "waiting up to {seconds} s for a lease to expire, because the former pods of {lost} may still be running"
     ));
 }
 
 /// A primary that can reach the other members gets its lease, or a successor, within seconds.
-const SERVED_WITHIN_S: i64 = 30;
+const UNAVAILABLE_TIMEOUT_S: i64 = 30;
 
 /// Reports primaries that respond to the operator but do not serve. They get no lease while partitioned from the other
 /// members, and no other check reports that.
-fn tell_out_of_touch(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
-    if !view.remembered.has_not_served_for(SERVED_WITHIN_S) {
+fn report_partitioned(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
+    if !view.last_status.is_unavailable_for(UNAVAILABLE_TIMEOUT_S) {
         return;
     }
     for (id, shard) in ring.shards.iter().filter(|(id, _)| !view.is_serving(ring, **id)) {
@@ -121,10 +121,10 @@ fn tell_out_of_touch(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
 
 /// Reports shards whose copies are all on unreachable nodes. The copies may come back with their data, and only
 /// Kubernetes can confirm that they will not.
-fn tell_cut_off(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
+fn report_lost_nodes(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let lost: Vec<ShardId> = lost_shards(ring).collect();
     for (id, shard) in ring.shards.iter().filter(|(id, _)| !lost.contains(id)) {
-        let is_cut_off = |member| view.status(member).is_none() && view.stands_on_lost_node(member);
+        let is_cut_off = |member| view.status(member).is_none() && view.is_on_lost_node(member);
         if !shard.in_sync.keys().all(|member| is_cut_off(*member)) {
             continue;
         }
@@ -140,7 +140,7 @@ fn tell_cut_off(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
 }
 
 /// Reports lost shards that wait for the user's decision, because no member can bring back their data.
-fn tell_lost(ring: &Ring, draft: &mut Draft) {
+fn report_lost(ring: &Ring, draft: &mut Draft) {
     for shard in lost_shards(ring).filter(|_| ring.settings.on_data_loss == OnDataLoss::Wait) {
         draft.block(
             EVERY_COPY_LOST,

@@ -10,15 +10,15 @@ use ringmaster_ring::MemberId;
 pub const OOM_KILLED: &str = "OOMKilled";
 
 /// How long `Degraded` reports a kill.
-const REPORTED_FOR_S: i64 = 900;
+const REPORT_WINDOW_S: i64 = 900;
 /// A kill and a loss of data that are at most this far apart count as cause and effect.
-const CAUSE_WITHIN_S: i64 = 120;
+const CAUSE_WINDOW_S: i64 = 120;
 const REPORT_PREFIX: &str = "the container of ";
 /// The suffix for a loss that an OOM kill caused. It has no digits, so [`super::is_same_loss`] ignores it.
 const CAUSE: &str = " (members were OOMKilled at that time)";
 
-pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
-    let Some((at, id)) = latest_kill(view, REPORTED_FOR_S) else { return };
+pub(super) fn report(view: &View<'_>, draft: &mut Draft) {
+    let Some((at, id)) = latest_kill(view, REPORT_WINDOW_S) else { return };
     let limit = view.pod(id).and_then(|pod| pod.memory_limit).map(|limit| format!(" of {limit}")).unwrap_or_default();
     let message =
         format!("{REPORT_PREFIX}{} exceeded its memory limit{limit} at {at} and was OOMKilled", view.name(id));
@@ -34,11 +34,11 @@ pub fn oom_report(status: &CacheClusterStatus) -> Option<&str> {
 
 /// Adds the cause to the message of a loss that coincided with a kill. The cause stays until the next loss.
 pub(super) fn with_cause(view: &View<'_>, reason: &str, message: String) -> String {
-    let former = view.remembered.data_loss().filter(|former| super::is_same_loss(former, reason, &message));
+    let former = view.last_status.data_loss().filter(|former| super::is_same_loss(former, reason, &message));
     // The kubelet may report the kill some seconds after the loss is known.
-    let is_recent = former.is_none_or(|former| view.seconds_since(former.last_transition_time.0) <= CAUSE_WITHIN_S);
+    let is_recent = former.is_none_or(|former| view.seconds_since(former.last_transition_time.0) <= CAUSE_WINDOW_S);
     let is_cause = former.is_some_and(|former| former.message.ends_with(CAUSE))
-        || is_recent && latest_kill(view, CAUSE_WITHIN_S).is_some();
+        || is_recent && latest_kill(view, CAUSE_WINDOW_S).is_some();
     if is_cause && !message.ends_with(CAUSE) { message + CAUSE } else { message }
 }
 

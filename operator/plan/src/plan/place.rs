@@ -13,7 +13,7 @@ use crate::observed::{Node, Taint};
 
 /// How well a copy is separated from the other copies, from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Standing {
+pub(super) enum Separation {
     SharesNode,
     /// The nodes have the same value of the `placement.spread` label.
     SharesZone,
@@ -21,59 +21,61 @@ pub(super) enum Standing {
 }
 
 /// How well a copy is separated from `others`. `None` before it is scheduled.
-pub(super) fn standing(view: &View<'_>, id: MemberId, others: &[MemberId]) -> Option<Standing> {
+pub(super) fn separation(view: &View<'_>, id: MemberId, others: &[MemberId]) -> Option<Separation> {
     let name = view.node_name(id)?;
-    Some(standing_on(view, name, view.node(id), others))
+    Some(separation_on(view, name, view.node(id), others))
 }
 
-fn standing_on(view: &View<'_>, name: &str, node: Option<&Node>, others: &[MemberId]) -> Standing {
+fn separation_on(view: &View<'_>, name: &str, node: Option<&Node>, others: &[MemberId]) -> Separation {
     let zone_of = |node: Option<&Node>| node.map(|node| node.zone(&view.spec.placement).to_owned());
     let zone = zone_of(node);
     if others.iter().any(|other| view.node_name(*other) == Some(name)) {
-        Standing::SharesNode
+        Separation::SharesNode
     } else if zone.is_some() && others.iter().any(|other| zone_of(view.node(*other)) == zone) {
-        Standing::SharesZone
+        Separation::SharesZone
     } else {
-        Standing::Apart
+        Separation::Apart
     }
 }
 
 /// How well a copy is separated from the older copies of its shard. Of two copies that are too close, the younger one
 /// moves.
-pub(super) fn among_older(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member) -> Option<Standing> {
+pub(super) fn separation_from_older(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member) -> Option<Separation> {
     let older: Vec<MemberId> =
-        view.seats(ring, Some(member.shard?)).map(|(other, _)| other).filter(|other| *other < id).collect();
-    standing(view, id, &older)
+        view.regular_members(ring, Some(member.shard?)).map(|(other, _)| other).filter(|other| *other < id).collect();
+    separation(view, id, &older)
 }
 
 /// Whether a better node exists that admits the member. Only the scheduler knows whether that node has room.
 pub(super) fn is_misplaced(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member) -> bool {
-    stands_too_near(view, ring, id, member) || crowds_votes(view, ring, id)
+    is_too_close(view, ring, id, member) || must_spread_votes(view, ring, id)
 }
 
-fn stands_too_near(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member) -> bool {
-    let (Some(shard), Some(present)) = (member.shard, among_older(view, ring, id, member)) else { return false };
+fn is_too_close(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member) -> bool {
+    let (Some(shard), Some(present)) = (member.shard, separation_from_older(view, ring, id, member)) else {
+        return false;
+    };
     // Ignore the member's own spare, which may already be on the better node for this very purpose.
     let is_own_spare = |other: &Member| other.replaces.as_ref().is_some_and(|replaces| replaces.member == id);
     // Retired members count until they are gone, because their anti-affinity may repel another copy.
     let others = ring.members.iter().filter(|(other, m)| m.shard == Some(shard) && **other != id && !is_own_spare(m));
     let others: Vec<MemberId> = others.map(|(other, _)| *other).collect();
     let mut nodes = view.observed.nodes.iter().filter(|(name, node)| node.admits(name, &view.spec.placement));
-    present != Standing::Apart && nodes.any(|(name, node)| standing_on(view, name, Some(node), &others) > present)
+    present != Separation::Apart && nodes.any(|(name, node)| separation_on(view, name, Some(node), &others) > present)
 }
 
 /// Whether this member should move to an empty node, because losing its current node would cost the ring its majority.
 /// That happens when each of three nodes is drained in turn: the last one comes back empty.
-pub(super) fn crowds_votes(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
+pub(super) fn must_spread_votes(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
     let Some(node) = view.node_name(id).filter(|node| holds_majority(view, ring, node)) else { return false };
-    let seats = ring.members.iter().filter(|(other, member)| {
+    let candidates = ring.members.iter().filter(|(other, member)| {
         member.is_active()
             && replaced_by(ring, member).is_none()
             && view.node_name(**other) == Some(node)
             && could_move(view, ring, **other)
     });
     // Prefer a member that is already being replaced, and otherwise the one that is cheapest to move.
-    let next = seats.min_by_key(|(other, member)| {
+    let next = candidates.min_by_key(|(other, member)| {
         (ring.spare_of(**other).is_none(), ring.is_primary(**other), member.shard.is_some(), Reverse(**other))
     });
     next.is_some_and(|(next, _)| *next == id)
@@ -82,12 +84,12 @@ pub(super) fn crowds_votes(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
 /// Whether the ring would lose its majority without the voters on this node. A spare's vote is counted on the node of
 /// the member that it replaces, because the vote moves before that member is removed.
 fn holds_majority(view: &View<'_>, ring: &Ring, node: &str) -> bool {
-    let stands_there = |voter: &&VoterId| {
+    let is_there = |voter: &&VoterId| {
         let found = ring.member_of_voter(**voter);
         found.is_some_and(|(id, member)| view.node_name(replaced_by(ring, member).unwrap_or(id)) == Some(node))
     };
     let all = ring.voters.len();
-    all >= 3 && ring.voters.iter().filter(stands_there).count() * 2 >= all
+    all >= 3 && ring.voters.iter().filter(is_there).count() * 2 >= all
 }
 
 /// The members that this one should not share a node with: the other copies of its shard or, for a witness, every other
@@ -105,13 +107,13 @@ fn kept_apart_from(ring: &Ring, id: MemberId) -> Vec<MemberId> {
 
 /// Whether another copy of the shard was recently created without requiring its own node, because no other node had
 /// room.
-pub(super) fn lacked_room_lately(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
+pub(super) fn lacked_room_recently(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
     let has_data = ring.members.get(&id).is_some_and(|member| member.shard.is_some());
     has_data
         && kept_apart_from(ring, id)
             .into_iter()
-            .filter_map(|other| view.set(other))
-            .any(|set| !set.own_node_required && view.seconds_since(set.created_at) < reasons::PLACE_SOUGHT_EVERY_S)
+            .filter_map(|other| view.stateful_set(other))
+            .any(|set| !set.own_node_required && view.seconds_since(set.created_at) < reasons::PLACEMENT_INTERVAL_S)
 }
 
 /// The nodes of the members that this one should be apart from.
@@ -124,11 +126,11 @@ pub(super) fn nodes_of_others(view: &View<'_>, ring: &Ring, id: MemberId) -> Vec
 /// Whether an empty node would be as good for this member, or better.
 fn could_move(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
     let others = kept_apart_from(ring, id);
-    let present = standing(view, id, &others);
+    let present = separation(view, id, &others);
     view.observed.nodes.iter().any(|(name, node)| {
         node.admits(name, &view.spec.placement)
             && is_free(view, ring, name, id)
-            && Some(standing_on(view, name, Some(node), &others)) >= present
+            && Some(separation_on(view, name, Some(node), &others)) >= present
     })
 }
 
@@ -137,8 +139,8 @@ fn could_move(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
 pub(super) fn to_avoid(view: &View<'_>) -> Vec<String> {
     let leaving = view.observed.nodes.iter().filter(|(name, node)| {
         view.spec.on_cordon == OnCordon::Replace
-            && node.leaving().is_some()
-            && node.would_take(name, &view.spec.placement)
+            && node.leave_reason().is_some()
+            && node.is_schedulable(name, &view.spec.placement)
     });
     leaving.map(|(name, node)| node.hostname(name).to_owned()).collect()
 }
@@ -150,7 +152,7 @@ pub(super) fn ordinary_taints(view: &View<'_>) -> Vec<String> {
     }
     let is_ordinary = |taint: &&Taint| {
         let tainted = Node { taints: vec![(*taint).clone()], ..Node::default() };
-        tainted.leaving().is_none() && !taint.key.starts_with("node.kubernetes.io/")
+        tainted.leave_reason().is_none() && !taint.key.starts_with("node.kubernetes.io/")
     };
     let taints = view.observed.nodes.values().flat_map(|node| &node.taints).filter(is_ordinary);
     Vec::from_iter(taints.map(|taint| taint.key.clone()).collect::<BTreeSet<_>>())
@@ -165,12 +167,12 @@ fn is_free(view: &View<'_>, ring: &Ring, node: &str, id: MemberId) -> bool {
 /// Whether a spare is better placed than the member that it replaces. `None` before the spare is scheduled.
 pub(super) fn is_improved(view: &View<'_>, ring: &Ring, id: MemberId, spare_id: MemberId) -> Option<bool> {
     let others = kept_apart_from(ring, id);
-    let standing_of_spare = standing(view, spare_id, &others)?;
+    let of_spare = separation(view, spare_id, &others)?;
     let relieves =
-        || crowds_votes(view, ring, id) && view.node_name(spare_id).is_some_and(|n| is_free(view, ring, n, id));
-    Some(match standing(view, id, &others) {
-        Some(present) if standing_of_spare == present => relieves(),
-        present => Some(standing_of_spare) > present,
+        || must_spread_votes(view, ring, id) && view.node_name(spare_id).is_some_and(|n| is_free(view, ring, n, id));
+    Some(match separation(view, id, &others) {
+        Some(present) if of_spare == present => relieves(),
+        present => Some(of_spare) > present,
     })
 }
 
@@ -180,18 +182,18 @@ pub(super) fn is_improved(view: &View<'_>, ring: &Ring, id: MemberId, spare_id: 
 pub(super) fn zone_for_spare(view: &View<'_>, ring: &Ring, id: MemberId) -> Option<String> {
     ring.members.get(&id)?.shard?;
     let others = kept_apart_from(ring, id);
-    let stands_apart = standing(view, id, &others) == Some(Standing::Apart) && !crowds_votes(view, ring, id);
+    let is_apart = separation(view, id, &others) == Some(Separation::Apart) && !must_spread_votes(view, ring, id);
     let own = view.node(id)?.zone(&view.spec.placement);
     let free = view.observed.nodes.iter().filter(|(name, node)| {
         node.admits(name, &view.spec.placement)
             && !node.zone(&view.spec.placement).is_empty()
-            && ![view.node_name(id), view.remembered.spare_lost_on(id)].contains(&Some(name.as_str()))
-            && standing_on(view, name, Some(node), &others) == Standing::Apart
+            && ![view.node_name(id), view.last_status.spare_lost_on(id)].contains(&Some(name.as_str()))
+            && separation_on(view, name, Some(node), &others) == Separation::Apart
     });
     let members_on = |node: &str| ring.members.keys().filter(|id| view.node_name(**id) == Some(node)).count();
     let zones = free.map(|(name, node)| (node.zone(&view.spec.placement), members_on(name)));
     // A sole copy has no zone to avoid: the scheduler finds a node with room for it.
     let best = zones.min_by_key(|(zone, members)| (*zone != own, *members)).filter(|_| !others.is_empty());
     let zone = best.map_or(own, |(zone, _)| zone);
-    (stands_apart && !zone.is_empty()).then(|| zone.to_owned())
+    (is_apart && !zone.is_empty()).then(|| zone.to_owned())
 }

@@ -11,7 +11,7 @@ use crate::observed::PodProblem;
 /// How long a pod must stay ready. A sidecar that crashes soon after each start makes its pod ready for moments.
 const STEADY_AFTER_S: i64 = 10;
 /// How long the sidecars of a new member may take to become ready before the status reports them.
-const READY_WITHIN_S: i64 = 30;
+const READY_TIMEOUT_S: i64 = 30;
 
 /// Whether new members defragment their memory and guard their limit. A ring admits no image below its feature level.
 /// Before there is a ring, only the operator's default image is taken to be that recent.
@@ -21,16 +21,16 @@ pub(super) fn guards_memory(view: &View<'_>) -> bool {
 
 /// The sidecar that keeps a running member's pod from being ready, and so out of the cluster's Service.
 pub(super) fn unready_sidecar<'a>(view: &View<'a>, id: MemberId) -> Option<&'a PodProblem> {
-    let is_due = view.seconds_since(view.set(id)?.created_at) >= READY_WITHIN_S;
+    let is_due = view.seconds_since(view.stateful_set(id)?.created_at) >= READY_TIMEOUT_S;
     let pod = view.pod(id).filter(|pod| is_due && !pod.is_deleting())?;
     pod.problem.as_ref().filter(|problem| problem.reason == SIDECAR_NOT_READY)
 }
 
 /// A spare can be in sync although its sidecar fails. It must not replace a ready member of another spec, or a rolling
 /// update would leave the Service without endpoints. Returns what the replacement waits for.
-pub(super) fn holds_up_swap(view: &View<'_>, member: MemberId, spare: MemberId, draft: &mut Draft) -> Option<String> {
-    let template = &view.set(spare)?.template;
-    let is_update = *template == view.spec.template.0 && *template != view.set(member)?.template;
+pub(super) fn swap_blocker(view: &View<'_>, member: MemberId, spare: MemberId, draft: &mut Draft) -> Option<String> {
+    let template = &view.stateful_set(spare)?.template;
+    let is_update = *template == view.spec.template.0 && *template != view.stateful_set(member)?.template;
     let is_steady = view.pod(spare)?.ready_since.is_some_and(|since| view.seconds_since(since) >= STEADY_AFTER_S);
     let may_stay = view.is_ready(member) && !view.pod(member)?.is_deleting();
     if view.spec.pod_extras.sidecars.is_empty() || !is_update || is_steady || !may_stay {
@@ -43,7 +43,7 @@ pub(super) fn holds_up_swap(view: &View<'_>, member: MemberId, spare: MemberId, 
 }
 
 /// Reports the first member with a failing sidecar, unless a replacement reports one already.
-pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
+pub(super) fn report(view: &View<'_>, draft: &mut Draft) {
     let active = view.ring.iter().flat_map(|ring| &ring.members).filter(|(_, member)| member.is_active());
     let first = active.map(|(id, _)| *id).find_map(|id| Some((id, unready_sidecar(view, id)?)));
     if let Some((id, problem)) = first

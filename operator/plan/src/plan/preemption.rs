@@ -14,16 +14,16 @@ use crate::observed::PodProblem;
 /// The reason of a member's problem while its trial pod finds no node.
 pub(super) const WOULD_PREEMPT: &str = "WouldPreempt";
 /// A trial pod that finds room finishes within this time.
-const CHECKED_WITHIN_S: i64 = 30;
+const CHECK_TIMEOUT_S: i64 = 30;
 
 /// Creates a member, or first starts the trial pod that checks for room.
 pub(super) fn create_member(view: &View<'_>, ring: &Ring, new: NewMember, why: String, draft: &mut Draft) {
     let Some(priority_class) = outranked_class(view, ring, &new.spec(view.spec).pod.priority_class_name) else {
         return draft.step(Step::CreateMember(new), why);
     };
-    let (checks, id) = (&view.observed.surroundings.room_checks, new.member);
+    let (checks, id) = (&view.observed.environment.room_checks, new.member);
     let is_active = |id: &MemberId| ring.members.get(id).is_some_and(|member| member.is_active());
-    let seeks_room = |other: &MemberId| match view.has_set(*other) {
+    let seeks_room = |other: &MemberId| match view.has_stateful_set(*other) {
         // A pod that is unschedulable despite its priority does not compete for room.
         true => view.pod(*other).is_some_and(|pod| pod.node.is_none() && pod.problem.is_none()),
         false => checks.contains_key(other),
@@ -53,9 +53,9 @@ fn outranked_class(view: &View<'_>, ring: &Ring, class: &str) -> Option<String> 
     let lowest = placed.clone().map(|(_, priority)| priority).min()?;
     let mut other = None;
     for (id, _) in placed.filter(|(_, priority)| *priority == lowest) {
-        let found = match &view.set(id).map(|set| &set.template) {
+        let found = match &view.stateful_set(id).map(|set| &set.template) {
             Some(template) if **template == view.spec.template.0 => Some(view.spec.pod.priority_class_name.clone()),
-            Some(template) => view.made_from(id, template).map(|spec| spec.pod.priority_class_name),
+            Some(template) => view.member_spec(id, template).map(|spec| spec.pod.priority_class_name),
             None => None,
         };
         if found.as_deref() == Some(class) {
@@ -67,8 +67,8 @@ fn outranked_class(view: &View<'_>, ring: &Ring, class: &str) -> Option<String> 
 }
 
 pub(super) fn problem(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
-    let check = view.observed.surroundings.room_checks.get(&id)?;
-    (!check.has_passed && !check.lacks_class && view.seconds_since(check.created_at) >= CHECKED_WITHIN_S).then(|| PodProblem {
+    let check = view.observed.environment.room_checks.get(&id)?;
+    (!check.has_passed && !check.lacks_class && view.seconds_since(check.created_at) >= CHECK_TIMEOUT_S).then(|| PodProblem {
         reason: WOULD_PREEMPT.to_owned(),
         message: "there is no room for it, and with the new pod.priorityClassName it could preempt another member: make room for one more pod, or revert that field".to_owned(),
     })

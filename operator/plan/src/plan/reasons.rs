@@ -13,17 +13,17 @@ use crate::observed::{Node, Pod};
 pub(super) enum Urgency {
     /// A drain or deletion is waiting for the member, or a copy is missing or wrong. The replacement starts
     /// immediately.
-    AtOnce,
+    Urgent,
     /// Only the operator wants the replacement. Members take turns, and only while nothing else is wrong.
-    InTurn,
+    Routine,
 }
 
 pub(super) fn urgency(reason: ReplaceReason) -> Urgency {
     match reason {
         ReplaceReason::NodeCordoned | ReplaceReason::Terminating | ReplaceReason::Lost | ReplaceReason::Differs => {
-            Urgency::AtOnce
+            Urgency::Urgent
         }
-        ReplaceReason::Outdated | ReplaceReason::Misplaced => Urgency::InTurn,
+        ReplaceReason::Outdated | ReplaceReason::Misplaced => Urgency::Routine,
     }
 }
 
@@ -35,7 +35,7 @@ pub(super) fn reason(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member
         None
     } else if is_leaving(view, id, member) {
         Some(ReplaceReason::Terminating)
-    } else if stands_on_leaving_node(view, id) {
+    } else if is_on_leaving_node(view, id) {
         Some(ReplaceReason::NodeCordoned)
     } else if is_lost(view, ring, id) || disks::is_lost(view, id) {
         Some(ReplaceReason::Lost)
@@ -45,9 +45,9 @@ pub(super) fn reason(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member
         // A canary that has its own spare inherits that spare's reason, which is the reason of the member that the
         // canary was to replace.
         next.replaces.as_ref().map(|replaces| replaces.reason)
-    } else if view.is_to_roll(member) || view.set(id).is_some_and(|set| set.restart_asked) {
+    } else if view.needs_rollout(member) || view.stateful_set(id).is_some_and(|set| set.restart_requested) {
         Some(ReplaceReason::Outdated)
-    } else if is_misplaced(view, ring, id, member) && !was_sought_lately(view, id) {
+    } else if is_misplaced(view, ring, id, member) && !has_placement_failed(view, id) {
         Some(ReplaceReason::Misplaced)
     } else {
         None
@@ -56,26 +56,26 @@ pub(super) fn reason(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member
 
 /// Whether the member is terminating: the ring says so, or its pod or StatefulSet is being deleted.
 pub(super) fn is_leaving(view: &View<'_>, id: MemberId, member: &Member) -> bool {
-    let pod_goes = view.pod(id).is_some_and(Pod::is_deleting);
-    let set_goes = view.set(id).is_some_and(|set| set.deleting);
-    pod_goes || set_goes || (member.leaving && !is_marked_only(view, id, member))
+    let is_pod_deleting = view.pod(id).is_some_and(Pod::is_deleting);
+    let is_set_deleting = view.stateful_set(id).is_some_and(|set| set.deleting);
+    is_pod_deleting || is_set_deleting || (member.leaving && !is_marked_only(view, id, member))
 }
 
 /// Whether the ring marks the member as leaving only because the operator wanted to move its vote. The process itself
 /// reports that it is not terminating.
 pub(super) fn is_marked_only(view: &View<'_>, id: MemberId, member: &Member) -> bool {
-    let is_at_ease = |status: &MemberStatus| !status.terminating && Some(status.presence.boot) == member.boot();
-    member.leaving && view.status(id).is_some_and(is_at_ease)
+    let is_running = |status: &MemberStatus| !status.terminating && Some(status.presence.boot) == member.boot();
+    member.leaving && view.status(id).is_some_and(is_running)
 }
 
-pub(super) fn stands_on_leaving_node(view: &View<'_>, id: MemberId) -> bool {
-    view.spec.on_cordon == OnCordon::Replace && view.node(id).is_some_and(|node| node.leaving().is_some())
+pub(super) fn is_on_leaving_node(view: &View<'_>, id: MemberId) -> bool {
+    view.spec.on_cordon == OnCordon::Replace && view.node(id).is_some_and(|node| node.leave_reason().is_some())
 }
 
 /// Whether a healthy member is replaced only because its node will be drained later. All members of all clusters may be
 /// in that state at once, so only a few are replaced at a time, and their spares wait for a node without another copy.
 pub(super) fn is_drained_later(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
-    stands_on_leaving_node(view, id)
+    is_on_leaving_node(view, id)
         && view.node(id).is_some_and(Node::is_drained_later)
         && view.is_in_sync(ring, id)
         && ring.members.get(&id).is_some_and(|member| !is_leaving(view, id, member))
@@ -93,18 +93,18 @@ pub(super) fn is_lost(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
 pub(super) const STALLED_S: i64 = 60;
 
 /// A disk that takes longer than this to load or write all of a member's data is considered hung.
-const DISK_DONE_WITHIN_S: i64 = 3_600;
+const DISK_TIMEOUT_S: i64 = 3_600;
 
 pub(super) fn is_stalled(view: &View<'_>, ring: &Ring, id: MemberId, for_s: i64) -> bool {
-    let for_s = if view.status(id).is_some_and(disks::is_at_work) { for_s.max(DISK_DONE_WITHIN_S) } else { for_s };
+    let for_s = if view.status(id).is_some_and(disks::is_busy) { for_s.max(DISK_TIMEOUT_S) } else { for_s };
     view.stalled_since(ring, id).is_some_and(|since| view.seconds_since(since) >= for_s)
 }
 
 /// How often the operator retries to find a better node. Only the scheduler knows whether a node has room, and the only
 /// way to ask it is to create a spare.
-pub(super) const PLACE_SOUGHT_EVERY_S: i64 = 600;
+pub(super) const PLACEMENT_INTERVAL_S: i64 = 600;
 
 /// Whether a search for a better node failed recently.
-pub(super) fn was_sought_lately(view: &View<'_>, id: MemberId) -> bool {
-    view.remembered.placement_tried(id).is_some_and(|tried| view.seconds_since(tried) < PLACE_SOUGHT_EVERY_S)
+pub(super) fn has_placement_failed(view: &View<'_>, id: MemberId) -> bool {
+    view.last_status.placement_tried(id).is_some_and(|tried| view.seconds_since(tried) < PLACEMENT_INTERVAL_S)
 }

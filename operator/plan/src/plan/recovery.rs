@@ -17,10 +17,10 @@ use ringmaster_ring::{
     ShardId, SlotMove, StorageState, Succession, SurvivingData, Survivor, VoterId,
 };
 
-use super::remembered::Remembered;
+use super::remembered::LastStatus;
 use super::view::View;
-use super::{following, image, image_in_force, volumes};
-use crate::observed::{Birth, Identity, OUT_OF_SERVICE};
+use super::{default_image, following, image, volumes};
+use crate::observed::{BootstrapRecord, Identity, OUT_OF_SERVICE};
 use crate::{Observed, Spec, Timestamp, names};
 
 /// What to do with a shard that has no in-sync copy left, only one that was behind.
@@ -43,9 +43,9 @@ pub struct Recovery {
 #[derive(Clone, Debug, PartialEq)]
 pub enum RecoveryStep {
     /// Restart these processes, with their data, as members of this generation.
-    BeginAnew { generation: Generation, members: Vec<MemberId> },
+    Restart { generation: Generation, members: Vec<MemberId> },
     /// Create the bootstrap Secret of the generation. Never overwrite one.
-    RecordBirth(Birth),
+    RecordBootstrap(BootstrapRecord),
     /// Wait for [`Succession::lease_wait`], then ask the founder to form the generation.
     Succeed { founder: MemberId, succession: Box<Succession> },
     /// Create the generation's identity Secret. It reuses the previous token, which is the only one that the members
@@ -60,18 +60,18 @@ pub enum RecoveryStep {
 /// A message for the user that explains why recovery is unnecessary or unsafe.
 pub fn recover(
     observed: &Observed,
-    births: &[Birth],
+    records: &[BootstrapRecord],
     stale: Option<StaleCopies>,
     now: Timestamp,
 ) -> Result<Recovery, String> {
-    let resized = super::resize::in_force(observed);
-    let observed = &*super::birth::in_force(&resized);
-    let remembered = Remembered::new(&observed.cluster, observed.birth.is_some(), now);
-    let spec = Spec::of(&observed.cluster, image_in_force(observed, remembered)).map_err(|problems| {
+    let resized = super::resize::with_current_templates(observed);
+    let observed = &*super::birth::with_record(&resized);
+    let last_status = LastStatus::new(&observed.cluster, observed.bootstrap.is_some(), now);
+    let spec = Spec::of(&observed.cluster, default_image(observed, last_status)).map_err(|problems| {
         let list: Vec<String> = problems.iter().map(ToString::to_string).collect();
         format!("the spec is invalid: {}", list.join("; "))
     })?;
-    let view = View::new(observed, &spec, remembered, now);
+    let view = View::new(observed, &spec, last_status, now);
     let Some(identity) = &observed.identity else {
         return Err("the Secret with the ring's identity is missing, and members accept no commands without its token"
             .to_owned());
@@ -92,31 +92,35 @@ pub fn recover(
             "{answering} of {all} voters of the ring respond, which is a majority, so no recovery is needed"
         ));
     }
-    refuse_while_others_may_live(&view)?;
-    refuse_while_disks_are_read(&view)?;
-    refuse_while_data_is_held_by_older_versions(&view, ring)?;
+    check_others_are_gone(&view)?;
+    check_none_loading(&view)?;
+    check_versions(&view, ring)?;
     let survivors: BTreeMap<MemberId, &MemberStatus> = survivors(&view, ring).collect();
-    let generation = generation_after(&view, identity, births);
+    let generation = generation_after(&view, identity, records);
     // Data that was written under a newer ring may lack slots that this ring still assigns to its shard.
     let of_data = survivors.values().filter_map(|status| status.ring_epoch_of_data).max();
-    let newest = view.remembered.newest_ring(ring.generation).max(of_data.filter(|epoch| *epoch > ring.epoch));
+    let newest = view.last_status.newest_ring(ring.generation).max(of_data.filter(|epoch| *epoch > ring.epoch));
     let succession = succession(&view, ring, newest, generation, &survivors, stale);
     let outcome = outcome(&view, &succession, newest, stale)?;
     let behind: Vec<MemberId> =
         survivors.iter().filter(|(_, status)| status.generation < generation).map(|(id, _)| *id).collect();
-    let birth = births.iter().find(|birth| birth.generation == generation);
-    let next = match birth {
-        _ if !behind.is_empty() => RecoveryStep::BeginAnew { generation, members: behind },
-        Some(birth) => RecoveryStep::Succeed { founder: birth.founder, succession: Box::new(succession) },
+    let record = records.iter().find(|record| record.generation == generation);
+    let next = match record {
+        _ if !behind.is_empty() => RecoveryStep::Restart { generation, members: behind },
+        Some(record) => RecoveryStep::Succeed { founder: record.founder, succession: Box::new(succession) },
         None => {
             let Some((founder, status)) = survivors.iter().min_by_key(|(id, status)| (!holds_data(status), **id))
             else {
                 return Err(format!(
                     "no remaining member can continue. If the others are permanently lost, {}",
-                    way_to_start_empty(&view)
+                    start_empty_hint(&view)
                 ));
             };
-            RecoveryStep::RecordBirth(Birth { generation, founder: *founder, voter: status.presence.voter })
+            RecoveryStep::RecordBootstrap(BootstrapRecord {
+                generation,
+                founder: *founder,
+                voter: status.presence.voter,
+            })
         }
     };
     Ok(Recovery { next, outcome })
@@ -124,9 +128,8 @@ pub fn recover(
 
 /// The last step: the new ring is formed, but its identity Secret is not written yet.
 fn finish(view: &View<'_>, ring: &Ring, former: &Identity) -> Recovery {
-    let made_before =
-        |id: &&MemberId| view.workload(**id).is_some_and(|workload| workload.generation < ring.generation);
-    let recovered: BTreeSet<MemberId> = ring.members.keys().filter(made_before).copied().collect();
+    let is_older = |id: &&MemberId| view.workload(**id).is_some_and(|workload| workload.generation < ring.generation);
+    let recovered: BTreeSet<MemberId> = ring.members.keys().filter(is_older).copied().collect();
     let outcome = format!("Generation {} of the ring is formed.\n", ring.generation);
     let identity = Identity { generation: ring.generation, recovered, ..former.clone() };
     Recovery { next: RecoveryStep::CreateIdentity(identity), outcome }
@@ -135,7 +138,7 @@ fn finish(view: &View<'_>, ring: &Ring, former: &Identity) -> Recovery {
 /// The members that respond, have the ring and can form a new one. A member that has restarted since has no data, but
 /// still belongs to the ring.
 fn survivors<'a>(view: &View<'a>, ring: &Ring) -> impl Iterator<Item = (MemberId, &'a MemberStatus)> {
-    those_left(view, ring).filter(|(_, status)| can_succeed(ring, &status.presence))
+    responding_members(view, ring).filter(|(_, status)| can_succeed(ring, &status.presence))
 }
 
 /// Whether a member's version supports recovery, and all features that the old ring used.
@@ -148,7 +151,7 @@ pub(super) fn holds_data(status: &MemberStatus) -> bool {
 }
 
 /// The end of a message that tells the user how to recover the cluster.
-pub(super) fn way_to_recover(view: &View<'_>) -> String {
+pub(super) fn recover_hint(view: &View<'_>) -> String {
     let (name, namespace) = (&view.spec.name, &view.spec.namespace);
     format!(
         "`kubectl exec -n ringmaster-system deploy/ringmaster -- /ringmaster recover {name} -n {namespace}` shows what is left, and recovers the cluster from it"
@@ -156,7 +159,7 @@ pub(super) fn way_to_recover(view: &View<'_>) -> String {
 }
 
 /// The end of a message that tells the user how to discard all data and start again.
-pub(super) fn way_to_start_empty(view: &View<'_>) -> String {
+pub(super) fn start_empty_hint(view: &View<'_>) -> String {
     let (namespace, label, uid) = (&view.spec.namespace, names::LABEL_CLUSTER, &view.spec.uid);
     let kinds = if view.observed.volumes.is_empty() { "pods" } else { "pvc,pods" };
     format!(
@@ -165,7 +168,7 @@ pub(super) fn way_to_start_empty(view: &View<'_>) -> String {
 }
 
 /// Fails while a member is loading from disk, because its data is unknown until then.
-fn refuse_while_disks_are_read(view: &View<'_>) -> Result<(), String> {
+fn check_none_loading(view: &View<'_>) -> Result<(), String> {
     let loads = |status: &MemberStatus| status.storage.as_ref().is_some_and(|disk| disk.state == StorageState::Loading);
     match view.observed.statuses.iter().find(|(_, status)| loads(status)) {
         Some((id, _)) => Err(format!(
@@ -178,8 +181,8 @@ fn refuse_while_disks_are_read(view: &View<'_>) -> Result<(), String> {
 
 /// Fails if a member that is too old to recover holds data. At feature level 1 it would refuse the restart after other
 /// members have irreversibly restarted. A member without data is not needed.
-fn refuse_while_data_is_held_by_older_versions(view: &View<'_>, ring: &Ring) -> Result<(), String> {
-    let too_old: Vec<MemberId> = those_left(view, ring)
+fn check_versions(view: &View<'_>, ring: &Ring) -> Result<(), String> {
+    let too_old: Vec<MemberId> = responding_members(view, ring)
         .filter(|(_, status)| !can_succeed(ring, &status.presence) && holds_data(status))
         .map(|(id, _)| id)
         .collect();
@@ -195,7 +198,7 @@ fn refuse_while_data_is_held_by_older_versions(view: &View<'_>, ring: &Ring) -> 
                 "`kubectl delete pod -n {namespace} {pods} --force` discards their data so that the others can recover"
             )
         }
-        None => way_to_start_empty(view),
+        None => start_empty_hint(view),
     };
     Err(format!(
         "the image of {} is too old to recover without a majority of the ring. Wait for the voters or, if they are permanently lost, {hint}",
@@ -204,7 +207,7 @@ fn refuse_while_data_is_held_by_older_versions(view: &View<'_>, ring: &Ring) -> 
 }
 
 /// The active members that respond and have the ring.
-fn those_left<'a>(view: &View<'a>, ring: &Ring) -> impl Iterator<Item = (MemberId, &'a MemberStatus)> {
+fn responding_members<'a>(view: &View<'a>, ring: &Ring) -> impl Iterator<Item = (MemberId, &'a MemberStatus)> {
     let is_member = |id: &MemberId| ring.members.get(id).is_some_and(Member::is_active);
     let knows_ring = |status: &MemberStatus| status.ring_epoch.is_some() && status.generation >= ring.generation;
     view.observed
@@ -216,10 +219,10 @@ fn those_left<'a>(view: &View<'a>, ring: &Ring) -> impl Iterator<Item = (MemberI
 
 /// The generation to form. If a founder was lost before it formed its generation, no other member may form that one, so
 /// it is skipped.
-fn generation_after(view: &View<'_>, identity: &Identity, births: &[Birth]) -> Generation {
-    match births.last() {
-        Some(birth) if view.has_founder(*birth) => birth.generation,
-        Some(birth) => birth.generation.next(),
+fn generation_after(view: &View<'_>, identity: &Identity, records: &[BootstrapRecord]) -> Generation {
+    match records.last() {
+        Some(record) if view.has_founder(*record) => record.generation,
+        Some(record) => record.generation.next(),
         None => identity.generation.next(),
     }
 }
@@ -258,7 +261,7 @@ const MISSED_CHANGES: &str =
 /// Fails if an unreachable member may come back: it could vote, have a newer ring, or hold data that the others lack. A
 /// member is permanently gone if its pod is gone, its node is gone or out of service, or a process with a different
 /// disk responds in its place.
-fn refuse_while_others_may_live(view: &View<'_>) -> Result<(), String> {
+fn check_others_are_gone(view: &View<'_>) -> Result<(), String> {
     let mut doubts = String::new();
     for id in view.observed.workloads.keys().filter(|id| view.status(**id).is_none()) {
         let Some(pod) = view.pod(*id).filter(|pod| !view.has_never_run(*id, pod)) else { continue };
@@ -280,7 +283,7 @@ fn refuse_while_others_may_live(view: &View<'_>) -> Result<(), String> {
     }
     // A volume can bring back a vote and data even if its pod is gone.
     for id in view.observed.volumes.keys().filter(|id| view.status(**id).is_none()) {
-        for claim in volumes::kept(view, *id).filter(|claim| claim.capacity.is_some()) {
+        for claim in volumes::live_pvcs(view, *id).filter(|claim| claim.capacity.is_some()) {
             let (member, namespace) = (view.name(*id), &view.spec.namespace);
             let _ = write!(doubts, "\n  {member} with its volume: `kubectl delete pvc -n {namespace} {}`", claim.name);
         }

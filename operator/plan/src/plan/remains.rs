@@ -7,24 +7,24 @@ use ringmaster_ring::{Command, Holder, Member, MemberId, MemberStatus, Placement
 
 use super::draft::Draft;
 use super::view::{View, holder};
-use super::{Note, Step, reasons, replace};
+use super::{PlannedStep, Step, reasons, replace};
 use crate::observed::Pod;
 use crate::{Observed, names, parse_uid};
 
 /// Reports dead processes to the ring. This must run first, because a plan has only one change per shard. Other changes
 /// would count on a dead copy, and a change that the ring keeps rejecting would block this report forever.
-pub(super) fn tell_who_is_gone(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
+pub(super) fn declare_gone(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     for (id, member) in ring.members.iter().filter(|(_, member)| member.is_active()) {
         prove_gone(view, ring, *id, member, draft);
     }
 }
 
-pub(super) fn clear(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
+pub(super) fn reconcile(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     for (id, member) in &ring.members {
         if member.is_active() {
             withdraw_mark(view, ring, *id, member, draft);
-            place(view, *id, member, draft);
-            drop_misfit(view, ring, *id, member, draft);
+            update_placement(view, *id, member, draft);
+            delete_mismatched(view, ring, *id, member, draft);
         } else {
             clear_retired(view, ring, *id, member, draft);
         }
@@ -36,15 +36,15 @@ pub(super) fn clear(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
 fn withdraw_mark(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft: &mut Draft) {
     let Some(process) = holder(id, member) else { return };
     // A status that is older than the ring may predate the request to terminate.
-    let answers_to_this_ring = view.status(id).is_some_and(|status| status.ring_epoch >= Some(ring.epoch));
-    if answers_to_this_ring && reasons::is_marked_only(view, id, member) && !draft.dismissed.contains(&id) {
+    let is_current = view.status(id).is_some_and(|status| status.ring_epoch >= Some(ring.epoch));
+    if is_current && reasons::is_marked_only(view, id, member) && !draft.dismissed.contains(&id) {
         let why = format!("Keeping {}: it no longer has to leave.", view.name(id));
         draft.propose_on(member.shard, Command::Stay(process), why);
     }
 }
 
 /// Reports a member's node and zone to the ring, which spreads votes across zones.
-fn place(view: &View<'_>, id: MemberId, member: &Member, draft: &mut Draft) {
+fn update_placement(view: &View<'_>, id: MemberId, member: &Member, draft: &mut Draft) {
     let Some(name) = view.pod(id).and_then(|pod| pod.node.clone()) else { return };
     let Some(node) = view.observed.nodes.get(&name) else { return };
     let placement = Placement { zone: node.zone(&view.spec.placement).to_owned(), node: name };
@@ -56,11 +56,11 @@ fn place(view: &View<'_>, id: MemberId, member: &Member, draft: &mut Draft) {
 
 /// How long an unreachable member's kubelet may report that it never started, before the operator deletes the member to
 /// make sure.
-const REPORTED_WITHIN_S: i64 = 60;
+const KUBELET_TIMEOUT_S: i64 = 60;
 
 /// The steps that declare processes gone while nothing else is done, because the cluster is paused or its spec is
 /// invalid. The ring admits a new pod's process only after that, so without them a shard could stay down.
-pub(super) fn only_who_is_gone(observed: &Observed) -> Vec<Note> {
+pub(super) fn gone_steps(observed: &Observed) -> Vec<PlannedStep> {
     let cluster = &observed.cluster.metadata;
     let is_own = |ring: &&Ring| {
         parse_uid(observed.cluster.ring_uid()) == Some(ring.cluster)
@@ -70,8 +70,8 @@ pub(super) fn only_who_is_gone(observed: &Observed) -> Vec<Note> {
     let Some(ring) = ring else { return Vec::new() };
     let members = ring.members.iter().filter(|(_, member)| member.is_active());
     let gone = members.filter_map(|(id, member)| match fate(observed, ring, *id, member)? {
-        Fate::Gone(process, why) => Some(Note { step: Step::Propose(Command::Gone(process)), why }),
-        Fate::SilentIn(_) => None,
+        Fate::Gone(process, why) => Some(PlannedStep { step: Step::Propose(Command::Gone(process)), why }),
+        Fate::Unreachable(_) => None,
     });
     gone.collect()
 }
@@ -80,7 +80,7 @@ pub(super) fn only_who_is_gone(observed: &Observed) -> Vec<Note> {
 enum Fate<'a> {
     /// Its pod no longer exists. The string is the step's explanation.
     Gone(Holder, String),
-    SilentIn(&'a Pod),
+    Unreachable(&'a Pod),
 }
 
 /// Returns `None` while the process responds, and once the ring knows that it is gone. An unreachable process is not
@@ -105,7 +105,7 @@ fn fate<'a>(observed: &'a Observed, ring: &Ring, id: MemberId, member: &Member) 
         Fate::Gone(Holder { member: id, boot: present.boot }, format!("The pod of {name} no longer exists."))
     };
     // An unscheduled pod must also be a different pod, because a pod never leaves its node.
-    Some(pod.filter(|pod| pod.node.is_some() && !is_another(pod)).map_or_else(gone, Fate::SilentIn))
+    Some(pod.filter(|pod| pod.node.is_some() && !is_another(pod)).map_or_else(gone, Fate::Unreachable))
 }
 
 /// Reports to the ring that a member's process and its in-memory data are gone, once that is proven.
@@ -113,15 +113,15 @@ fn prove_gone(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft
     let pod = match fate(view.observed, ring, id, member) {
         None => return,
         Some(Fate::Gone(process, why)) => return draft.propose_on(member.shard, Command::Gone(process), why),
-        Some(Fate::SilentIn(pod)) => pod,
+        Some(Fate::Unreachable(pod)) => pod,
     };
     let name = view.name(id);
     // Below feature level 2, the ring does not know which pod the process ran in. Deleting the member settles it: the
     // pod disappears once its kubelet responds, and a process that does run there gets its grace period, and so a
     // replacement.
     let is_silent_for_long =
-        || view.absent_since(ring, id).is_some_and(|since| view.seconds_since(since) >= REPORTED_WITHIN_S);
-    if let Some(set) = view.set(id).filter(|set| !set.deleting)
+        || view.absent_since(ring, id).is_some_and(|since| view.seconds_since(since) >= KUBELET_TIMEOUT_S);
+    if let Some(set) = view.stateful_set(id).filter(|set| !set.deleting)
         && !view.observed.volumes.contains_key(&id)
         && view.has_never_run(id, pod)
         && is_silent_for_long()
@@ -135,8 +135,10 @@ fn prove_gone(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft
 
 /// Deletes a member that can never join, because it was started for a different generation or shard than the ring has
 /// for it.
-fn drop_misfit(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft: &mut Draft) {
-    let (Some(status), Some(set)) = (view.status(id), view.set(id).filter(|set| !set.deleting)) else { return };
+fn delete_mismatched(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft: &mut Draft) {
+    let (Some(status), Some(set)) = (view.status(id), view.stateful_set(id).filter(|set| !set.deleting)) else {
+        return;
+    };
     let started_for = match status.generation.cmp(&ring.generation) {
         // Its pod was first created before a recovery, and recreated after it.
         Ordering::Less => "an earlier generation of the ring",
@@ -153,7 +155,7 @@ fn drop_misfit(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draf
 /// the ring forgets it.
 fn clear_retired(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft: &mut Draft) {
     let name = view.name(id);
-    if view.observed.surroundings.room_checks.contains_key(&id) {
+    if view.observed.environment.room_checks.contains_key(&id) {
         draft.step(Step::CancelRoomCheck { member: id }, format!("No longer looking for room for {name}."));
     }
     let Some(workload) = view.workload(id) else {
@@ -168,13 +170,13 @@ fn clear_retired(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, dr
         Some(set) if set.deleting => {}
         // Deleting the StatefulSet now would leave its orphaned pod behind.
         Some(_) if workload.pod.as_ref().is_some_and(|pod| pod.is_orphan && !pod.is_deleting()) => {}
-        Some(_) if votes => draft.doing.push(format!("{name} is retired and is handing over its vote")),
+        Some(_) if votes => draft.activities.push(format!("{name} is retired and is handing over its vote")),
         // A member that never joined the ring has no clients.
         Some(set) if member.present.is_none() => {
             let why = format!("Deleting {name}: it was retired before it joined the ring.");
             draft.step(Step::DeleteMember { member: id, uid: set.uid.clone() }, why);
         }
-        Some(set) if may_be_deleted(view, ring, id) => {
+        Some(set) if can_delete(view, ring, id) => {
             let why = match view.pod(id).is_some_and(Pod::is_deleting) {
                 true => {
                     format!("Deleting {name}: it was retired, and its pod exits after redirecting its last client.")
@@ -185,32 +187,34 @@ fn clear_retired(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, dr
         }
         Some(_) | None => {}
     }
-    if view.stands_on_lost_node(id) {
+    if view.is_on_lost_node(id) {
         // Kubernetes deletes the pod with the node, or the pod ends when the node is back. Either leads to another
         // reconciliation.
         let node = view.node_name(id).unwrap_or_default();
         draft.leftovers.push(format!("{name} is retired, but its pod remains on {node}, which is not ready"));
     } else if view.status(id).is_none_or(|status| has_lingered(view, ring, status)) {
-        draft.doing.push(format!("{name} is retired and is terminating"));
+        draft.activities.push(format!("{name} is retired and is terminating"));
     } else if ring.settings.quick_linger {
-        draft.doing.push(format!("{name} is retired and redirects clients until none needs it"));
+        draft.activities.push(format!("{name} is retired and redirects clients until none needs it"));
     } else {
         let linger_s = ring.settings.linger_s;
-        draft.doing.push(format!("{name} is retired and redirects clients until it has been idle for {linger_s} s"));
+        draft
+            .activities
+            .push(format!("{name} is retired and redirects clients until it has been idle for {linger_s} s"));
     }
 }
 
 /// Whether a retired member has lingered long enough. It lingers for the full time if its image cannot tell whether
 /// clients need it, or while a Service points to it.
 fn has_lingered(view: &View<'_>, ring: &Ring, status: &MemberStatus) -> bool {
-    let mut behind = view.observed.addresses.values().filter_map(|address| address.leads_to);
+    let mut behind = view.observed.addresses.values().filter_map(|address| address.target);
     let is_reached = view.is_ready(status.member) || behind.any(|behind| behind.member == status.member);
     let mut settings = ring.settings.clone().at_level(status.presence.feature_level);
     settings.quick_linger &= !is_reached;
     settings.has_lingered(status.retired_ms, status.last_client_use_ms)
 }
 
-fn may_be_deleted(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
+fn can_delete(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
     let Some(pod) = view.pod(id) else { return true };
     if pod.is_deleting() || pod.node.is_none() {
         return true;

@@ -12,16 +12,16 @@ use crate::crd::{CacheCluster, CanaryReport, FollowStatus, MemberReport, Stage, 
 use crate::{Timestamp, names};
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Remembered<'a> {
+pub(super) struct LastStatus<'a> {
     cluster: &'a CacheCluster,
     /// Whether the bootstrap record exists, which is stored outside the status.
-    is_birth_recorded: bool,
+    has_bootstrap_record: bool,
     now: Timestamp,
 }
 
-impl<'a> Remembered<'a> {
-    pub(super) fn new(cluster: &'a CacheCluster, is_birth_recorded: bool, now: Timestamp) -> Self {
-        Self { cluster, is_birth_recorded, now }
+impl<'a> LastStatus<'a> {
+    pub(super) fn new(cluster: &'a CacheCluster, has_bootstrap_record: bool, now: Timestamp) -> Self {
+        Self { cluster, has_bootstrap_record, now }
     }
 
     /// Since when a member has been absent. If the status is lost, the member gets another `repairAfterSeconds` to come
@@ -81,7 +81,7 @@ impl<'a> Remembered<'a> {
 
     /// Whether some shard has been unavailable for `seconds`. If the status is lost, the report is delayed by that
     /// long.
-    pub(super) fn has_not_served_for(&self, seconds: i64) -> bool {
+    pub(super) fn is_unavailable_for(&self, seconds: i64) -> bool {
         let ready = self.condition("Ready").filter(|ready| ready.reason == NOT_SERVING);
         let since = ready.and_then(|ready| self.past(Some(&ready.last_transition_time)));
         since.is_some_and(|since| self.now.as_second().saturating_sub(since.as_second()) >= seconds)
@@ -98,7 +98,7 @@ impl<'a> Remembered<'a> {
     pub(super) fn ring_was_known(&self) -> bool {
         match self.condition("Ready") {
             Some(ready) => ready.reason != NOT_FORMED,
-            None => self.is_birth_recorded,
+            None => self.has_bootstrap_record,
         }
     }
 

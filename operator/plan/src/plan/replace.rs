@@ -18,15 +18,15 @@ mod swap;
 
 use ringmaster_ring::{Generation, Member, MemberId, ReplaceReason, ReserveMember, Ring, ShardId};
 
-use super::draft::{Draft, Replacing};
+use super::draft::{Draft, Replacement};
 use super::image::{self, Trust};
 use super::reasons::{self, Urgency};
 use super::view::{View, replaced_by};
 use super::{NewMember, copies, disks, place, pods, preemption, tls, volumes};
 use crate::observed::Node;
-pub use budget::AT_ONCE_MAX;
 use budget::Budget;
-pub(super) use canary::tell as tell_of_canary;
+pub use budget::URGENT_MAX;
+pub(super) use canary::report as tell_of_canary;
 
 pub(super) use progress::{password_problem, problem, rounded, waiting_for};
 pub(super) use retirement::{RetirementBlocker, blocks_retirement};
@@ -35,14 +35,14 @@ pub(super) use room::make_room;
 use swap::Swap;
 
 /// Takes the next step of each replacement in progress, and creates the members that the ring expects.
-pub(super) fn go_on(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
+pub(super) fn advance(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     create_members(view, ring, draft);
-    tell_who_does_not_start(view, ring, draft);
+    report_start_failures(view, ring, draft);
     let canary = image::canary(view, ring);
     for swap in Swap::all(view, ring) {
         let Swap { member_id, spare_id, spare, .. } = swap;
         let waiting_for = if canary == Some(spare_id) { canary::step(&swap, draft) } else { swap.step(draft) };
-        draft.replacing.push(Replacing {
+        draft.replacing.push(Replacement {
             member: member_id,
             spare: Some(spare_id),
             reason: spare.replaces.as_ref().map(|r| r.reason.to_string()).unwrap_or_default(),
@@ -52,7 +52,7 @@ pub(super) fn go_on(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
 }
 
 /// Reports members that cannot start or that the ring rejects. A spare is reported by its replacement instead.
-fn tell_who_does_not_start(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
+fn report_start_failures(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     for (id, member) in ring.members.iter().filter(|(_, member)| member.is_active()) {
         let has_joined = view.status(*id).is_some() && view.refused_level(*id).is_none();
         if replaced_by(ring, member).is_some() || ring.spare_of(*id).is_some() || has_joined {
@@ -70,21 +70,21 @@ fn tell_who_does_not_start(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
 fn create_members(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     for (id, member) in ring.members.iter().filter(|(_, m)| m.is_active()) {
         // A pod without a StatefulSet is either being deleted, or gets a new one from `ownership`.
-        let is_there = view.has_set(*id) || view.pod(*id).is_some();
+        let is_there = view.has_stateful_set(*id) || view.pod(*id).is_some();
         // If the shard needs the data on this member's volume, the member needs a pod, even one with an outdated spec.
-        let is_missed = disks::is_awaited(ring, *id);
-        if is_there || !is_missed && (member.leaving || ring.spare_of(*id).is_some()) {
+        let is_needed = disks::is_awaited(ring, *id);
+        if is_there || !is_needed && (member.leaving || ring.spare_of(*id).is_some()) {
             continue;
         }
         let replaced = replaced_by(ring, member);
         let former = match (view.is_outdated(member), replaced) {
             (false, _) => None,
-            (true, _) if view.is_still_made(member) => match view.spec_of(&member.template) {
+            (true, _) if view.is_template_in_use(member) => match view.spec_of(&member.template) {
                 Some(spec) => Some(Box::new(spec)),
                 None => continue,
             },
-            (true, _) if is_missed => volumes::fitting_spec(view, *id),
-            (true, Some(replaced)) if is_awaited(member) => match view.made_from(replaced, &member.template) {
+            (true, _) if is_needed => volumes::fitting_spec(view, *id),
+            (true, Some(replaced)) if is_urgent(member) => match view.member_spec(replaced, &member.template) {
                 Some(spec) => Some(Box::new(spec)),
                 None => continue,
             },
@@ -98,15 +98,16 @@ fn create_members(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
             None => format!("Creating {name}."),
         };
         let zone = replaced.and_then(|replaced| place::zone_for_spare(view, ring, replaced));
-        let was_sought = replaced.is_some_and(|replaced| reasons::was_sought_lately(view, replaced));
+        let found_no_node = replaced.is_some_and(|replaced| reasons::has_placement_failed(view, replaced));
         // A spare that requires its own node can still share one with a copy that lacks this requirement, but not with
         // the member that it replaces.
-        let shares = was_sought || replaced.is_some_and(|replaced| place::lacked_room_lately(view, ring, replaced));
+        let shares =
+            found_no_node || replaced.is_some_and(|replaced| place::lacked_room_recently(view, ring, replaced));
         let can_wait = member.shard.is_some() && replaced.is_some_and(|id| reasons::is_drained_later(view, ring, id));
         let shares = shares && !can_wait;
         let new = new_member(view, ring.generation, *id, member.shard);
-        let mut shuns: Vec<String> = replaced
-            .and_then(|replaced| view.remembered.spare_lost_on(replaced))
+        let mut soft_avoid: Vec<String> = replaced
+            .and_then(|replaced| view.last_status.spare_lost_on(replaced))
             .map(str::to_owned)
             .into_iter()
             .collect();
@@ -114,17 +115,17 @@ fn create_members(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
         // explicitly.
         let outlived = |id: &MemberId| view.workload(*id).is_some_and(|workload| workload.generation < ring.generation);
         let copies = member.shard.into_iter().flat_map(|shard| ring.members_of(shard)).map(|(id, _)| id);
-        shuns.extend(copies.filter(outlived).filter_map(|id| view.node_name(id)).map(str::to_owned));
+        soft_avoid.extend(copies.filter(outlived).filter_map(|id| view.node_name(id)).map(str::to_owned));
         if shares && let Some(replaced) = replaced {
             // The spare has to share a node. Prefer the node of the departing member to that of a copy that stays.
-            shuns.extend(place::nodes_of_others(view, ring, replaced));
+            soft_avoid.extend(place::nodes_of_others(view, ring, replaced));
         }
-        let shuns = shuns.iter().map(|node| view.hostname(node)).collect();
+        let soft_avoid = soft_avoid.iter().map(|node| view.hostname(node)).collect();
         let own_node_required = can_wait || new.own_node_required && !shares;
         // For a member that is about to be killed, a small spare is better than none.
         let replaced_pod = replaced.and_then(|replaced| view.pod(replaced)).filter(|pod| !pod.is_deleting());
         let replaced_limit = member.shard.and(replaced_pod).and_then(|pod| pod.memory_limit);
-        let new = NewMember { zone, shuns, own_node_required, replaced_limit, former, ..new };
+        let new = NewMember { zone, soft_avoid, own_node_required, replaced_limit, former, ..new };
         preemption::create_member(view, ring, new, why, draft);
     }
 }
@@ -137,19 +138,19 @@ pub(super) fn new_member(
 ) -> NewMember {
     NewMember {
         own_node_required: shard.is_some() && view.has_nodes_to_spare(),
-        packs: view.observed.nodes.values().any(Node::is_made_for_pods),
-        on_openshift: view.observed.nodes.values().any(Node::is_of_openshift),
-        avoids: place::to_avoid(view),
+        may_share_node: view.observed.nodes.values().any(Node::is_karpenter),
+        on_openshift: view.observed.nodes.values().any(Node::is_openshift),
+        hard_avoid: place::to_avoid(view),
         ordinary_taints: place::ordinary_taints(view),
         guards_memory: pods::guards_memory(view),
-        data: memory::to_make_room_for(view, shard),
+        data: memory::required_data_size(view, shard),
         ..NewMember::anywhere(member, shard, generation)
     }
 }
 
 /// Whether this spare was created for an urgent replacement.
-fn is_awaited(spare: &Member) -> bool {
-    spare.replaces.as_ref().is_some_and(|replaces| reasons::urgency(replaces.reason) == Urgency::AtOnce)
+fn is_urgent(spare: &Member) -> bool {
+    spare.replaces.as_ref().is_some_and(|replaces| reasons::urgency(replaces.reason) == Urgency::Urgent)
 }
 
 /// The template hash for a member's next spare, normally that of the current spec. If the last spare failed to start
@@ -160,20 +161,20 @@ fn is_awaited(spare: &Member) -> bool {
 /// a member whose own template no longer starts. A spec whose canary was aborted is never used.
 fn template_for(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, reason: ReplaceReason) -> String {
     let present = &view.spec.template.0;
-    let is_canary = view.trust == Trust::Untried && reasons::urgency(reason) == Urgency::InTurn;
+    let is_canary = view.trust == Trust::Untried && reasons::urgency(reason) == Urgency::Routine;
     if view.trust != Trust::Proven && !is_canary {
         let former =
-            if view.is_still_made(member) { member.template.clone() } else { image::proven_template(view, ring) };
+            if view.is_template_in_use(member) { member.template.clone() } else { image::proven_template(view, ring) };
         let is_broken = image::problem(view, id).is_some();
-        let starts = match view.remembered.failed_template(id) {
-            Some(failed) => failed != former || reasons::urgency(reason) == Urgency::InTurn,
+        let starts = match view.last_status.failed_template(id) {
+            Some(failed) => failed != former || reasons::urgency(reason) == Urgency::Routine,
             None => !is_broken,
         };
         return if starts || view.trust == Trust::Refused { former } else { present.clone() };
     }
     let has_failed =
-        reasons::urgency(reason) == Urgency::AtOnce && view.remembered.failed_template(id) == Some(present);
-    let is_known = || view.made_from(id, &member.template).is_some();
+        reasons::urgency(reason) == Urgency::Urgent && view.last_status.failed_template(id) == Some(present);
+    let is_known = || view.member_spec(id, &member.template).is_some();
     if has_failed && is_known() { member.template.clone() } else { present.clone() }
 }
 
@@ -181,10 +182,10 @@ fn template_for(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, rea
 pub(super) fn begin(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let mut due = Vec::new();
     // Members of a shard that is not founded yet are recreated by `shards` instead of being replaced.
-    let is_founded = |place: &Option<ShardId>| place.is_none_or(|shard| ring.shards.contains_key(&shard));
-    for place in view.places().filter(is_founded) {
-        let surplus: Vec<MemberId> = copies::surplus(view, ring, place).iter().map(|(id, _)| *id).collect();
-        for (id, member) in view.seats(ring, place) {
+    let is_founded = |group: &Option<ShardId>| group.is_none_or(|shard| ring.shards.contains_key(&shard));
+    for group in view.groups().filter(is_founded) {
+        let surplus: Vec<MemberId> = copies::surplus(view, ring, group).iter().map(|(id, _)| *id).collect();
+        for (id, member) in view.regular_members(ring, group) {
             if surplus.contains(&id) || draft.resizing.contains(&id) || ring.spare_of(id).is_some() {
                 continue;
             }
@@ -200,19 +201,20 @@ pub(super) fn begin(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let mut has_canary = image::canary(view, ring).is_some();
     let opens = view.spec.window.as_ref().and_then(|window| window.opens(view.now));
     for (id, member, reason) in due {
-        if let Some(opens) = opens.as_ref().filter(|_| reasons::urgency(reason) == Urgency::InTurn) {
+        if let Some(opens) = opens.as_ref().filter(|_| reasons::urgency(reason) == Urgency::Routine) {
             let waiting_for =
                 format!("the maintenance window, which opens on {}", opens.strftime("%a %Y-%m-%d at %H:%M (%Q)"));
-            draft.postponed.push(Replacing { member: id, spare: None, reason: reason.to_string(), waiting_for });
+            draft.postponed.push(Replacement { member: id, spare: None, reason: reason.to_string(), waiting_for });
             continue;
         }
         let is_outdated = reason == ReplaceReason::Outdated;
-        let needs_canary = view.trust == Trust::Untried && reasons::urgency(reason) == Urgency::InTurn;
+        let needs_canary = view.trust == Trust::Untried && reasons::urgency(reason) == Urgency::Routine;
         let begins = if is_outdated && memory::is_exceeded(view, member.shard, draft) {
             Err("its shard's data to fit into memory.max".to_owned())
-        } else if reasons::urgency(reason) == Urgency::InTurn && tls::is_unusable(view) {
+        } else if reasons::urgency(reason) == Urgency::Routine && tls::is_unusable(view) {
             Err("a certificate that clients accept".to_owned())
-        } else if needs_canary && let Some(waiting_for) = canary::holds_up(view, ring, member.shard, has_canary) {
+        } else if needs_canary && let Some(waiting_for) = canary::rollout_blocker(view, ring, member.shard, has_canary)
+        {
             Err(waiting_for)
         } else {
             budget.take(view, ring, (id, member), reason)
@@ -242,6 +244,6 @@ pub(super) fn begin(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
             Err(waiting_for) => waiting_for,
         };
         let reason = reason.to_string();
-        draft.replacing.push(Replacing { member: id, spare: None, reason, waiting_for });
+        draft.replacing.push(Replacement { member: id, spare: None, reason, waiting_for });
     }
 }

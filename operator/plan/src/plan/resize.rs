@@ -16,49 +16,49 @@ use crate::build::{MemberMemory, has_grace_for};
 use crate::{Bytes, Observed};
 
 /// A kubelet resizes a pod within this time, unless the node lacks room, a quota forbids it, or Kubernetes is too old.
-const RESIZED_WITHIN_S: i64 = 30;
+const RESIZE_TIMEOUT_S: i64 = 30;
 /// A volume reaches its requested size within this time, unless it cannot be expanded while in use.
-const VOLUME_GROWN_WITHIN_S: i64 = 600;
+const EXPAND_TIMEOUT_S: i64 = 600;
 
 /// Replaces the template hashes in the observed ring with those of the StatefulSets. The ring has the template that a
 /// member was created with, and its StatefulSet has the one that it was resized to.
-pub(super) fn in_force(observed: &Observed) -> Cow<'_, Observed> {
-    let mut in_force = Cow::Borrowed(observed);
+pub(super) fn with_current_templates(observed: &Observed) -> Cow<'_, Observed> {
+    let mut updated = Cow::Borrowed(observed);
     for (id, member) in observed.ring.iter().flat_map(|ring| &ring.members) {
         let set = observed.workloads.get(id).and_then(|workload| workload.set.as_ref());
         if let Some(set) = set.filter(|set| set.recipe.is_some() && set.template != member.template)
-            && let Some(member) = in_force.to_mut().ring.as_mut().and_then(|ring| ring.members.get_mut(id))
+            && let Some(member) = updated.to_mut().ring.as_mut().and_then(|ring| ring.members.get_mut(id))
         {
             member.template.clone_from(&set.template);
         }
     }
-    in_force
+    updated
 }
 
-pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
+pub(super) fn reconcile(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let max = view.spec.memory_max;
     let limit = MemberMemory::for_spec(view.spec, max).limit();
     for (&id, member) in &ring.members {
         let Some(former) = memory_before_growth(view, ring, id, member, limit) else { continue };
-        let (Some(set), Some(pod), name) = (view.set(id), view.pod(id), view.name(id)) else { continue };
-        let since = view.remembered.resizing_since(id).unwrap_or(view.now);
+        let (Some(set), Some(pod), name) = (view.stateful_set(id), view.pod(id), view.name(id)) else { continue };
+        let since = view.last_status.resizing_since(id).unwrap_or(view.now);
         draft.resizing_since.insert(id, since);
         let needs_memory = former < max;
         let has_memory = !needs_memory || has_grown(view, id, member, limit);
         let is_done = has_memory && volumes::too_small(view, id).next().is_none();
         let are_growing = volumes::too_small(view, id).all(|(claim, size)| claim.requested >= size);
-        let allowed_s = if has_memory && are_growing { VOLUME_GROWN_WITHIN_S } else { RESIZED_WITHIN_S };
+        let allowed_s = if has_memory && are_growing { EXPAND_TIMEOUT_S } else { RESIZE_TIMEOUT_S };
         if view.seconds_since(since) >= allowed_s && !is_done {
             continue;
         }
         draft.resizing.insert(id);
-        let (doing, room) = match needs_memory {
+        let (activity, room) = match needs_memory {
             true => (format!("resizing {name} for {max} of data"), format!("the memory for a memory.max of {max}")),
             false => {
                 (format!("expanding the volumes of {name}"), "the volume sizes that spec.storage requests".to_owned())
             }
         };
-        draft.doing.push(doing);
+        draft.activities.push(activity);
         if is_done {
             let limit = member.shard.filter(|_| needs_memory).map(|_| limit);
             let step = Step::RecordSize { member: id, uid: set.uid.clone(), limit };
@@ -73,11 +73,11 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
 
 /// The `memory.max` that the ring should have. It is not raised while any member is sized for less, because a replica
 /// must hold everything that its primary holds.
-pub(super) fn allowed(view: &View<'_>, ring: &Ring) -> u64 {
+pub(super) fn allowed_memory(view: &View<'_>, ring: &Ring) -> u64 {
     let wanted = view.spec.memory_max;
     let is_smaller = |(id, member): (&MemberId, &Member)| {
         let may_be = member.is_active() && member.shard.is_some() && view.is_outdated(member);
-        may_be && view.made_from(*id, &member.template).is_some_and(|spec| spec.memory_max < wanted)
+        may_be && view.member_spec(*id, &member.template).is_some_and(|spec| spec.memory_max < wanted)
     };
     let present = ring.settings.memory_bytes_max;
     present.filter(|present| *present < wanted.0 && ring.members.iter().any(is_smaller)).unwrap_or(wanted.0)
@@ -94,10 +94,10 @@ fn memory_before_growth(view: &View<'_>, ring: &Ring, id: MemberId, member: &Mem
     if !may_stay {
         return None;
     }
-    let former = view.made_from(id, &member.template).filter(|former| view.spec.only_adds_room_to(former))?.memory_max;
+    let former = view.member_spec(id, &member.template).filter(|former| view.spec.only_enlarges(former))?.memory_max;
     let notices = match view.status(id) {
         Some(status) => status.room_bytes.is_some(),
-        None => view.remembered.resizing_since(id).is_some(),
+        None => view.last_status.resizing_since(id).is_some(),
     };
     let takes_memory = notices
         && view.pod(id).and_then(|pod| pod.memory_limit).is_some_and(|has| has <= limit || member.shard.is_none())

@@ -7,9 +7,9 @@ use super::draft::Draft;
 use super::view::View;
 use super::{following, resize, tls, users};
 
-pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
+pub(super) fn reconcile(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     // Members drop settings above their feature level, so proposing one would update the ring in an endless loop.
-    let wanted = wanted(view, ring).at_level(ring.feature_level);
+    let wanted = desired_settings(view, ring).at_level(ring.feature_level);
     if wanted != ring.settings {
         let why = format!("Applying the settings in the spec of {}.", view.spec.name);
         draft.step(
@@ -17,17 +17,17 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
             why,
         );
     }
-    follow_config(view, ring, draft);
+    reconcile_config(view, ring, draft);
 }
 
 /// Applies `spec.config`. Other settings that clients have changed with `CONFIG SET` are kept.
-fn follow_config(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
+fn reconcile_config(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let settings = &view.spec.config;
     if !ring.has(Feature::SharedConfig) {
         if !settings.is_empty() {
-            users::say_that_it_waits(ring, Feature::SharedConfig, "config", draft);
+            users::report_missing_feature(ring, Feature::SharedConfig, "config", draft);
         }
-    } else if view.observed.surroundings.makes_sense("spec.config")
+    } else if view.observed.environment.is_valid("spec.config")
         && !ring.config.is_unchanged_by(Author::Resource, settings)
     {
         let (if_version, author) = (ring.config.version, Author::Resource);
@@ -37,15 +37,15 @@ fn follow_config(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     }
 }
 
-fn wanted(view: &View<'_>, ring: &Ring) -> Settings {
+fn desired_settings(view: &View<'_>, ring: &Ring) -> Settings {
     let spec = view.spec;
     let has_them = ring.fewest_copies() >= usize::from(spec.copies);
     let copies = if spec.copies <= ring.settings.copies || has_them { spec.copies } else { ring.settings.copies };
     let settings = spec.settings(&Settings { copies, ..ring.settings.clone() });
     Settings {
-        tls: tls::allowed(view, ring, settings.tls),
-        memory_bytes_max: Some(resize::allowed(view, ring)),
-        following: following::wanted(view, ring),
+        tls: tls::allowed_mode(view, ring, settings.tls),
+        memory_bytes_max: Some(resize::allowed_memory(view, ring)),
+        following: following::desired(view, ring),
         ..settings
     }
 }

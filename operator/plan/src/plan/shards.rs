@@ -22,8 +22,8 @@ use super::reasons;
 use super::status::moves;
 use super::view::{View, holder};
 use balance::Balance;
-pub(super) use balance::Move;
-use room::{Evicts, Room, Shortage, room_without_eviction};
+pub(super) use balance::Migration;
+use room::{Capacity, EvictionScope, Shortage, room_without_eviction};
 
 /// The shards of the ring, and those whose first members are being created.
 pub(super) fn all(ring: &Ring) -> BTreeSet<ShardId> {
@@ -46,23 +46,23 @@ pub(super) fn with_slots(ring: &Ring) -> impl Iterator<Item = (ShardId, &Shard)>
     ring.shards.iter().filter(|(_, shard)| !shard.slots.is_empty()).map(|(id, shard)| (*id, shard))
 }
 
-pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
+pub(super) fn reconcile(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let (all, staying) = (all(ring), staying(view, ring));
     if !ring.has(Feature::SlotMoves) {
         if all.len() != usize::from(view.spec.shards) {
-            say_who_cannot_move_slots(view, ring, draft);
+            report_old_members(view, ring, draft);
         }
         return;
     }
     add(view, ring, &all, draft);
-    found(view, ring, &staying, draft);
+    found_shards(view, ring, &staying, draft);
     move_slots(view, ring, &staying, draft);
     for (id, shard) in ring.shards.iter().filter(|(id, _)| !staying.contains(id)) {
         dissolve(view, ring, *id, shard, draft);
     }
 }
 
-fn say_who_cannot_move_slots(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
+fn report_old_members(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let wanted = Feature::SlotMoves.level();
     let is_older = |member: &Member| member.present.as_ref().is_none_or(|present| present.feature_level < wanted);
     let older = ring.members.iter().filter(|(_, member)| member.is_active() && is_older(member));
@@ -70,7 +70,7 @@ fn say_who_cannot_move_slots(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let (present, wanted) = (ring.shards.len(), view.spec.shards);
     if names.is_empty() {
         draft
-            .doing
+            .activities
             .push(format!("waiting for the ring's feature level to allow changing shards from {present} to {wanted}"));
         return;
     }
@@ -91,7 +91,7 @@ fn add(view: &View<'_>, ring: &Ring, all: &BTreeSet<ShardId>, draft: &mut Draft)
     let missing = usize::from(view.spec.shards).saturating_sub(all.len());
     let mut next = ring.next_shard();
     for _ in 0..missing {
-        draft.doing.push(format!("adding shard {next}"));
+        draft.activities.push(format!("adding shard {next}"));
         let wanted = ReserveMember {
             if_next_serial: MemberId(0),
             shard: Some(next),
@@ -106,11 +106,11 @@ fn add(view: &View<'_>, ring: &Ring, all: &BTreeSet<ShardId>, draft: &mut Draft)
 
 /// Founds each new shard once all of its members have started. Until then they hold no data, so a member that cannot
 /// stay is recreated instead of replaced.
-fn found(view: &View<'_>, ring: &Ring, staying: &BTreeSet<ShardId>, draft: &mut Draft) {
+fn found_shards(view: &View<'_>, ring: &Ring, staying: &BTreeSet<ShardId>, draft: &mut Draft) {
     for shard in staying.iter().copied().filter(|shard| !ring.shards.contains_key(shard)) {
-        for (id, member) in view.seats(ring, Some(shard)) {
+        for (id, member) in view.regular_members(ring, Some(shard)) {
             let would_be_alike =
-                |reason: &ReplaceReason| *reason == ReplaceReason::Outdated && view.is_still_made(member);
+                |reason: &ReplaceReason| *reason == ReplaceReason::Outdated && view.is_template_in_use(member);
             if let Some(reason) = reasons::reason(view, ring, id, member).filter(|reason| !would_be_alike(reason)) {
                 draft.dismissed.insert(id);
                 let command = Command::Retire { member: id, if_version: member.version };
@@ -121,9 +121,9 @@ fn found(view: &View<'_>, ring: &Ring, staying: &BTreeSet<ShardId>, draft: &mut 
             let process = holder(id, member).filter(|process| !ring.is_superseded(*process))?;
             view.status(id).filter(|status| status.presence.boot == process.boot).map(|_| process)
         };
-        let processes: Vec<_> = view.seats(ring, Some(shard)).filter_map(process).collect();
-        draft.doing.push(format!("waiting for the members of shard {shard} to start"));
-        if let Some(on) = processes.first().filter(|_| processes.len() >= view.wanted_seats(Some(shard))) {
+        let processes: Vec<_> = view.regular_members(ring, Some(shard)).filter_map(process).collect();
+        draft.activities.push(format!("waiting for the members of shard {shard} to start"));
+        if let Some(on) = processes.first().filter(|_| processes.len() >= view.desired_count(Some(shard))) {
             let command = Command::FoundShard { shard, on: *on };
             draft.propose_on(
                 Some(shard),
@@ -135,9 +135,9 @@ fn found(view: &View<'_>, ring: &Ring, staying: &BTreeSet<ShardId>, draft: &mut 
 }
 
 fn move_slots(view: &View<'_>, ring: &Ring, staying: &BTreeSet<ShardId>, draft: &mut Draft) {
-    let mut moving: Vec<Move> =
-        ring.moves.iter().map(|&SlotMove { slots, from, to, .. }| Move { slots, from, to }).collect();
-    let room = Room::of(view, ring);
+    let mut moving: Vec<Migration> =
+        ring.moves.iter().map(|&SlotMove { slots, from, to, .. }| Migration { slots, from, to }).collect();
+    let room = Capacity::of(view, ring);
     // Balance only once all remaining shards are founded, so that slots are distributed just once.
     let are_founded = staying.iter().all(|shard| ring.shards.contains_key(shard));
     let balance = (staying.len() == usize::from(view.spec.shards) && are_founded).then(|| Balance::of(ring, staying));
@@ -149,39 +149,45 @@ fn move_slots(view: &View<'_>, ring: &Ring, staying: &BTreeSet<ShardId>, draft: 
         draft.propose_on_both(moved.from, moved.to, Command::AbortMove { slots: moved.slots }, why);
     }
     // A stuck migration harms its target, and new shards may never start, so abort it without waiting for them.
-    for &Move { slots, from, to } in &moving {
-        let Some(member) = super::disks::thwarts_move(view, ring, to) else { continue };
+    for &Migration { slots, from, to } in &moving {
+        let Some(member) = super::disks::copy_with_failure(view, ring, to) else { continue };
         let (first, last, name) = (slots.first, slots.last, view.name(member));
         let why = format!(
             "Aborting the migration of slots {first} to {last}: they stay in shard {from} until the disk of {name} works."
         );
         draft.propose_on_both(from, to, Command::AbortMove { slots }, why);
     }
-    match (stall::follow(view, ring, &room, &moving, draft), &balance) {
-        (Some(shortage), Some(_)) => say_what_is_short(view, &shortage, draft),
-        (None, Some(balance)) => moving.extend(begin_moves(view, ring, balance, &room, draft)),
+    match (stall::reconcile(view, ring, &room, &moving, draft), &balance) {
+        (Some(shortage), Some(_)) => report_shortage(view, &shortage, draft),
+        (None, Some(balance)) => moving.extend(start_migrations(view, ring, balance, &room, draft)),
         (_, None) => {}
     }
     if !moving.is_empty() {
         let reports: Vec<String> = moving.iter().map(|moved| moves::of_move(view, ring, moved).to_string()).collect();
         let evicts = moving.iter().any(|moved| room.evicts_for(moved));
         let evicts = if evicts { "; full shards evict keys to make room" } else { "" };
-        draft.doing.push(format!("migrating {}{evicts}", reports.join(", ")));
+        draft.activities.push(format!("migrating {}{evicts}", reports.join(", ")));
     }
 }
 
 /// Starts the slot migrations that are due, as far as their targets have room for the data.
-fn begin_moves(view: &View<'_>, ring: &Ring, balance: &Balance<'_>, room: &Room, draft: &mut Draft) -> Vec<Move> {
+fn start_migrations(
+    view: &View<'_>,
+    ring: &Ring,
+    balance: &Balance<'_>,
+    room: &Capacity,
+    draft: &mut Draft,
+) -> Vec<Migration> {
     let next = balance.next();
     if next.is_empty() {
         return Vec::new();
     }
-    if let Some(holder) = super::backups::holding_slots(view, ring) {
-        draft.doing.push(format!("waiting for {holder} to finish before migrating slots"));
+    if let Some(holder) = super::backups::migration_blocker(view, ring) {
+        draft.activities.push(format!("waiting for {holder} to finish before migrating slots"));
         return Vec::new();
     }
     if let Some(shortage) = room.shortage(balance) {
-        say_what_is_short(view, &shortage, draft);
+        report_shortage(view, &shortage, draft);
         return Vec::new();
     }
     let mut begun = Vec::new();
@@ -199,43 +205,43 @@ fn begin_moves(view: &View<'_>, ring: &Ring, balance: &Balance<'_>, room: &Room,
             }
         };
         if let Some(shard) = room.unknown(&moved) {
-            draft.doing.push(format!("waiting for the primary of shard {shard} to report its memory use"));
+            draft.activities.push(format!("waiting for the primary of shard {shard} to report its memory use"));
             continue;
         }
         let target = ring.shards.get(&moved.to);
         if target.is_none_or(|shard| view.copies_in_sync(ring, shard) < usize::from(ring.settings.copies)) {
-            draft.doing.push(format!("waiting for shard {} to have all of its copies in sync", moved.to));
+            draft.activities.push(format!("waiting for shard {} to have all of its copies in sync", moved.to));
             continue;
         }
-        if target.is_some_and(|to| to.slots.is_empty() && super::tls::is_name_in_doubt(view, to.primary.member)) {
-            draft.doing.push(format!("waiting for the DNS record of the primary of shard {}", moved.to));
+        if target.is_some_and(|to| to.slots.is_empty() && super::tls::is_dns_pending(view, to.primary.member)) {
+            draft.activities.push(format!("waiting for the DNS record of the primary of shard {}", moved.to));
             continue;
         }
-        if let Some(member) = super::disks::holds_up_move(view, ring, moved.to) {
-            draft.doing.push(format!("waiting for the disk of {} to work", view.name(member)));
+        if let Some(member) = super::disks::copy_with_problem(view, ring, moved.to) {
+            draft.activities.push(format!("waiting for the disk of {} to work", view.name(member)));
             continue;
         }
-        let moved = room.part(moved);
-        let Move { slots, from, to } = moved;
+        let moved = room.limit(moved);
+        let Migration { slots, from, to } = moved;
         let why = format!("Migrating slots {} to {} from shard {from} to shard {to}.", slots.first, slots.last);
         if draft.propose_on_both(from, to, Command::MoveSlots { slots, from, to }, why) {
             begun.push(moved);
         } else {
-            draft.doing.push(format!("waiting for another change to shard {from} or {to} before migrating slots"));
+            draft.activities.push(format!("waiting for another change to shard {from} or {to} before migrating slots"));
         }
     }
     begun
 }
 
-fn say_what_is_short(view: &View<'_>, shortage: &Shortage, draft: &mut Draft) {
+fn report_shortage(view: &View<'_>, shortage: &Shortage, draft: &mut Draft) {
     // Replacing members does not help a shard whose memory is full of data that cannot move to its disk tier.
     let of_shard = view.observed.statuses.values().filter(|status| status.shard == Some(shortage.shard));
     let is_exhausted = shortage.is_tier_exhausted || of_shard.filter_map(disks::tier).any(|tier| tier.is_exhausted);
     let max = if is_exhausted { view.spec.memory_max } else { view.spec.data_max() };
     let (wanted, room) = (view.spec.shards, room_without_eviction(max));
     // Some members may still have an older spec with less capacity or a stricter eviction policy.
-    if shortage.expected <= room || Evicts::from(view.spec.policy) > shortage.evicts {
-        draft.doing.push(format!("waiting for members to be replaced, because {shortage}"));
+    if shortage.expected <= room || EvictionScope::from(view.spec.policy) > shortage.evicts {
+        draft.activities.push(format!("waiting for members to be replaced, because {shortage}"));
         return;
     }
     let more = if max > view.spec.memory_max { "memory.max or storage.tier.size" } else { "memory.max" };
@@ -250,7 +256,7 @@ fn dissolve(view: &View<'_>, ring: &Ring, id: ShardId, shard: &Shard, draft: &mu
     if !shard.slots.is_empty() || is_named {
         return;
     }
-    draft.doing.push(format!("removing shard {id}, which has no slots left"));
+    draft.activities.push(format!("removing shard {id}, which has no slots left"));
     let mut votes = false;
     for (member_id, member) in ring.members_of(id) {
         draft.dismissed.insert(member_id);

@@ -6,12 +6,12 @@ use super::view::View;
 use crate::names::HTTP_PORT;
 
 /// Within this time a new process starts responding, and a lost connection is reestablished.
-const ANSWERS_WITHIN_S: i64 = 30;
+const RESPONSE_TIMEOUT_S: i64 = 30;
 /// How many members the message lists by name. The rest are only counted.
 const NAMED_MAX: usize = 3;
 
-pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
-    let is_cut_off = |id| view.silent_since(id).is_some_and(|since| view.seconds_since(since) >= ANSWERS_WITHIN_S);
+pub(super) fn report(view: &View<'_>, draft: &mut Draft) {
+    let is_cut_off = |id| view.silent_since(id).is_some_and(|since| view.seconds_since(since) >= RESPONSE_TIMEOUT_S);
     let silent: Vec<String> =
         view.observed.workloads.keys().filter(|id| is_cut_off(**id)).map(|id| view.name(*id)).collect();
     let named = silent.iter().take(NAMED_MAX).cloned().collect::<Vec<_>>().join(", ");

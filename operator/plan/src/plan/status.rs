@@ -8,8 +8,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use ringmaster_ring::{Generation, Member, MemberId, Ring, ShardId, VoterId};
 
 use super::draft::{Blocker, Draft};
-use super::place::Standing;
-use super::remembered::Remembered;
+use super::place::Separation;
+use super::remembered::LastStatus;
 use super::replace::rounded;
 use super::view::{NO_RING, NOT_FORMED, NOT_SERVING, View, replaced_by};
 use super::{backups, differences, disks, following, health, loss, place, reasons, recovery, shards};
@@ -41,7 +41,7 @@ pub(super) fn report(view: &View<'_>, draft: &Draft) -> CacheClusterStatus {
     let mut conditions = conditions(view, draft, fewest, serving);
     let problems = draft.blockers.iter().chain(&draft.warnings);
     conditions.extend(health::of_cluster(&view.observed.cluster, &conditions, problems, view.now));
-    let (state, message) = in_short(&conditions);
+    let (state, message) = summarize(&conditions);
     CacheClusterStatus {
         observed_generation: spec.observed_generation,
         state,
@@ -55,14 +55,14 @@ pub(super) fn report(view: &View<'_>, draft: &Draft) -> CacheClusterStatus {
         feature_level: generation.and_then(|generation| feature_level(view, generation)),
         copies: CopyCount {
             wanted: i32::from(spec.copies),
-            fewest: small(fewest),
+            fewest: saturating_i32(fewest),
             summary: format!("{fewest}/{}", spec.copies),
         },
         shards: ShardCount {
             wanted: i32::from(spec.shards),
-            serving: small(serving),
+            serving: saturating_i32(serving),
             summary: format!("{serving}/{}", spec.shards),
-            selector: view.ring.map(|ring| one_pod_a_shard(view, ring)).unwrap_or_default(),
+            selector: view.ring.map(|ring| primaries_selector(view, ring)).unwrap_or_default(),
         },
         moves: view.ring.map(|ring| moves::report(view, ring)).unwrap_or_default(),
         stalls: draft.stalls.clone(),
@@ -77,15 +77,15 @@ pub(super) fn report(view: &View<'_>, draft: &Draft) -> CacheClusterStatus {
 /// The ring epoch to record. The survivors of a lost majority may have an outdated ring, so their epoch is never the
 /// first one recorded.
 fn newest_ring(view: &View<'_>, generation: Generation) -> Option<i64> {
-    let known = view.remembered.newest_ring(generation);
-    let ring = view.ring.filter(|ring| known.is_some() || !view.hears_no_majority(ring));
+    let known = view.last_status.newest_ring(generation);
+    let ring = view.ring.filter(|ring| known.is_some() || !view.is_majority_silent(ring));
     known.max(ring.map(|ring| ring.epoch)).and_then(|epoch| i64::try_from(epoch.0).ok())
 }
 
 /// The feature level to record. It never decreases, whatever responds at a member's address, because the operator uses
 /// it to decide whether the ring's token may be sent in plaintext.
 fn feature_level(view: &View<'_>, generation: Generation) -> Option<i64> {
-    let level = view.remembered.feature_level(generation).max(view.ring.map(|ring| ring.feature_level));
+    let level = view.last_status.feature_level(generation).max(view.ring.map(|ring| ring.feature_level));
     level.map(|level| level.0.into())
 }
 
@@ -97,7 +97,7 @@ fn most_memory(view: &View<'_>, ring: &Ring) -> Option<Bytes> {
     let kinds: BTreeMap<&str, MemberId> = in_sync.map(|(id, member)| (member.template.as_str(), *id)).collect();
     let of_kind = |(template, id): (&str, MemberId)| match template == view.spec.template.0 {
         true => Some(view.spec.memory_max),
-        false => view.made_from(id, template).map(|spec| spec.memory_max),
+        false => view.member_spec(id, template).map(|spec| spec.memory_max),
     };
     kinds.into_iter().map(of_kind).collect::<Option<Vec<Bytes>>>()?.into_iter().max()
 }
@@ -108,14 +108,14 @@ fn fewest_copies(view: &View<'_>, ring: &Ring) -> usize {
 
 /// Selects the pods of the primaries. An autoscaler multiplies by the number of pods that it finds, so it must find
 /// only one per shard.
-fn one_pod_a_shard(view: &View<'_>, ring: &Ring) -> String {
+fn primaries_selector(view: &View<'_>, ring: &Ring) -> String {
     let primaries: Vec<String> = shards::with_slots(ring).map(|(_, shard)| shard.primary.member.to_string()).collect();
     let (cluster, member) = (names::LABEL_CLUSTER, names::LABEL_MEMBER);
     format!("{cluster}={},{member} in ({})", view.spec.uid, primaries.join(","))
 }
 
 /// The reason and message of the most important condition.
-fn in_short(conditions: &[Condition]) -> (String, String) {
+fn summarize(conditions: &[Condition]) -> (String, String) {
     let has = |kind: &str, status: &str| conditions.iter().find(|c| c.type_ == kind && c.status == status);
     let first = has("Degraded", "True")
         .or_else(|| has("Ready", "False").filter(|ready| ready.reason != NOT_FORMED))
@@ -125,21 +125,21 @@ fn in_short(conditions: &[Condition]) -> (String, String) {
 }
 
 /// The status of a resource with an invalid spec.
-pub(super) fn refusal(cluster: &CacheCluster, problems: &[SpecProblem], now: Timestamp) -> CacheClusterStatus {
+pub(super) fn invalid_spec(cluster: &CacheCluster, problems: &[SpecProblem], now: Timestamp) -> CacheClusterStatus {
     let message: Vec<String> = problems.iter().map(ToString::to_string).collect();
-    standstill(cluster, "InvalidSpec", message.join("; "), now)
+    blocked_status(cluster, "InvalidSpec", message.join("; "), now)
 }
 
 /// The status of a cluster that the operator cannot act on. `reason` is one CamelCase word. The rest of the previous
 /// status is kept.
 #[must_use]
-pub fn standstill(cluster: &CacheCluster, reason: &str, message: String, now: Timestamp) -> CacheClusterStatus {
+pub fn blocked_status(cluster: &CacheCluster, reason: &str, message: String, now: Timestamp) -> CacheClusterStatus {
     let mut status = cluster.status.clone().unwrap_or_default();
     let generation = cluster.metadata.generation.unwrap_or_default();
     status.observed_generation = generation;
-    let verdict = ConditionDraft { holds: false, reason: reason.to_owned(), message };
-    let remembered = Remembered::new(cluster, false, now);
-    let progressing = verdict.condition("Progressing", generation, remembered, now);
+    let verdict = ConditionDraft { is_true: false, reason: reason.to_owned(), message };
+    let last_status = LastStatus::new(cluster, false, now);
+    let progressing = verdict.condition("Progressing", generation, last_status, now);
     (status.state, status.message) = (progressing.reason.clone(), progressing.message.clone());
     status
         .conditions
@@ -149,7 +149,7 @@ pub fn standstill(cluster: &CacheCluster, reason: &str, message: String, now: Ti
     status
 }
 
-fn of_replacement(view: &View<'_>, replacing: &super::draft::Replacing) -> ReplacementReport {
+fn of_replacement(view: &View<'_>, replacing: &super::draft::Replacement) -> ReplacementReport {
     ReplacementReport {
         member: view.name(replacing.member),
         spare: replacing.spare.map(|spare| view.name(spare)).unwrap_or_default(),
@@ -201,13 +201,13 @@ fn of_member(view: &View<'_>, draft: &Draft, ring: &Ring, id: MemberId, member: 
 /// The template hash with which the member's spare failed. It is kept until the member is retired or up to date.
 fn failed_template(view: &View<'_>, draft: &Draft, id: MemberId, member: &Member) -> String {
     let is_settled = !member.is_active() || !view.is_outdated(member);
-    let failed = draft.failed_templates.get(&id).map(String::as_str).or_else(|| view.remembered.failed_template(id));
+    let failed = draft.failed_templates.get(&id).map(String::as_str).or_else(|| view.last_status.failed_template(id));
     failed.filter(|_| !is_settled).unwrap_or_default().to_owned()
 }
 
 /// The node on which the member's spare was lost. It is kept until the member is retired.
 fn spare_lost_on(view: &View<'_>, draft: &Draft, id: MemberId, member: &Member) -> String {
-    let node = draft.lost_spares.get(&id).map(String::as_str).or_else(|| view.remembered.spare_lost_on(id));
+    let node = draft.lost_spares.get(&id).map(String::as_str).or_else(|| view.last_status.spare_lost_on(id));
     node.filter(|_| member.is_active()).unwrap_or_default().to_owned()
 }
 
@@ -218,8 +218,8 @@ fn silent_since(view: &View<'_>, id: MemberId) -> Option<Time> {
 /// When the search for a better node failed. It is kept while the member is still badly placed, so that the search is
 /// not retried immediately.
 fn placement_tried(view: &View<'_>, draft: &Draft, ring: &Ring, id: MemberId, member: &Member) -> Option<Time> {
-    let is_new = draft.sought_in_vain.contains(&id) && !reasons::was_sought_lately(view, id);
-    match view.remembered.placement_tried(id) {
+    let is_new = draft.placement_failed.contains(&id) && !reasons::has_placement_failed(view, id);
+    match view.last_status.placement_tried(id) {
         _ if is_new => Some(whole_seconds(view.now)),
         Some(tried) if member.is_active() && is_unsettled(view, ring, id, member) => Some(whole_seconds(tried)),
         Some(_) | None => None,
@@ -235,7 +235,7 @@ fn is_unsettled(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member) -> 
 }
 
 fn of_founder(view: &View<'_>, id: MemberId, shard: Option<ringmaster_ring::ShardId>) -> MemberReport {
-    let knows_no_ring = view.knows_no_ring(id);
+    let knows_no_ring = view.has_no_ring(id);
     MemberReport {
         name: view.name(id),
         shard: shard.map(|shard| i32::from(shard.0)),
@@ -259,43 +259,43 @@ fn of_founder(view: &View<'_>, id: MemberId, shard: Option<ringmaster_ring::Shar
 /// Describes what is wrong with a member's placement, for example that it shares its node with an older copy of its
 /// shard, or its zone although there are enough zones.
 fn misplaced(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member) -> String {
-    let standing = place::among_older(view, ring, id, member).filter(|_| member.is_active());
+    let separation = place::separation_from_older(view, ring, id, member).filter(|_| member.is_active());
     let nodes = view.observed.nodes.iter().filter(|(name, node)| node.admits(name, &view.spec.placement));
     let zones: BTreeSet<&str> = nodes.map(|(_, node)| node.zone(&view.spec.placement)).collect();
-    match standing {
-        _ if member.is_active() && place::crowds_votes(view, ring, id) => {
+    match separation {
+        _ if member.is_active() && place::must_spread_votes(view, ring, id) => {
             "runs on a node whose loss would cost the ring its majority"
         }
-        Some(Standing::SharesNode) => "shares its node with another copy of its shard",
-        Some(Standing::SharesZone) if zones.len() >= usize::from(view.spec.copies) => {
+        Some(Separation::SharesNode) => "shares its node with another copy of its shard",
+        Some(Separation::SharesZone) if zones.len() >= usize::from(view.spec.copies) => {
             "shares its zone with another copy of its shard"
         }
-        Some(Standing::SharesZone | Standing::Apart) | None => "",
+        Some(Separation::SharesZone | Separation::Apart) | None => "",
     }
     .to_owned()
 }
 
 struct ConditionDraft {
-    holds: bool,
+    is_true: bool,
     reason: String,
     message: String,
 }
 
 impl ConditionDraft {
-    fn new(holds: bool, reason: &str, message: impl Into<String>) -> Self {
-        Self { holds, reason: reason.to_owned(), message: message.into() }
+    fn new(is_true: bool, reason: &str, message: impl Into<String>) -> Self {
+        Self { is_true, reason: reason.to_owned(), message: message.into() }
     }
 
     /// Converts the draft to a condition. The transition time is kept while the condition's status is unchanged.
-    fn condition(self, kind: &str, generation: i64, remembered: Remembered<'_>, now: Timestamp) -> Condition {
-        let status = if self.holds { "True" } else { "False" };
+    fn condition(self, kind: &str, generation: i64, last_status: LastStatus<'_>, now: Timestamp) -> Condition {
+        let status = if self.is_true { "True" } else { "False" };
         Condition {
             type_: kind.to_owned(),
             status: status.to_owned(),
             reason: self.reason,
             message: truncate(self.message),
             observed_generation: Some(generation),
-            last_transition_time: whole_seconds(remembered.condition_since(kind, status).unwrap_or(now)),
+            last_transition_time: whole_seconds(last_status.condition_since(kind, status).unwrap_or(now)),
         }
     }
 }
@@ -316,16 +316,16 @@ fn conditions(view: &View<'_>, draft: &Draft, fewest: usize, serving: usize) -> 
     let generation = view.spec.observed_generation;
     let degraded = degraded(view, draft);
     let mut progressing = progressing(view, draft);
-    if progressing.reason == SETTLED && degraded.holds {
+    if progressing.reason == SETTLED && degraded.is_true {
         progressing.message =
             progressing.message.replace(ALL_IS_WELL, "the operator has nothing to do: see the Degraded condition");
     }
     let mut data_lost = data_lost(view, draft);
-    if data_lost.holds {
+    if data_lost.is_true {
         data_lost.message = super::oom::with_cause(view, &data_lost.reason, data_lost.message);
     }
     let ready = ready(view, serving);
-    let unready = (!ready.holds).then(|| Blocker { reason: ready.reason.clone(), message: ready.message.clone() });
+    let unready = (!ready.is_true).then(|| Blocker { reason: ready.reason.clone(), message: ready.message.clone() });
     let verdicts = [
         ("Ready", ready),
         ("Progressing", progressing),
@@ -338,25 +338,25 @@ fn conditions(view: &View<'_>, draft: &Draft, fewest: usize, serving: usize) -> 
         Blocker { reason, message }
     };
     let optional = [
-        (disks::PERSISTENT, disks::verdict(view, without_ring)),
-        (backups::RESTORED, backups::verdict(view)),
-        (following::CAUGHT_UP, following::verdict(view, unready)),
+        (disks::PERSISTENT, disks::condition(view, without_ring)),
+        (backups::RESTORED, backups::condition(view)),
+        (following::CAUGHT_UP, following::condition(view, unready)),
         (differences::COPIES_DIFFER, differences::condition(view)),
     ];
     let optional = optional.into_iter().filter_map(|(kind, verdict)| {
-        verdict.map(|(holds, Blocker { reason, message })| (kind, ConditionDraft { holds, reason, message }))
+        verdict.map(|(is_true, Blocker { reason, message })| (kind, ConditionDraft { is_true, reason, message }))
     });
     verdicts
         .into_iter()
         .chain(optional)
-        .map(|(kind, verdict)| verdict.condition(kind, generation, view.remembered, view.now))
+        .map(|(kind, verdict)| verdict.condition(kind, generation, view.last_status, view.now))
         .collect()
 }
 
 /// The condition while no ring is visible. If one was seen before, it is formed and its members are unreachable, which
 /// is a different problem.
 fn no_ring(view: &View<'_>) -> ConditionDraft {
-    match view.remembered.ring_was_known() {
+    match view.last_status.ring_was_known() {
         true => ConditionDraft::new(false, "RingUnknown", "no member that has the ring responds"),
         false => ConditionDraft::new(false, NOT_FORMED, "the ring is not formed yet"),
     }
@@ -385,7 +385,7 @@ fn ready(view: &View<'_>, serving: usize) -> ConditionDraft {
             "NoPodReady",
             "all shards are available, but clients cannot connect until a pod is ready",
         ),
-        true if super::addresses::are_awaited(view, ring) => ConditionDraft::new(
+        true if super::addresses::are_pending(view, ring) => ConditionDraft::new(
             false,
             "NoAddressesYet",
             "all shards are available, but their stable addresses are not advertised yet",
@@ -426,8 +426,8 @@ fn progressing(view: &View<'_>, draft: &Draft) -> ConditionDraft {
         let message = format!("{resized}replacing {}; waiting for {waiting_for}", counted(count, "member"));
         return ConditionDraft::new(true, "Replacing", message);
     }
-    match draft.doing.first() {
-        Some(doing) => ConditionDraft::new(true, "Working", format!("{resized}{doing}")),
+    match draft.activities.first() {
+        Some(activity) => ConditionDraft::new(true, "Working", format!("{resized}{activity}")),
         None if let Some(first) = draft.postponed.first() => ConditionDraft::new(
             false,
             POSTPONED,
@@ -451,12 +451,12 @@ pub const ROLL_ABORTED: &str = "RollAborted";
 const PAUSED: &str = "Paused";
 const POSTPONED: &str = "WaitingForWindow";
 /// The `Progressing` reasons that do not indicate a problem.
-pub const RESTING: [&str; 3] = [SETTLED, PAUSED, POSTPONED];
+pub const IDLE_REASONS: [&str; 3] = [SETTLED, PAUSED, POSTPONED];
 
 const WITHOUT_QUORUM: &str = "RingWithoutQuorum";
 
 fn awaits_quorum(view: &View<'_>, ring: &Ring) -> bool {
-    view.lacks_quorum(ring) && !loss::has_nothing_left(view, ring)
+    view.lacks_quorum(ring) && !loss::is_total_loss(view, ring)
 }
 
 /// The message for a ring without a quorum. It advises waiting for the voters or, if Kubernetes has lost them too,
@@ -466,10 +466,10 @@ fn without_quorum(view: &View<'_>, ring: &Ring) -> String {
     let message = format!(
         "the ring has no quorum, with {silent} of {all} voters not responding: the operator cannot change anything until they are back"
     );
-    if !view.lost_its_quorum(ring) {
+    if !view.has_lost_quorum(ring) {
         return message;
     }
-    format!("{message}. If they are permanently lost, {}", recovery::way_to_recover(view))
+    format!("{message}. If they are permanently lost, {}", recovery::recover_hint(view))
 }
 
 fn redundant(view: &View<'_>, fewest: usize) -> ConditionDraft {
@@ -493,7 +493,7 @@ fn redundant(view: &View<'_>, fewest: usize) -> ConditionDraft {
 }
 
 /// How long a spare may be unreachable before the status reports it.
-const SPARE_MISSED_S: i64 = 10;
+const SPARE_ABSENT_TIMEOUT_S: i64 = 10;
 
 fn degraded(view: &View<'_>, draft: &Draft) -> ConditionDraft {
     let mut problems: Vec<(&str, String)> = Vec::new();
@@ -515,7 +515,7 @@ fn degraded(view: &View<'_>, draft: &Draft) -> ConditionDraft {
         let crowded = ring.members.iter().filter(|(id, member)| {
             view.observed.nodes.len() > 1
                 && member.is_active()
-                && place::among_older(view, ring, **id, member) == Some(Standing::SharesNode)
+                && place::separation_from_older(view, ring, **id, member) == Some(Separation::SharesNode)
         });
         for (id, _) in crowded {
             let message = format!(
@@ -526,7 +526,9 @@ fn degraded(view: &View<'_>, draft: &Draft) -> ConditionDraft {
         }
         // A spare may join the ring before Kubernetes has published its pod's address.
         let is_missed = |id: MemberId, member: &Member| match member.replaces {
-            Some(_) => view.absent_since(ring, id).is_some_and(|since| view.seconds_since(since) >= SPARE_MISSED_S),
+            Some(_) => {
+                view.absent_since(ring, id).is_some_and(|since| view.seconds_since(since) >= SPARE_ABSENT_TIMEOUT_S)
+            }
             None => view.is_absent(ring, id),
         };
         for (id, _) in ring.members.iter().filter(|(id, member)| is_missed(**id, member)) {
@@ -543,7 +545,7 @@ fn degraded(view: &View<'_>, draft: &Draft) -> ConditionDraft {
     for problem in draft.blockers.iter().chain(&draft.warnings) {
         problems.push((problem.reason.as_str(), problem.message.clone()));
     }
-    if let Some(ring) = view.ring.filter(|ring| view.hears_no_majority(ring) && !view.lacks_quorum(ring)) {
+    if let Some(ring) = view.ring.filter(|ring| view.is_majority_silent(ring) && !view.lacks_quorum(ring)) {
         let (silent, all) = (view.silent_voters(ring).len(), ring.voters.len());
         let message = format!(
             "{silent} of {all} voters do not respond: if they are down, the ring has no quorum, and the shards that still serve stop when their leases expire"
@@ -568,7 +570,7 @@ fn data_lost(view: &View<'_>, draft: &Draft) -> ConditionDraft {
             return ConditionDraft::new(true, RING_LOST, "all members were lost");
         }
         // The ring is unreachable, so keep reporting any earlier loss.
-        return match view.remembered.data_loss() {
+        return match view.last_status.data_loss() {
             Some(lost) => ConditionDraft::new(true, &lost.reason, lost.message.as_str()),
             None => ConditionDraft::new(false, "NothingLost", "no loss of acknowledged writes is known"),
         };
@@ -576,7 +578,7 @@ fn data_lost(view: &View<'_>, draft: &Draft) -> ConditionDraft {
     // A ring that is newer than the identity Secret is in the middle of a recovery.
     let identity = view.observed.identity.as_ref();
     let is_recovered = identity.is_some_and(|it| it.generation < ring.generation || !it.recovered.is_empty());
-    let was_lost = view.remembered.data_loss().filter(|former| is_recovered && former.reason == RING_LOST);
+    let was_lost = view.last_status.data_loss().filter(|former| is_recovered && former.reason == RING_LOST);
     if let Some(former) = was_lost {
         return ConditionDraft::new(true, RING_LOST, former.message.as_str());
     }
@@ -585,8 +587,9 @@ fn data_lost(view: &View<'_>, draft: &Draft) -> ConditionDraft {
             format!("the ring is at generation {}: all members of the previous generation were lost", ring.generation);
         return ConditionDraft::new(true, RING_LOST, message);
     }
-    let untold = shards::with_slots(ring).map(|(id, _)| id).filter(|id| loss::has_no_copy(view, ring, *id));
-    let now: BTreeSet<ShardId> = loss::lost_shards(ring).chain(untold.filter(|_| view.lacks_quorum(ring))).collect();
+    let unrecorded = shards::with_slots(ring).map(|(id, _)| id).filter(|id| loss::has_no_copy(view, ring, *id));
+    let now: BTreeSet<ShardId> =
+        loss::lost_shards(ring).chain(unrecorded.filter(|_| view.lacks_quorum(ring))).collect();
     let times = ring.shards.iter().map(|(id, shard)| (id, shard.losses + u32::from(now.contains(id))));
     let lost: Vec<String> = times
         .filter(|(_, times)| *times > 0)
@@ -611,6 +614,6 @@ pub fn is_same_loss(known: &Condition, reason: &str, message: &str) -> bool {
     known.reason == reason && numbers(&known.message).eq(numbers(message))
 }
 
-fn small(count: usize) -> i32 {
+fn saturating_i32(count: usize) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
 }

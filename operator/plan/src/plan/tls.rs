@@ -12,14 +12,14 @@ use crate::crd::{CacheCluster, CacheClusterSpec, Tls, TlsMode};
 use crate::observed::Observed;
 
 /// A member's DNS record appears at about the time its pod is ready, and CoreDNS caches an earlier NXDOMAIN for 30 s.
-const NAME_FOUND_AFTER_S: i64 = 35;
+const DNS_PROPAGATION_S: i64 = 35;
 
 /// The resource with its effective TLS settings. TLS that was removed from the spec stays on until no client uses it.
 /// Once members are being created without a certificate, the removal continues even if new TLS clients connect.
-pub(super) fn in_force(observed: &Observed) -> Cow<'_, CacheCluster> {
+pub(super) fn effective_cluster(observed: &Observed) -> Cow<'_, CacheCluster> {
     let instead = observed.ring.as_ref().and_then(|ring| match &observed.cluster.spec.tls {
         Some(wanted) => deferred(observed, ring, wanted),
-        None => kept(observed, ring),
+        None => retained(observed, ring),
     });
     match instead {
         Some(tls) => {
@@ -31,7 +31,7 @@ pub(super) fn in_force(observed: &Observed) -> Cow<'_, CacheCluster> {
     }
 }
 
-fn kept(observed: &Observed, ring: &Ring) -> Option<Tls> {
+fn retained(observed: &Observed, ring: &Ring) -> Option<Tls> {
     let is_needed = ring.settings.tls != TlsUse::Off && (may_be_used(observed) || some_require_certificates(observed));
     let mut tls = is_needed.then(|| of_members(observed).next())??;
     tls.mode = TlsMode::Optional;
@@ -74,10 +74,10 @@ fn of_members(observed: &Observed) -> impl Iterator<Item = Tls> {
 
 /// The TLS mode that the ring may have now. It stays off until every member has a certificate, because all members are
 /// advertised to clients.
-pub(super) fn allowed(view: &View<'_>, ring: &Ring, wanted: TlsUse) -> TlsUse {
+pub(super) fn allowed_mode(view: &View<'_>, ring: &Ring, wanted: TlsUse) -> TlsUse {
     let offers = |id: &MemberId, member: &Member| match view.is_outdated(member) {
         false => true,
-        true => view.made_from(*id, &member.template).is_some_and(|spec| spec.tls.is_some()),
+        true => view.member_spec(*id, &member.template).is_some_and(|spec| spec.tls.is_some()),
     };
     let mut active = ring.members.iter().filter(|(_, member)| member.is_active());
     // A retired member without a certificate still forwards the requests of its clients, and does so without TLS.
@@ -100,19 +100,19 @@ pub(super) fn is_unusable(view: &View<'_>) -> bool {
 
 /// Whether TLS clients may fail to resolve a member's hostname, because they may have queried it before the DNS record
 /// existed.
-pub(super) fn is_name_in_doubt(view: &View<'_>, member: MemberId) -> bool {
-    let are_names_told = view.spec.cluster_mode && view.ring.is_some_and(|ring| ring.settings.tls != TlsUse::Off);
+pub(super) fn is_dns_pending(view: &View<'_>, member: MemberId) -> bool {
+    let advertises_names = view.spec.cluster_mode && view.ring.is_some_and(|ring| ring.settings.tls != TlsUse::Off);
     let ready_since = view.pod(member).and_then(|pod| pod.ready_since);
-    are_names_told
-        && !view.observed.surroundings.is_one_machine
-        && ready_since.is_none_or(|since| view.seconds_since(since) < NAME_FOUND_AFTER_S)
+    advertises_names
+        && !view.observed.environment.is_one_machine
+        && ready_since.is_none_or(|since| view.seconds_since(since) < DNS_PROPAGATION_S)
 }
 
 /// Reports why a change of the TLS settings is not applied yet.
-pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
+pub(super) fn report(view: &View<'_>, draft: &mut Draft) {
     let wanted = &view.observed.cluster.spec.tls;
     if let Some(ring) = view.ring.filter(|_| wanted.is_some() && *wanted != view.spec.tls) {
-        users::say_that_it_waits(ring, Feature::ClientCertificates, "tls.clientCertificates", draft);
+        users::report_missing_feature(ring, Feature::ClientCertificates, "tls.clientCertificates", draft);
     }
     if view.spec.tls.is_some() && wanted.is_none() && may_be_used(view.observed) {
         let connections: u64 = view.observed.statuses.values().map(|status| status.clients_over_tls).sum();

@@ -21,7 +21,7 @@ type Passwords = BTreeMap<String, Result<PasswordDigests, PasswordProblem>>;
 /// The spec with its effective password. When `default` moves from `auth.passwordSecret` to `auth.users`, new members
 /// keep the password file until the ring has the user, because with neither they would require no password. They also
 /// keep the file while the ring has buckets.
-pub(super) fn in_force(observed: &Observed, spec: Spec) -> Spec {
+pub(super) fn effective_spec(observed: &Observed, spec: Spec) -> Spec {
     let has_default = |ring: &Ring| of_resource(ring, DEFAULT).is_some();
     let is_needed = !spec.users.is_empty() || observed.ring.as_ref().is_some_and(|ring| !ring.buckets.is_empty());
     if !is_needed || spec.password.is_some() || observed.ring.as_ref().is_some_and(has_default) {
@@ -54,7 +54,7 @@ fn is_kept_for_buckets(view: &View<'_>, ring: &Ring) -> bool {
 }
 
 /// Reports if buckets prevent the removal of the password of `default`.
-pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
+pub(super) fn report(view: &View<'_>, draft: &mut Draft) {
     if view.ring.is_some_and(|ring| is_kept_for_buckets(view, ring)) {
         draft.block(
             "BucketsNeedPassword",
@@ -63,8 +63,8 @@ pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
     }
 }
 
-pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
-    let Some(passwords) = &view.observed.surroundings.passwords_of_users else { return };
+pub(super) fn reconcile(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
+    let Some(passwords) = &view.observed.environment.user_passwords else { return };
     for User { name, password_secret, .. } in &view.spec.users {
         if ring.buckets.buckets.contains_key(name) {
             draft.warn(
@@ -72,22 +72,22 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
                 format!("the user {name} is ignored because a bucket has the same name: rename the user"),
             );
         }
-        if let (Some(wanted), Some(Err(problem))) = (password_secret, of(name, passwords)) {
-            let missing = what_is_missing(&problem, wanted, &view.spec.namespace, "auth.users");
+        if let (Some(wanted), Some(Err(problem))) = (password_secret, passwords_of(name, passwords)) {
+            let missing = describe_problem(&problem, wanted, &view.spec.namespace, "auth.users");
             draft.warn("PasswordMissing", format!("the password of the user {name} cannot be updated: {missing}"));
         }
     }
     if !ring.has(Feature::SharedUsers) {
         if !view.spec.users.is_empty() {
-            say_that_it_waits(ring, Feature::SharedUsers, "auth.users", draft);
+            report_missing_feature(ring, Feature::SharedUsers, "auth.users", draft);
         }
         return;
     }
-    if !view.observed.surroundings.makes_sense("spec.auth") {
+    if !view.observed.environment.is_valid("spec.auth") {
         return;
     }
     let (if_version, author, deleted) = (ring.users.version, Author::Resource, BTreeSet::new());
-    let change = UsersChange { if_version, author, users: wanted(view, ring, passwords), deleted };
+    let change = UsersChange { if_version, author, users: desired_users(view, ring, passwords), deleted };
     if !ring.users.is_unchanged_by(&change) {
         let why = format!("Updating the users of {} from its spec and its Secrets.", view.spec.name);
         draft.step(super::Step::Propose(Command::Users(change)), why);
@@ -95,11 +95,11 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
 }
 
 /// Reports that a field of the spec is not applied yet, because the ring does not have the required feature.
-pub(super) fn say_that_it_waits(ring: &Ring, feature: Feature, field: &str, draft: &mut Draft) {
+pub(super) fn report_missing_feature(ring: &Ring, feature: Feature, field: &str, draft: &mut Draft) {
     let knows = |level| level >= feature.level();
     let mut members = ring.members.values().filter(|member| member.is_active());
     if members.all(|member| member.present.as_ref().is_some_and(|present| knows(present.feature_level))) {
-        return draft.doing.push(format!("waiting for the ring to accept {field}"));
+        return draft.activities.push(format!("waiting for the ring to accept {field}"));
     }
     let why =
         format!("{field} is not applied yet because some members are too old: set spec.image to the current version");
@@ -107,7 +107,7 @@ pub(super) fn say_that_it_waits(ring: &Ring, feature: Feature, field: &str, draf
 }
 
 /// A user's passwords. `None` if the Secret could not be read.
-fn of(name: &str, passwords: &Passwords) -> Option<Result<PasswordDigests, PasswordProblem>> {
+fn passwords_of(name: &str, passwords: &Passwords) -> Option<Result<PasswordDigests, PasswordProblem>> {
     match passwords.get(name)? {
         Ok(digests) if digests.count() > PASSWORDS_MAX => Some(Err(PasswordProblem::TooMany)),
         found => Some(found.clone()),
@@ -115,13 +115,13 @@ fn of(name: &str, passwords: &Passwords) -> Option<Result<PasswordDigests, Passw
 }
 
 /// The users with which a ring is formed.
-pub(super) fn first(view: &View<'_>) -> BTreeMap<String, UserRules> {
-    let surroundings = &view.observed.surroundings;
+pub(super) fn initial(view: &View<'_>) -> BTreeMap<String, UserRules> {
+    let surroundings = &view.observed.environment;
     let unread = Passwords::new();
-    let passwords = surroundings.passwords_of_users.as_ref().unwrap_or(&unread);
+    let passwords = surroundings.user_passwords.as_ref().unwrap_or(&unread);
     let rules = view.spec.users.iter().filter_map(|user| {
-        let rules = rules_of(user, passwords).filter(|_| surroundings.makes_sense("spec.auth"));
-        let rules = rules.or_else(|| shut_out(user).filter(|_| view.spec.password.is_none()))?;
+        let rules = rules_of(user, passwords).filter(|_| surroundings.is_valid("spec.auth"));
+        let rules = rules.or_else(|| disabled_rules(user).filter(|_| view.spec.password.is_none()))?;
         Some((user.name.clone(), rules))
     });
     rules.collect()
@@ -131,7 +131,7 @@ pub(super) fn first(view: &View<'_>) -> BTreeMap<String, UserRules> {
 fn rules_of(User { name, rules, password_secret }: &User, passwords: &Passwords) -> Option<UserRules> {
     let digests: String = match password_secret {
         None => String::new(),
-        Some(_) => of(name, passwords)?.ok()?.iter().map(|digest| format!(" #{digest}")).collect(),
+        Some(_) => passwords_of(name, passwords)?.ok()?.iter().map(|digest| format!(" #{digest}")).collect(),
     };
     // The passwords come last, so that no rule can reset them.
     Some(UserRules(format!("on {rules}{digests}")))
@@ -139,24 +139,24 @@ fn rules_of(User { name, rules, password_secret }: &User, passwords: &Passwords)
 
 /// Rules that disable a user whose passwords are unknown. Only `default` needs them, because no other user can log in
 /// unless the ring lists it.
-fn shut_out(user: &User) -> Option<UserRules> {
+fn disabled_rules(user: &User) -> Option<UserRules> {
     (user.name == DEFAULT).then(|| UserRules("off".to_owned()))
 }
 
-fn wanted(view: &View<'_>, ring: &Ring, passwords: &Passwords) -> BTreeMap<String, UserRules> {
+fn desired_users(view: &View<'_>, ring: &Ring, passwords: &Passwords) -> BTreeMap<String, UserRules> {
     // A new cluster has no clients yet that disabling `default` could lock out.
     let is_new = view.spec.observed_generation <= 1;
     let rules = view.spec.users.iter().filter_map(|user| {
         // Keep the previous rules, so that a deleted, late or misspelled Secret locks no client out.
         let former = || of_resource(ring, &user.name).map(|user| user.rules.clone());
-        let rules = rules_of(user, passwords).or_else(former).or_else(|| shut_out(user).filter(|_| is_new))?;
+        let rules = rules_of(user, passwords).or_else(former).or_else(|| disabled_rules(user).filter(|_| is_new))?;
         Some((user.name.clone(), rules))
     });
     // Skip users that have a bucket's name, or the ring would reject the whole change.
     let mut wanted: BTreeMap<_, _> = rules.filter(|(name, _)| !ring.buckets.buckets.contains_key(name)).collect();
     // A member that was created without the `auth.passwordSecret` file would require no password at all, so the ring
     // keeps `default` until such members are gone. Retired members count, because they still accept clients.
-    let may_run = |id: MemberId| view.status(id).is_some() || view.pod(id).is_some() && !view.stands_on_lost_node(id);
+    let may_run = |id: MemberId| view.status(id).is_some() || view.pod(id).is_some() && !view.is_on_lost_node(id);
     let lacks_file =
         |(id, member): (&MemberId, &Member)| view.is_outdated(member) && (member.is_active() || may_run(*id));
     let former = of_resource(ring, DEFAULT).map(|user| (DEFAULT.to_owned(), user.rules.clone()));
@@ -171,7 +171,7 @@ fn wanted(view: &View<'_>, ring: &Ring, passwords: &Passwords) -> BTreeMap<Strin
 
 /// Describes the problem with a password Secret, and how to fix it. `field` is the spec field that references the
 /// Secret.
-pub(super) fn what_is_missing(problem: &PasswordProblem, wanted: &SecretKey, namespace: &str, field: &str) -> String {
+pub(super) fn describe_problem(problem: &PasswordProblem, wanted: &SecretKey, namespace: &str, field: &str) -> String {
     let SecretKey { name, key } = wanted;
     match problem {
         PasswordProblem::SecretMissing => format!(

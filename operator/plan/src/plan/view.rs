@@ -5,10 +5,10 @@ use ringmaster_ring::{
 };
 
 use super::image::{self, Trust};
-use super::remembered::Remembered;
+use super::remembered::LastStatus;
 use super::{disks, shards};
 use crate::crd::OnNoRoom;
-use crate::observed::{Birth, CertificateProblem, Node, Pod, StatefulSet, Workload};
+use crate::observed::{BootstrapRecord, CertificateProblem, Node, Pod, StatefulSet, Workload};
 use crate::{Observed, Spec, Timestamp, names};
 
 /// The `Ready` reason of a cluster that has never had a ring.
@@ -19,7 +19,7 @@ pub(super) const NOT_SERVING: &str = "ShardsNotServing";
 /// The `received` value of a member that responds but has no ring. It is lower than that of any member with a ring.
 pub(super) const NO_RING: i64 = -1;
 /// The `received` value of a member that is loading or writing its data. Any later value counts as progress.
-const AT_DISK: i64 = -2;
+const DISK_BUSY: i64 = -2;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct View<'a> {
@@ -27,20 +27,20 @@ pub(super) struct View<'a> {
     pub(super) spec: &'a Spec,
     /// The ring of this cluster; none before it is formed.
     pub(super) ring: Option<&'a Ring>,
-    pub(super) remembered: Remembered<'a>,
+    pub(super) last_status: LastStatus<'a>,
     pub(super) now: Timestamp,
     /// Whether members may be created from the spec's image.
     pub(super) trust: Trust,
 }
 
 impl<'a> View<'a> {
-    pub(super) fn new(observed: &'a Observed, spec: &'a Spec, remembered: Remembered<'a>, now: Timestamp) -> Self {
+    pub(super) fn new(observed: &'a Observed, spec: &'a Spec, last_status: LastStatus<'a>, now: Timestamp) -> Self {
         // Ignore a ring that belongs to an earlier cluster with the same name, or to a lost generation.
         let ring = observed.ring.as_ref().filter(|ring| {
             let generation = observed.identity.as_ref().map(|identity| identity.generation);
             ring.cluster == spec.uuid && generation.is_none_or(|generation| ring.generation >= generation)
         });
-        let view = Self { observed, spec, ring, remembered, now, trust: Trust::Proven };
+        let view = Self { observed, spec, ring, last_status, now, trust: Trust::Proven };
         Self { trust: ring.map_or(Trust::Proven, |ring| image::trust(&view, ring)), ..view }
     }
 
@@ -52,17 +52,17 @@ impl<'a> View<'a> {
         self.observed.workloads.get(&member)
     }
 
-    pub(super) fn set(&self, member: MemberId) -> Option<&'a StatefulSet> {
+    pub(super) fn stateful_set(&self, member: MemberId) -> Option<&'a StatefulSet> {
         self.workload(member)?.set.as_ref()
     }
 
-    pub(super) fn has_set(&self, member: MemberId) -> bool {
-        self.set(member).is_some()
+    pub(super) fn has_stateful_set(&self, member: MemberId) -> bool {
+        self.stateful_set(member).is_some()
     }
 
     /// Whether a member was deleted to give its room to its spare.
     pub(super) fn has_made_room(&self, member: MemberId) -> bool {
-        self.spec.on_no_room == OnNoRoom::ReplaceInPlace && !self.has_set(member)
+        self.spec.on_no_room == OnNoRoom::ReplaceInPlace && !self.has_stateful_set(member)
     }
 
     pub(super) fn pod(&self, member: MemberId) -> Option<&'a Pod> {
@@ -88,7 +88,7 @@ impl<'a> View<'a> {
     }
 
     /// Whether its pod was scheduled to a node that is not ready or does not exist any more.
-    pub(super) fn stands_on_lost_node(&self, member: MemberId) -> bool {
+    pub(super) fn is_on_lost_node(&self, member: MemberId) -> bool {
         let is_placed = self.pod(member).is_some_and(|pod| pod.node.is_some());
         is_placed && self.node(member).is_none_or(|node| !node.ready)
     }
@@ -97,7 +97,7 @@ impl<'a> View<'a> {
     /// has not started yet is not absent, however long that takes; it is reported through its pod's problem.
     pub(super) fn is_absent(&self, ring: &Ring, id: MemberId) -> bool {
         let Some(member) = ring.members.get(&id) else { return false };
-        let was_there = member.present.is_some() || self.stands_on_lost_node(id);
+        let was_there = member.present.is_some() || self.is_on_lost_node(id);
         // The ring keeps the last copy in sync until its process is proven to be gone.
         let is_there = self.is_in_sync(ring, id) && !self.pod(id).is_some_and(|pod| self.has_never_run(id, pod));
         member.is_active() && was_there && !is_there && self.status(id).is_none()
@@ -109,7 +109,7 @@ impl<'a> View<'a> {
 
     /// The problem with the members' TLS certificate, if any.
     pub(super) fn certificate_problem(&self) -> Option<&'a CertificateProblem> {
-        self.observed.surroundings.certificate.as_ref().filter(|_| self.spec.tls.is_some())
+        self.observed.environment.certificate.as_ref().filter(|_| self.spec.tls.is_some())
     }
 
     pub(super) fn is_outdated(&self, member: &Member) -> bool {
@@ -117,13 +117,13 @@ impl<'a> View<'a> {
     }
 
     /// Whether new members still use this outdated member's template, because the spec's image is not proven.
-    pub(super) fn is_still_made(&self, member: &Member) -> bool {
+    pub(super) fn is_template_in_use(&self, member: &Member) -> bool {
         self.trust != Trust::Proven && self.is_outdated(member) && self.with_recipe(&member.template).is_some()
     }
 
     /// Whether a rolling update must replace this member. After an aborted update it stays.
-    pub(super) fn is_to_roll(&self, member: &Member) -> bool {
-        self.is_outdated(member) && !(self.trust == Trust::Refused && self.is_still_made(member))
+    pub(super) fn needs_rollout(&self, member: &Member) -> bool {
+        self.is_outdated(member) && !(self.trust == Trust::Refused && self.is_template_in_use(member))
     }
 
     /// Whether the ring lists the member's process as in sync, and the process is not proven gone. A witness has no
@@ -145,14 +145,14 @@ impl<'a> View<'a> {
     /// example when it has no quorum. A copy therefore does not count if its process is proven gone, if another process
     /// responds in its place, or if it is unreachable on a lost node.
     pub(super) fn copies_left(&self, ring: &Ring, shard: &Shard) -> impl Iterator<Item = MemberId> {
-        let is_no_more = move |id: MemberId, boot: BootId| {
+        let is_gone = move |id: MemberId, boot: BootId| {
             ring.is_superseded(Holder { member: id, boot })
                 || match self.status(id) {
                     Some(status) => status.presence.boot != boot,
-                    None => self.stands_on_lost_node(id),
+                    None => self.is_on_lost_node(id),
                 }
         };
-        shard.in_sync.iter().filter(move |(id, boot)| !is_no_more(**id, **boot)).map(|(id, _)| *id)
+        shard.in_sync.iter().filter(move |(id, boot)| !is_gone(**id, **boot)).map(|(id, _)| *id)
     }
 
     /// The ring's voters that do not respond with their voter ID.
@@ -168,20 +168,20 @@ impl<'a> View<'a> {
     /// Whether the ring cannot commit changes: at least half of the voters are unreachable, and no shard is serving. If
     /// a shard is serving, either its lease has not expired yet, or only the operator is cut off from the voters.
     pub(super) fn lacks_quorum(&self, ring: &Ring) -> bool {
-        self.hears_no_majority(ring) && !ring.shards.keys().any(|shard| self.is_serving(ring, *shard))
+        self.is_majority_silent(ring) && !ring.shards.keys().any(|shard| self.is_serving(ring, *shard))
     }
 
-    pub(super) fn hears_no_majority(&self, ring: &Ring) -> bool {
+    pub(super) fn is_majority_silent(&self, ring: &Ring) -> bool {
         !ring.voters.is_empty() && self.silent_voters(ring).len() * 2 >= ring.voters.len()
     }
 
     /// Whether at least half of the voters are unreachable and not running according to Kubernetes: their pods are gone
     /// or on lost nodes, or another process responds from a new disk.
-    pub(super) fn lost_its_quorum(&self, ring: &Ring) -> bool {
+    pub(super) fn has_lost_quorum(&self, ring: &Ring) -> bool {
         let is_lost = |voter: &VoterId| {
             ring.member_of_voter(*voter).is_none_or(|(id, _)| {
                 let is_placed = self.pod(id).is_some_and(|pod| pod.node.is_some());
-                !is_placed || self.stands_on_lost_node(id) || self.status(id).is_some()
+                !is_placed || self.is_on_lost_node(id) || self.status(id).is_some()
             })
         };
         self.silent_voters(ring).iter().filter(|voter| is_lost(voter)).count() * 2 >= ring.voters.len()
@@ -189,7 +189,7 @@ impl<'a> View<'a> {
 
     /// The active members of a shard, or the witnesses for `None`, without spares. A spare counts only once the member
     /// that it replaces is retired.
-    pub(super) fn seats<'r>(
+    pub(super) fn regular_members<'r>(
         &self,
         ring: &'r Ring,
         shard: Option<ShardId>,
@@ -200,7 +200,7 @@ impl<'a> View<'a> {
             .map(|(id, m)| (*id, m))
     }
 
-    pub(super) fn wanted_seats(&self, shard: Option<ShardId>) -> usize {
+    pub(super) fn desired_count(&self, shard: Option<ShardId>) -> usize {
         match shard {
             Some(shard) if self.ring.is_some_and(|ring| shards::is_abandoned(self, ring, shard)) => 0,
             Some(_) => usize::from(self.spec.copies),
@@ -216,7 +216,7 @@ impl<'a> View<'a> {
     }
 
     /// Every shard that exists or is being founded, followed by `None` for the witness.
-    pub(super) fn places(&self) -> impl Iterator<Item = Option<ShardId>> + use<> {
+    pub(super) fn groups(&self) -> impl Iterator<Item = Option<ShardId>> + use<> {
         let shards = self.ring.map_or_else(|| self.spec.shard_ids().collect(), shards::all);
         shards.into_iter().map(Some).chain([None])
     }
@@ -229,7 +229,7 @@ impl<'a> View<'a> {
             && match status.role {
                 Role::Primary => status.serves,
                 // A handover completes only when the ring commits it, which needs a majority.
-                Role::Handover => shard.pending_from.is_some() && !self.hears_no_majority(ring),
+                Role::Handover => shard.pending_from.is_some() && !self.is_majority_silent(ring),
                 Role::Replica | Role::Witness | Role::Idle | Role::Retired => false,
             }
     }
@@ -248,7 +248,7 @@ impl<'a> View<'a> {
 
     /// Since when a member has been absent. `None` in the first plan that detects it.
     pub(super) fn absent_since(&self, ring: &Ring, id: MemberId) -> Option<Timestamp> {
-        self.remembered.absent_since(id).filter(|_| self.is_absent(ring, id))
+        self.last_status.absent_since(id).filter(|_| self.is_absent(ring, id))
     }
 
     /// The feature level of a member's process, if it is below the ring's, so that the ring rejects the process.
@@ -264,8 +264,8 @@ impl<'a> View<'a> {
         let (member, status) = (ring.members.get(&id)?, self.status(id)?);
         let ring_epoch = || status.ring_epoch.map_or(0, |epoch| i64::try_from(epoch.0).unwrap_or(i64::MAX));
         if !member.is_active() {
-            let has_heard = matches!(status.role, Role::Retired | Role::Idle);
-            return (!has_heard).then(ring_epoch);
+            let knows_it = matches!(status.role, Role::Retired | Role::Idle);
+            return (!knows_it).then(ring_epoch);
         }
         let Some(shard) = member.shard else {
             let is_led = self.observed.statuses.values().any(|other| other.ring_leader.is_some());
@@ -278,8 +278,8 @@ impl<'a> View<'a> {
             return None;
         }
         let is_sent_to = !self.is_in_sync(ring, id) && self.refused_level(id).is_none() && self.is_serving(ring, shard);
-        if is_sent_to && disks::is_at_work(status) {
-            return Some(AT_DISK);
+        if is_sent_to && disks::is_busy(status) {
+            return Some(DISK_BUSY);
         }
         let synced_mib = status.sync.map_or(0, |sync| sync.bytes_done >> 20);
         is_sent_to.then(|| i64::try_from(status.position.seq.0.saturating_add(synced_mib)).unwrap_or(i64::MAX))
@@ -287,15 +287,15 @@ impl<'a> View<'a> {
 
     /// Since when a member has made no progress. `None` in the first plan that detects it.
     pub(super) fn stalled_since(&self, ring: &Ring, id: MemberId) -> Option<Timestamp> {
-        self.remembered.stalled_since(id, self.received(ring, id)?)
+        self.last_status.stalled_since(id, self.received(ring, id)?)
     }
 
     /// Since when a member has reported that it has no ring. `None` in the first plan that detects it.
     pub(super) fn without_ring_since(&self, id: MemberId) -> Option<Timestamp> {
-        self.remembered.stalled_since(id, NO_RING).filter(|_| self.knows_no_ring(id))
+        self.last_status.stalled_since(id, NO_RING).filter(|_| self.has_no_ring(id))
     }
 
-    pub(super) fn knows_no_ring(&self, id: MemberId) -> bool {
+    pub(super) fn has_no_ring(&self, id: MemberId) -> bool {
         self.status(id).is_some_and(|status| status.ring_epoch.is_none())
     }
 
@@ -306,7 +306,7 @@ impl<'a> View<'a> {
     }
 
     /// Whether the only voter that may form the ring answers.
-    pub(super) fn has_founder(&self, birth: Birth) -> bool {
+    pub(super) fn has_founder(&self, birth: BootstrapRecord) -> bool {
         self.status(birth.founder).is_some_and(|founder| founder.presence.voter == birth.voter)
     }
 
@@ -317,36 +317,37 @@ impl<'a> View<'a> {
 
     /// Whether a member does not answer although its pod runs.
     pub(super) fn is_silent(&self, id: MemberId) -> bool {
-        self.status(id).is_none() && self.pod(id).is_some_and(Pod::runs) && !self.stands_on_lost_node(id)
+        self.status(id).is_none() && self.pod(id).is_some_and(Pod::is_running) && !self.is_on_lost_node(id)
     }
 
     /// Since when a member has not responded. `None` in the first plan that detects it.
     pub(super) fn silent_since(&self, id: MemberId) -> Option<Timestamp> {
-        self.remembered.silent_since(id).filter(|_| self.is_silent(id))
+        self.last_status.silent_since(id).filter(|_| self.is_silent(id))
     }
 
     /// The image that a member was created with, if its StatefulSet records it.
     pub(super) fn image(&self, id: MemberId) -> Option<String> {
-        let template = &self.set(id)?.template;
+        let template = &self.stateful_set(id)?.template;
         match *template == self.spec.template.0 {
             true => Some(self.spec.image.clone()),
-            false => self.made_from(id, template).map(|spec| spec.image),
+            false => self.member_spec(id, template).map(|spec| spec.image),
         }
     }
 
     /// The spec with this template hash, if any member was created from it.
     pub(super) fn spec_of(&self, template: &str) -> Option<Spec> {
-        self.made_from(self.with_recipe(template)?, template)
+        self.member_spec(self.with_recipe(template)?, template)
     }
 
     fn with_recipe(&self, template: &str) -> Option<MemberId> {
-        let has_it = |id: &MemberId| self.set(*id).is_some_and(|set| set.template == template && set.recipe.is_some());
+        let has_it =
+            |id: &MemberId| self.stateful_set(*id).is_some_and(|set| set.template == template && set.recipe.is_some());
         self.observed.workloads.keys().copied().find(has_it)
     }
 
     /// The spec that a member was created from, if it has this template hash.
-    pub(super) fn made_from(&self, id: MemberId, template: &str) -> Option<Spec> {
-        let set = self.set(id).filter(|set| set.template == template)?;
+    pub(super) fn member_spec(&self, id: MemberId, template: &str) -> Option<Spec> {
+        let set = self.stateful_set(id).filter(|set| set.template == template)?;
         Spec::from_recipe(&self.observed.cluster, set.recipe.as_ref()?).filter(|spec| spec.template.0 == template)
     }
 }

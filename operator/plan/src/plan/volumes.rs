@@ -17,7 +17,7 @@ use crate::persistence::VolumePart;
 use crate::{Bytes, Spec};
 
 /// How long provisioning a volume may take before the operator reports a problem.
-const BOUND_WITHIN_S: i64 = 60;
+const BIND_TIMEOUT_S: i64 = 60;
 
 /// A change of one PVC, applied only if it still has this UID.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub enum VolumeChange {
     /// Request this size. The StorageClass may reject the expansion.
     Grow(Bytes),
     /// Set whether the cluster owns the PVC, so that Kubernetes deletes them together.
-    GoWithCluster(bool),
+    SetOwned(bool),
     /// Keep Argo CD from deleting it.
     Protect,
     /// Label a retained PVC as this cluster's.
@@ -41,20 +41,20 @@ pub enum VolumeChange {
     Delete,
 }
 
-pub(super) fn follow(view: &View<'_>, draft: &mut Draft) {
+pub(super) fn reconcile(view: &View<'_>, draft: &mut Draft) {
     for &id in view.observed.volumes.keys() {
         let unneeded = why_unneeded(view, id);
-        for claim in kept(view, id) {
+        for claim in live_pvcs(view, id) {
             match unneeded {
                 Some(why) => {
                     let why = format!("Deleting the PVC {}: {} {why}.", claim.name, view.name(id));
                     step(draft, id, claim, VolumeChange::Delete, why);
                 }
-                None => follow_on_delete(view, id, claim, draft),
+                None => reconcile_metadata(view, id, claim, draft),
             }
         }
         // A StatefulSet recreates a deleted PVC with its original size, which may be too small by now.
-        if view.set(id).is_some_and(|set| set.template == view.spec.template.0) {
+        if view.stateful_set(id).is_some_and(|set| set.template == view.spec.template.0) {
             grow(view, id, draft);
         }
     }
@@ -62,7 +62,7 @@ pub(super) fn follow(view: &View<'_>, draft: &mut Draft) {
 }
 
 /// The PVCs of a member that are not being deleted.
-pub(super) fn kept<'a>(view: &View<'a>, id: MemberId) -> impl Iterator<Item = &'a VolumeClaim> + use<'a> {
+pub(super) fn live_pvcs<'a>(view: &View<'a>, id: MemberId) -> impl Iterator<Item = &'a VolumeClaim> + use<'a> {
     view.observed.volumes.get(&id).into_iter().flatten().filter(|claim| !claim.deleting)
 }
 
@@ -78,14 +78,14 @@ fn step(draft: &mut Draft, member: MemberId, claim: &VolumeClaim, change: Volume
 /// Why a member's volumes are no longer needed, as the end of a message that starts with its name.
 fn why_unneeded(view: &View<'_>, id: MemberId) -> Option<&'static str> {
     // The member's StatefulSet would recreate them.
-    if view.has_set(id) {
+    if view.has_stateful_set(id) {
         return None;
     }
     let identity = view.observed.identity.as_ref().filter(|identity| identity.uuid == view.spec.uuid)?;
     let Some(ring) = view.ring else {
-        let is_unborn = view.observed.birth.is_none() && view.remembered.newest_ring(identity.generation).is_none();
+        let is_new = view.observed.bootstrap.is_none() && view.last_status.newest_ring(identity.generation).is_none();
         return match belongs_to(view, id, identity) {
-            true => is_unborn.then_some("was deleted before it joined a ring"),
+            true => is_new.then_some("was deleted before it joined a ring"),
             false => {
                 generation(view, id).filter(|of| *of < identity.generation).map(|_| "belongs to a lost generation")
             }
@@ -99,14 +99,14 @@ fn why_unneeded(view: &View<'_>, id: MemberId) -> Option<&'static str> {
 }
 
 fn generation(view: &View<'_>, id: MemberId) -> Option<Generation> {
-    kept(view, id).map(|claim| claim.generation).max()
+    live_pvcs(view, id).map(|claim| claim.generation).max()
 }
 
 fn belongs_to(view: &View<'_>, id: MemberId, identity: &Identity) -> bool {
     generation(view, id) == Some(identity.generation) || identity.recovered.contains(&id)
 }
 
-fn follow_on_delete(view: &View<'_>, id: MemberId, claim: &VolumeClaim, draft: &mut Draft) {
+fn reconcile_metadata(view: &View<'_>, id: MemberId, claim: &VolumeClaim, draft: &mut Draft) {
     if claim.is_retained {
         step(draft, id, claim, VolumeChange::Adopt, format!("Adopting the PVC {}.", claim.name));
     }
@@ -115,18 +115,18 @@ fn follow_on_delete(view: &View<'_>, id: MemberId, claim: &VolumeClaim, draft: &
         step(draft, id, claim, VolumeChange::Protect, why);
     }
     let Some(volumes) = view.spec.volumes() else { return };
-    let goes = volumes.on_delete == OnDelete::Delete;
-    if claim.goes_with_cluster != goes {
-        let fate = if goes { "deleted" } else { "retained" };
+    let is_owned = volumes.on_delete == OnDelete::Delete;
+    if claim.is_owned_by_cluster != is_owned {
+        let fate = if is_owned { "deleted" } else { "retained" };
         let why = format!("The PVC {} will be {fate} when {} is deleted.", claim.name, view.spec.name);
-        step(draft, id, claim, VolumeChange::GoWithCluster(goes), why);
+        step(draft, id, claim, VolumeChange::SetOwned(is_owned), why);
     }
 }
 
 /// The PVCs of a data member that are smaller than the spec requires, each with its desired size.
 pub(super) fn too_small<'a>(view: &View<'a>, id: MemberId) -> impl Iterator<Item = (&'a VolumeClaim, Bytes)> + use<'a> {
     let volumes = view.spec.volumes();
-    kept(view, id).filter(|claim| claim.shard.is_some()).filter_map(move |claim| {
+    live_pvcs(view, id).filter(|claim| claim.shard.is_some()).filter_map(move |claim| {
         let wanted = volumes?.of_member(claim.shard).into_iter().find(|wanted| wanted.part == claim.part)?;
         (claim.capacity < Some(wanted.size)).then_some((claim, wanted.size))
     })
@@ -144,10 +144,10 @@ pub(super) fn grow(view: &View<'_>, id: MemberId, draft: &mut Draft) {
 /// Used when no ring is visible although one may have been formed. Returns whether any member with a volume has yet to
 /// report its contents. The volume may hold a vote and data, so until then no founder is created and the ring is not
 /// declared lost.
-pub(super) fn await_answers(view: &View<'_>, identity: &Identity, draft: &mut Draft) -> bool {
+pub(super) fn await_members(view: &View<'_>, identity: &Identity, draft: &mut Draft) -> bool {
     let mut awaited = Vec::new();
     for &id in view.observed.volumes.keys().filter(|id| belongs_to(view, **id, identity)) {
-        let Some(claim) = kept(view, id).find(|claim| claim.capacity.is_some()) else { continue };
+        let Some(claim) = live_pvcs(view, id).find(|claim| claim.capacity.is_some()) else { continue };
         if view.status(id).is_some_and(|status| !disks::is_loading(status)) {
             continue;
         }
@@ -163,14 +163,14 @@ pub(super) fn await_answers(view: &View<'_>, identity: &Identity, draft: &mut Dr
     }
     let Some(first) = awaited.first() else { return false };
     let count = awaited.len();
-    draft.doing.push(format!("waiting for {} to restart from disk, including {first}", counted(count, "member")));
-    let is_at_a_loss = |id: &MemberId| birth::has_known_no_ring_for_long(view, *id);
+    draft.activities.push(format!("waiting for {} to restart from disk, including {first}", counted(count, "member")));
+    let is_overdue = |id: &MemberId| birth::is_ring_overdue(view, *id);
     let is_reading = view.observed.statuses.values().any(disks::is_loading);
-    if !is_reading && view.observed.statuses.keys().any(is_at_a_loss) {
+    if !is_reading && view.observed.statuses.keys().any(is_overdue) {
         let message = format!(
             "the ring has no majority without {}. If their volumes are permanently lost, {}",
             awaited.join(", "),
-            recovery::way_to_recover(view)
+            recovery::recover_hint(view)
         );
         draft.block(disks::WAITING_FOR_VOLUMES, message);
     }
@@ -180,17 +180,17 @@ pub(super) fn await_answers(view: &View<'_>, identity: &Identity, draft: &mut Dr
 /// The spec to recreate a member with if its volumes do not match the current spec. With a different volume layout it
 /// would not find its files.
 pub(super) fn fitting_spec(view: &View<'_>, id: MemberId) -> Option<Box<Spec>> {
-    let is_witness = kept(view, id).next()?.shard.is_none();
-    let has_log = kept(view, id).any(|claim| claim.part == VolumePart::Log);
+    let is_witness = live_pvcs(view, id).next()?.shard.is_none();
+    let has_log = live_pvcs(view, id).any(|claim| claim.part == VolumePart::Log);
     let fits = is_witness && view.spec.volumes().is_some();
     view.spec.with_volumes(has_log).filter(|_| !fits).map(Box::new)
 }
 
 /// Why a member's PVC is not bound. The scheduler reports only that it is unbound.
 pub(super) fn unbound(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
-    let (pod, set) = (view.pod(id).filter(|pod| pod.node.is_none())?, view.set(id)?);
-    let claims = kept(view, id).filter(|claim| claim.capacity.is_none());
-    let claim = claims.max_by_key(|claim| claim.complaint.is_some())?;
+    let (pod, set) = (view.pod(id).filter(|pod| pod.node.is_none())?, view.stateful_set(id)?);
+    let claims = live_pvcs(view, id).filter(|claim| claim.capacity.is_none());
+    let claim = claims.max_by_key(|claim| claim.bind_error.is_some())?;
     let (field, namespace) = (claim.part.field(), &view.spec.namespace);
     let lacks_class = |words: &str| {
         words.contains("no storage class is set") || words.contains("storageclass") && words.contains("not found")
@@ -198,7 +198,7 @@ pub(super) fn unbound(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
     // A StorageClass with `WaitForFirstConsumer` binds only after scheduling, so the scheduler's message has the real
     // cause.
     let waits_for_a_node = pod.problem.as_ref().is_some_and(|problem| !problem.message.contains("unbound"));
-    let (reason, message) = match claim.complaint.as_deref() {
+    let (reason, message) = match claim.bind_error.as_deref() {
         Some(words) if lacks_class(words) => (
             "StorageClassMissing",
             format!("{words}. Set {field}.className to a class from `kubectl get storageclass`"),
@@ -206,7 +206,7 @@ pub(super) fn unbound(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
         Some(words) => {
             ("VolumeUnbound", format!("its volume cannot be provisioned: {words}. Check size and className in {field}"))
         }
-        None if waits_for_a_node || view.seconds_since(set.created_at) < BOUND_WITHIN_S => return None,
+        None if waits_for_a_node || view.seconds_since(set.created_at) < BIND_TIMEOUT_S => return None,
         None => {
             ("VolumeUnbound", format!("its PVC is not bound: see `kubectl describe pvc -n {namespace} {}`", claim.name))
         }

@@ -6,8 +6,8 @@ use super::view::View;
 use crate::buckets::adopted_buckets;
 use crate::observed::{self, CertificateProblem, Node};
 
-pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
-    let budgets = &view.observed.surroundings.budgets;
+pub(super) fn report(view: &View<'_>, draft: &mut Draft) {
+    let budgets = &view.observed.environment.foreign_pdbs;
     if !budgets.is_empty() {
         draft.warn(
             "SeveralBudgets",
@@ -21,7 +21,7 @@ pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
     draft.leftovers.extend(adopted.map(|(name, _)| {
         format!("the adopted volumes hold the bucket {name}: create that CacheBucket to use it, or to delete it")
     }));
-    let has_karpenter = view.observed.nodes.values().any(Node::is_made_for_pods);
+    let has_karpenter = view.observed.nodes.values().any(Node::is_karpenter);
     if has_karpenter && observed::is_ignored_by_karpenter(&view.spec.placement) {
         draft.warn(
             "DrainsDoNotWait",
@@ -31,12 +31,12 @@ pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
     if let Some(CertificateProblem { reason, message, is_tolerable: _ }) = view.certificate_problem() {
         draft.warn(reason, message.clone());
     }
-    let misfits: Vec<String> = view.observed.surroundings.misfits.iter().map(ToString::to_string).collect();
-    if !misfits.is_empty() {
-        let why = format!("users or settings are not updated because members would reject {}", misfits.join("; "));
+    let problems: Vec<String> = view.observed.environment.invalid_settings.iter().map(ToString::to_string).collect();
+    if !problems.is_empty() {
+        let why = format!("users or settings are not updated because members would reject {}", problems.join("; "));
         draft.warn("InvalidSpec", why);
     }
-    if let Some(Err(problem)) = &view.observed.surroundings.connection_secret {
+    if let Some(Err(problem)) = &view.observed.environment.connection_secret {
         draft.warnings.push(problem.clone());
     }
     // Running members have already read the password, but a new member could not.

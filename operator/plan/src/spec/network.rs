@@ -18,12 +18,15 @@ pub struct AllowedPeers {
     pub monitoring: Vec<NetworkPolicyPeer>,
 }
 
-pub(super) fn peers(policy: &NetworkPolicySettings, no: &mut impl FnMut(&'static str, &str)) -> AllowedPeers {
+pub(super) fn peers(policy: &NetworkPolicySettings, reject: &mut impl FnMut(&'static str, &str)) -> AllowedPeers {
     let clients = match &policy.clients {
-        Some(clients) => decode("spec.networkPolicy.clients", clients, no, peer_problem),
+        Some(clients) => decode("spec.networkPolicy.clients", clients, reject, peer_problem),
         None => vec![NetworkPolicyPeer { pod_selector: Some(LabelSelector::default()), ..Default::default() }],
     };
-    AllowedPeers { clients, monitoring: decode("spec.networkPolicy.monitoring", &policy.monitoring, no, peer_problem) }
+    AllowedPeers {
+        clients,
+        monitoring: decode("spec.networkPolicy.monitoring", &policy.monitoring, reject, peer_problem),
+    }
 }
 
 fn peer_problem(peer: &NetworkPolicyPeer) -> Option<String> {
@@ -46,15 +49,15 @@ fn is_cidr(range: &str) -> bool {
 
 /// Validates Service annotations. With an invalid one the API server would reject the whole Service, and its address
 /// could not follow a replacement.
-pub(super) fn check_annotations(service: &ServiceSettings, no: &mut impl FnMut(&'static str, &str)) {
+pub(super) fn check_annotations(service: &ServiceSettings, reject: &mut impl FnMut(&'static str, &str)) {
     let ServiceSettings { annotations, member_annotations } = service;
     for (field, all) in
         [("spec.service.annotations", annotations), ("spec.service.memberAnnotations", member_annotations)]
     {
         if all.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > ANNOTATIONS_BYTES_MAX {
-            no(field, &format!("must be at most {} KiB in total", ANNOTATIONS_BYTES_MAX >> 10));
+            reject(field, &format!("must be at most {} KiB in total", ANNOTATIONS_BYTES_MAX >> 10));
         } else if let Some(key) = all.keys().find(|key| !is_qualified_name(key)) {
-            no(field, &format!("{key:?} is not a valid annotation key, such as example.com/owner"));
+            reject(field, &format!("{key:?} is not a valid annotation key, such as example.com/owner"));
         }
     }
 }

@@ -15,8 +15,15 @@ use crate::names;
 const OWN_VOLUMES: [&str; 6] = ["data", "ring", "auth", "tls", "client-ca", "source"];
 const OWN_PATHS: [&str; 3] = ["/data", "/log", "/etc/ringmaster"];
 /// Services and probes refer to ports by these names.
-const OWN_PORTS: [&str; 7] =
-    ["redis", "outside", "peer", "http", names::PORT_OF_GUESTS, names::PORT_OF_MEMCACHED, names::PORT_OF_SENTINEL];
+const OWN_PORTS: [&str; 7] = [
+    "redis",
+    "outside",
+    "peer",
+    "http",
+    names::UNASSIGNED_PORT_NAME,
+    names::MEMCACHED_PORT_NAME,
+    names::SENTINEL_PORT_NAME,
+];
 /// The member's options that the operator does not rely on.
 const FREE_OPTIONS: [&str; 7] = [
     "RINGMASTER_LOG",
@@ -38,28 +45,29 @@ pub struct PodExtras {
     pub security_context: Option<PodSecurityContext>,
 }
 
-pub(super) fn read(pod: &PodSettings, no: &mut impl FnMut(&'static str, &str)) -> PodExtras {
+pub(super) fn read(pod: &PodSettings, reject: &mut impl FnMut(&'static str, &str)) -> PodExtras {
     if pod.labels.keys().any(|label| OWN_LABELS.iter().any(|own| label.starts_with(own))) {
         let why =
             "must not begin with ringmaster.dev/ or app.kubernetes.io/, which the operator uses to select members";
-        no("spec.pod.labels", why);
+        reject("spec.pod.labels", why);
     }
     let mut taken = BTreeSet::new();
-    let volumes = decode("spec.pod.volumes", &pod.volumes, no, |volume: &Volume| {
+    let volumes = decode("spec.pod.volumes", &pod.volumes, reject, |volume: &Volume| {
         name_problem(&volume.name, &OWN_VOLUMES, &mut taken).or_else(|| volume_problem(volume))
     });
     taken.clear();
-    let sidecars = decode("spec.pod.sidecars", &pod.sidecars, no, |sidecar: &Container| {
+    let sidecars = decode("spec.pod.sidecars", &pod.sidecars, reject, |sidecar: &Container| {
         name_problem(&sidecar.name, &[CONTAINER], &mut taken).or_else(|| sidecar_problem(sidecar, &volumes))
     });
-    let volume_mounts = decode("spec.pod.volumeMounts", &pod.volume_mounts, no, |mount: &VolumeMount| {
+    let volume_mounts = decode("spec.pod.volumeMounts", &pod.volume_mounts, reject, |mount: &VolumeMount| {
         missing_volume(mount, &volumes).or_else(|| path_problem(&mount.mount_path))
     });
     taken.clear();
-    let env = decode("spec.pod.env", &pod.env, no, |EnvVar { name, .. }: &EnvVar| {
+    let env = decode("spec.pod.env", &pod.env, reject, |EnvVar { name, .. }: &EnvVar| {
         name_problem(name, &["POD_UID", "POD_NAMESPACE"], &mut taken).or_else(|| option_problem(name))
     });
-    let security_context = decode("spec.pod.securityContext", pod.security_context.as_slice(), no, user_problem).pop();
+    let security_context =
+        decode("spec.pod.securityContext", pod.security_context.as_slice(), reject, user_problem).pop();
     PodExtras { sidecars, volumes, volume_mounts, env, security_context }
 }
 

@@ -15,7 +15,7 @@ impl World {
     }
 
     /// Like `kubectl scale statefulset`. Additional pods refuse to start, so they are not simulated.
-    pub fn scale_set(&mut self, id: MemberId, replicas: u8) {
+    pub fn scale_stateful_set(&mut self, id: MemberId, replicas: u8) {
         let Some(set) = self.workloads.get_mut(&id).and_then(|workload| workload.set.as_mut()) else { return };
         set.is_scaled = replicas != 1;
         if replicas == 0 {
@@ -36,9 +36,9 @@ impl World {
         self.workloads.clear();
         self.cluster.spec.adopt_volumes_of = self.cluster.ring_uid().to_owned();
         self.cluster.metadata.uid = Some(format!("{:08x}-0000-4000-8000-000000000002", self.random()));
-        (self.cluster.status, self.identity, self.birth) = (None, None, None);
+        (self.cluster.status, self.identity, self.bootstrap) = (None, None, None);
         self.addresses.clear();
-        self.storage.claims.values_mut().flatten().for_each(|claim| claim.is_retained = true);
+        self.storage.pvcs.values_mut().flatten().for_each(|pvc| pvc.is_retained = true);
     }
 
     /// Makes the primary of `to`'s shard hand over to `to` on its own initiative, as a terminating primary does.
@@ -69,7 +69,7 @@ impl World {
         let boot = BootId(self.random());
         if let Some(process) = self.processes.get_mut(&id) {
             process.boot = boot;
-            process.knows_ring = None;
+            process.known_epoch = None;
             process.holds_data = false;
             process.started_at = self.now;
             process.restarts += 1;
@@ -78,18 +78,18 @@ impl World {
         if let Some(pod) = self.workloads.get_mut(&id).and_then(|workload| workload.pod.as_mut()) {
             pod.ready_since = None;
         }
-        self.report();
+        self.report_containers();
     }
 
     pub fn lose_node(&mut self, node: &str) {
         self.nodes.get_mut(node).unwrap().ready = false;
-        self.unreachable.insert(node.to_owned());
+        self.unreachable_nodes.insert(node.to_owned());
     }
 
     /// Brings a lost node back, with the processes that it had.
-    pub fn find_node(&mut self, node: &str) {
+    pub fn restore_node(&mut self, node: &str) {
         self.nodes.get_mut(node).unwrap().ready = true;
-        self.unreachable.remove(node);
+        self.unreachable_nodes.remove(node);
     }
 
     /// Removes an empty node, as when a node pool is scaled down.

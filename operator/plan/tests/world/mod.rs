@@ -27,7 +27,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use ringmaster_plan::crd::{CacheCluster, CacheClusterSpec};
 use ringmaster_plan::observed::{
-    Birth, Defaults, Identity, Node, OwnClock, PlaceAddress, Pod, PodProblem, StatefulSet, Surroundings, Workload,
+    AddressService, BootstrapRecord, Defaults, Environment, Identity, LocalClock, Node, Pod, PodProblem, StatefulSet,
+    Workload,
 };
 use ringmaster_plan::{
     KILL_GRACE_S, Observed, Plan, Recovery, RecoveryStep, Spec, StaleCopies, Step, Timestamp, build, plan, recover,
@@ -46,25 +47,25 @@ const STALLED_SYNC: SyncProgress = SyncProgress { bytes_done: 0, bytes_total: 1,
 pub struct World {
     pub cluster: CacheCluster,
     pub identity: Option<Identity>,
-    pub birth: Option<Birth>,
+    pub bootstrap: Option<BootstrapRecord>,
     pub nodes: BTreeMap<String, Node>,
     pub workloads: BTreeMap<MemberId, Workload>,
     pub storage: volumes::Storage,
     pub ring: Option<Ring>,
     /// Every ring that was published to members, by epoch. A member that missed later rings still reports an old one.
-    told_rings: BTreeMap<RingEpoch, Ring>,
+    published_rings: BTreeMap<RingEpoch, Ring>,
     processes: BTreeMap<MemberId, Process>,
     pub now: Timestamp,
     /// The Service of each stable address.
-    pub addresses: BTreeMap<(ShardId, StableAddress), PlaceAddress>,
-    pub surroundings: Surroundings,
+    pub addresses: BTreeMap<(ShardId, StableAddress), AddressService>,
+    pub environment: Environment,
     /// The number of TLS clients that each member reports.
     pub clients_over_tls: u64,
     /// Nodes whose members respond neither to the operator nor to other members.
-    pub unreachable: BTreeSet<String>,
-    pub room: usize,
+    pub unreachable_nodes: BTreeSet<String>,
+    pub pods_per_node: usize,
     /// Nodes without room for another pod. Only the scheduler sees this.
-    pub full: BTreeSet<String>,
+    pub full_nodes: BTreeSet<String>,
     /// The pod template of each member.
     pub templates: BTreeMap<MemberId, PodTemplateSpec>,
     /// The API server rejects all new pods, as under an exhausted quota.
@@ -79,23 +80,23 @@ pub struct World {
     /// How many turns it takes to create a container. `None` means never.
     pub start_turns: Option<u32>,
     /// Nodes that are ready, but start no containers.
-    pub broken: BTreeSet<String>,
+    pub broken_nodes: BTreeSet<String>,
     /// The Secret with the ring's identity is missing.
     pub hides_identity: bool,
     /// Nodes whose members do not respond to the operator, but still reach the other members.
-    pub hidden: BTreeSet<String>,
+    pub hidden_nodes: BTreeSet<String>,
     /// Nodes whose members cannot reach the other members, but still respond to the operator.
-    pub cut_off: BTreeSet<String>,
+    pub partitioned_nodes: BTreeSet<String>,
     /// A client never refreshes its topology, and so keeps using retired members forever.
-    pub never_refreshes: bool,
+    pub has_stale_client: bool,
     /// Every key may be evicted, so that no member holds more than its limit.
     pub keys_expire: bool,
     /// How long a healthy member takes for one client request.
     pub request_ns: u64,
     /// Members report how much data their container's memory limit allows.
-    pub tells_room: bool,
+    pub reports_capacity: bool,
     /// Handovers never finish.
-    pub holds_handovers: bool,
+    pub stalls_handovers: bool,
     /// While this member is a primary, full syncs from it make no progress, as during a script that never ends.
     pub blocks_syncs: Option<MemberId>,
     /// Sets of slots, each with the number of bytes that are spread evenly over it.
@@ -103,7 +104,7 @@ pub struct World {
     /// The operator's default image for members.
     pub operator_image: String,
     /// The spec from which members are created. It is set only while the steps of a plan are executed.
-    asked: Option<Spec>,
+    desired_spec: Option<Spec>,
     /// The feature level of members whose image is not in `levels`.
     pub level: FeatureLevel,
     /// The feature level that each image supports.
@@ -111,19 +112,19 @@ pub struct World {
     /// How many turns a kubelet takes to report a running container and its address.
     pub report_turns: u32,
     /// How many seconds the clocks of the API server and the kubelets are ahead of the operator's.
-    pub ahead_s: i64,
+    pub clock_skew_s: i64,
     /// The slot migrations in progress, each with the number of turns for which it has transferred data.
-    carried: Vec<(SlotMove, u64)>,
-    own_clock: RefCell<OwnClock>,
+    migrations: Vec<(SlotMove, u64)>,
+    local_clock: RefCell<LocalClock>,
     /// The status is wiped after each of these turns.
-    pub wiped_after: BTreeSet<u32>,
+    pub wipe_status_after: BTreeSet<u32>,
     pub turns: u32,
     next_random: u64,
     /// A human-readable log of the executed steps.
     pub log: Vec<String>,
     /// The fewest in-sync copies that a shard had since the ring was formed.
     pub fewest_copies: usize,
-    pub formed: u32,
+    pub rings_formed: u32,
 }
 
 #[derive(Clone, Debug)]
@@ -141,11 +142,11 @@ struct Process {
     /// During a recovery, its boot ID in the old ring. The process reports it until it joins the new ring.
     former_boot: Option<BootId>,
     /// The epoch of the newest ring that the process has received.
-    knows_ring: Option<RingEpoch>,
+    known_epoch: Option<RingEpoch>,
     retired_at: Option<Timestamp>,
     work: Work,
     /// The memory limit of its container.
-    limit: ringmaster_plan::Bytes,
+    memory_limit: ringmaster_plan::Bytes,
     /// What the process found on its disk at startup, if it stores data there.
     disk: Option<ringmaster_ring::DiskClaim>,
 }
@@ -164,20 +165,20 @@ impl World {
         Self {
             cluster,
             identity: None,
-            birth: None,
+            bootstrap: None,
             nodes: nodes.collect(),
             workloads: BTreeMap::new(),
             storage: volumes::Storage::default(),
             ring: None,
-            told_rings: BTreeMap::new(),
+            published_rings: BTreeMap::new(),
             processes: BTreeMap::new(),
             now: Timestamp::from_second(1_800_000_000).unwrap(),
             addresses: BTreeMap::new(),
-            surroundings: Surroundings::default(),
+            environment: Environment::default(),
             clients_over_tls: 0,
-            unreachable: BTreeSet::new(),
-            room: usize::MAX,
-            full: BTreeSet::new(),
+            unreachable_nodes: BTreeSet::new(),
+            pods_per_node: usize::MAX,
+            full_nodes: BTreeSet::new(),
             templates: BTreeMap::new(),
             refuses_pods: false,
             quota: usize::MAX,
@@ -185,62 +186,63 @@ impl World {
             trial_pods: BTreeMap::new(),
             missing_images: BTreeSet::new(),
             start_turns: Some(0),
-            broken: BTreeSet::new(),
+            broken_nodes: BTreeSet::new(),
             hides_identity: false,
-            hidden: BTreeSet::new(),
-            cut_off: BTreeSet::new(),
-            never_refreshes: false,
+            hidden_nodes: BTreeSet::new(),
+            partitioned_nodes: BTreeSet::new(),
+            has_stale_client: false,
             keys_expire: false,
             request_ns: 1_000,
-            tells_room: false,
-            holds_handovers: false,
+            reports_capacity: false,
+            stalls_handovers: false,
             blocks_syncs: None,
             data: Vec::new(),
             operator_image: "ringmaster-node:1".to_owned(),
-            asked: None,
+            desired_spec: None,
             level: FeatureLevel::SUPPORTED,
             levels: BTreeMap::new(),
             report_turns: 0,
-            ahead_s: 0,
-            carried: Vec::new(),
-            own_clock: RefCell::default(),
-            wiped_after: BTreeSet::new(),
+            clock_skew_s: 0,
+            migrations: Vec::new(),
+            local_clock: RefCell::default(),
+            wipe_status_after: BTreeSet::new(),
             turns: 0,
             next_random: 1,
             log: Vec::new(),
             fewest_copies: usize::MAX,
-            formed: 0,
+            rings_formed: 0,
         }
     }
 
     pub fn observed(&self) -> Observed {
-        let hears = |id: MemberId| {
-            let is_hidden = self.node_of(id).is_some_and(|node| self.hidden.contains(node));
+        let is_observable = |id: MemberId| {
+            let is_hidden = self.node_of(id).is_some_and(|node| self.hidden_nodes.contains(node));
             // The operator learns a pod's address from the kubelet's report.
-            let is_reported = self.pod(id).is_some_and(|pod| !pod.never_ran);
-            self.answers(id) && is_reported && !is_hidden
+            let has_address = self.pod(id).is_some_and(|pod| !pod.never_ran);
+            self.is_reachable(id) && has_address && !is_hidden
         };
-        let statuses = self.processes.keys().filter(|id| hears(**id)).map(|id| (*id, self.status(*id)));
-        let known = self.processes.iter().filter(|(id, _)| hears(**id)).filter_map(|(_, process)| process.knows_ring);
+        let statuses = self.processes.keys().filter(|id| is_observable(**id)).map(|id| (*id, self.status(*id)));
+        let known =
+            self.processes.iter().filter(|(id, _)| is_observable(**id)).filter_map(|(_, process)| process.known_epoch);
         Observed {
             cluster: self.cluster.clone(),
             defaults: Defaults { image: self.operator_image.clone() },
             identity: self.identity.clone().filter(|_| !self.hides_identity),
-            birth: self.birth,
-            workloads: self.dated_workloads(),
-            volumes: self.storage.claims.clone(),
+            bootstrap: self.bootstrap,
+            workloads: self.skewed_workloads(),
+            volumes: self.storage.pvcs.clone(),
             nodes: self.nodes.clone(),
             statuses: statuses.collect(),
             ring: known.max().and_then(|epoch| self.ring_at(epoch)).cloned(),
             addresses: self.addresses.clone(),
-            surroundings: self.surroundings.clone(),
+            environment: self.environment.clone(),
         }
     }
 
     /// Returns the ring as seen by members whose newest ring has this epoch.
     fn ring_at(&self, epoch: RingEpoch) -> Option<&Ring> {
-        let is_newest = self.told_rings.last_key_value().is_none_or(|(newest, _)| epoch >= *newest);
-        self.told_rings.get(&epoch).filter(|_| !is_newest).or(self.ring.as_ref())
+        let is_newest = self.published_rings.last_key_value().is_none_or(|(newest, _)| epoch >= *newest);
+        self.published_rings.get(&epoch).filter(|_| !is_newest).or(self.ring.as_ref())
     }
 
     /// The feature level that a member's image supports.
@@ -251,57 +253,58 @@ impl World {
 
     /// Returns the workloads with timestamps from the skewed clocks of the API server and the kubelets, translated as
     /// the operator translates them.
-    fn dated_workloads(&self) -> BTreeMap<MemberId, Workload> {
+    fn skewed_workloads(&self) -> BTreeMap<MemberId, Workload> {
         let mut workloads = self.workloads.clone();
-        if self.ahead_s != 0 {
-            let write = |time: &mut Timestamp| *time = Timestamp::from_second(time.as_second() + self.ahead_s).unwrap();
+        if self.clock_skew_s != 0 {
+            let add_skew =
+                |time: &mut Timestamp| *time = Timestamp::from_second(time.as_second() + self.clock_skew_s).unwrap();
             for workload in workloads.values_mut() {
-                workload.set.iter_mut().for_each(|set| write(&mut set.created_at));
+                workload.set.iter_mut().for_each(|set| add_skew(&mut set.created_at));
                 let Some(pod) = &mut workload.pod else { continue };
                 let times = [&mut pod.ready_since, &mut pod.starting_since, &mut pod.killed_at];
-                times.into_iter().flatten().for_each(write);
+                times.into_iter().flatten().for_each(add_skew);
             }
-            self.own_clock.borrow_mut().translate(&mut workloads, &mut BTreeMap::new(), self.now);
+            self.local_clock.borrow_mut().translate(&mut workloads, &mut BTreeMap::new(), self.now);
         }
         workloads
     }
 
     /// Runs one turn: plans, executes each step for which `should_execute` returns true, stores the status, and
     /// advances one second.
-    pub fn turn(&mut self, mut takes: impl FnMut() -> bool) -> Plan {
+    pub fn turn(&mut self, mut should_execute: impl FnMut() -> bool) -> Plan {
         let plan = plan(&self.observed(), self.now);
-        self.keep_addresses(&plan);
-        self.asked = plan.asked.as_ref().map(|(spec, _)| spec.clone());
-        for note in &plan.steps {
-            if takes() {
-                match self.take(&note.step) {
-                    Ok(()) => self.log.push(note.why.clone()),
-                    Err(refusal) => self.log.push(format!("{} -- refused: {refusal}", note.why)),
+        self.reconcile_addresses(&plan);
+        self.desired_spec = plan.desired.as_ref().map(|(spec, _)| spec.clone());
+        for planned in &plan.steps {
+            if should_execute() {
+                match self.execute(&planned.step) {
+                    Ok(()) => self.log.push(planned.why.clone()),
+                    Err(refusal) => self.log.push(format!("{} -- refused: {refusal}", planned.why)),
                 }
             }
         }
-        self.asked = None;
+        self.desired_spec = None;
         self.turns += 1;
-        self.cluster.status = Some(plan.status.clone()).filter(|_| !self.wiped_after.contains(&self.turns));
-        self.pass();
+        self.cluster.status = Some(plan.status.clone()).filter(|_| !self.wipe_status_after.contains(&self.turns));
+        self.advance_second();
         plan
     }
 
     /// Creates, updates and deletes the Services of stable addresses, as the operator does.
-    fn keep_addresses(&mut self, plan: &Plan) {
-        let Some(wanted) = plan.addresses.as_ref().filter(|_| plan.asked.is_some()) else { return };
-        let address = |(&(shard, place), behind): (&(ShardId, StableAddress), &AddressTarget)| {
-            let host = format!("10.96.{shard}.{place}");
-            let created_at = self.addresses.get(&(shard, place)).map_or(self.now, |address| address.created_at);
-            ((shard, place), PlaceAddress { uid: host.clone(), created_at, host, leads_to: Some(*behind) })
+    fn reconcile_addresses(&mut self, plan: &Plan) {
+        let Some(desired) = plan.addresses.as_ref().filter(|_| plan.desired.is_some()) else { return };
+        let address = |(&(shard, index), backend): (&(ShardId, StableAddress), &AddressTarget)| {
+            let host = format!("10.96.{shard}.{index}");
+            let created_at = self.addresses.get(&(shard, index)).map_or(self.now, |address| address.created_at);
+            ((shard, index), AddressService { uid: host.clone(), created_at, host, target: Some(*backend) })
         };
-        self.addresses = wanted.iter().map(address).collect();
+        self.addresses = desired.iter().map(address).collect();
     }
 
     /// Whether the member's advertised stable address routes to it. Also true if it has no stable address.
-    pub fn leads_to(&self, ring: &Ring, member: MemberId) -> bool {
-        let place = ring.stable_address_of(member).map(|(shard, place, _)| (shard, place));
-        place.is_none_or(|place| self.addresses[&place].leads_to == Some(AddressTarget { member, is_fallback: false }))
+    pub fn is_routed_to(&self, ring: &Ring, member: MemberId) -> bool {
+        let index = ring.stable_address_of(member).map(|(shard, index, _)| (shard, index));
+        index.is_none_or(|index| self.addresses[&index].target == Some(AddressTarget { member, is_fallback: false }))
     }
 
     /// Runs turns until no work is in progress. Panics after `turns_max` turns.
@@ -316,45 +319,46 @@ impl World {
         panic!("not settled after {turns_max} turns: {:#?}\n{}", plan.status, self.log.join("\n"));
     }
 
-    pub fn take(&mut self, step: &Step) -> Result<(), String> {
+    pub fn execute(&mut self, step: &Step) -> Result<(), String> {
         match step {
             Step::CreateIdentity(identity) => {
-                let is_next = self.identity.as_ref().is_none_or(|present| present.generation < identity.generation);
+                let is_next = self.identity.as_ref().is_none_or(|current| current.generation < identity.generation);
                 if is_next {
                     self.identity = Some(identity.clone());
-                    self.birth = None;
+                    self.bootstrap = None;
                 }
             }
-            Step::RecordBirth(birth) => {
-                self.birth.get_or_insert(*birth);
+            Step::RecordBootstrap(record) => {
+                self.bootstrap.get_or_insert(*record);
             }
             Step::Form { founder, formation } => {
                 let voter = self.processes.get(founder).map(|process| process.voter);
                 // A member reloads its ring from disk before it responds, so a voter of the existing ring does not form
                 // another.
-                let has_one = self.ring.as_ref().is_some_and(|ring| ring.members.values().any(|m| m.voter() == voter));
-                if !has_one {
+                let is_in_ring =
+                    self.ring.as_ref().is_some_and(|ring| ring.members.values().any(|m| m.voter() == voter));
+                if !is_in_ring {
                     let mut ring = Ring::form(formation).map_err(|rejection| rejection.to_string())?;
                     let voter = self.processes[founder].voter;
                     ring = ring.with_voters(BTreeSet::from([voter]));
                     self.ring = Some(ring);
-                    self.told_rings.clear();
-                    self.formed += 1;
+                    self.published_rings.clear();
+                    self.rings_formed += 1;
                 }
             }
             Step::Propose(command) => {
                 let ring = self.ring.as_ref().ok_or("no ring")?;
                 let ring = ring.apply(command).map_err(|rejection| rejection.to_string())?;
                 if let Command::Shard { change: ShardChange::Handover { to }, .. } = command {
-                    assert!(self.leads_to(&ring, to.member), "clients would be sent to another member than {to:?}");
+                    assert!(self.is_routed_to(&ring, to.member), "clients would be sent to another member than {to:?}");
                 }
                 self.count_copies(&ring);
                 self.ring = Some(ring);
             }
             Step::CreateMember(new) => {
                 let random = self.random();
-                let of_resource = || Spec::of(&self.cluster, &self.identity.as_ref().unwrap().image).unwrap();
-                let spec = self.asked.clone().unwrap_or_else(of_resource);
+                let resource_spec = || Spec::of(&self.cluster, &self.identity.as_ref().unwrap().image).unwrap();
+                let spec = self.desired_spec.clone().unwrap_or_else(resource_spec);
                 let workload = self.workloads.entry(new.member).or_default();
                 if workload.set.is_none() {
                     workload.generation = new.generation;
@@ -363,10 +367,10 @@ impl World {
                     workload.pod.iter_mut().for_each(|pod| pod.is_orphan = false);
                     let set = build::stateful_set(&spec, new).spec.unwrap();
                     self.templates.insert(new.member, set.template);
-                    self.note_claim_templates(&spec, new);
+                    self.record_pvc_templates(&spec, new);
                 }
             }
-            Step::ResetReplicas { member, .. } => self.scale_set(*member, 1),
+            Step::ResetReplicas { member, .. } => self.scale_stateful_set(*member, 1),
             Step::KillPod { member, uid } => {
                 let pod = self.workloads.get_mut(member).and_then(|workload| workload.pod.as_mut());
                 match pod.filter(|pod| pod.uid == *uid) {
@@ -376,7 +380,7 @@ impl World {
                 }
             }
             Step::CheckRoom { like, priority_class } => self.check_room(like, priority_class),
-            Step::CancelRoomCheck { member } => drop(self.surroundings.room_checks.remove(member)),
+            Step::CancelRoomCheck { member } => drop(self.environment.room_checks.remove(member)),
             Step::ResizePod { member, limit, .. } => self.resize_pod(*member, *limit),
             Step::RecordSize { member, .. } => self.record_size(*member),
             Step::Volume(step) => self.change_volume(step)?,
@@ -394,16 +398,16 @@ impl World {
 
     /// Like `ringmaster recover --yes`. The operator runs one turn between any two steps of the recovery.
     pub fn recover(&mut self, stale: Option<StaleCopies>) -> Result<(), String> {
-        let mut births: Vec<Birth> = Vec::new();
-        let mut told = String::new();
+        let mut records: Vec<BootstrapRecord> = Vec::new();
+        let mut last_outcome = String::new();
         loop {
-            let Recovery { next, outcome } = recover(&self.observed(), &births, stale, self.now)?;
-            if told != outcome {
+            let Recovery { next, outcome } = recover(&self.observed(), &records, stale, self.now)?;
+            if last_outcome != outcome {
                 self.log.extend(outcome.lines().map(str::to_owned));
             }
-            told = outcome;
+            last_outcome = outcome;
             match next {
-                RecoveryStep::BeginAnew { generation, members } => {
+                RecoveryStep::Restart { generation, members } => {
                     for member in members {
                         let (boot, voter) = (BootId(self.random()), VoterId(self.random()));
                         let process = self.processes.get_mut(&member).unwrap();
@@ -411,16 +415,16 @@ impl World {
                         *process = Process { boot, voter, generation, former_boot, ..process.clone() };
                     }
                 }
-                RecoveryStep::RecordBirth(birth) => births.push(birth),
+                RecoveryStep::RecordBootstrap(record) => records.push(record),
                 RecoveryStep::Succeed { founder, succession } => {
                     let ring = Ring::succeed(&succession).map_err(|rejection| rejection.to_string())?;
                     assert_eq!(ring.check(), Ok(()));
                     self.ring = Some(ring.with_voters(BTreeSet::from([self.processes[&founder].voter])));
-                    self.told_rings.clear();
+                    self.published_rings.clear();
                     self.processes.values_mut().for_each(|process| process.former_boot = None);
                 }
                 RecoveryStep::CreateIdentity(identity) => {
-                    self.birth = births.pop();
+                    self.bootstrap = records.pop();
                     self.identity = Some(identity);
                     return Ok(());
                 }
@@ -442,19 +446,19 @@ impl World {
         self.pod(id)?.node.as_deref()
     }
 
-    fn takes_part(&self, id: MemberId) -> bool {
+    fn is_participating(&self, id: MemberId) -> bool {
         let is_of_ring = |ring: &Ring| self.processes[&id].generation == ring.generation;
-        let is_cut_off = self.node_of(id).is_some_and(|node| self.cut_off.contains(node));
-        self.answers(id) && !is_cut_off && self.ring.as_ref().is_none_or(is_of_ring)
+        let is_partitioned = self.node_of(id).is_some_and(|node| self.partitioned_nodes.contains(node));
+        self.is_reachable(id) && !is_partitioned && self.ring.as_ref().is_none_or(is_of_ring)
     }
 
-    fn answers(&self, id: MemberId) -> bool {
-        self.processes.contains_key(&id) && self.node_of(id).is_some_and(|node| !self.unreachable.contains(node))
+    fn is_reachable(&self, id: MemberId) -> bool {
+        self.processes.contains_key(&id) && self.node_of(id).is_some_and(|node| !self.unreachable_nodes.contains(node))
     }
 
     fn status(&self, id: MemberId) -> MemberStatus {
         let process = &self.processes[&id];
-        let ring = self.ring.as_ref().filter(|_| process.knows_ring.is_some());
+        let ring = self.ring.as_ref().filter(|_| process.known_epoch.is_some());
         let holder = Holder { member: id, boot: process.boot };
         let shard = self.workloads[&id].shard;
         let is_primary = ring.is_some_and(|ring| ring.shards.values().any(|s| s.primary == holder));
@@ -465,9 +469,9 @@ impl World {
             member: id,
             shard,
             presence: self.presence(id),
-            ring_epoch: process.knows_ring,
+            ring_epoch: process.known_epoch,
             ring_epoch_of_data: None,
-            ring_leader: ring.filter(|ring| self.takes_part(id) && self.has_quorum(ring)).map(|_| id),
+            ring_leader: ring.filter(|ring| self.is_participating(id) && self.has_quorum(ring)).map(|_| id),
             role: match (retired, is_primary, shard) {
                 (true, _, _) => Role::Retired,
                 (false, true, _) => Role::Primary,
@@ -486,11 +490,11 @@ impl World {
             keys: 0,
             used_bytes: self.used_bytes(shard) - self.tier_status(id).map_or(0, |tier| tier.used_bytes),
             clients: 0,
-            last_client_use_ms: self.never_refreshes.then_some(0),
+            last_client_use_ms: self.has_stale_client.then_some(0),
             // Without a stale client, retired members do not linger in this simulation.
             retired_ms: process
                 .retired_at
-                .filter(|_| self.never_refreshes)
+                .filter(|_| self.has_stale_client)
                 .map(|at| (self.now.as_second() - at.as_second()).unsigned_abs() * 1_000),
             terminating: self.workloads[&id].pod.as_ref().is_some_and(Pod::is_deleting),
             disk_full: false,
@@ -501,7 +505,7 @@ impl World {
             longest_write: None,
             buckets: Default::default(),
             work: process.work.clone(),
-            room_bytes: self.tells_room.then(|| self.room_of(id)),
+            room_bytes: self.reports_capacity.then(|| self.data_capacity(id)),
             rates: None,
             hit_curves: Default::default(),
             storage: self.storage_status(id),
@@ -515,17 +519,17 @@ impl World {
     }
 
     /// Simulates one second of everything except the operator.
-    fn pass(&mut self) {
+    fn advance_second(&mut self) {
         self.now = Timestamp::from_second(self.now.as_second() + 1).unwrap();
-        self.tend_volumes();
+        self.reconcile_volumes();
         self.schedule();
         self.schedule_trial_pods();
         self.start_processes();
-        self.report();
-        self.move_ring();
+        self.report_containers();
+        self.advance_ring();
         self.write_disks();
-        self.run_images();
-        self.end_released();
+        self.serve_requests();
+        self.finish_terminations();
         self.workloads.retain(|_, workload| workload.set.is_some() || workload.pod.is_some());
         let ready: Vec<MemberId> = self.workloads.keys().copied().filter(|id| self.is_ready(*id)).collect();
         for (id, workload) in &mut self.workloads {
@@ -540,7 +544,7 @@ impl World {
     }
 
     fn is_ready(&self, id: MemberId) -> bool {
-        self.takes_part(id)
+        self.is_participating(id)
             && self
                 .ring
                 .as_ref()
@@ -562,14 +566,14 @@ impl World {
                 continue;
             }
             let waited_s = pod.starting_since.map_or(0, |since| self.now.as_second() - since.as_second());
-            let is_broken = pod.node.as_ref().is_some_and(|node| self.broken.contains(node));
+            let is_broken = pod.node.as_ref().is_some_and(|node| self.broken_nodes.contains(node));
             if is_broken || self.start_turns.is_none_or(|turns| waited_s < i64::from(turns)) {
                 continue;
             }
             self.workloads.get_mut(&id).unwrap().pod.as_mut().unwrap().starting_since = None;
             let (boot, voter) = (BootId(self.random()), VoterId(self.random()));
-            let limit = self.first_limit(id);
-            self.workloads.get_mut(&id).unwrap().pod.as_mut().unwrap().memory_limit = Some(limit);
+            let memory_limit = self.initial_limit(id);
+            self.workloads.get_mut(&id).unwrap().pod.as_mut().unwrap().memory_limit = Some(memory_limit);
             let process = Process {
                 boot,
                 voter,
@@ -580,10 +584,10 @@ impl World {
                 holds_data: false,
                 generation: self.workloads[&id].generation,
                 former_boot: None,
-                knows_ring: None,
+                known_epoch: None,
                 retired_at: None,
                 work: Work::new(),
-                limit,
+                memory_limit,
                 disk: None,
             };
             self.processes.insert(id, process);
@@ -592,28 +596,28 @@ impl World {
     }
 
     /// Simulates the kubelets, which report running containers and their restart counts.
-    fn report(&mut self) {
+    fn report_containers(&mut self) {
         for (id, process) in &self.processes {
             let Some(pod) = self.workloads.get_mut(id).and_then(|workload| workload.pod.as_mut()) else { continue };
-            let runs_s = self.now.as_second() - process.started_at.as_second();
-            if pod.uid == process.pod_uid && runs_s >= i64::from(self.report_turns) {
+            let uptime_s = self.now.as_second() - process.started_at.as_second();
+            if pod.uid == process.pod_uid && uptime_s >= i64::from(self.report_turns) {
                 (pod.problem, pod.never_ran, pod.restarts) = (None, false, process.restarts);
             }
         }
     }
 
     /// Terminating pods exit once the ring has retired their members, or their grace period has expired.
-    fn end_released(&mut self) {
+    fn finish_terminations(&mut self) {
         for id in self.workloads.keys().copied().collect::<Vec<_>>() {
             let Some(pod) = self.workloads[&id].pod.as_ref().filter(|pod| pod.is_deleting()) else { continue };
             let is_active =
                 self.ring.as_ref().is_some_and(|ring| ring.members.get(&id).is_some_and(|member| member.is_active()));
             let process = self.processes.get(&id).filter(|process| process.pod_uid == pod.uid);
             // A process that has not received a ring exits without waiting to be retired.
-            let is_held = is_active && process.is_some_and(|process| process.knows_ring.is_some());
-            let is_lost = pod.node.as_ref().is_some_and(|node| self.unreachable.contains(node));
-            let is_over = pod.killed_at.is_some_and(|killed_at| self.now >= killed_at);
-            if (!is_held || is_over) && !is_lost {
+            let must_wait = is_active && process.is_some_and(|process| process.known_epoch.is_some());
+            let is_lost = pod.node.as_ref().is_some_and(|node| self.unreachable_nodes.contains(node));
+            let is_grace_expired = pod.killed_at.is_some_and(|killed_at| self.now >= killed_at);
+            if (!must_wait || is_grace_expired) && !is_lost {
                 self.kill_pod(id);
             }
         }

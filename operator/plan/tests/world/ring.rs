@@ -11,16 +11,16 @@ use ringmaster_ring::{
 use super::{SYNC_TURNS, World};
 
 impl World {
-    pub(super) fn move_ring(&mut self) {
+    pub(super) fn advance_ring(&mut self) {
         let Some(mut ring) = self.ring.clone() else { return };
         if !self.has_quorum(&ring) {
             return;
         }
-        for id in self.processes.keys().copied().filter(|id| self.takes_part(*id)).collect::<Vec<_>>() {
+        for id in self.processes.keys().copied().filter(|id| self.is_participating(*id)).collect::<Vec<_>>() {
             let Some(member) = ring.members.get(&id) else { continue };
             let presence = self.presence(id).at_level(ring.feature_level);
             let process = self.processes.get_mut(&id).unwrap();
-            process.knows_ring = Some(ring.epoch);
+            process.known_epoch = Some(ring.epoch);
             if !member.is_active() {
                 process.retired_at.get_or_insert(self.now);
             }
@@ -34,8 +34,8 @@ impl World {
                 };
                 process.synced_turns = if is_new { 0 } else { process.synced_turns };
             }
-            let is_asked = self.workloads[&id].pod.as_ref().is_some_and(Pod::is_deleting);
-            if is_asked && ring.members[&id].is_active() && !ring.members[&id].leaving {
+            let is_terminating = self.workloads[&id].pod.as_ref().is_some_and(Pod::is_deleting);
+            if is_terminating && ring.members[&id].is_active() && !ring.members[&id].leaving {
                 ring = ring.apply(&Command::Leave(holder)).unwrap();
             }
         }
@@ -45,9 +45,9 @@ impl World {
             ring = ring.apply(&Command::RaiseFeatureLevel { to }).unwrap();
         }
         for shard in ring.shards.keys().copied().collect::<Vec<_>>() {
-            ring = self.move_shard(ring, shard);
+            ring = self.advance_shard(ring, shard);
         }
-        ring = self.carry_slots(ring);
+        ring = self.advance_migrations(ring);
         let alive: BTreeSet<VoterId> =
             ring.members.values().filter_map(|m| m.voter()).filter(|v| self.is_voter_alive(*v)).collect();
         match next_vote_move(&ring, VoterId(0), |voter| alive.contains(&voter)) {
@@ -61,33 +61,33 @@ impl World {
             }
             None => {}
         }
-        for id in self.processes.keys().copied().filter(|id| self.takes_part(*id)).collect::<Vec<_>>() {
+        for id in self.processes.keys().copied().filter(|id| self.is_participating(*id)).collect::<Vec<_>>() {
             let process = self.processes.get_mut(&id).unwrap();
-            process.knows_ring = Some(ring.epoch);
+            process.known_epoch = Some(ring.epoch);
             process.holds_data |= ring.is_ready(Holder { member: id, boot: process.boot });
         }
-        self.told_rings.insert(ring.epoch, ring.clone());
+        self.published_rings.insert(ring.epoch, ring.clone());
         self.ring = Some(ring);
     }
 
-    fn move_shard(&mut self, mut ring: Ring, id: ShardId) -> Ring {
+    fn advance_shard(&mut self, mut ring: Ring, id: ShardId) -> Ring {
         let shard = ring.shards[&id].clone();
-        if shard.pending_from.is_some() && !self.holds_handovers {
+        if shard.pending_from.is_some() && !self.stalls_handovers {
             ring = self.change_shard(&ring, id, ShardChange::HandoverDone { start: Position::default() }).unwrap();
         }
-        let lives = |world: &Self, holder: Holder| {
-            world.takes_part(holder.member) && world.processes[&holder.member].boot == holder.boot
+        let is_alive = |world: &Self, holder: Holder| {
+            world.is_participating(holder.member) && world.processes[&holder.member].boot == holder.boot
         };
-        if !lives(self, shard.primary) {
+        if !is_alive(self, shard.primary) {
             let next = shard.in_sync.iter().map(|(member, boot)| Holder { member: *member, boot: *boot });
-            if let Some(to) = next.into_iter().find(|holder| *holder != shard.primary && lives(self, *holder)) {
+            if let Some(to) = next.into_iter().find(|holder| *holder != shard.primary && is_alive(self, *holder)) {
                 ring = self.change_shard(&ring, id, ShardChange::Failover { to, drop_former: true }).unwrap();
                 return ring;
             }
             if let Some(recovered) = self.recover_from_disk(&ring, id) {
                 return recovered;
             }
-            let survivor = ring.members_of(id).map(|(member, _)| member).find(|member| self.takes_part(*member));
+            let survivor = ring.members_of(id).map(|(member, _)| member).find(|member| self.is_participating(*member));
             if let Some(on) = survivor.filter(|_| ring.settings.on_data_loss == OnDataLoss::StartEmpty) {
                 let on = Holder { member: on, boot: self.processes[&on].boot };
                 ring = self.change_shard(&ring, id, ShardChange::StartEmpty { on }).unwrap_or(ring);
@@ -96,19 +96,22 @@ impl World {
         }
         for (member, boot) in ring.shards[&id].in_sync.clone() {
             let copy = Holder { member, boot };
-            if !lives(self, copy) && copy != ring.shards[&id].primary {
+            if !is_alive(self, copy) && copy != ring.shards[&id].primary {
                 ring = self.change_shard(&ring, id, ShardChange::Remove(copy)).unwrap();
             }
         }
         for (member, _) in ring.clone().members_of(id) {
             let Some(process) = self.processes.get(&member).cloned() else { continue };
             let copy = Holder { member, boot: process.boot };
-            let is_let_in = ring.members[&member].boot() == Some(process.boot);
-            if !self.takes_part(member) || !is_let_in || ring.shards[&id].has_in_sync(copy) || ring.is_superseded(copy)
+            let is_announced = ring.members[&member].boot() == Some(process.boot);
+            if !self.is_participating(member)
+                || !is_announced
+                || ring.shards[&id].has_in_sync(copy)
+                || ring.is_superseded(copy)
             {
                 continue;
             }
-            if self.is_kept_out_by_disk(member) || self.is_sync_blocked(&ring) {
+            if self.is_blocked_by_disk(member) || self.is_sync_blocked(&ring) {
                 continue;
             }
             self.processes.get_mut(&member).unwrap().synced_turns += 1;
@@ -138,6 +141,6 @@ impl World {
     }
 
     pub(super) fn is_voter_alive(&self, voter: VoterId) -> bool {
-        self.processes.iter().any(|(id, process)| process.voter == voter && self.takes_part(*id))
+        self.processes.iter().any(|(id, process)| process.voter == voter && self.is_participating(*id))
     }
 }

@@ -59,9 +59,9 @@ impl World {
             ..PlacementRules::default()
         };
         let fitting = self.nodes.iter().filter(|(name, node)| {
-            let is_refused = self.members_on(name).iter().any(|other| self.keep_apart(id, *other));
-            let has_room = !self.full.contains(*name) && self.members_on(name).len() < self.room;
-            node.would_take(name, &rules) && has_room && !is_refused && self.volumes_reach(id, name)
+            let is_refused = self.members_on(name).iter().any(|other| self.must_not_share_node(id, *other));
+            let has_room = !self.full_nodes.contains(*name) && self.members_on(name).len() < self.pods_per_node;
+            node.is_schedulable(name, &rules) && has_room && !is_refused && self.volumes_allow_node(id, name)
         });
         let best = fitting.min_by_key(|(name, _)| {
             let in_zone = peers.iter().filter(|peer| zone(peer) == zone(name)).count();
@@ -76,10 +76,10 @@ impl World {
         self.cordon(node, true);
         for _ in 0..turns_max {
             let plan = self.turn(|| true);
-            let (spec, guards) = plan.asked.unwrap();
-            let budgets = build::budgets(&spec, &guards);
+            let (spec, targets) = plan.desired.unwrap();
+            let pdbs = build::pdbs(&spec, &targets);
             for id in self.members_on(node) {
-                if budgets.iter().all(|budget| self.admits_eviction(budget, id)) {
+                if pdbs.iter().all(|pdb| self.allows_eviction(pdb, id)) {
                     self.delete_pod(id);
                 }
             }
@@ -90,33 +90,33 @@ impl World {
         panic!("{node} is not drained after {turns_max} turns\n{}", self.log.join("\n"));
     }
 
-    fn admits_eviction(&self, budget: &PodDisruptionBudget, id: MemberId) -> bool {
-        let budget = budget.spec.as_ref().unwrap();
-        let Some(IntOrString::Int(wanted)) = budget.min_available else { panic!("no number") };
-        let is_meant = |id: &MemberId| selects(budget.selector.as_ref(), labels(&self.templates[id]));
+    fn allows_eviction(&self, pdb: &PodDisruptionBudget, id: MemberId) -> bool {
+        let pdb = pdb.spec.as_ref().unwrap();
+        let Some(IntOrString::Int(min_healthy)) = pdb.min_available else { panic!("no number") };
+        let is_selected = |id: &MemberId| selects(pdb.selector.as_ref(), labels(&self.templates[id]));
         let is_healthy =
             |id: &MemberId| self.pod(*id).is_some_and(|pod| pod.ready_since.is_some() && !pod.is_deleting());
-        let healthy = self.workloads.keys().filter(|id| is_meant(id) && is_healthy(id)).count();
-        let wanted = usize::try_from(wanted).unwrap();
-        let is_admitted = match (is_healthy(&id), budget.unhealthy_pod_eviction_policy.as_deref()) {
-            (true, _) => healthy > wanted,
+        let healthy = self.workloads.keys().filter(|id| is_selected(id) && is_healthy(id)).count();
+        let min_healthy = usize::try_from(min_healthy).unwrap();
+        let is_admitted = match (is_healthy(&id), pdb.unhealthy_pod_eviction_policy.as_deref()) {
+            (true, _) => healthy > min_healthy,
             (false, Some("AlwaysAllow")) => true,
             // Evicting an unhealthy pod does not use up the PDB. But Kubernetes never considers a PDB healthy if it
             // requires no pods.
-            (false, _) => wanted > 0 && healthy >= wanted,
+            (false, _) => min_healthy > 0 && healthy >= min_healthy,
         };
-        !is_meant(&id) || is_admitted
+        !is_selected(&id) || is_admitted
     }
 
     /// Whether the pods of two members must not share a node. A pod's required anti-affinity also binds pods that are
     /// scheduled later.
-    fn keep_apart(&self, one: MemberId, other: MemberId) -> bool {
+    fn must_not_share_node(&self, one: MemberId, other: MemberId) -> bool {
         let (one, other) = (&self.templates[&one], &self.templates[&other]);
-        refuses(one, other) || refuses(other, one)
+        has_anti_affinity(one, other) || has_anti_affinity(other, one)
     }
 }
 
-fn refuses(pod: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
+fn has_anti_affinity(pod: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
     let rules = pod.spec.as_ref().unwrap().affinity.as_ref().unwrap().pod_anti_affinity.as_ref().unwrap();
     let required = rules.required_during_scheduling_ignored_during_execution.as_deref().unwrap_or_default();
     required.iter().any(|term| selects(term.label_selector.as_ref(), labels(other)))
@@ -126,14 +126,14 @@ fn refuses(pod: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
 fn preference(pod: &PodTemplateSpec, name: &str, labels: &BTreeMap<String, String>) -> i32 {
     let affinity = pod.spec.as_ref().unwrap().affinity.as_ref().unwrap().node_affinity.as_ref();
     let terms = affinity.and_then(|affinity| affinity.preferred_during_scheduling_ignored_during_execution.as_deref());
-    let holds = |rule: &NodeSelectorRequirement| {
+    let is_met = |rule: &NodeSelectorRequirement| {
         let value = if rule.key == "metadata.name" { name } else { &labels[&rule.key] };
         let is_listed = rule.values.as_ref().unwrap().iter().any(|listed| listed == value);
         is_listed == (rule.operator == "In")
     };
     let fitting = terms.unwrap_or_default().iter().filter(|term| {
         let NodeSelectorTerm { match_expressions, match_fields } = &term.preference;
-        match_expressions.iter().chain(match_fields).flatten().all(holds)
+        match_expressions.iter().chain(match_fields).flatten().all(is_met)
     });
     fitting.map(|term| term.weight).sum()
 }
@@ -143,6 +143,6 @@ fn labels(pod: &PodTemplateSpec) -> &BTreeMap<String, String> {
 }
 
 fn selects(selector: Option<&LabelSelector>, labels: &BTreeMap<String, String>) -> bool {
-    let wanted = selector.unwrap().match_labels.as_ref().unwrap();
-    wanted.iter().all(|(key, value)| labels.get(key) == Some(value))
+    let required = selector.unwrap().match_labels.as_ref().unwrap();
+    required.iter().all(|(key, value)| labels.get(key) == Some(value))
 }

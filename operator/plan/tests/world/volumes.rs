@@ -14,7 +14,7 @@ use super::*;
 
 #[derive(Debug, Default)]
 pub struct Storage {
-    pub claims: BTreeMap<MemberId, Vec<VolumeClaim>>,
+    pub pvcs: BTreeMap<MemberId, Vec<VolumeClaim>>,
     /// The PVC templates of each member's StatefulSet, and their storage class.
     templates: BTreeMap<MemberId, (Vec<VolumeClaim>, String)>,
     disks: BTreeMap<MemberId, Disk>,
@@ -24,11 +24,11 @@ pub struct Storage {
     /// How many MiB each member has written.
     pub written_mib: u64,
     /// The members' version supports storage, but not the disk tier.
-    pub knows_no_tier: bool,
+    pub lacks_tier_support: bool,
     /// No value can move to a tier, as with small strings and collections.
     pub values_stay_in_memory: bool,
     /// For how many turns each shard has waited for disks.
-    waited: BTreeMap<ShardId, u64>,
+    turns_waited: BTreeMap<ShardId, u64>,
 }
 
 #[derive(Debug)]
@@ -42,7 +42,7 @@ struct Disk {
 }
 
 impl World {
-    fn variable(&self, id: MemberId, name: &str) -> Option<&str> {
+    fn env_var(&self, id: MemberId, name: &str) -> Option<&str> {
         let mut variables = self.templates[&id].spec.as_ref().unwrap().containers[0].env.iter().flatten();
         variables.find(|variable| variable.name == name)?.value.as_deref()
     }
@@ -51,10 +51,10 @@ impl World {
         self.storage.templates.get(&id).map_or("", |(_, class)| class)
     }
 
-    pub(super) fn note_claim_templates(&mut self, spec: &Spec, new: &NewMember) {
-        let class = build::wanted_volumes(spec, new).first().and_then(|volume| volume.class.clone());
-        let (parts, kept) = (VolumeClaim::created(spec, new).len(), self.storage.claims.get(&new.member));
-        assert!(kept.is_none_or(|kept| kept.len() == parts), "{} would miss its files", new.member);
+    pub(super) fn record_pvc_templates(&mut self, spec: &Spec, new: &NewMember) {
+        let class = build::desired_volumes(spec, new).first().and_then(|volume| volume.class.clone());
+        let (count, existing) = (VolumeClaim::created(spec, new).len(), self.storage.pvcs.get(&new.member));
+        assert!(existing.is_none_or(|existing| existing.len() == count), "{} would miss its files", new.member);
         self.storage.templates.insert(new.member, (VolumeClaim::created(spec, new), class.unwrap_or_default()));
     }
 
@@ -67,62 +67,62 @@ impl World {
             let of_generation = |ring: &&Ring| ring.generation == self.identity.as_ref().unwrap().generation;
             assert!(!self.ring.as_ref().filter(of_generation).is_some_and(is_needed), "{} is needed", step.name);
         }
-        let claims = self.storage.claims.get_mut(&step.member).into_iter().flatten();
-        claims.filter(|claim| claim.uid == step.uid).for_each(|claim| claim.change(step.change));
+        let pvcs = self.storage.pvcs.get_mut(&step.member).into_iter().flatten();
+        pvcs.filter(|pvc| pvc.uid == step.uid).for_each(|pvc| pvc.change(step.change));
         Ok(())
     }
 
     /// Like `kubectl delete pvc`. The PVCs remain while a pod uses them.
     pub fn delete_volumes(&mut self, id: MemberId) {
-        self.storage.claims.get_mut(&id).unwrap().iter_mut().for_each(|claim| claim.deleting = true);
+        self.storage.pvcs.get_mut(&id).unwrap().iter_mut().for_each(|pvc| pvc.deleting = true);
     }
 
     /// Simulates one second of the StatefulSet controller and the volume provisioners.
-    pub(super) fn tend_volumes(&mut self) {
+    pub(super) fn reconcile_volumes(&mut self) {
         for (id, (templates, class)) in self.storage.templates.clone() {
-            let is_deleted = self.storage.claims.get(&id).is_some_and(|claims| claims.iter().all(|it| it.deleting));
+            let is_deleted = self.storage.pvcs.get(&id).is_some_and(|pvcs| pvcs.iter().all(|it| it.deleting));
             if is_deleted && self.node_of(id).is_none() {
-                self.storage.claims.remove(&id);
+                self.storage.pvcs.remove(&id);
                 self.storage.disks.remove(&id);
                 self.storage.problems.remove(&id);
             }
             if !templates.is_empty() && self.workloads.get(&id).is_some_and(|workload| workload.set.is_some()) {
-                self.storage.claims.entry(id).or_insert(templates);
+                self.storage.pvcs.entry(id).or_insert(templates);
             }
-            for claim in self.storage.claims.get_mut(&id).into_iter().flatten() {
+            for pvc in self.storage.pvcs.get_mut(&id).into_iter().flatten() {
                 match class.as_str() {
                     "missing" => {
-                        claim.capacity = None;
-                        claim.complaint = Some(r#"storageclass.storage.k8s.io "missing" not found"#.to_owned());
+                        pvc.capacity = None;
+                        pvc.bind_error = Some(r#"storageclass.storage.k8s.io "missing" not found"#.to_owned());
                     }
                     "offline" => {}
-                    _ => claim.capacity = Some(claim.requested),
+                    _ => pvc.capacity = Some(pvc.requested),
                 }
             }
         }
     }
 
     /// Whether a member's volumes allow its pod to be scheduled on this node.
-    pub(super) fn volumes_reach(&self, id: MemberId, node: &str) -> bool {
-        let are_bound = self.storage.claims.get(&id).into_iter().flatten().all(|claim| claim.capacity.is_some());
+    pub(super) fn volumes_allow_node(&self, id: MemberId, node: &str) -> bool {
+        let are_bound = self.storage.pvcs.get(&id).into_iter().flatten().all(|pvc| pvc.capacity.is_some());
         are_bound && (self.class_of(id) != "local" || self.storage.disks.get(&id).is_none_or(|disk| disk.node == node))
     }
 
     /// Loads the voter ID and the data of a newly started process from its disk.
     pub(super) fn open_disk(&mut self, id: MemberId) {
-        let lasts = self.storage.claims.contains_key(&id);
-        let sync = self.variable(id, "RINGMASTER_STORAGE_SYNC").filter(|_| self.level_of(id).has(Feature::Storage));
+        let is_persistent = self.storage.pvcs.contains_key(&id);
+        let sync = self.env_var(id, "RINGMASTER_STORAGE_SYNC").filter(|_| self.level_of(id).has(Feature::Storage));
         let is_complete = sync.map(|sync| sync == "always");
         let Some(node) = self.node_of(id).map(str::to_owned) else { return };
         let Some(process) = self.processes.get_mut(&id) else { return };
-        let pod_uid = (!lasts).then(|| process.pod_uid.clone());
-        self.storage.disks.retain(|of, disk| *of != id || disk.pod_uid == pod_uid);
+        let pod_uid = (!is_persistent).then(|| process.pod_uid.clone());
+        self.storage.disks.retain(|member, disk| *member != id || disk.pod_uid == pod_uid);
         let disk = Disk { voter: process.voter, boots: Vec::new(), node, pod_uid };
         let disk = self.storage.disks.entry(id).or_insert(disk);
         process.voter = disk.voter;
         let Some(is_complete) = is_complete else { return };
         let boots = disk.boots.iter().map(|boot| DiskBoot { boot: *boot, is_complete }).collect();
-        let mut found = DiskClaim { lasts, boots, ..DiskClaim::default() };
+        let mut found = DiskClaim { lasts: is_persistent, boots, ..DiskClaim::default() };
         if !disk.boots.is_empty() {
             disk.boots.push(process.boot);
             (found.position, found.written_ms) = (Position { epoch: ShardEpoch(1), seq: Seq(1) }, 1_800_000_000_000);
@@ -138,9 +138,9 @@ impl World {
         }
     }
 
-    pub(super) fn is_kept_out_by_disk(&self, id: MemberId) -> bool {
-        let syncs_first = self.variable(id, "RINGMASTER_STORAGE_SYNC") == Some("always");
-        self.is_loading(id) || syncs_first && self.storage.problems.contains_key(&id)
+    pub(super) fn is_blocked_by_disk(&self, id: MemberId) -> bool {
+        let syncs_always = self.env_var(id, "RINGMASTER_STORAGE_SYNC") == Some("always");
+        self.is_loading(id) || syncs_always && self.storage.problems.contains_key(&id)
     }
 
     /// The presence that a process announces. It describes the disk's contents only after the process has loaded them.
@@ -167,7 +167,7 @@ impl World {
             None if self.storage.disks[&id].boots.is_empty() => StorageState::Snapshotting,
             None => StorageState::Writing,
         };
-        let capacity = self.storage.claims.get(&id).and_then(|claims| claims[0].capacity);
+        let capacity = self.storage.pvcs.get(&id).and_then(|pvcs| pvcs[0].capacity);
         Some(StorageStatus {
             state,
             problem: problem.map(|cause| StorageProblem { cause: *cause, message: "/data/shard/log-1".to_owned() }),
@@ -180,7 +180,7 @@ impl World {
 
     /// Data that exceeds a member's memory is in its disk tier.
     pub(super) fn tier_status(&self, id: MemberId) -> Option<TierStatus> {
-        let size = self.variable(id, "RINGMASTER_STORAGE_TIER_SIZE").filter(|_| !self.storage.knows_no_tier)?;
+        let size = self.env_var(id, "RINGMASTER_STORAGE_TIER_SIZE").filter(|_| !self.storage.lacks_tier_support)?;
         let memory_max = Spec::of(&self.cluster, &self.operator_image).unwrap().memory_max;
         let used_bytes = self.used_bytes(self.workloads[&id].shard).saturating_sub(memory_max.0);
         let is_exhausted = self.storage.values_stay_in_memory && used_bytes > 0;
@@ -194,25 +194,25 @@ impl World {
             RecoveryOutlook::MayLive | RecoveryOutlook::Lost => return None,
             RecoveryOutlook::Recovers(disk) => disk,
             RecoveryOutlook::AwaitsDisks { best, .. } => {
-                let waited = self.storage.waited.entry(id).or_default();
-                *waited += u64::from(!ring.is_loading_disk(&ring.shards[&id]));
-                if *waited < ring.settings.disk_wait().as_secs() {
+                let turns_waited = self.storage.turns_waited.entry(id).or_default();
+                *turns_waited += u64::from(!ring.is_loading_disk(&ring.shards[&id]));
+                if *turns_waited < ring.settings.disk_wait().as_secs() {
                     return Some(ring.clone());
                 }
                 best?
             }
         };
-        self.storage.waited.remove(&id);
+        self.storage.turns_waited.remove(&id);
         let change = ShardChange::Recover { on: disk.holder, position: disk.position };
         Some(self.change_shard(ring, id, change).unwrap())
     }
 
     /// The member and size of each volume, with a `+` if the volume is deleted with the cluster.
     pub fn volumes(&self) -> Vec<String> {
-        let claims = self.storage.claims.iter().flat_map(|(id, claims)| claims.iter().map(move |claim| (id, claim)));
-        let tell = |(id, claim): (&MemberId, &VolumeClaim)| {
-            format!("{id}:{}{}", claim.capacity.unwrap_or_default(), if claim.goes_with_cluster { "+" } else { "" })
+        let pvcs = self.storage.pvcs.iter().flat_map(|(id, pvcs)| pvcs.iter().map(move |pvc| (id, pvc)));
+        let describe = |(id, pvc): (&MemberId, &VolumeClaim)| {
+            format!("{id}:{}{}", pvc.capacity.unwrap_or_default(), if pvc.is_owned_by_cluster { "+" } else { "" })
         };
-        claims.map(tell).collect()
+        pvcs.map(describe).collect()
     }
 }

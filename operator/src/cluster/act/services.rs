@@ -25,20 +25,20 @@ pub(super) async fn keep(
     plan: &Plan,
     refusals: &mut Refusals,
 ) -> bool {
-    let mut changed = plan.closes_budgets && close_budgets(context, observed, &handles.budgets, refusals).await;
-    let Some((spec, wanted)) = &plan.asked else { return changed };
+    let mut changed = plan.blocks_evictions && close_budgets(context, observed, &handles.budgets, refusals).await;
+    let Some((spec, wanted)) = &plan.desired else { return changed };
     let (client, uid, cluster) = (&context.client, spec.uid.as_str(), &observed.cluster);
-    let budgets = if plan.closes_budgets { Vec::new() } else { build::budgets(spec, wanted) };
+    let budgets = if plan.blocks_evictions { Vec::new() } else { build::pdbs(spec, wanted) };
     let (mut services, mut applied) = (build::services(spec).to_vec(), Vec::new());
     if let Some(addresses) = &plan.addresses {
         services.extend(build::addresses(spec, addresses));
         changed |= addresses::drop_others(client, uid, &services, &handles.services, refusals).await;
         applied.extend(addresses::reclaim(client, uid, &services, observed).await);
     }
-    services.extend(build::outside(spec, observed.ring.as_ref()));
+    services.extend(build::proxy_service(spec, observed.ring.as_ref()));
     applied.extend(guards::keep(client, uid, &services, &handles.services, refusals).await);
     if spec.expose.is_none() {
-        let name = names::outside_service(&spec.name);
+        let name = names::proxy_service(&spec.name);
         changed |= guards::remove(client, uid, &name, &handles.services, refusals).await;
     }
     applied.extend(guards::keep(client, uid, &budgets, &handles.budgets, refusals).await);
@@ -68,7 +68,7 @@ async fn close_budgets(
     let api: Api<PodDisruptionBudget> =
         Api::namespaced(context.client.clone(), &cluster.namespace().unwrap_or_default());
     for budget in budgets.iter().filter(|budget| guards::belongs_to(*budget, &uid)) {
-        let Some(patch) = build::closed_budget(budget, ring) else { continue };
+        let Some(patch) = build::block_evictions_patch(budget, ring) else { continue };
         context.rendered.insert(&uid, 0, REMEMBERED_FOR);
         match within("patch budget", api.patch(&budget.name_any(), &own_patch(), &Patch::Merge(patch))).await {
             Ok(_) => changed = true,

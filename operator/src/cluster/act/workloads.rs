@@ -98,7 +98,7 @@ impl Actor<'_> {
         let name = spec.member_name(member);
         let set = within("get statefulset", api.get_opt(&name)).await?;
         let Some(set) = set.filter(|set| set.metadata.uid.as_deref() == Some(uid)) else { return Ok(Taken::Already) };
-        let patch = Patch::Strategic(build::resized_set(spec, &set, limit, self.guards_memory()));
+        let patch = Patch::Strategic(build::resized_stateful_set(spec, &set, limit, self.guards_memory()));
         within("patch statefulset", api.patch(&name, &own_patch(), &patch)).await.map(|_| Taken::Done)
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::Service;
 use kube::api::{Api, ListParams, ObjectList};
-use ringmaster_plan::observed::PlaceAddress;
+use ringmaster_plan::observed::AddressService;
 use ringmaster_plan::{Spec, build};
 use ringmaster_ring::{AddressTarget, MemberId, ShardId, StableAddress};
 use serde_json::json;
@@ -62,7 +62,7 @@ async fn addresses_are_made_lead_to_another_member_and_go() {
         api.change(&path(place), |service| service["spec"]["clusterIP"] = json!(format!("10.96.0.{place}")));
     }
     let address = |place: u16, behind| ((ShardId(0), StableAddress(place)), format!("10.96.0.{place}"), Some(behind));
-    let told = |(place, address): ((ShardId, StableAddress), PlaceAddress)| (place, address.host, address.leads_to);
+    let told = |(place, address): ((ShardId, StableAddress), AddressService)| (place, address.host, address.target);
     let found: Vec<_> = observed(&present(&context).await).into_iter().map(told).collect();
     assert_eq!(found, [address(0, behind(1, false)), address(2, behind(1, true))]);
     keep(&context, &three).await;

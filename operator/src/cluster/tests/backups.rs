@@ -69,7 +69,7 @@ async fn a_backup_gets_one_job_and_its_status_and_the_metrics_say_what_came_of_i
     api.take_writes();
     let (observed, outcome) = pass(&context, None).await;
     assert_eq!(api.take_writes(), Vec::<String>::new());
-    assert!(observed.surroundings.running_backup.is_some() && outcome.due_in.is_some());
+    assert!(observed.environment.running_backup.is_some() && outcome.due_in.is_some());
 
     end_pod_of(&api, &job, &json!({"done": {"bytes": 2_048, "keys": 3}}));
     assert_eq!(pass(&context, None).await.1.due_in, None);
@@ -151,9 +151,9 @@ async fn a_restore_has_one_job_which_follows_the_specification_and_whose_failure
     assert_eq!(jobs(), [format!("POST {JOBS}")]);
     let name = ringmaster_plan::backups::restore_job(&observed, &context.jobs).unwrap().unwrap().metadata.name.unwrap();
     end_pod_of(&api, &format!("{JOBS}/{name}"), &json!({"failed": {"reason": "BackupMissing", "message": ""}}));
-    assert_eq!(pass(&context, Some(0)).await.0.surroundings.restore_problem.unwrap().reason, "BackupMissing");
+    assert_eq!(pass(&context, Some(0)).await.0.environment.restore_problem.unwrap().reason, "BackupMissing");
     api.change(CLUSTER, |cluster| cluster["spec"]["restoreFrom"] = json!({"url": "s3://b/right"}));
-    assert_eq!(pass(&context, Some(0)).await.0.surroundings.restore_problem, None);
+    assert_eq!(pass(&context, Some(0)).await.0.environment.restore_problem, None);
     assert_eq!(jobs(), [format!("DELETE {JOBS}/{name}"), format!("POST {JOBS}")]);
 }
 
@@ -175,7 +175,7 @@ async fn a_backup_whose_node_is_lost_fails_and_releases_the_slots() {
         assert_eq!(status(&api)["phase"], phase);
     }
     assert_eq!(status(&api)["reason"], "NodeLost");
-    assert_eq!(pass(&context, None).await.0.surroundings.running_backup, None);
+    assert_eq!(pass(&context, None).await.0.environment.running_backup, None);
 }
 
 #[tokio::test]

@@ -65,7 +65,7 @@ async fn an_evicted_bridge_gets_a_new_job_but_not_in_a_loop() {
 #[tokio::test]
 async fn a_missing_secret_is_named() {
     let (api, context) = following().await;
-    let problem = async || pass(&context, FollowStage::Forwarding).await.surroundings.restore_problem;
+    let problem = async || pass(&context, FollowStage::Forwarding).await.environment.restore_problem;
     assert_eq!(problem().await.unwrap().reason, "SecretMissing");
     api.put("/api/v1/namespaces/shop/secrets/old", json!({"metadata": {"name": "old"}}));
     assert_ne!(problem().await.map(|problem| problem.reason).as_deref(), Some("SecretMissing"));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use ringmaster_plan::observed::{Birth, Identity};
+use ringmaster_plan::observed::{BootstrapRecord, Identity};
 use ringmaster_ring::{Generation, MemberId, VoterId};
 
 use super::{bed, look};
@@ -17,7 +17,7 @@ async fn a_generation_is_written_down_once_and_keeps_the_token_of_the_one_before
     let mut site = KubernetesSite::new(api.client().await, Members::new(), "shop".to_owned(), "sessions".to_owned());
     let before = site.look().await.unwrap();
     assert_eq!((before.births.len(), before.token.len()), (0, 64));
-    let birth = |founder| Birth { generation: Generation(2), founder: MemberId(founder), voter: VoterId(7) };
+    let birth = |founder| BootstrapRecord { generation: Generation(2), founder: MemberId(founder), voter: VoterId(7) };
     site.record_birth(birth(2)).await.unwrap();
     // A second, concurrent recovery.
     site.record_birth(birth(3)).await.unwrap();

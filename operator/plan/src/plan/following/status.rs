@@ -18,22 +18,22 @@ const CLIENTS_MAX: usize = 20;
 
 /// Builds `status.follow`. `None` if the cluster does not follow a source, or its stage is unknown.
 pub(in crate::plan) fn report(view: &View<'_>) -> Option<FollowStatus> {
-    let (follow, former) = (view.observed.cluster.spec.follow.as_ref(), view.remembered.follow());
+    let (follow, former) = (view.observed.cluster.spec.follow.as_ref(), view.last_status.follow());
     let Some(ring) = view.ring else {
         let is_first = view.observed.identity.as_ref().is_none_or(|identity| identity.generation == Generation(1));
-        let is_new = follow.is_some() && is_first && !view.remembered.ring_was_known();
+        let is_new = follow.is_some() && is_first && !view.last_status.ring_was_known();
         return former.cloned().or(is_new.then(FollowStatus::default));
     };
     let following = ring.settings.following.as_ref();
     let stage = match following {
         None => follow.map(|_| Stage::Serving)?,
         // The ring may come from a member that is behind.
-        Some(_) if view.remembered.has_cut_over() => Stage::Serving,
+        Some(_) if view.last_status.has_cut_over() => Stage::Serving,
         Some(following) => Stage::from(&following.stage),
     };
     let is_requested = follow.is_some_and(|follow| follow.serve == Serve::Here)
         || following.is_some_and(|following| following.wanted.cut_over);
-    let (surroundings, former) = (&view.observed.surroundings, former.cloned().unwrap_or_default());
+    let (surroundings, former) = (&view.observed.environment, former.cloned().unwrap_or_default());
     let silent = FollowStatus { warnings: former.warnings, ..FollowStatus::default() };
     let reported = surroundings.bridge.as_ref().map_or(silent, |report| of_bridge(report, stage));
     let of_job = surroundings.restore_problem.clone();
@@ -100,26 +100,27 @@ pub fn progress(report: &BridgeReport) -> String {
 
 /// The [`CAUGHT_UP`] condition: whether applications can move to the cluster, and why. `unready` is the reason why the
 /// cluster is not ready, if any.
-pub(in crate::plan) fn verdict(view: &View<'_>, unready: Option<Blocker>) -> Option<(bool, Blocker)> {
+pub(in crate::plan) fn condition(view: &View<'_>, unready: Option<Blocker>) -> Option<(bool, Blocker)> {
     let status = report(view)?;
-    let say = |holds, reason: &str, message: &str| (holds, Blocker { reason: reason.into(), message: message.into() });
+    let result =
+        |holds, reason: &str, message: &str| (holds, Blocker { reason: reason.into(), message: message.into() });
     if status.stage == Stage::Serving {
-        return Some(say(true, "CutOver", "the cluster has cut over, and serves its own data"));
+        return Some(result(true, "CutOver", "the cluster has cut over, and serves its own data"));
     }
     let Some(ring) = view.ring else { return unready.map(|why| (false, why)) };
-    Some(match view.observed.surroundings.bridge.as_ref().map(|report| report.phase) {
-        _ if let Some(problem) = &status.problem => say(false, &problem.reason, &problem.message),
-        None => say(false, "NoBridge", "waiting for the bridge Job to report"),
-        Some(BridgePhase::Checking) => say(false, "Checking", "checking the source"),
-        Some(BridgePhase::Copying) => say(false, "Copying", &format!("copying the source: {}", status.progress)),
+    Some(match view.observed.environment.bridge.as_ref().map(|report| report.phase) {
+        _ if let Some(problem) = &status.problem => result(false, &problem.reason, &problem.message),
+        None => result(false, "NoBridge", "waiting for the bridge Job to report"),
+        Some(BridgePhase::Checking) => result(false, "Checking", "checking the source"),
+        Some(BridgePhase::Copying) => result(false, "Copying", &format!("copying the source: {}", status.progress)),
         Some(_) if status.lag_ms.is_none_or(|lag_ms| lag_ms > CAUGHT_UP_LAG_MS_MAX) => {
-            say(false, "Lagging", "applying the writes that the source has executed since the full copy")
+            result(false, "Lagging", "applying the writes that the source has executed since the full copy")
         }
         Some(_) if has_outdated_secret(view, ring) => {
-            say(false, "SecretChanging", "waiting for members with the former follow.secretName to be replaced")
+            result(false, "SecretChanging", "waiting for members with the former follow.secretName to be replaced")
         }
         Some(_) if let Some(why) = unready => (false, why),
-        Some(_) => say(true, "Following", "the copy is at most a second behind the source"),
+        Some(_) => result(true, "Following", "the copy is at most a second behind the source"),
     })
 }
 
@@ -127,7 +128,7 @@ pub(in crate::plan) fn verdict(view: &View<'_>, unready: Option<Blocker>) -> Opt
 /// copy.
 fn has_outdated_secret(view: &View<'_>, ring: &Ring) -> bool {
     let outdated = ring.members.iter().filter(|(_, it)| it.is_active() && it.shard.is_some() && view.is_outdated(it));
-    let mut specs = outdated.filter_map(|(id, member)| view.made_from(*id, &member.template));
+    let mut specs = outdated.filter_map(|(id, member)| view.member_spec(*id, &member.template));
     specs.any(|former| former.source_secret() != view.spec.source_secret())
 }
 

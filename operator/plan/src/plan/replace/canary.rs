@@ -9,7 +9,7 @@ mod trial;
 
 use ringmaster_ring::{Member, MemberId, ReplaceReason, ReserveMember, Ring, Shard, ShardId};
 
-use super::cancellation::{Cancellation, STARTED_WITHIN_S};
+use super::cancellation::{Cancellation, START_TIMEOUT_S};
 use super::swap::Swap;
 use super::{RetirementBlocker, blocks_retirement, successor};
 use crate::crd::{CanaryPhase, CanaryReport};
@@ -24,23 +24,23 @@ pub(super) fn step(swap: &Swap<'_>, draft: &mut Draft) -> String {
     let Swap { view, ring, spare_id, spare, .. } = *swap;
     let Some((id, shard)) = ring.shard_of_member(spare_id) else { return swap.step(draft) };
     let name = view.name(spare_id);
-    let before = view.remembered.canary().filter(|canary| canary.member == name);
+    let before = view.last_status.canary().filter(|canary| canary.member == name);
     let has_harmed_a_copy = trial::crashed_copy(swap, before).or_else(|| trial::differing_copy(swap)).is_some();
-    if !has_harmed_a_copy && has_no_way_back(swap) {
+    if !has_harmed_a_copy && cannot_roll_back(swap) {
         return swap.step(draft);
     }
     if view.is_outdated(spare) {
-        return take_back(swap, (id, shard), &Cancellation::Outdated.why(swap), draft);
+        return roll_back(swap, (id, shard), &Cancellation::Outdated.why(swap), draft);
     }
     if view.trust == Trust::Refused {
-        return take_back(swap, (id, shard), "the rolling update was aborted", draft);
+        return roll_back(swap, (id, shard), "the rolling update was aborted", draft);
     }
     let has_passed = before.is_some_and(|canary| canary.phase == CanaryPhase::Passed);
     if !has_passed
         && !has_harmed_a_copy
-        && let Some(why) = gives_way(swap, id, draft)
+        && let Some(why) = reason_to_yield(swap, id, draft)
     {
-        return take_back(swap, (id, shard), &why, draft);
+        return roll_back(swap, (id, shard), &why, draft);
     }
     let report = trial::advance(swap, (id, shard), before);
     let (phase, seconds) = (report.phase, report.seconds);
@@ -65,16 +65,21 @@ pub(super) fn step(swap: &Swap<'_>, draft: &mut Draft) -> String {
 
 /// What an outdated member of this shard waits for while the image is untried. `None` if its spare may become the
 /// canary.
-pub(super) fn holds_up(view: &View<'_>, ring: &Ring, shard: Option<ShardId>, has_canary: bool) -> Option<String> {
+pub(super) fn rollout_blocker(
+    view: &View<'_>,
+    ring: &Ring,
+    shard: Option<ShardId>,
+    has_canary: bool,
+) -> Option<String> {
     // A witness serves no clients, so it cannot be a canary.
-    let may_begin = !has_canary && shard.is_some_and(|shard| awaited_in(view, ring, shard).is_none());
+    let may_begin = !has_canary && shard.is_some_and(|shard| urgent_member(view, ring, shard).is_none());
     (!may_begin).then(|| format!("a canary of {} to pass", view.spec.image))
 }
 
 /// Preserves the last canary report if this plan cannot judge the canary, and warns about an aborted rolling update.
-pub(in crate::plan) fn tell(view: &View<'_>, draft: &mut Draft) {
+pub(in crate::plan) fn report(view: &View<'_>, draft: &mut Draft) {
     if view.trust == Trust::Refused || view.ring.is_none() || view.spec.paused {
-        draft.canary = view.remembered.canary().filter(|canary| canary.template == view.spec.template.0).cloned();
+        draft.canary = view.last_status.canary().filter(|canary| canary.template == view.spec.template.0).cloned();
     }
     if let Some(CanaryReport { phase: CanaryPhase::Aborted, image, message, .. }) = &draft.canary {
         let message = format!(
@@ -85,25 +90,26 @@ pub(in crate::plan) fn tell(view: &View<'_>, draft: &mut Draft) {
 }
 
 /// Whether the shard needs the canary as a copy, because the old image no longer starts.
-fn has_no_way_back(swap: &Swap<'_>) -> bool {
+fn cannot_roll_back(swap: &Swap<'_>) -> bool {
     let Swap { view, ring, member_id, spare_id, .. } = *swap;
-    let had_its_time = |id| view.set(id).is_some_and(|set| view.seconds_since(set.created_at) >= STARTED_WITHIN_S);
+    let has_timed_out =
+        |id| view.stateful_set(id).is_some_and(|set| view.seconds_since(set.created_at) >= START_TIMEOUT_S);
     // A member that has joined the ring did start, and may have crashed on data that the canary sent it.
     let never_started = |(id, next): (MemberId, &Member)| {
-        next.present.is_none() && image::problem(view, id).is_some() && had_its_time(id)
+        next.present.is_none() && image::problem(view, id).is_some() && has_timed_out(id)
     };
     view.trust == Trust::Untried && image::problem(view, member_id).is_some() && view.is_in_sync(ring, spare_id)
         || ring.spare_of(spare_id).is_some_and(never_started)
 }
 
 /// The reason to cancel the canary without a verdict, if any. Another canary is created later.
-fn gives_way(swap: &Swap<'_>, shard: ShardId, draft: &mut Draft) -> Option<String> {
+fn reason_to_yield(swap: &Swap<'_>, shard: ShardId, draft: &mut Draft) -> Option<String> {
     let Swap { view, ring, spare_id, .. } = *swap;
     if let Some((next, _)) = ring.spare_of(spare_id) {
         return Some(format!("{} is replacing it", view.name(next)));
     }
     // The canary occupies the stable address, and perhaps the node, that an urgent replacement in its shard needs.
-    if let Some(member) = awaited_in(view, ring, shard) {
+    if let Some(member) = urgent_member(view, ring, shard) {
         return Some(format!("{} has to be replaced first", view.name(member)));
     }
     let cancellation = Cancellation::of_canary(swap)?;
@@ -113,18 +119,19 @@ fn gives_way(swap: &Swap<'_>, shard: ShardId, draft: &mut Draft) -> Option<Strin
 
 /// A member of the shard that needs an urgent replacement because it is drained, deleted or lost. A member that was
 /// deleted to make room for the canary does not count.
-fn awaited_in(view: &View<'_>, ring: &Ring, shard: ShardId) -> Option<MemberId> {
+fn urgent_member(view: &View<'_>, ring: &Ring, shard: ShardId) -> Option<MemberId> {
     let has_canary = |id| ring.spare_of(id).is_some_and(|(spare, _)| image::canary(view, ring) == Some(spare));
-    let mut seats = view.seats(ring, Some(shard)).filter(|(id, _)| !(view.has_made_room(*id) && has_canary(*id)));
+    let mut members =
+        view.regular_members(ring, Some(shard)).filter(|(id, _)| !(view.has_made_room(*id) && has_canary(*id)));
     let found =
-        seats.find(|(id, m)| reasons::reason(view, ring, *id, m).map(reasons::urgency) == Some(Urgency::AtOnce));
+        members.find(|(id, m)| reasons::reason(view, ring, *id, m).map(reasons::urgency) == Some(Urgency::Urgent));
     found.map(|(id, _)| id)
 }
 
-fn take_back(swap: &Swap<'_>, shard: (ShardId, &Shard), why: &str, draft: &mut Draft) -> String {
+fn roll_back(swap: &Swap<'_>, shard: (ShardId, &Shard), why: &str, draft: &mut Draft) -> String {
     let Swap { view, ring, member_id, member, spare_id, spare } = *swap;
     let name = view.name(spare_id);
-    if swap.is_spare_primary() && heir(swap, shard.1).is_some() {
+    if swap.is_spare_primary() && rollback_target(swap, shard.1).is_some() {
         return hand_back(swap, shard, draft);
     }
     if let Some((next, _)) = ring.spare_of(spare_id) {
@@ -132,11 +139,11 @@ fn take_back(swap: &Swap<'_>, shard: (ShardId, &Shard), why: &str, draft: &mut D
     }
     // The member gets no second spare while it has the canary. If it cannot take its data or vote back from the canary,
     // a third member must.
-    let reason = reasons::reason(view, ring, member_id, member).filter(|it| reasons::urgency(*it) == Urgency::AtOnce);
+    let reason = reasons::reason(view, ring, member_id, member).filter(|it| reasons::urgency(*it) == Urgency::Urgent);
     let is_needed = match blocks_retirement(ring, spare_id, spare) {
         None | Some(RetirementBlocker::Handover) => false,
-        Some(RetirementBlocker::Votes) if member.leaving => true,
-        Some(RetirementBlocker::Serves) if member.check.differs => true,
+        Some(RetirementBlocker::Voter) if member.leaving => true,
+        Some(RetirementBlocker::Primary) if member.check.differs => true,
         Some(_) => !view.is_in_sync(ring, member_id),
     };
     match reason.filter(|_| is_needed) {
@@ -160,19 +167,19 @@ fn replace(swap: &Swap<'_>, reason: ReplaceReason, why: &str, draft: &mut Draft)
 }
 
 fn hand_back(swap: &Swap<'_>, (id, shard): (ShardId, &Shard), draft: &mut Draft) -> String {
-    match heir(swap, shard) {
-        Some(heir) => swap.hand_to(heir, (id, shard), draft),
+    match rollback_target(swap, shard) {
+        Some(target) => swap.hand_to(target, (id, shard), draft),
         None => RetirementBlocker::Copies(id).to_string(),
     }
 }
 
 /// The copy that takes the shard back from the canary, preferably one that is not about to be replaced.
-fn heir(swap: &Swap<'_>, shard: &Shard) -> Option<MemberId> {
+fn rollback_target(swap: &Swap<'_>, shard: &Shard) -> Option<MemberId> {
     let Swap { view, ring, member_id, spare_id, member, .. } = *swap;
     let left: Vec<MemberId> = view.copies_left(ring, shard).filter(|id| !ring.differs(*id)).collect();
-    let copies = view.seats(ring, member.shard).filter(|(id, _)| *id != spare_id && left.contains(id));
+    let copies = view.regular_members(ring, member.shard).filter(|(id, _)| *id != spare_id && left.contains(id));
     let best = copies.min_by_key(|(id, copy)| {
-        let has_to_go = reasons::reason(view, ring, *id, copy).map(reasons::urgency) == Some(Urgency::AtOnce);
+        let has_to_go = reasons::reason(view, ring, *id, copy).map(reasons::urgency) == Some(Urgency::Urgent);
         (has_to_go, *id == member_id, *id)
     });
     best.map(|(id, _)| id)

@@ -10,7 +10,7 @@ use crate::plan::view::View;
 
 /// The data size that a new member needs if `memory.max` is too small for its shard: the current data plus an eighth.
 /// Otherwise 0. The member keeps this size even if the data shrinks.
-pub(super) fn to_make_room_for(view: &View<'_>, shard: Option<ShardId>) -> Bytes {
+pub(super) fn required_data_size(view: &View<'_>, shard: Option<ShardId>) -> Bytes {
     let used = used_bytes(view, shard);
     match exceeds(view, used) {
         true => Bytes(used.0.saturating_add(used.0 / 8)).round_up_to_mebibytes(),

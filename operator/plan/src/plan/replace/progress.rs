@@ -10,16 +10,16 @@ use crate::plan::{disks, preemption, users, volumes};
 pub(super) const POD_NOT_CREATED: &str = "PodNotCreated";
 
 /// A StatefulSet creates its pod within this time, unless the pod is rejected.
-const POD_CREATED_WITHIN_S: i64 = 15;
+const POD_CREATE_TIMEOUT_S: i64 = 15;
 
 /// How long pulling the image and mounting volumes may take before the operator reports a problem.
-const CONTAINER_CREATED_WITHIN_S: i64 = 60;
+const CONTAINER_CREATE_TIMEOUT_S: i64 = 60;
 
 /// What keeps a member from running, as far as Kubernetes says, or from joining the ring.
 pub(in crate::plan) fn problem(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
     let Some(workload) = view.workload(id) else { return preemption::problem(view, id) };
     if let Some(refused) =
-        refusal(view, id).or_else(|| unreadable_password(view, workload)).or_else(|| volumes::unbound(view, id))
+        version_problem(view, id).or_else(|| unreadable_password(view, workload)).or_else(|| volumes::unbound(view, id))
     {
         return Some(refused);
     }
@@ -28,7 +28,7 @@ pub(in crate::plan) fn problem(view: &View<'_>, id: MemberId) -> Option<PodProbl
         (Some(_), _) if awaited_node(view, id).is_some() => None,
         // The problem is resolved, but the kubelet has not reported that yet.
         (Some(pod), _) if pod.never_ran && !view.has_never_run(id, pod) => None,
-        (Some(pod), _) => pod.problem.clone().or_else(|| unmade_container(view, id, pod)),
+        (Some(pod), _) => pod.problem.clone().or_else(|| container_not_created(view, id, pod)),
         (None, Some(set)) => pod_not_created(view, id, set),
         (None, None) => None,
     }
@@ -36,8 +36,8 @@ pub(in crate::plan) fn problem(view: &View<'_>, id: MemberId) -> Option<PodProbl
 
 /// Why a StatefulSet has no pod. It reports the cause only in events, not in its status.
 fn pod_not_created(view: &View<'_>, id: MemberId, set: &StatefulSet) -> Option<PodProblem> {
-    let refusal = view.observed.surroundings.refusals.get(&id);
-    if refusal.is_none() && view.seconds_since(set.created_at) < POD_CREATED_WITHIN_S {
+    let refusal = view.observed.environment.pod_rejections.get(&id);
+    if refusal.is_none() && view.seconds_since(set.created_at) < POD_CREATE_TIMEOUT_S {
         return None;
     }
     let namespace = &view.spec.namespace;
@@ -49,14 +49,14 @@ fn pod_not_created(view: &View<'_>, id: MemberId, set: &StatefulSet) -> Option<P
         Some(refusal) => {
             // Strip the pod's name, or the same error would count as a separate problem for each member.
             let why = refusal.split_once(" is forbidden: ").map_or(refusal.as_str(), |(_, why)| why);
-            format!("its pod cannot be created: {why}. {}", way_out(why, namespace).unwrap_or(format!("See {events}")))
+            format!("its pod cannot be created: {why}. {}", advice(why, namespace).unwrap_or(format!("See {events}")))
         }
     };
     Some(PodProblem { reason: POD_NOT_CREATED.to_owned(), message })
 }
 
 /// Advice for an API server rejection, chosen by matching its message.
-fn way_out(refusal: &str, namespace: &str) -> Option<String> {
+fn advice(refusal: &str, namespace: &str) -> Option<String> {
     let has = |words: &str| refusal.contains(words);
     if has("exceeded quota") && (has("requests.storage") || has("persistentvolumeclaims")) {
         return Some(format!(
@@ -92,15 +92,15 @@ fn unreadable_password(view: &View<'_>, workload: &Workload) -> Option<PodProble
 
 /// What is wrong with the Secret that `auth.passwordSecret` names.
 pub(in crate::plan) fn password_problem(view: &View<'_>) -> Option<PodProblem> {
-    let (problem, wanted) = (view.observed.surroundings.password.as_ref()?, view.spec.password.as_ref()?);
-    let message = users::what_is_missing(problem, wanted, &view.spec.namespace, "auth.passwordSecret");
+    let (problem, wanted) = (view.observed.environment.password.as_ref()?, view.spec.password.as_ref()?);
+    let message = users::describe_problem(problem, wanted, &view.spec.namespace, "auth.passwordSecret");
     Some(PodProblem { reason: "PasswordMissing".to_owned(), message })
 }
 
 /// The retired member, and its node, that an unschedulable member is waiting for. Anti-affinity keeps a second copy of
 /// the shard off that node, which the scheduler reports as a lack of nodes.
 fn awaited_node<'a>(view: &View<'a>, id: MemberId) -> Option<(MemberId, &'a str)> {
-    let (ring, set) = (view.ring?, view.set(id)?);
+    let (ring, set) = (view.ring?, view.stateful_set(id)?);
     let is_refused = view.pod(id).is_some_and(|pod| pod.node.is_none() && pod.problem.is_some());
     let shard = ring.members.get(&id)?.shard.filter(|_| is_refused && set.own_node_required)?;
     let retired = ring.members.iter().filter(|(_, member)| !member.is_active() && member.shard == Some(shard));
@@ -110,7 +110,7 @@ fn awaited_node<'a>(view: &View<'a>, id: MemberId) -> Option<(MemberId, &'a str)
 }
 
 /// The problem of a running process that the ring rejects because its version is too old.
-fn refusal(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
+fn version_problem(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
     let (level, needed) = (view.refused_level(id)?, view.ring?.feature_level);
     let image = view.image(id).unwrap_or_else(|| "its image".to_owned());
     Some(PodProblem {
@@ -123,9 +123,9 @@ fn refusal(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
 
 /// Reports a container that takes too long to be created. A failed volume mount appears only in events, so the pod's
 /// status shows nothing but the delay.
-fn unmade_container(view: &View<'_>, id: MemberId, pod: &Pod) -> Option<PodProblem> {
+fn container_not_created(view: &View<'_>, id: MemberId, pod: &Pod) -> Option<PodProblem> {
     let since = pod.starting_since?;
-    (view.seconds_since(since) >= CONTAINER_CREATED_WITHIN_S).then(|| PodProblem {
+    (view.seconds_since(since) >= CONTAINER_CREATE_TIMEOUT_S).then(|| PodProblem {
         reason: "ContainerCreating".to_owned(),
         message: format!(
             "its container has not been created, perhaps because of a missing Secret or volume, or a slow image pull: see `kubectl describe pod {} -n {}`",
@@ -151,13 +151,13 @@ pub(in crate::plan) fn waiting_for(view: &View<'_>, id: MemberId, member: &Membe
     }
     let Some(status) = view.status(id) else {
         return match view.pod(id) {
-            _ if view.stands_on_lost_node(id) => format!("the node of {name} to be ready again"),
+            _ if view.is_on_lost_node(id) => format!("the node of {name} to be ready again"),
             None => format!("{name} to be created"),
             Some(pod) if pod.node.is_none() => format!("{name} to be scheduled"),
             Some(_) => format!("{name} to start"),
         };
     };
-    if disks::is_at_work(status) {
+    if disks::is_busy(status) {
         let work = if disks::is_loading(status) { "load its data from" } else { "write its data to" };
         return format!("{name} to {work} its disk");
     }

@@ -7,9 +7,9 @@ use ringmaster_ring::{Member, MemberId, Ring, ShardId};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::plan) enum RetirementBlocker {
     /// The member is a voter.
-    Votes,
+    Voter,
     /// The member is the primary of its shard.
-    Serves,
+    Primary,
     /// The member is handing its shard over.
     Handover,
     /// This shard would have too few copies in sync.
@@ -19,8 +19,8 @@ pub(in crate::plan) enum RetirementBlocker {
 impl std::fmt::Display for RetirementBlocker {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Votes => f.write_str("its vote to move to another member"),
-            Self::Serves => f.write_str("another member to become primary"),
+            Self::Voter => f.write_str("its vote to move to another member"),
+            Self::Primary => f.write_str("another member to become primary"),
             Self::Handover => f.write_str("a handover to end"),
             Self::Copies(shard) => write!(f, "another copy of shard {shard} to be in sync"),
         }
@@ -29,14 +29,14 @@ impl std::fmt::Display for RetirementBlocker {
 
 pub(in crate::plan) fn blocks_retirement(ring: &Ring, id: MemberId, member: &Member) -> Option<RetirementBlocker> {
     if member.voter().is_some_and(|voter| ring.voters.contains(&voter)) {
-        return Some(RetirementBlocker::Votes);
+        return Some(RetirementBlocker::Voter);
     }
     let (shard_id, shard) = ring.shard_of_member(id)?;
     if shard.pending_from.is_some_and(|from| from.member == id) {
         return Some(RetirementBlocker::Handover);
     }
     if shard.primary.member == id {
-        return Some(RetirementBlocker::Serves);
+        return Some(RetirementBlocker::Primary);
     }
     let left = ring.live_copies_without(shard, id);
     let counts = shard.in_sync.contains_key(&id);

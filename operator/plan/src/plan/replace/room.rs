@@ -5,7 +5,7 @@
 
 use ringmaster_ring::{Command, Member, MemberId, ReplaceReason, Ring};
 
-use super::cancellation::{UNSCHEDULABLE, has_sought_for_long};
+use super::cancellation::{UNSCHEDULABLE, is_placement_overdue};
 use super::progress::POD_NOT_CREATED;
 use super::swap::Swap;
 use super::{blocks_retirement, problem};
@@ -33,7 +33,7 @@ enum Shortage {
 
 pub(in crate::plan) fn make_room(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let mut swaps: Vec<Swap<'_>> = Swap::all(view, ring).collect();
-    swaps.iter().filter(|swap| !view.has_set(swap.member_id)).for_each(|swap| finish(swap, draft));
+    swaps.iter().filter(|swap| !view.has_stateful_set(swap.member_id)).for_each(|swap| finish(swap, draft));
     swaps.retain(|swap| !draft.dismissed.contains(&swap.spare_id) && shortage_in_place(swap).is_some());
     swaps.iter().for_each(|swap| report(swap, draft));
     // Data members go before witnesses, and replicas before primaries, which must hand over first.
@@ -54,7 +54,7 @@ fn give_up(view: &View<'_>, id: MemberId, pod: &Pod, because: &str, draft: &mut 
     let name = view.name(id);
     let kill = (Step::KillPod { member: id, uid: pod.uid.clone() }, format!("Stopping {name} to free its room."));
     let why = format!("Deleting {name} before it is replaced: there is no room for a spare, and {because}.");
-    let delete = view.set(id).map(|set| (Step::DeleteMember { member: id, uid: set.uid.clone() }, why));
+    let delete = view.stateful_set(id).map(|set| (Step::DeleteMember { member: id, uid: set.uid.clone() }, why));
     // A terminating pod vanishes at once, so its StatefulSet must be gone first, or it would create another. A running
     // pod must be deleted first, or the garbage collector would give it the full grace period.
     let steps = if pod.is_deleting() { [delete, Some(kill)] } else { [Some(kill), delete] };
@@ -65,8 +65,10 @@ fn give_up(view: &View<'_>, id: MemberId, pod: &Pod, because: &str, draft: &mut 
 fn finish(swap: &Swap<'_>, draft: &mut Draft) {
     let Swap { view, ring, member_id, member, spare_id, .. } = *swap;
     let Some(gone_at) = view.absent_since(ring, member_id).filter(|_| view.pod(member_id).is_none()) else { return };
-    let Some(set) = view.set(spare_id).filter(|_| shortage(view, spare_id) == Some(Shortage::Quota)) else { return };
-    if volumes::kept(view, member_id).next().is_some() && blocks_retirement(ring, member_id, member).is_none() {
+    let Some(set) = view.stateful_set(spare_id).filter(|_| shortage(view, spare_id) == Some(Shortage::Quota)) else {
+        return;
+    };
+    if volumes::live_pvcs(view, member_id).next().is_some() && blocks_retirement(ring, member_id, member).is_none() {
         let why = format!("Retiring {}: its volumes may count against the quota.", view.name(member_id));
         draft.propose_on(member.shard, Command::Retire { member: member_id, if_version: member.version }, why);
     }
@@ -101,7 +103,7 @@ fn shortage_in_place(swap: &Swap<'_>) -> Option<Shortage> {
 /// Whether a member's pod occupies resources that deleting it would free.
 fn is_running(view: &View<'_>, id: MemberId) -> bool {
     let is_killed = |pod: &Pod| pod.is_deleting() && pod.grace_s <= KILL_GRACE_S;
-    view.pod(id).is_some_and(|pod| pod.node.is_some() && !is_killed(pod)) && !view.stands_on_lost_node(id)
+    view.pod(id).is_some_and(|pod| pod.node.is_some() && !is_killed(pod)) && !view.is_on_lost_node(id)
 }
 
 /// The reason to delete the member before it is replaced, as the end of a message. `None` if it must stay.
@@ -125,7 +127,7 @@ fn reason_to_give_up(swap: &Swap<'_>) -> Option<&'static str> {
             return Some("the other members would be killed together with it");
         }
     }
-    let is_allowed = view.spec.on_no_room == OnNoRoom::ReplaceInPlace && may_replace_in_place(swap);
+    let is_allowed = view.spec.on_no_room == OnNoRoom::ReplaceInPlace && can_replace_in_place(swap);
     (is_allowed && is_only_gap && has_waited(swap)).then_some("maintenance.onNoRoom is ReplaceInPlace")
 }
 
@@ -147,8 +149,8 @@ fn is_syncing(swap: &Swap<'_>) -> bool {
 /// The voters that are running and responding.
 fn live_voters<'a>(swap: &Swap<'a>) -> impl Iterator<Item = MemberId> + use<'a> {
     let (Swap { view, ring, .. }, silent) = (*swap, swap.view.silent_voters(swap.ring));
-    let heard = ring.voters.iter().filter(move |voter| !silent.contains(voter));
-    heard.filter_map(|voter| Some(ring.member_of_voter(*voter)?.0)).filter(|id| is_running(view, *id))
+    let responding = ring.voters.iter().filter(move |voter| !silent.contains(voter));
+    responding.filter_map(|voter| Some(ring.member_of_voter(*voter)?.0)).filter(|id| is_running(view, *id))
 }
 
 fn keeps_majority(swap: &Swap<'_>) -> bool {
@@ -166,7 +168,7 @@ fn would_end_in_loss(swap: &Swap<'_>) -> bool {
 }
 
 /// Whether the replacement would finish if the member went first, without stopping writes.
-fn may_replace_in_place(swap: &Swap<'_>) -> bool {
+fn can_replace_in_place(swap: &Swap<'_>) -> bool {
     let Swap { view, ring, member_id, member, spare_id, .. } = *swap;
     let keeps_writing = member.shard.is_none() || ring.settings.copies > ring.settings.min_in_sync;
     let helps = match (reasons::reason(view, ring, member_id, member), shortage(view, spare_id)) {
@@ -181,12 +183,12 @@ fn may_replace_in_place(swap: &Swap<'_>) -> bool {
 /// Whether the spare has had enough time to find room, on a new node or next to another copy.
 fn has_waited(swap: &Swap<'_>) -> bool {
     let Swap { view, ring, spare_id, .. } = *swap;
-    match (shortage(view, spare_id), view.set(spare_id)) {
+    match (shortage(view, spare_id), view.stateful_set(spare_id)) {
         (None, _) => view.is_in_sync(ring, spare_id),
         (Some(_), None) => true,
         (Some(Shortage::Quota), Some(set)) => view.seconds_since(set.created_at) >= QUOTA_WAIT_S,
-        (Some(_), Some(set)) if view.observed.surroundings.nodes_on_the_way.contains(&spare_id) => {
-            !set.own_node_required && has_sought_for_long(swap)
+        (Some(_), Some(set)) if view.observed.environment.pending_scale_ups.contains(&spare_id) => {
+            !set.own_node_required && is_placement_overdue(swap)
         }
         (Some(_), Some(set)) => !set.own_node_required && view.seconds_since(set.created_at) >= QUOTA_WAIT_S,
     }
@@ -200,7 +202,7 @@ fn report(swap: &Swap<'_>, draft: &mut Draft) {
         let cost = if is_last { ", and it is the only copy of its shard" } else { "" };
         draft.block(NO_ROOM, format!("{} is killed at {at} even if no spare has room{cost}", view.name(member_id)));
     }
-    if view.spec.on_no_room == OnNoRoom::Wait && may_replace_in_place(swap) && keeps_majority(swap) {
+    if view.spec.on_no_room == OnNoRoom::Wait && can_replace_in_place(swap) && keeps_majority(swap) {
         let advice = "without room for a spare, maintenance.onNoRoom: ReplaceInPlace replaces one replica at a time, and its shard has one copy fewer meanwhile";
         draft.block(NO_ROOM, advice);
     }

@@ -15,19 +15,19 @@ const KNOWN_AFTER_S: i64 = 12;
 /// With cluster mode off, clients know only the Service, which routes to a ready pod after this time.
 const IN_SERVICE_AFTER_S: i64 = 3;
 /// If a pod will be killed sooner than this, there is no time for clients to discover its successor.
-const HURRIES_BELOW_S: i64 = 60;
+const IMMINENT_KILL_S: i64 = 60;
 
 #[derive(Debug)]
 pub(super) enum Successor {
-    Takes(MemberId),
+    Ready(MemberId),
     /// This member takes over once clients have had time to discover it.
-    BecomesKnown(MemberId),
+    Pending(MemberId),
 }
 
 /// Chooses the member that the primary of `shard` hands over to: a replica that is not being replaced or, if there is
 /// none, the primary's `spare`.
 pub(super) fn of_primary(view: &View<'_>, ring: &Ring, id: ShardId, shard: &Shard, spare: MemberId) -> Successor {
-    let replicas = view.seats(ring, Some(id)).filter(|(member, _)| *member != shard.primary.member);
+    let replicas = view.regular_members(ring, Some(id)).filter(|(member, _)| *member != shard.primary.member);
     let stays = replicas.filter(|(member, replica)| {
         view.is_in_sync(ring, *member)
             && !replica.check.differs
@@ -43,17 +43,17 @@ pub(super) fn of_primary(view: &View<'_>, ring: &Ring, id: ShardId, shard: &Shar
     };
     let known = stays.iter().copied().filter(|member| is_known(view, *member));
     if let Some(replica) = known.min_by_key(|member| (primaries_beside(*member), ready_since(*member), *member)) {
-        return Successor::Takes(replica);
+        return Successor::Ready(replica);
     }
-    if is_known(view, spare) || hurries(view, ring, shard.primary.member) {
-        return Successor::Takes(spare);
+    if is_known(view, spare) || is_kill_imminent(view, ring, shard.primary.member) {
+        return Successor::Ready(spare);
     }
     // The member that has been ready for longest is known first. One that is not ready yet comes last.
     let next = stays.into_iter().chain([spare]).min_by_key(|member| {
         let since = ready_since(*member);
         (since.is_none(), since, *member)
     });
-    Successor::BecomesKnown(next.unwrap_or(spare))
+    Successor::Pending(next.unwrap_or(spare))
 }
 
 /// Whether clients have had time to discover a member, and can resolve its name.
@@ -61,12 +61,12 @@ pub(super) fn is_known(view: &View<'_>, member: MemberId) -> bool {
     let ready_since = view.pod(member).and_then(|pod| pod.ready_since);
     let is_quick = !view.spec.cluster_mode && view.ring.is_some_and(|ring| ring.settings.quick_linger);
     let known_after_s = if is_quick { IN_SERVICE_AFTER_S } else { KNOWN_AFTER_S };
-    ready_since.is_some_and(|since| view.seconds_since(since) >= known_after_s) && !tls::is_name_in_doubt(view, member)
+    ready_since.is_some_and(|since| view.seconds_since(since) >= known_after_s) && !tls::is_dns_pending(view, member)
 }
 
 /// Whether the primary is terminating and may be killed soon.
-fn hurries(view: &View<'_>, ring: &Ring, primary: MemberId) -> bool {
+fn is_kill_imminent(view: &View<'_>, ring: &Ring, primary: MemberId) -> bool {
     let is_leaving = ring.members.get(&primary).is_some_and(|member| reasons::is_leaving(view, primary, member));
     let killed_at = view.pod(primary).and_then(|pod| pod.killed_at);
-    is_leaving && killed_at.is_none_or(|at| -view.seconds_since(at) < HURRIES_BELOW_S)
+    is_leaving && killed_at.is_none_or(|at| -view.seconds_since(at) < IMMINENT_KILL_S)
 }

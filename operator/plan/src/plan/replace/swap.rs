@@ -49,10 +49,10 @@ impl<'a> Swap<'a> {
         if self.is_spare_worse() {
             return format!("the data of {} to equal its primary's", view.name(spare_id));
         }
-        if let Some(waiting_for) = disks::holds_up_swap(view, ring, member_id, spare_id) {
+        if let Some(waiting_for) = disks::swap_blocker(view, ring, member_id, spare_id) {
             return waiting_for;
         }
-        if let Some(waiting_for) = pods::holds_up_swap(view, member_id, spare_id, draft) {
+        if let Some(waiting_for) = pods::swap_blocker(view, member_id, spare_id, draft) {
             return waiting_for;
         }
         if let Some((id, shard)) = shard
@@ -76,7 +76,7 @@ impl<'a> Swap<'a> {
             let who = format!("{} (the spare for {})", view.name(spare_id), view.name(member_id));
             draft.cannot_start(who, problem);
         }
-        deadline::tell(self, draft);
+        deadline::warn_if_late(self, draft);
         waiting_for(view, spare_id, spare)
     }
 
@@ -88,8 +88,8 @@ impl<'a> Swap<'a> {
         let is_blocked =
             view.status(spare_id)?.sync.is_some() && reasons::is_stalled(view, ring, spare_id, SYNC_BLOCKED_S);
         match is_blocked.then(|| successor::of_primary(view, ring, id, shard, spare_id))? {
-            Successor::Takes(replica) if replica != spare_id => Some(self.hand_to(replica, (id, shard), draft)),
-            Successor::Takes(_) | Successor::BecomesKnown(_) => None,
+            Successor::Ready(replica) if replica != spare_id => Some(self.hand_to(replica, (id, shard), draft)),
+            Successor::Ready(_) | Successor::Pending(_) => None,
         }
     }
 
@@ -111,8 +111,8 @@ impl<'a> Swap<'a> {
             return format!("shard {id} to have an available primary");
         }
         let successor = match successor::of_primary(view, ring, id, shard, self.spare_id) {
-            Successor::Takes(successor) => successor,
-            Successor::BecomesKnown(successor) => {
+            Successor::Ready(successor) => successor,
+            Successor::Pending(successor) => {
                 return format!("clients to discover {}, which will take over shard {id}", view.name(successor));
             }
         };
@@ -128,7 +128,7 @@ impl<'a> Swap<'a> {
         if ring.differs(successor) {
             return format!("the data of {} to equal its primary's", view.name(successor));
         }
-        if !addresses::are_right(view, ring, successor) {
+        if !addresses::point_to(view, ring, successor) {
             return format!("the Service of {} to point to its pod", view.name(successor));
         }
         let to = ring.members.get(&successor).and_then(|member| holder(successor, member));

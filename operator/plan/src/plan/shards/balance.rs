@@ -8,7 +8,7 @@ use ringmaster_ring::{Ring, ShardId, Slot, SlotMove, SlotRange};
 
 /// A slot migration that is in progress or should start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::plan) struct Move {
+pub(in crate::plan) struct Migration {
     pub(in crate::plan) slots: SlotRange,
     pub(in crate::plan) from: ShardId,
     pub(in crate::plan) to: ShardId,
@@ -76,7 +76,7 @@ impl<'a> Balance<'a> {
 
     /// The migrations that can start now. Each shard is the source of at most one migration at a time, and the target
     /// of at most one.
-    pub(super) fn next(&self) -> Vec<Move> {
+    pub(super) fn next(&self) -> Vec<Migration> {
         if self.to_abort().next().is_some() {
             return Vec::new();
         }
@@ -91,23 +91,23 @@ impl<'a> Balance<'a> {
     }
 
     /// The shards that still need slots after the migrations in progress, and how many.
-    pub(super) fn lacks(&self) -> impl Iterator<Item = (ShardId, usize)> {
+    pub(super) fn deficits(&self) -> impl Iterator<Item = (ShardId, usize)> {
         let lacks = self.shares.iter().filter(|(_, share)| share.excess() < 0);
         lacks.map(|(id, share)| (*id, usize::try_from(-share.excess()).unwrap_or(0)))
     }
 
     /// The shards that still have too many slots after the migrations in progress, and how many.
-    pub(super) fn givers(&self) -> impl Iterator<Item = (ShardId, usize)> {
+    pub(super) fn surpluses(&self) -> impl Iterator<Item = (ShardId, usize)> {
         let givers = self.shares.iter().filter(|(_, share)| share.excess() > 0);
         givers.map(|(id, share)| (*id, usize::try_from(share.excess()).unwrap_or(0)))
     }
 
     /// A migration of up to `at_most` slots from the end of the source's longest range that is not already migrating.
-    fn run(&self, from: ShardId, to: ShardId, at_most: i32) -> Option<Move> {
+    fn run(&self, from: ShardId, to: ShardId, at_most: i32) -> Option<Migration> {
         let owned = &self.ring.shards.get(&from)?.slots;
         let moving: Vec<SlotRange> = self.ring.moves.iter().map(|moved| moved.slots).collect();
         let slots = last_of_longest(SlotRange::difference(owned, &moving), usize::try_from(at_most).ok()?)?;
-        Some(Move { slots, from, to })
+        Some(Migration { slots, from, to })
     }
 }
 
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_that_has_its_share_gets_no_single_slot_more() {
+    fn a_shard_that_has_its_share_does_not_receive_one_extra_slot() {
         // One of five shards has one slot fewer than the others, and it does not matter which.
         let ring = ring(&[3_277, 3_277, 4_369, 2_185, 3_276]);
         let moves = Balance::of(&ring, &ring.shards.keys().copied().collect()).next();
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_move_between_two_shards_that_go_is_aborted() {
+    fn a_migration_between_two_shards_that_are_being_removed_is_aborted() {
         let mut ring = ring(&[4_096, 4_096, 5_461, 2_731]);
         let slots = SlotRange::new(12_288, 13_652).unwrap();
         ring.moves.push(SlotMove { slots, from: ShardId(2), to: ShardId(3), begun: ring.epoch });

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use ringmaster_ring::{Bucket, Ring, ShardId, SlotRange};
 
-use super::balance::{Move, last_of_longest};
+use super::balance::{Migration, last_of_longest};
 use crate::Bytes;
-use crate::buckets::{reserved_bytes, room_for_quotas};
+use crate::buckets::{quota_capacity, reserved_bytes};
 
 /// The migration to start instead of `wanted`: the same one, one with other slots, or one that moves the bucket's slot
 /// to a different shard.
@@ -17,12 +17,12 @@ pub(super) fn fit<'r>(
     ring: &'r Ring,
     staying: &BTreeSet<ShardId>,
     memory_max: Bytes,
-    wanted: Move,
-) -> Result<Move, &'r str> {
+    wanted: Migration,
+) -> Result<Migration, &'r str> {
     let (spread, whole): (Vec<&Bucket>, Vec<&Bucket>) =
         ring.buckets.buckets.values().partition(|bucket| bucket.placement.is_spread());
     let spread_bytes = spread.iter().map(|bucket| bucket.memory_bytes).fold(0, u64::saturating_add);
-    let room = room_for_quotas(memory_max).saturating_sub(spread_bytes / staying.len().max(1) as u64);
+    let room = quota_capacity(memory_max).saturating_sub(spread_bytes / staying.len().max(1) as u64);
     let free = |shard| room.saturating_sub(reserved_bytes(ring, shard, whole.iter().copied()));
     let with_slots = ring.buckets.buckets.iter().filter_map(|(name, it)| Some((name, it, it.database().slot()?)));
     let mut at_source: Vec<_> = with_slots.filter(|(_, _, slot)| ring.holds_slot(wanted.from, *slot)).collect();
@@ -40,9 +40,9 @@ pub(super) fn fit<'r>(
     let kept: Vec<SlotRange> = too_large.iter().map(|(_, _, slots)| *slots).collect();
     let others = ring.shards.get(&wanted.from).map(|source| SlotRange::difference(&source.slots, &kept));
     if let Some(slots) = others.and_then(|others| last_of_longest(others, wanted.slots.count())) {
-        return Ok(Move { slots, ..wanted });
+        return Ok(Migration { slots, ..wanted });
     }
     // The receiving shard then has one slot too many, and later passes on a different one.
     let targets = staying.iter().copied().filter(|shard| *shard != wanted.from && free(*shard) >= bytes);
-    targets.max_by_key(|shard| free(*shard)).map(|to| Move { slots, to, ..wanted }).ok_or(name)
+    targets.max_by_key(|shard| free(*shard)).map(|to| Migration { slots, to, ..wanted }).ok_or(name)
 }

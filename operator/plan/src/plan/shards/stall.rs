@@ -6,8 +6,8 @@
 
 use ringmaster_ring::{Command, Ring, ShardId, Slot};
 
-use super::balance::Move;
-use super::room::{Evicts, Room, Shortage};
+use super::balance::Migration;
+use super::room::{Capacity, EvictionScope, Shortage};
 use crate::crd::StallReport;
 use crate::plan::draft::Draft;
 use crate::plan::status::{moves, whole_seconds};
@@ -15,21 +15,21 @@ use crate::plan::view::View;
 
 /// How long a migration to a full target may make no progress. The target's eviction may lag, or keys may be about to
 /// be freed.
-const GIVEN_UP_AFTER_S: i64 = 10;
+const STALL_TIMEOUT_S: i64 = 10;
 
 /// Aborts the migrations that have stalled for too long. Returns the first shortage that keeps new migrations from
 /// starting.
-pub(super) fn follow(
+pub(super) fn reconcile(
     view: &View<'_>,
     ring: &Ring,
-    room: &Room,
-    moving: &[Move],
+    room: &Capacity,
+    moving: &[Migration],
     draft: &mut Draft,
 ) -> Option<Shortage> {
-    let remembered: Vec<&StallReport> = view.remembered.stalls().iter().filter(|stall| is_open(ring, stall)).collect();
+    let remembered: Vec<&StallReport> = view.last_status.stalls().iter().filter(|stall| is_open(ring, stall)).collect();
     let mut shortages = Vec::new();
     for moved in moving {
-        let former = remembered.iter().copied().find(|stall| is_about(stall, moved));
+        let former = remembered.iter().copied().find(|stall| is_for(stall, moved));
         let Some(shortage) = room.shortage_of(moved) else {
             let is_kept = |stall: &&StallReport| stall.given_up || room.unknown(moved).is_some();
             draft.stalls.extend(former.filter(is_kept).cloned());
@@ -39,14 +39,15 @@ pub(super) fn follow(
         // With an `allkeys` policy, `memory.max` may have been lowered during the migration, and the source has then
         // evicted as much. The first stall therefore records a size of 0, so that the migration is retried. Later
         // stalls record the measured size.
-        if shortage.evicts == Evicts::AnyKey && former.is_none_or(|former| !former.given_up && former.needed_bytes == 0)
+        if shortage.evicts == EvictionScope::AnyKey
+            && former.is_none_or(|former| !former.given_up && former.needed_bytes == 0)
         {
             stall.needed_bytes = 0;
         }
-        stall.tier_exhausted = shortage.is_tier_exhausted && shortage.evicts == Evicts::Nothing;
-        let is_over = view.seconds_since(stall.since.0) >= GIVEN_UP_AFTER_S || room.refuses_writes(moved.to);
+        stall.tier_exhausted = shortage.is_tier_exhausted && shortage.evicts == EvictionScope::Nothing;
+        let is_over = view.seconds_since(stall.since.0) >= STALL_TIMEOUT_S || room.refuses_writes(moved.to);
         if is_over {
-            let Move { slots, from, to } = *moved;
+            let Migration { slots, from, to } = *moved;
             let (first, last) = (slots.first, slots.last);
             let why = format!(
                 "Aborting the migration of slots {first} to {last}: they stay in shard {from} until shard {to} has room."
@@ -54,12 +55,12 @@ pub(super) fn follow(
             draft.propose_on_both(from, to, Command::AbortMove { slots }, why);
         }
         // A shard that evicts keys briefly exceeds its limit even in normal operation.
-        if is_over || shortage.evicts == Evicts::Nothing {
+        if is_over || shortage.evicts == EvictionScope::Nothing {
             shortages.push(shortage);
         }
         draft.stalls.push(stall);
     }
-    for stall in remembered.into_iter().filter(|stall| !moving.iter().any(|moved| is_about(stall, moved))) {
+    for stall in remembered.into_iter().filter(|stall| !moving.iter().any(|moved| is_for(stall, moved))) {
         shortages.extend(shortage_now(room, stall));
         draft.stalls.push(StallReport { given_up: true, ..stall.clone() });
     }
@@ -68,7 +69,13 @@ pub(super) fn follow(
 
 /// Builds the report for a stalled migration. It stays unchanged while no data arrives, or the status would be
 /// rewritten after every client write.
-fn measure(view: &View<'_>, ring: &Ring, room: &Room, moved: &Move, former: Option<&StallReport>) -> StallReport {
+fn measure(
+    view: &View<'_>,
+    ring: &Ring,
+    room: &Capacity,
+    moved: &Migration,
+    former: Option<&StallReport>,
+) -> StallReport {
     let (arrived, total) = moves::progress(view, ring, moved).map_or((0, 0), |it| (it.bytes_done, it.bytes_total));
     let at_least = match former {
         // The last estimate was too low, because the migration was retried with it and stalled again. Data is smaller
@@ -96,7 +103,7 @@ fn measure(view: &View<'_>, ring: &Ring, room: &Room, moved: &Move, former: Opti
 
 /// The target's current shortage for an aborted migration. Any data deleted at the source since then is assumed to have
 /// been in the migration's slots.
-fn shortage_now(room: &Room, stall: &StallReport) -> Option<Shortage> {
+fn shortage_now(room: &Capacity, stall: &StallReport) -> Option<Shortage> {
     let (from, to) = (shard(stall.from)?, shard(stall.to)?);
     let freed = room.used(from).map_or(0, |used| stall.source_bytes.saturating_sub(signed(used)).max(0));
     room.shortage_for(to, u64::try_from(stall.needed_bytes.saturating_sub(freed)).unwrap_or(0), stall.tier_exhausted)
@@ -110,7 +117,7 @@ fn is_open(ring: &Ring, stall: &StallReport) -> bool {
 }
 
 /// Whether a report belongs to this migration. A retried migration ends with the same slot, but may be shorter.
-fn is_about(stall: &StallReport, moved: &Move) -> bool {
+fn is_for(stall: &StallReport, moved: &Migration) -> bool {
     stall.to == i32::from(moved.to.0) && stall.last_slot == i32::from(moved.slots.last.number())
 }
 

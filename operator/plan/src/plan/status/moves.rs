@@ -4,25 +4,25 @@ use ringmaster_ring::{Ring, SlotMove, SyncProgress};
 
 use super::rounded;
 use crate::crd::MoveReport;
-use crate::plan::shards::Move;
+use crate::plan::shards::Migration;
 use crate::plan::view::View;
 
 /// The granularity of the reported progress. A status that changed with each MiB would be rewritten constantly.
 const PERCENT_STEP: u64 = 10;
 
 pub(super) fn report(view: &View<'_>, ring: &Ring) -> Vec<MoveReport> {
-    let moves = ring.moves.iter().map(|&SlotMove { slots, from, to, .. }| Move { slots, from, to });
+    let moves = ring.moves.iter().map(|&SlotMove { slots, from, to, .. }| Migration { slots, from, to });
     moves.map(|moved| of_move(view, ring, &moved)).collect()
 }
 
 /// The progress of a migration, as reported by the target's primary.
-pub(in crate::plan) fn progress(view: &View<'_>, ring: &Ring, moved: &Move) -> Option<SyncProgress> {
+pub(in crate::plan) fn progress(view: &View<'_>, ring: &Ring, moved: &Migration) -> Option<SyncProgress> {
     let target = ring.shards.get(&moved.to).and_then(|shard| view.status(shard.primary.member));
     let import = target.and_then(|status| status.imports.iter().find(|import| import.slots == moved.slots));
     import.map(|import| import.progress)
 }
 
-pub(in crate::plan) fn of_move(view: &View<'_>, ring: &Ring, moved: &Move) -> MoveReport {
+pub(in crate::plan) fn of_move(view: &View<'_>, ring: &Ring, moved: &Migration) -> MoveReport {
     let progress = progress(view, ring, moved);
     MoveReport {
         slots: format!("{}-{}", moved.slots.first, moved.slots.last),

@@ -14,7 +14,7 @@ use crate::plan::{image, reasons};
 
 /// How long a canary may fail to start, or to receive any data. By then Kubernetes has tried to pull an image four
 /// times, and has noticed a lost node.
-const FAULT_S: i64 = 90;
+const FAULT_TIMEOUT_S: i64 = 90;
 /// The minimum time for which a primary is measured, unless `canarySeconds` is shorter.
 const MEASURED_S_MIN: i64 = 15;
 const DROPOUTS_MAX: u32 = 3;
@@ -69,20 +69,20 @@ pub(super) fn advance(swap: &Swap<'_>, (id, shard): (ShardId, &Shard), before: O
     let mut trial = Trial { swap, id, shard, report, counters };
     let is_in_sync = view.is_in_sync(ring, spare_id);
     match trial.report.phase {
-        _ if view.pod(spare_id).is_some_and(|pod| pod.restarts > 0) => trial.end(),
+        _ if view.pod(spare_id).is_some_and(|pod| pod.restarts > 0) => trial.abort_on_exit(),
         _ if crashed.is_some() => {
-            trial.note(
+            trial.record(
                 Fault::OutOfSync,
                 &format!("served its shard, and {} has kept crashing since", crashed.unwrap_or_default()),
             );
             trial.begin(CanaryPhase::Aborted);
         }
         _ if differing_copy(swap).is_some() => {
-            trial.note(Fault::Differs, "and another copy of its shard held different data");
+            trial.record(Fault::Differs, "and another copy of its shard held different data");
             trial.begin(CanaryPhase::Aborted);
         }
         CanaryPhase::Starting if is_in_sync => trial.begin(CanaryPhase::Following),
-        CanaryPhase::Starting => trial.start(),
+        CanaryPhase::Starting => trial.check_start(),
         _ if !is_in_sync => trial.drop_out("dropped out of the in-sync set"),
         CanaryPhase::Following => trial.follow(),
         CanaryPhase::Serving => trial.serve(),
@@ -101,7 +101,7 @@ pub(super) fn crashed_copy(swap: &Swap<'_>, report: Option<&CanaryReport>) -> Op
         CanaryPhase::Passed => false,
     });
     let crashes = |id| image::problem(swap.view, id).is_some_and(|problem| problem.reason == image::CRASH_LOOP);
-    swap.view.seats(swap.ring, swap.spare.shard).map(|(id, _)| id).find(|id| has_served && crashes(*id))
+    swap.view.regular_members(swap.ring, swap.spare.shard).map(|(id, _)| id).find(|id| has_served && crashes(*id))
 }
 
 /// The canary if it differs from its primary, or a replica that differs while the canary is the primary.
@@ -117,30 +117,30 @@ pub(super) fn differing_copy(swap: &Swap<'_>) -> Option<MemberId> {
 /// The other copies of the canary's shard that have run and are not in sync.
 fn copies_behind(swap: &Swap<'_>) -> impl Iterator<Item = MemberId> {
     let Swap { view, ring, spare, .. } = *swap;
-    let have_run = view.seats(ring, spare.shard).filter(|(_, copy)| copy.present.is_some());
+    let have_run = view.regular_members(ring, spare.shard).filter(|(_, copy)| copy.present.is_some());
     have_run.map(|(id, _)| id).filter(move |id| !view.is_in_sync(ring, *id) && !view.has_made_room(*id))
 }
 
 impl Trial<'_> {
-    fn end(&mut self) {
+    fn abort_on_exit(&mut self) {
         let Swap { view, spare_id, spare, .. } = *self.swap;
         let problem = view.pod(spare_id).and_then(|pod| pod.problem.as_ref());
         let detail = problem.map(|problem| format!(" ({}: {})", problem.reason, problem.message)).unwrap_or_default();
         match spare.present {
-            Some(_) => self.note(Fault::Ended, &format!("exited unexpectedly{detail}")),
-            None => self.note(Fault::DoesNotStart, &format!("exited before it joined the ring{detail}")),
+            Some(_) => self.record(Fault::Ended, &format!("exited unexpectedly{detail}")),
+            None => self.record(Fault::DoesNotStart, &format!("exited before it joined the ring{detail}")),
         }
         self.begin(CanaryPhase::Aborted);
     }
 
-    fn start(&mut self) {
-        let Some((fault, what)) = self.fault() else {
+    fn check_start(&mut self) {
+        let Some((fault, description)) = self.fault() else {
             self.report.since = None;
             return;
         };
         self.report.since.get_or_insert(whole_seconds(self.swap.view.now));
-        if self.has_lasted(FAULT_S) {
-            self.note(fault, &what);
+        if self.has_lasted(FAULT_TIMEOUT_S) {
+            self.record(fault, &description);
             self.begin(CanaryPhase::Aborted);
         }
     }
@@ -154,8 +154,8 @@ impl Trial<'_> {
         }
         let is_stuck = view.is_silent(spare_id) || reasons::is_stalled(view, ring, spare_id, 0);
         (is_stuck && view.is_serving(ring, self.id)).then(|| match spare.present {
-            Some(_) => (Fault::OutOfSync, format!("was out of sync and received nothing for {FAULT_S} s")),
-            None => (Fault::DoesNotStart, format!("ran for {FAULT_S} s without joining the ring")),
+            Some(_) => (Fault::OutOfSync, format!("was out of sync and received nothing for {FAULT_TIMEOUT_S} s")),
+            None => (Fault::DoesNotStart, format!("ran for {FAULT_TIMEOUT_S} s without joining the ring")),
         })
     }
 
@@ -188,7 +188,7 @@ impl Trial<'_> {
         self.report.since.get_or_insert(whole_seconds(self.swap.view.now));
         let Some(work) = self.measure() else { return };
         if let Some(copy) = copies_behind(self.swap).next() {
-            return self.miss(copy);
+            return self.handle_lagging_copy(copy);
         }
         let is_over = self.has_lasted(self.report.seconds.into());
         if !is_over && !self.has_lasted(MEASURED_S_MIN) {
@@ -198,15 +198,15 @@ impl Trial<'_> {
         // time.
         let (before, now) =
             ((&self.counters.baseline, self.counters.baseline_s), (&work, self.lasted_s().unwrap_or(0)));
-        if let Some(what) = comparison::collapse(before, now).filter(|_| is_over || self.report.doubts == 0) {
-            return self.doubt(Fault::Failing, &what);
+        if let Some(description) = comparison::collapse(before, now).filter(|_| is_over || self.report.doubts == 0) {
+            return self.doubt(Fault::Failing, &description);
         }
         match comparison::compare(&self.counters.baseline, &work) {
-            Comparison::Failing(what) => self.doubt(Fault::Failing, &what),
-            Comparison::Slow(what) => self.doubt(Fault::Slow, &what),
-            Comparison::NoWorse(what) if is_over => {
+            Comparison::Failing(description) => self.doubt(Fault::Failing, &description),
+            Comparison::Slow(description) => self.doubt(Fault::Slow, &description),
+            Comparison::NoWorse(description) if is_over => {
                 self.report.reason.clear();
-                self.report.message = format!("the canary {} {what}", self.report.member);
+                self.report.message = format!("the canary {} {description}", self.report.member);
                 self.begin(CanaryPhase::Passed);
             }
             Comparison::NoWorse(_) => {}
@@ -215,16 +215,16 @@ impl Trial<'_> {
 
     /// Handles a copy that fails to replicate from the canary. If no copy is in sync, none can take the shard back for
     /// a second attempt.
-    fn miss(&mut self, copy: MemberId) {
+    fn handle_lagging_copy(&mut self, copy: MemberId) {
         let Swap { view, ring, .. } = *self.swap;
-        if view.stands_on_lost_node(copy) {
+        if view.is_on_lost_node(copy) {
             return;
         }
-        let what = format!("could not replicate to {}", view.name(copy));
+        let description = format!("could not replicate to {}", view.name(copy));
         if view.copies_in_sync(ring, self.shard) > 1 {
-            return self.doubt(Fault::OutOfSync, &what);
+            return self.doubt(Fault::OutOfSync, &description);
         }
-        self.note(Fault::OutOfSync, &format!("{what} or to any other copy"));
+        self.record(Fault::OutOfSync, &format!("{description} or to any other copy"));
         self.begin(CanaryPhase::Aborted);
     }
 
@@ -246,23 +246,23 @@ impl Trial<'_> {
         }
     }
 
-    fn drop_out(&mut self, what: &str) {
+    fn drop_out(&mut self, description: &str) {
         self.report.dropouts = self.report.dropouts.saturating_add(1);
         let dropouts = self.report.dropouts;
-        self.note(Fault::OutOfSync, &format!("{what} (dropout {dropouts} of {DROPOUTS_MAX})"));
+        self.record(Fault::OutOfSync, &format!("{description} (dropout {dropouts} of {DROPOUTS_MAX})"));
         self.begin(if dropouts < DROPOUTS_MAX { CanaryPhase::Starting } else { CanaryPhase::Aborted });
     }
 
-    fn doubt(&mut self, fault: Fault, what: &str) {
+    fn doubt(&mut self, fault: Fault, description: &str) {
         self.report.doubts = self.report.doubts.saturating_add(1);
         let doubts = self.report.doubts;
-        self.note(fault, &format!("{what} (comparison {doubts} of {DOUBTS_MAX})"));
+        self.record(fault, &format!("{description} (comparison {doubts} of {DOUBTS_MAX})"));
         self.begin(if doubts < DOUBTS_MAX { CanaryPhase::Following } else { CanaryPhase::Aborted });
     }
 
-    fn note(&mut self, fault: Fault, what: &str) {
+    fn record(&mut self, fault: Fault, description: &str) {
         self.report.reason = format!("{fault:?}");
-        self.report.message = format!("the canary {} {what}", self.report.member);
+        self.report.message = format!("the canary {} {description}", self.report.member);
     }
 
     fn begin(&mut self, phase: CanaryPhase) {
