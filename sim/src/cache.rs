@@ -15,36 +15,36 @@ use ringmaster_engine::{BucketLimits, Engine};
 use ringmaster_runtime::env::{Env, within};
 use tokio::io::AsyncWriteExt;
 
-use self::ledger::{DATABASES, Deed, Step};
+use self::ledger::{Action, CacheOp, DATABASES};
 use crate::client::{MEMBERS, Mode, Workload};
 use crate::env::SimEnv;
 use crate::net::SimStream;
-use crate::scenario::PARTS;
-use crate::serve::{Ask, CLIENT_PORT, Told};
+use crate::scenario::SLOT_RANGES;
+use crate::serve::{CLIENT_PORT, Request, Response};
 
-const CONNECT_LIMIT: Duration = Duration::from_millis(100);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 /// Long enough for a failover. With a longer timeout, a run would end after only a few requests.
-const ANSWER_LIMIT: Duration = Duration::from_millis(600);
+const REPLY_TIMEOUT: Duration = Duration::from_millis(600);
 /// How long the client waits before it retries a request that no member accepted.
-const AGAIN: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How many times the client sends a request that is not executed.
-const HOPS_MAX: u32 = 8;
+const ATTEMPTS_MAX: u32 = 8;
 /// The most requests in a burst on one key, and the longest pause after a burst.
 const BURST_MAX: u64 = 5;
-const REST_MS: u64 = 100;
+const PAUSE_MS_MAX: u64 = 100;
 /// A quota that no bucket comes near, so that nothing is evicted.
 const BUCKET_BYTES: u64 = 64 << 20;
 /// How often a member frees flushed keys and drops its records of flushes. The interval is long, so that both still
 /// exist when slots migrate.
-const SWEEPS_EVERY: Duration = Duration::from_millis(700);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(700);
 const SWEPT_KEYS_MAX: usize = 1_000;
 
 /// Sets up a member's buckets and sweeps its flushed tags, as a real node's server and background maintenance do.
-pub(crate) async fn keep_house(env: SimEnv, engine: Arc<Engine>) {
+pub(crate) async fn run_maintenance(env: SimEnv, engine: Arc<Engine>) {
     let limits = BucketLimits { bytes_max: BUCKET_BYTES, ..BucketLimits::default() };
     engine.set_buckets(&DATABASES.into_iter().filter(|db| *db > 0).map(|db| (db, limits)).collect());
     loop {
-        env.sleep(SWEEPS_EVERY).await;
+        env.sleep(SWEEP_INTERVAL).await;
         engine.tag_cycle(SWEPT_KEYS_MAX);
     }
 }
@@ -66,108 +66,108 @@ impl CacheClient {
     pub(crate) async fn run(mut self) {
         loop {
             match self.workload.mode() {
-                Mode::Wait => self.env.sleep(AGAIN).await,
+                Mode::Wait => self.env.sleep(RETRY_DELAY).await,
                 Mode::Work => {
-                    self.work().await;
-                    self.env.sleep(Duration::from_millis(self.env.random() % REST_MS)).await;
+                    self.send_burst().await;
+                    self.env.sleep(Duration::from_millis(self.env.random() % PAUSE_MS_MAX)).await;
                 }
-                Mode::Settle => break,
+                Mode::FinalRead => break,
             }
         }
-        let used = self.workload.ledger.lock().cache.used();
-        for (part, db) in used {
-            while !self.perform(part, db, Deed::Get).await {
-                self.env.sleep(AGAIN).await;
+        let used = self.workload.ledger.lock().cache.used_keys();
+        for (range, db) in used {
+            while !self.perform(range, db, Action::Get).await {
+                self.env.sleep(RETRY_DELAY).await;
             }
         }
-        self.workload.note_settled();
+        self.workload.record_finished();
     }
 
     /// Sends a burst of requests for one key.
-    async fn work(&mut self) {
-        let moved = self.workload.ledger.lock().cache.moved_last().to_vec();
+    async fn send_burst(&mut self) {
+        let moved = self.workload.ledger.lock().cache.moved_ranges().to_vec();
         let moved = self.pick(&moved).filter(|_| !self.env.random().is_multiple_of(4));
-        let part = moved.unwrap_or_else(|| u16::try_from(self.env.random() % u64::from(PARTS)).unwrap_or(0));
+        let range = moved.unwrap_or_else(|| u16::try_from(self.env.random() % u64::from(SLOT_RANGES)).unwrap_or(0));
         let db = self.pick(&DATABASES).unwrap_or(0);
         for _ in 0..=self.env.random() % BURST_MAX {
-            let has_token = self.workload.ledger.lock().cache.has_token(part, db);
-            let deed = match self.env.random() % 20 {
-                0..4 => Deed::Get,
-                4..8 => Deed::Set { has_tags: true },
-                8 => Deed::Set { has_tags: false },
-                9..11 => Deed::Delete,
-                11..13 => Deed::FlushOwn,
-                13 => Deed::FlushShared,
-                _ if has_token => Deed::Refill,
-                _ => Deed::Fill,
+            let has_token = self.workload.ledger.lock().cache.has_token(range, db);
+            let action = match self.env.random() % 20 {
+                0..4 => Action::Get,
+                4..8 => Action::Set { has_tags: true },
+                8 => Action::Set { has_tags: false },
+                9..11 => Action::Delete,
+                11..13 => Action::FlushOwn,
+                13 => Action::FlushShared,
+                _ if has_token => Action::Refill,
+                _ => Action::Fill,
             };
-            if !self.perform(part, db, deed).await {
+            if !self.perform(range, db, action).await {
                 return;
             }
         }
     }
 
     /// Sends a request until a member executes it. Returns whether a reply arrived.
-    async fn perform(&mut self, part: u16, db: u8, deed: Deed) -> bool {
-        let Some(step) = self.workload.ledger.lock().cache.begin(part, db, deed) else { return false };
-        let ask = Ask { args: step.args(), db, at_replica: false };
-        for _ in 0..HOPS_MAX {
-            let known = self.servers.remove(&part);
+    async fn perform(&mut self, range: u16, db: u8, action: Action) -> bool {
+        let Some(op) = self.workload.ledger.lock().cache.begin(range, db, action) else { return false };
+        let request = Request { args: op.args(), db, at_replica: false };
+        for _ in 0..ATTEMPTS_MAX {
+            let known = self.servers.remove(&range);
             let Some(server) = known.or_else(|| self.any_member()) else { break };
             let Some(mut stream) = self.connection(&server).await else {
-                self.env.sleep(AGAIN).await;
+                self.env.sleep(RETRY_DELAY).await;
                 continue;
             };
-            let Some(told) = self.call(&mut stream, &ask).await else { return self.give_up(&step) };
+            let Some(response) = self.call(&mut stream, &request).await else { return self.record_unknown(&op) };
             self.connections.insert(server.clone(), stream);
-            let reply = match told {
-                Told::Reply(executed) => executed.bytes,
-                Told::Flushed(true) => b"+OK\r\n".to_vec(),
-                Told::Flushed(false) => return self.give_up(&step),
-                Told::Moved { host } => {
-                    self.servers.insert(part, host);
+            let reply = match response {
+                Response::Reply(executed) => executed.bytes,
+                Response::Flushed(true) => b"+OK\r\n".to_vec(),
+                Response::Flushed(false) => return self.record_unknown(&op),
+                Response::Moved { host } => {
+                    self.servers.insert(range, host);
                     continue;
                 }
-                Told::Down | Told::Refused => {
-                    self.env.sleep(AGAIN).await;
+                Response::Down | Response::Refused => {
+                    self.env.sleep(RETRY_DELAY).await;
                     continue;
                 }
             };
             let reply = String::from_utf8_lossy(&reply);
-            self.workload.trace.line(format_args!("cache client {step} = {reply:?} by {server}"));
-            self.servers.insert(part, server);
-            self.workload.ledger.lock().cache.complete(&step, &reply);
+            self.workload.trace.log(format_args!("cache client {op} = {reply:?} by {server}"));
+            self.servers.insert(range, server);
+            self.workload.ledger.lock().cache.complete(&op, &reply);
             return true;
         }
         false
     }
 
     /// Records the request's outcome as unknown. Returns false, so that [`Self::perform`] can return the result.
-    fn give_up(&self, step: &Step) -> bool {
-        self.workload.trace.line(format_args!("cache client {step} unknown"));
-        self.workload.ledger.lock().cache.give_up(step);
+    fn record_unknown(&self, op: &CacheOp) -> bool {
+        self.workload.trace.log(format_args!("cache client {op} unknown"));
+        self.workload.ledger.lock().cache.record_unknown(op);
         false
     }
 
-    async fn call(&self, stream: &mut SimStream, ask: &Ask) -> Option<Told> {
-        write_frame(stream, ask).await.ok()?;
+    async fn call(&self, stream: &mut SimStream, request: &Request) -> Option<Response> {
+        write_frame(stream, request).await.ok()?;
         stream.flush().await.ok()?;
-        within(&self.env, ANSWER_LIMIT, read_frame::<Told>(stream)).await?.ok()
+        within(&self.env, REPLY_TIMEOUT, read_frame::<Response>(stream)).await?.ok()
     }
 
     async fn connection(&mut self, server: &str) -> Option<SimStream> {
         if let Some(open) = self.connections.remove(server).filter(SimStream::is_open) {
             return Some(open);
         }
-        within(&self.env, CONNECT_LIMIT, self.env.connect(server, CLIENT_PORT)).await?.ok()
+        within(&self.env, CONNECT_TIMEOUT, self.env.connect(server, CLIENT_PORT)).await?.ok()
     }
 
     fn any_member(&self) -> Option<String> {
         self.pick(self.workload.directory.lock().get(MEMBERS)?)
     }
 
-    fn pick<T: Clone>(&self, among: &[T]) -> Option<T> {
-        let index = self.env.random().checked_rem(among.len() as u64)?;
-        among.get(usize::try_from(index).ok()?).cloned()
+    fn pick<T: Clone>(&self, items: &[T]) -> Option<T> {
+        let index = self.env.random().checked_rem(items.len() as u64)?;
+        items.get(usize::try_from(index).ok()?).cloned()
     }
 }

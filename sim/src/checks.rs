@@ -18,33 +18,36 @@ use ringmaster_ring::{
 use crate::ledger::{Counts, Ledger};
 use crate::net::HostId;
 use crate::process::{Machine, Process};
-use crate::scenario::{Scenario, Weather, parts};
-use crate::violation::{Promise, Violation};
-use crate::volume::MustSurvive;
+use crate::scenario::{FaultProfile, Scenario, slot_ranges};
+use crate::violation::{Invariant, Violation};
+use crate::volume::RequiredWrites;
 
 /// How many ring versions are kept for comparison.
-const RINGS_KEPT: usize = 512;
+const RING_HISTORY_LEN: usize = 512;
 /// The longest that a request may take during planned maintenance, from its first attempt to its reply.
 const WAIT_MS_MAX: u64 = 500;
 /// How long a primary may still accept writes after it learns that too few copies are in sync.
-const REFUSES_WITHIN_MS: u64 = 5;
+const REFUSAL_DELAY_MS_MAX: u64 = 5;
 
 /// Every machine of a run.
 #[derive(Clone, Copy)]
 pub(crate) struct Machines<'a> {
     pub(crate) present: &'a BTreeMap<MemberId, Machine>,
     /// Machines whose pods were force-deleted. Their processes keep running for a while.
-    pub(crate) left_behind: &'a [Machine],
+    pub(crate) orphans: &'a [Machine],
 }
 
 impl<'a> Machines<'a> {
     fn all(self) -> impl Iterator<Item = &'a Machine> {
-        self.present.values().chain(self.left_behind)
+        self.present.values().chain(self.orphans)
     }
 
     /// Which writes each remaining volume of the in-sync set must have kept.
-    fn owed(self, shard: &Shard) -> impl Iterator<Item = MustSurvive> {
-        shard.in_sync.iter().filter_map(move |(member, boot)| self.present.get(member)?.volume.as_ref()?.owed_by(*boot))
+    fn required_writes(self, shard: &Shard) -> impl Iterator<Item = RequiredWrites> {
+        shard
+            .in_sync
+            .iter()
+            .filter_map(move |(member, boot)| self.present.get(member)?.volume.as_ref()?.required_writes(*boot))
     }
 
     /// The process that `holder` names, if it is alive and its pod still exists.
@@ -60,22 +63,22 @@ pub(crate) struct Checks {
     /// The run has only planned maintenance, so no shard may ever lack a copy, and no client may see an error.
     planned_only: bool,
     /// Faults never overlap, so no shard may lose an acknowledged write.
-    keeps_data: bool,
+    forbids_loss: bool,
     /// Slots move between shards.
     moves_slots: bool,
     /// Recent ring versions, each with the first member that was seen to have it.
     rings: BTreeMap<(Generation, RingEpoch), (MemberId, Arc<Ring>)>,
     /// Two different rings with the same epoch.
-    unlike: Option<(Arc<Ring>, Arc<Ring>)>,
+    ring_conflict: Option<(Arc<Ring>, Arc<Ring>)>,
     newest: Option<Arc<Ring>>,
     /// The ring that each machine's process had when it was last checked.
-    known: BTreeMap<HostId, Arc<Ring>>,
+    last_seen: BTreeMap<HostId, Arc<Ring>>,
     /// The primary that the ring names for each shard epoch.
     primaries: BTreeMap<(Generation, ShardId, ShardEpoch), Holder>,
     /// Since when a primary has been accepting writes that it should refuse.
-    accepts_since: BTreeMap<HostId, u64>,
+    accepting_since: BTreeMap<HostId, u64>,
     /// For each shard, the ring epoch and the write for which its copies were last checked.
-    held: BTreeMap<ShardId, (RingEpoch, ShardEpoch, Seq)>,
+    checked_writes: BTreeMap<ShardId, (RingEpoch, ShardEpoch, Seq)>,
     /// Every spare created so far. The ring forgets that a member was a spare once the replaced member is removed.
     spares: BTreeSet<MemberId>,
     /// How many times a slot range changed its shard.
@@ -87,9 +90,9 @@ pub(crate) struct Checks {
 
 impl Checks {
     #[must_use]
-    pub(crate) fn new(scenario: &Scenario, keeps_data: bool) -> Self {
-        let Scenario { weather, moves_slots, .. } = *scenario;
-        Self { planned_only: weather == Weather::Planned, moves_slots, keeps_data, ..Self::default() }
+    pub(crate) fn new(scenario: &Scenario, forbids_loss: bool) -> Self {
+        let Scenario { profile, moves_slots, .. } = *scenario;
+        Self { planned_only: profile == FaultProfile::Planned, moves_slots, forbids_loss, ..Self::default() }
     }
 
     /// The newest committed ring that any process has had.
@@ -100,8 +103,8 @@ impl Checks {
 
     /// Two different rings with the same epoch, if any were found.
     #[must_use]
-    pub(crate) fn unlike(&self) -> Option<&(Arc<Ring>, Arc<Ring>)> {
-        self.unlike.as_ref()
+    pub(crate) fn ring_conflict(&self) -> Option<&(Arc<Ring>, Arc<Ring>)> {
+        self.ring_conflict.as_ref()
     }
 
     /// How many spares were created.
@@ -128,63 +131,63 @@ impl Checks {
     }
 
     /// Records a violation.
-    pub(crate) fn report(&mut self, promise: Promise, what: String) {
-        self.violations.push(Violation { promise, what });
+    pub(crate) fn report(&mut self, invariant: Invariant, message: String) {
+        self.violations.push(Violation { invariant, message });
     }
 
     /// Runs all checks once.
-    pub(crate) fn look(&mut self, machines: Machines<'_>, ledger: &mut Ledger, now_ms: u64) {
+    pub(crate) fn check_all(&mut self, machines: Machines<'_>, ledger: &mut Ledger, now_ms: u64) {
         for machine in machines.all() {
             let Some(process) = &machine.process else {
-                self.known.remove(&machine.host);
-                self.accepts_since.remove(&machine.host);
+                self.last_seen.remove(&machine.host);
+                self.accepting_since.remove(&machine.host);
                 continue;
             };
             // A process that did not run in the last millisecond cannot have a new ring.
             let Some(ring) = process.ran_at(now_ms - 1).then(|| process.ring()).flatten() else { continue };
-            if !self.known.get(&machine.host).is_some_and(|known| Arc::ptr_eq(known, &ring)) {
-                self.known.insert(machine.host, Arc::clone(&ring));
-                self.learn(machine.member, &ring, machines, ledger);
+            if !self.last_seen.get(&machine.host).is_some_and(|known| Arc::ptr_eq(known, &ring)) {
+                self.last_seen.insert(machine.host, Arc::clone(&ring));
+                self.record_ring(machine.member, &ring, machines, ledger);
             }
         }
         // If no process ran, the only possible change is that leases expired.
         if machines.all().filter_map(|machine| machine.process.as_ref()).any(|process| process.ran_at(now_ms - 1)) {
-            self.look_who_serves(machines, now_ms);
+            self.check_single_primary(machines, now_ms);
         }
-        self.look_what_copies_hold(machines, ledger, now_ms);
-        for what in ledger.take_violations() {
-            self.report(Promise::OneHistory, what);
+        self.check_copies_have_writes(machines, ledger, now_ms);
+        for message in ledger.take_violations() {
+            self.report(Invariant::Linearizable, message);
         }
-        for what in ledger.cache.take_violations() {
-            self.report(Promise::NothingStale, what);
+        for message in ledger.cache.take_violations() {
+            self.report(Invariant::NoStaleData, message);
         }
         if self.planned_only {
-            self.look_what_clients_noticed(ledger.counts());
+            self.check_client_impact(ledger.counts());
         }
     }
 
     /// Checks that planned maintenance caused no errors or long waits for clients.
-    fn look_what_clients_noticed(&mut self, counts: Counts) {
+    fn check_client_impact(&mut self, counts: Counts) {
         let Counts { errors, refused, longest_wait_ms, .. } = counts;
-        let noticed = [
+        let problems = [
             (errors > 0).then(|| "a client saw an error".to_owned()),
             (refused > 0).then(|| "a member that served a client refused its connection".to_owned()),
             (longest_wait_ms > WAIT_MS_MAX).then(|| format!("a client waited for {longest_wait_ms} ms")),
         ];
         if self.violations.is_empty() {
-            noticed.into_iter().flatten().for_each(|what| self.report(Promise::PlannedIsUnnoticed, what));
+            problems.into_iter().flatten().for_each(|message| self.report(Invariant::SeamlessMaintenance, message));
         }
     }
 
     /// Checks and records a ring that is new to `member`.
-    fn learn(&mut self, member: MemberId, ring: &Arc<Ring>, machines: Machines<'_>, ledger: &mut Ledger) {
+    fn record_ring(&mut self, member: MemberId, ring: &Arc<Ring>, machines: Machines<'_>, ledger: &mut Ledger) {
         let version = (ring.generation, ring.epoch);
         if let Some((first, seen)) = self.rings.get(&version) {
             if !Arc::ptr_eq(seen, ring) && **seen != **ring {
                 let epoch = ring.epoch;
-                let what = format!("members {first} and {member} know different rings as epoch {epoch}");
-                self.unlike = Some((Arc::clone(seen), Arc::clone(ring)));
-                self.report(Promise::OneRing, what);
+                let message = format!("members {first} and {member} know different rings as epoch {epoch}");
+                self.ring_conflict = Some((Arc::clone(seen), Arc::clone(ring)));
+                self.report(Invariant::ConsistentRing, message);
             }
             return;
         }
@@ -192,137 +195,143 @@ impl Checks {
         self.spares.extend(ring.members.iter().filter(|(_, member)| member.replaces.is_some()).map(|(id, _)| *id));
         let level = ring.feature_level;
         let mut present = ring.members.values().filter_map(|member| member.present.as_ref());
-        let holds_later_fields = ring.settings != ring.settings.clone().at_level(level)
+        let has_newer_fields = ring.settings != ring.settings.clone().at_level(level)
             || present.any(|present| *present != present.clone().at_level(level));
-        if holds_later_fields {
-            let what = format!("ring {} holds what its level {level} does not know", ring.epoch);
-            self.report(Promise::OneRing, what);
+        if has_newer_fields {
+            let message = format!("ring {} holds what its level {level} does not know", ring.epoch);
+            self.report(Invariant::ConsistentRing, message);
         }
         if let Err(broken) = ring.check() {
-            let what = format!("ring {}, as member {member} knows it, cannot come to be: {broken}", ring.epoch);
-            self.report(Promise::OneRing, what);
+            let message = format!("ring {}, as member {member} knows it, cannot come to be: {broken}", ring.epoch);
+            self.report(Invariant::ConsistentRing, message);
         }
-        while self.rings.len() > RINGS_KEPT {
+        while self.rings.len() > RING_HISTORY_LEN {
             self.rings.pop_first();
         }
         for (id, shard) in &ring.shards {
             let epoch = (ring.generation, *id, shard.epoch);
             let named = *self.primaries.entry(epoch).or_insert(shard.primary);
             if named != shard.primary {
-                self.report(Promise::OneServes, format!("shard {id} has two primaries in epoch {}", shard.epoch));
+                self.report(Invariant::SinglePrimary, format!("shard {id} has two primaries in epoch {}", shard.epoch));
             }
         }
         if self.newest.as_ref().is_none_or(|newest| (newest.generation, newest.epoch) < version) {
             let before = self.newest.replace(Arc::clone(ring));
-            ledger.cache.note_moves(&ring.moves);
-            self.compare(before.as_deref(), ring, machines, ledger);
+            ledger.cache.record_moves(&ring.moves);
+            self.check_transition(before.as_deref(), ring, machines, ledger);
         }
     }
 
-    fn compare(&mut self, before: Option<&Ring>, ring: &Ring, machines: Machines<'_>, ledger: &mut Ledger) {
+    fn check_transition(&mut self, before: Option<&Ring>, ring: &Ring, machines: Machines<'_>, ledger: &mut Ledger) {
         if let Some(before) = before.filter(|before| self.moves_slots && before.generation == ring.generation) {
             let owner = |ring: &Ring, slots: &SlotRange| ring.shard_of_slot(slots.first).map(|(id, _)| id);
-            self.moved += parts().iter().filter(|slots| owner(before, slots) != owner(ring, slots)).count();
+            self.moved += slot_ranges().iter().filter(|slots| owner(before, slots) != owner(ring, slots)).count();
         }
         if let Some(before) = before.filter(|before| before.generation != ring.generation) {
             // The new generation lacks these shards, and may later reuse their numbers.
             for (id, former) in before.shards.iter().filter(|(id, _)| !ring.shards.contains_key(id)) {
-                self.look_at_loss(*id, former, machines);
-                ledger.slots_lost(*id, &former.slots);
+                self.check_loss(*id, former, machines);
+                ledger.record_slots_lost(*id, &former.slots);
             }
             ledger.forget_shards();
         }
         for (id, shard) in &ring.shards {
             let wanted = usize::from(ring.settings.copies);
             if self.planned_only && !shard.slots.is_empty() && shard.in_sync.len() < wanted {
-                let what = format!("shard {id} has {} in-sync copies of {wanted}", shard.in_sync.len());
-                self.report(Promise::PlannedIsUnnoticed, what);
+                let message = format!("shard {id} has {} in-sync copies of {wanted}", shard.in_sync.len());
+                self.report(Invariant::SeamlessMaintenance, message);
             }
             let Some(before) = before else { continue };
             let Some(former) = before.shards.get(id) else { continue };
             if before.generation == ring.generation && ring.feature_level < before.feature_level {
-                self.report(Promise::OneRing, format!("the feature level fell to {}", ring.feature_level));
+                self.report(Invariant::ConsistentRing, format!("the feature level fell to {}", ring.feature_level));
             }
             let has_failed_over = former.epoch != shard.epoch && !is_handover(former, shard);
             if before.generation != ring.generation || former.losses != shard.losses {
-                self.look_at_loss(*id, former, machines);
-                if let Some(before_ms) = machines.owed(former).map(|owed| owed.before_ms).max() {
-                    ledger.expect_kept(&former.slots, before_ms, |_| 0);
+                self.check_loss(*id, former, machines);
+                if let Some(before_ms) = machines.required_writes(former).map(|required| required.before_ms).max() {
+                    ledger.check_survived(&former.slots, before_ms, |_| 0);
                 }
                 if before.generation == ring.generation && before.settings.on_data_loss == OnDataLoss::Wait {
-                    let what = format!("shard {id} started empty although its owner wants it to wait");
-                    self.report(Promise::KeepsData, what);
+                    let message = format!("shard {id} started empty although its owner wants it to wait");
+                    self.report(Invariant::NoDataLoss, message);
                 }
-                ledger.slots_lost(*id, &SlotRange::union(&former.slots, &shard.slots));
+                ledger.record_slots_lost(*id, &SlotRange::union(&former.slots, &shard.slots));
                 if before.generation == ring.generation {
-                    ledger.log_lost(*id, former.epoch);
+                    ledger.record_log_lost(*id, former.epoch);
                 }
             }
             // A shard without slots may restart empty without a declared loss. The writes that it acknowledged now
             // belong to other shards.
             if has_failed_over && shard.slots.is_empty() && !former.has_in_sync(shard.primary) {
-                ledger.slots_lost(*id, &[]);
-                ledger.log_lost(*id, former.epoch);
+                ledger.record_slots_lost(*id, &[]);
+                ledger.record_log_lost(*id, former.epoch);
             }
             if let Some(recovery) = shard.disks.recovery.filter(|_| shard.disks.recovery != former.disks.recovery) {
                 self.recoveries += 1;
-                look_at_recovery(*id, former, recovery, machines, ledger);
+                check_recovery(*id, former, recovery, machines, ledger);
             }
             if self.planned_only && has_failed_over {
-                self.report(Promise::PlannedIsUnnoticed, format!("shard {id} failed over although nothing was wrong"));
+                self.report(
+                    Invariant::SeamlessMaintenance,
+                    format!("shard {id} failed over although nothing was wrong"),
+                );
             }
         }
     }
 
     /// Checks that a shard was allowed to lose its data, after the ring declared the loss or a new generation started.
-    fn look_at_loss(&mut self, id: ShardId, former: &Shard, machines: Machines<'_>) {
+    fn check_loss(&mut self, id: ShardId, former: &Shard, machines: Machines<'_>) {
         for (member, boot) in &former.in_sync {
             let holder = Holder { member: *member, boot: *boot };
             if machines.process(holder).is_some() {
-                let what = format!("shard {id} was declared lost while {holder:?} was alive and in sync");
-                self.report(Promise::KeepsData, what);
+                let message = format!("shard {id} was declared lost while {holder:?} was alive and in sync");
+                self.report(Invariant::NoDataLoss, message);
             }
         }
-        if self.keeps_data {
-            let what = format!("shard {id} was lost although only one thing went wrong at a time");
-            self.report(Promise::KeepsData, what);
+        if self.forbids_loss {
+            let message = format!("shard {id} was lost although only one thing went wrong at a time");
+            self.report(Invariant::NoDataLoss, message);
         }
     }
 
     /// At most one process may serve a shard, and only one that the ring names.
-    fn look_who_serves(&mut self, machines: Machines<'_>, now_ms: u64) {
+    fn check_single_primary(&mut self, machines: Machines<'_>, now_ms: u64) {
         let mut serving: BTreeMap<ShardId, &Process> = BTreeMap::new();
         for machine in machines.all() {
             let (Some(process), Some(shard)) = (&machine.process, machine.shard) else { continue };
             let (gate, now) = (process.gate(), process.now(now_ms));
             let may = |access| gate.may_execute(access, now) == Admission::Yes;
-            self.look_at_writes(machine, process, may(Access::Write), now_ms);
+            self.check_min_in_sync(machine, process, may(Access::Write), now_ms);
             if !may(Access::Write) && !may(Access::Read) {
                 continue;
             }
             let epoch = gate.ticket(Access::Write).epoch;
             let me = process.holder;
-            let whose = match self.primaries.get(&(machine.generation, shard, epoch)) {
+            let conflict = match self.primaries.get(&(machine.generation, shard, epoch)) {
                 Some(named) if *named == me => None,
                 Some(named) => Some(format!("the ring gave to {named:?}")),
                 None => Some("no ring knows".to_owned()),
             };
-            if let Some(whose) = whose {
-                let what = format!("{me:?} serves shard {shard} in epoch {epoch}, which {whose}");
-                self.report(Promise::OneServes, what);
+            if let Some(conflict) = conflict {
+                let message = format!("{me:?} serves shard {shard} in epoch {epoch}, which {conflict}");
+                self.report(Invariant::SinglePrimary, message);
             }
             if let Some(other) = serving.insert(shard, process) {
-                self.report(Promise::OneServes, format!("{:?} and {me:?} both serve shard {shard}", other.holder));
+                self.report(
+                    Invariant::SinglePrimary,
+                    format!("{:?} and {me:?} both serve shard {shard}", other.holder),
+                );
             }
         }
         if self.moves_slots {
-            self.look_who_serves_slots(&serving);
+            self.check_single_slot_owner(&serving);
         }
     }
 
     /// No slot is served by the primaries of two shards.
-    fn look_who_serves_slots(&mut self, serving: &BTreeMap<ShardId, &Process>) {
-        for slots in parts() {
+    fn check_single_slot_owner(&mut self, serving: &BTreeMap<ShardId, &Process>) {
+        for slots in slot_ranges() {
             // Until the ring supports slot migration, the engine has no slot states, and only the ring assigns slots.
             let serves = |process: &&&Process| {
                 let states = process.engine().slots();
@@ -330,44 +339,45 @@ impl Checks {
             };
             let mut servers = serving.values().filter(serves);
             if let (Some(one), Some(other)) = (servers.next(), servers.next()) {
-                let what = format!("{:?} and {:?} both serve slots {slots}", one.holder, other.holder);
-                self.report(Promise::OneServes, what);
+                let message = format!("{:?} and {:?} both serve slots {slots}", one.holder, other.holder);
+                self.report(Invariant::SinglePrimary, message);
             }
         }
     }
 
     /// A primary must refuse writes while its ring shows fewer in-sync copies than `minInSync`.
-    fn look_at_writes(&mut self, machine: &Machine, process: &Process, accepts: bool, now_ms: u64) {
+    fn check_min_in_sync(&mut self, machine: &Machine, process: &Process, accepts: bool, now_ms: u64) {
         let too_few = |ring: &Ring| {
             let shard = machine.shard.and_then(|id| ring.shards.get(&id));
             shard.is_some_and(|shard| shard.in_sync.len() < usize::from(ring.settings.min_in_sync))
         };
         if !accepts || process.is_stopped() || !process.ring().is_some_and(|ring| too_few(&ring)) {
-            self.accepts_since.remove(&machine.host);
+            self.accepting_since.remove(&machine.host);
             return;
         }
-        let since_ms = *self.accepts_since.entry(machine.host).or_insert(now_ms);
-        if now_ms - since_ms > REFUSES_WITHIN_MS {
-            let what = format!("{:?} accepts writes with fewer copies than minInSync", process.holder);
-            self.report(Promise::KeepsData, what);
+        let since_ms = *self.accepting_since.entry(machine.host).or_insert(now_ms);
+        if now_ms - since_ms > REFUSAL_DELAY_MS_MAX {
+            let message = format!("{:?} accepts writes with fewer copies than minInSync", process.holder);
+            self.report(Invariant::NoDataLoss, message);
         }
     }
 
     /// Every in-sync copy must hold the last acknowledged write, because any of them may be promoted.
-    fn look_what_copies_hold(&mut self, machines: Machines<'_>, ledger: &Ledger, now_ms: u64) {
+    fn check_copies_have_writes(&mut self, machines: Machines<'_>, ledger: &Ledger, now_ms: u64) {
         let Some(ring) = self.newest.clone().filter(|ring| ring.settings.acks == Acks::InSync) else { return };
         for (id, shard) in &ring.shards {
             let Some((epoch, seq)) = ledger.last_write(*id) else { continue };
-            let asked = (ring.epoch, epoch, seq);
-            let is_new = self.held.insert(*id, asked) != Some(asked);
+            let expected = (ring.epoch, epoch, seq);
+            let is_new = self.checked_writes.insert(*id, expected) != Some(expected);
             for (member, boot) in &shard.in_sync {
                 let holder = Holder { member: *member, boot: *boot };
                 // A process that had the write and has not run since still has it.
                 let process = machines.process(holder).filter(|process| is_new || process.ran_at(now_ms - 1));
                 let Some(process) = process else { continue };
-                if !process.holds(epoch, seq) {
-                    let what = format!("{holder:?} is in sync in shard {id} without acknowledged write {epoch}:{seq}");
-                    self.report(Promise::KeepsData, what);
+                if !process.has_write(epoch, seq) {
+                    let message =
+                        format!("{holder:?} is in sync in shard {id} without acknowledged write {epoch}:{seq}");
+                    self.report(Invariant::NoDataLoss, message);
                 }
             }
         }
@@ -376,17 +386,18 @@ impl Checks {
 
 /// Checks the data that a shard recovered from a disk. Unless the ring says that nothing was lost, clients switch to
 /// new keys.
-fn look_at_recovery(id: ShardId, former: &Shard, recovery: DiskRecovery, machines: Machines<'_>, ledger: &mut Ledger) {
+fn check_recovery(id: ShardId, former: &Shard, recovery: DiskRecovery, machines: Machines<'_>, ledger: &mut Ledger) {
     let DiskRecovery { member, boot, is_complete, .. } = recovery;
-    let before_ms = machines.owed(former).map(|owed| owed.before_ms).max().unwrap_or(0);
+    let before_ms = machines.required_writes(former).map(|required| required.before_ms).max().unwrap_or(0);
     if let Some(process) = machines.process(Holder { member, boot }) {
         let before_ms = if is_complete { u64::MAX } else { before_ms };
-        ledger.expect_kept(&former.slots, before_ms, |key| process.value_of(key));
+        ledger.check_survived(&former.slots, before_ms, |key| process.value_of(key));
     }
     // A primary without replicas whose disk has failed lets clients read writes that are not on disk yet.
-    let may_have_shown_more = former.in_sync.len() == 1 && machines.owed(former).all(|owed| owed.has_failed);
-    if !is_complete || may_have_shown_more {
-        ledger.slots_lost(id, &former.slots);
+    let may_have_read_unsynced =
+        former.in_sync.len() == 1 && machines.required_writes(former).all(|required| required.has_failed);
+    if !is_complete || may_have_read_unsynced {
+        ledger.record_slots_lost(id, &former.slots);
     }
 }
 
@@ -398,25 +409,30 @@ fn is_handover(former: &Shard, shard: &Shard) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ledger::{Deed, Kind};
-    use crate::serve::Executing;
+    use crate::ledger::{Action, KeyKind};
+    use crate::serve::Execution;
     use crate::world::{Options, World};
 
     #[test]
-    fn a_write_of_a_dissolved_shard_binds_no_shard_of_the_next_generation() {
+    fn a_write_to_a_removed_shard_is_not_expected_in_the_next_generation() {
         let mut world = World::new(&Options::of_seed(1)).unwrap();
         assert!(world.form().unwrap());
         let ring = world.checks.newest().unwrap();
-        let (dissolved, by) = (ShardId(99), ring.shards[&ShardId(0)].primary);
+        let (removed, by) = (ShardId(99), ring.shards[&ShardId(0)].primary);
         let executed =
-            Executing { bytes: Vec::new(), by, shard: dissolved, epoch: ShardEpoch(2), after: Seq(7), wrote: true };
-        let nobody = Machines { present: &BTreeMap::new(), left_behind: &[] };
-        for (generation, binds) in [(ring.generation, true), (ring.generation.next(), false)] {
+            Execution { bytes: Vec::new(), by, shard: removed, epoch: ShardEpoch(2), after: Seq(7), wrote: true };
+        let no_machines = Machines { present: &BTreeMap::new(), orphans: &[] };
+        for (generation, is_expected) in [(ring.generation, true), (ring.generation.next(), false)] {
             let mut ledger = Ledger::default();
-            let write = ledger.begin("r", Kind::Register, dissolved, Deed::Set(1));
+            let write = ledger.begin("r", KeyKind::Register, removed, Action::Set(1));
             ledger.complete(&write, 1, &executed);
-            Checks::default().compare(Some(ring), &Ring { generation, ..Ring::clone(ring) }, nobody, &mut ledger);
-            assert_eq!(ledger.last_write(dissolved).is_some(), binds);
+            Checks::default().check_transition(
+                Some(ring),
+                &Ring { generation, ..Ring::clone(ring) },
+                no_machines,
+                &mut ledger,
+            );
+            assert_eq!(ledger.last_write(removed).is_some(), is_expected);
         }
     }
 }

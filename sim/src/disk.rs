@@ -31,7 +31,7 @@ pub struct SimDisk {
 struct Inner {
     files: BTreeMap<String, Vec<u8>>,
     /// Writes that are not synced yet, oldest first. They complete in this order.
-    under_way: VecDeque<Write>,
+    pending: VecDeque<Write>,
     next: u64,
     slow_per_mille: u32,
     random: StdRng,
@@ -50,7 +50,7 @@ impl SimDisk {
     pub fn new(seed: u64, slow_per_mille: u32) -> Self {
         let inner = Inner {
             files: BTreeMap::new(),
-            under_way: VecDeque::new(),
+            pending: VecDeque::new(),
             next: 0,
             slow_per_mille,
             random: StdRng::seed_from_u64(seed),
@@ -61,8 +61,8 @@ impl SimDisk {
     /// Simulates a crash of the process: its pending writes survive only in part.
     pub fn crash(&self) {
         let mut inner = self.inner.lock();
-        let under_way: Vec<Write> = inner.under_way.drain(..).collect();
-        for write in under_way {
+        let pending: Vec<Write> = inner.pending.drain(..).collect();
+        for write in pending {
             if write.replaces {
                 if inner.random.gen_bool(0.5) {
                     inner.files.insert(write.file, write.bytes);
@@ -83,7 +83,7 @@ impl SimDisk {
     pub fn lose(&self) {
         let mut inner = self.inner.lock();
         inner.files.clear();
-        inner.under_way.clear();
+        inner.pending.clear();
     }
 
     /// Queues a write. Returns its number, and how long it will take.
@@ -91,7 +91,7 @@ impl SimDisk {
         let mut inner = self.inner.lock();
         let number = inner.next;
         inner.next += 1;
-        inner.under_way.push_back(Write { number, file: file.to_owned(), bytes, replaces });
+        inner.pending.push_back(Write { number, file: file.to_owned(), bytes, replaces });
         let slow = inner.random.gen_range(0..1_000) < inner.slow_per_mille;
         let took_ms = inner.random.gen_range(if slow { SLOW_SYNC_MS } else { SYNC_MS });
         (number, Duration::from_millis(took_ms))
@@ -100,8 +100,8 @@ impl SimDisk {
     /// Makes this write and all earlier ones durable.
     fn finish_through(&self, number: u64) {
         let mut inner = self.inner.lock();
-        while inner.under_way.front().is_some_and(|write| write.number <= number) {
-            let Some(write) = inner.under_way.pop_front() else { return };
+        while inner.pending.front().is_some_and(|write| write.number <= number) {
+            let Some(write) = inner.pending.pop_front() else { return };
             if write.replaces {
                 inner.files.insert(write.file, write.bytes);
             } else {
@@ -124,12 +124,12 @@ impl MountedDisk {
     }
 
     async fn write(&self, file: &str, bytes: Vec<u8>, replaces: bool) -> io::Result<()> {
-        let (number, takes) = self.disk.begin(file, bytes, replaces);
+        let (number, duration) = self.disk.begin(file, bytes, replaces);
         let (done, synced) = oneshot::channel();
         // The kernel completes a write even if the caller is cancelled.
-        let (disk, passed) = (self.disk.clone(), self.timers.sleep(takes));
+        let (disk, delay) = (self.disk.clone(), self.timers.sleep(duration));
         tokio::spawn(async move {
-            passed.await;
+            delay.await;
             disk.finish_through(number);
             // The caller may have been cancelled.
             let _ = done.send(());

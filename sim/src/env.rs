@@ -45,8 +45,8 @@ impl Clock {
 
     fn drifted(&self, true_ns: u64) -> u64 {
         let true_ns = i128::from(true_ns);
-        let shown = true_ns + true_ns * i128::from(self.drift_ppm) / 1_000_000;
-        u64::try_from(shown).unwrap_or(0)
+        let drifted_ns = true_ns + true_ns * i128::from(self.drift_ppm) / 1_000_000;
+        u64::try_from(drifted_ns).unwrap_or(0)
     }
 }
 

@@ -1,8 +1,8 @@
 //! Checks on large clusters that the traffic between members grows about linearly with their number.
 
 use crate::net::Traffic;
-use crate::scenario::{Fault, Scenario, Target, Weather};
-use crate::violation::{Promise, Violation};
+use crate::scenario::{Fault, FaultProfile, Scenario, Target};
+use crate::violation::{Invariant, Violation};
 use crate::world::{self, Options, Report};
 
 /// The cluster is compared with one that has this many times fewer shards.
@@ -21,17 +21,17 @@ pub enum Phase {
     Changes,
 }
 
-pub(crate) fn arrange(scenario: &mut Scenario, shards: u16) {
+pub(crate) fn configure(scenario: &mut Scenario, shards: u16) {
     scenario.copies = 2;
-    scenario.calm(shards);
-    (scenario.weather, scenario.nodes, scenario.is_large) = (Weather::Showers, 30, true);
+    scenario.reset_to_baseline(shards);
+    (scenario.profile, scenario.nodes, scenario.is_large) = (FaultProfile::Showers, 30, true);
     let crash = |target| Fault::Kill { target, back_after_ms: 500, loses_disk: false };
     scenario.faults = vec![
         (100, crash(Target::Primary { shard: shards.saturating_sub(1) })),
         (1_500, Fault::DeletePod { target: Target::Primary { shard: shards / 2 } }),
         (3_000, crash(Target::RingLeader)),
     ];
-    scenario.lasts_ms = 5_000;
+    scenario.duration_ms = 5_000;
 }
 
 /// Runs a seed with a quarter of `shards` and with all of them. The report has the traffic of both runs.
@@ -68,7 +68,10 @@ fn compare(small: &Measurement, large: &Measurement) -> Option<Violation> {
     // Every member needs the whole ring once, and the ring lists every member.
     let bytes_max = GROWTH_MAX * if large.phase == Phase::Formation { f64::from(RATIO) } else { 1.0 };
     (messages > GROWTH_MAX || bytes > bytes_max).then(|| Violation {
-        promise: Promise::GrowsLinearly,
-        what: format!("{:?}: {messages:.1} times the messages and {bytes:.1} times the bytes per shard", large.phase),
+        invariant: Invariant::GrowsLinearly,
+        message: format!(
+            "{:?}: {messages:.1} times the messages and {bytes:.1} times the bytes per shard",
+            large.phase
+        ),
     })
 }

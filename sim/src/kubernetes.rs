@@ -27,7 +27,7 @@ const ZONES: u16 = 3;
 const OLD_IMAGE: &str = "sim:0";
 /// The operator's clock runs this many times faster than simulated time. Its waits last up to tens of seconds, which
 /// would make runs long.
-const SECONDS_PASS: u64 = 20;
+const OPERATOR_CLOCK_SPEEDUP: u64 = 20;
 /// How long each step in a pod's lifecycle may take, in ms.
 const STEP_MS: std::ops::Range<u64> = 1..30;
 
@@ -38,7 +38,7 @@ pub(crate) struct Kubernetes {
     /// The cached result of validating the current spec. Holds `None` if the spec is invalid.
     spec: OnceCell<Option<Spec>>,
     pub(crate) identity: Option<Identity>,
-    pub(crate) birth: Option<BootstrapRecord>,
+    pub(crate) bootstrap: Option<BootstrapRecord>,
     pub(crate) nodes: BTreeMap<String, Node>,
     pub(crate) workloads: BTreeMap<MemberId, Workload>,
     /// Members that must not share a Kubernetes node with another such copy of their shard.
@@ -93,7 +93,7 @@ impl Kubernetes {
             cluster,
             spec: OnceCell::new(),
             identity: None,
-            birth: None,
+            bootstrap: None,
             nodes: (0..scenario.nodes).map(node).collect(),
             workloads: BTreeMap::new(),
             own_node_required: BTreeSet::new(),
@@ -107,7 +107,7 @@ impl Kubernetes {
 
     /// The time on the operator's clock.
     pub(crate) fn timestamp(now_ms: u64) -> Timestamp {
-        let passed = i64::try_from(now_ms.saturating_mul(SECONDS_PASS)).unwrap_or(i64::MAX);
+        let passed = i64::try_from(now_ms.saturating_mul(OPERATOR_CLOCK_SPEEDUP)).unwrap_or(i64::MAX);
         Timestamp::from_millisecond(1_800_000_000_000_i64.saturating_add(passed)).unwrap_or_default()
     }
 
@@ -118,7 +118,7 @@ impl Kubernetes {
             cluster: self.cluster.clone(),
             defaults: Defaults { image: "sim:0".to_owned() },
             identity: self.identity.clone(),
-            bootstrap: self.birth,
+            bootstrap: self.bootstrap,
             workloads: self.workloads.clone(),
             volumes: BTreeMap::new(),
             nodes: self.nodes.clone(),
@@ -133,11 +133,10 @@ impl Kubernetes {
 
     /// Creates a member's StatefulSet, unless there is one.
     pub(crate) fn create(&mut self, new: &NewMember, now: Timestamp) {
-        let Some(present) = self.spec() else { return };
-        let (mut set, image) =
-            (StatefulSet::created(String::new(), present, new, now), new.spec(present).image.clone());
+        let Some(spec) = self.spec() else { return };
+        let (mut set, image) = (StatefulSet::created(String::new(), spec, new, now), new.spec(spec).image.clone());
         self.images.entry(new.member).or_insert(image);
-        set.uid = self.uid();
+        set.uid = self.new_uid();
         let NewMember { member, shard, generation, own_node_required, zone, .. } = new.clone();
         let workload = self.workloads.entry(member).or_insert(Workload { generation, shard, set: None, pod: None });
         if workload.set.is_none() {
@@ -192,12 +191,12 @@ impl Kubernetes {
     }
 
     /// Changes the image, which starts a rolling update.
-    pub(crate) fn roll(&mut self, image: u32) {
+    pub(crate) fn set_image(&mut self, image: u32) {
         self.change_spec(|spec| spec.image = format!("sim:{image}"));
     }
 
     /// Whether the spec names the image that supports only the first feature level.
-    pub(crate) fn is_old(&self) -> bool {
+    pub(crate) fn has_old_image(&self) -> bool {
         self.cluster.spec.image == OLD_IMAGE
     }
 
@@ -219,14 +218,14 @@ impl Kubernetes {
 
     /// Replaces the pod by one on the same node, and returns its UID.
     pub(crate) fn recreate_pod(&mut self, member: MemberId) -> String {
-        let uid = self.uid();
+        let uid = self.new_uid();
         if let Some(pod) = self.pod_mut(member) {
             pod.uid.clone_from(&uid);
         }
         uid
     }
 
-    pub(crate) fn note_restart(&mut self, member: MemberId) {
+    pub(crate) fn record_restart(&mut self, member: MemberId) {
         if let Some(pod) = self.pod_mut(member) {
             pod.restarts += 1;
             pod.ready_since = None;
@@ -234,7 +233,7 @@ impl Kubernetes {
     }
 
     /// The generation, shard, feature level and UID of a member's pod.
-    pub(crate) fn make_of(&self, member: MemberId) -> Option<(Generation, Option<ShardId>, FeatureLevel, String)> {
+    pub(crate) fn pod_details(&self, member: MemberId) -> Option<(Generation, Option<ShardId>, FeatureLevel, String)> {
         let workload = self.workloads.get(&member)?;
         let is_old = self.images.get(&member).is_some_and(|image| image == OLD_IMAGE);
         let level = if is_old { FeatureLevel::FIRST } else { FeatureLevel::SUPPORTED };
@@ -246,19 +245,19 @@ impl Kubernetes {
     }
 
     /// Why this member's pod is not in a steady state, if it is not.
-    pub(crate) fn unsettled(&self, member: MemberId, reserved_with: &str) -> Option<&'static str> {
+    pub(crate) fn why_unsettled(&self, member: MemberId, reserved_template: &str) -> Option<&'static str> {
         let Some(pod) = self.workloads.get(&member).and_then(|workload| workload.pod.as_ref()) else {
             return Some("has no pod");
         };
         // The spec may have changed between a member's reservation and its creation.
         let set = self.workloads.get(&member).and_then(|workload| workload.set.as_ref());
-        let made_from = set.map_or(reserved_with, |set| &set.template);
+        let template = set.map_or(reserved_template, |set| &set.template);
         let node = pod.node.as_ref().and_then(|node| self.nodes.get(node));
         match node {
             _ if pod.is_deleting() => Some("was asked to end"),
             None => Some("is not scheduled"),
             Some(node) if node.leave_reason().is_some() => Some("stands on a cordoned node"),
-            Some(_) if self.spec().is_some_and(|spec| spec.template.0 != made_from) => Some("is outdated"),
+            Some(_) if self.spec().is_some_and(|spec| spec.template.0 != template) => Some("is outdated"),
             Some(_) => None,
         }
     }
@@ -267,16 +266,16 @@ impl Kubernetes {
     /// would, so that every rolling update finishes.
     pub(crate) fn write_status(&mut self, status: crd::CacheClusterStatus) {
         let aborted = status.canary.as_ref().filter(|canary| canary.phase == crd::CanaryPhase::Aborted);
-        let is_taken_back = aborted.is_some_and(|canary| status.replacing.iter().all(|it| it.spare != canary.member));
+        let is_rolled_back = aborted.is_some_and(|canary| status.replacing.iter().all(|it| it.spare != canary.member));
         self.cluster.status = Some(status);
-        if is_taken_back {
+        if is_rolled_back {
             self.change_spec(|spec| spec.maintenance.canary_seconds = 0);
         }
     }
 
-    pub(crate) fn identify(&mut self, identity: Identity) {
+    pub(crate) fn set_identity(&mut self, identity: Identity) {
         self.identity = Some(identity);
-        self.birth = None;
+        self.bootstrap = None;
         self.spec.take();
     }
 
@@ -289,13 +288,13 @@ impl Kubernetes {
         self.workloads.get_mut(&member)?.pod.as_mut()
     }
 
-    fn uid(&mut self) -> String {
+    fn new_uid(&mut self) -> String {
         self.next_uid += 1;
         self.next_uid.to_string()
     }
 
     /// Whether the pod's current lifecycle step is complete. The first call starts the step.
-    fn is_done(&mut self, member: MemberId, now_ms: u64, random: &mut StdRng) -> bool {
+    fn is_step_done(&mut self, member: MemberId, now_ms: u64, random: &mut StdRng) -> bool {
         let due = *self.due.entry(member).or_insert_with(|| now_ms + random.gen_range(STEP_MS));
         let done = due <= now_ms;
         if done {
@@ -311,9 +310,10 @@ impl Kubernetes {
         let copies = self.workloads.iter().filter(|(other, workload)| **other != member && workload.shard == shard);
         let copies: Vec<(MemberId, &str)> = copies.filter_map(|(id, _)| Some((*id, self.node_of(*id)?))).collect();
         let zone = |name: &str| self.nodes.get(name).and_then(|node| node.labels.get(ZONE));
-        let alone = |member: &MemberId| self.own_node_required.contains(member);
+        let needs_own_node = |member: &MemberId| self.own_node_required.contains(member);
         let fitting = self.nodes.iter().filter(|(name, node)| {
-            let is_refused = alone(&member) && copies.iter().any(|(copy, at)| at == name && alone(copy));
+            let is_refused =
+                needs_own_node(&member) && copies.iter().any(|(copy, at)| at == name && needs_own_node(copy));
             node.ready && node.leave_reason().is_none() && !is_refused
         });
         let best = fitting.min_by_key(|(name, _)| {
@@ -327,33 +327,33 @@ impl Kubernetes {
 }
 
 /// The next step in a pod's lifecycle.
-enum Next {
-    MakePod,
+enum PodStep {
+    Create,
     Schedule,
     Start,
-    AskToEnd,
+    Terminate,
     /// Removes the pod, once its process has exited or is ready to.
-    End,
+    Remove,
 }
 
 impl World {
     /// Advances each pod towards the state that the objects specify.
-    pub(crate) fn tend_pods(&mut self) -> std::io::Result<()> {
+    pub(crate) fn reconcile_pods(&mut self) -> std::io::Result<()> {
         for member in self.kubernetes.workloads.keys().copied().collect::<Vec<_>>() {
-            if let Some(next) = self.next_of_pod(member) {
+            if let Some(next) = self.next_pod_step(member) {
                 self.advance_pod(member, next)?;
             }
         }
         self.kubernetes.workloads.retain(|_, workload| workload.set.is_some() || workload.pod.is_some());
-        self.note_readiness();
+        self.update_readiness();
         Ok(())
     }
 
-    fn next_of_pod(&mut self, member: MemberId) -> Option<Next> {
+    fn next_pod_step(&mut self, member: MemberId) -> Option<PodStep> {
         let now = Kubernetes::timestamp(self.now_ms);
         let workload = self.kubernetes.workloads.get_mut(&member)?;
         let has_set = workload.set.is_some();
-        let Some(pod) = &mut workload.pod else { return has_set.then_some(Next::MakePod) };
+        let Some(pod) = &mut workload.pod else { return has_set.then_some(PodStep::Create) };
         if !has_set {
             pod.delete(now);
         }
@@ -361,41 +361,41 @@ impl World {
         let machine = self.machines.get(&member);
         if !is_deleting {
             return match (is_scheduled, machine) {
-                (false, _) => Some(Next::Schedule),
-                (true, None) => Some(Next::Start),
+                (false, _) => Some(PodStep::Schedule),
+                (true, None) => Some(PodStep::Start),
                 (true, Some(_)) => None,
             };
         }
-        let Some(machine) = machine else { return Some(Next::End) };
+        let Some(machine) = machine else { return Some(PodStep::Remove) };
         match &machine.process {
             // Losing a disk that the ring cannot do without is outside the fault model, so such a pod's removal is
             // postponed.
-            Some(process) if process.may_end() && process.ring().is_some() => Some(Next::End),
-            Some(process) if process.may_end() => {
-                (self.may_lose_disk(member) || self.is_vote_stranded()).then_some(Next::End)
+            Some(process) if process.can_exit() && process.ring().is_some() => Some(PodStep::Remove),
+            Some(process) if process.can_exit() => {
+                (self.may_lose_disk(member) || self.is_membership_change_stuck()).then_some(PodStep::Remove)
             }
-            Some(_) => Some(Next::AskToEnd),
+            Some(_) => Some(PodStep::Terminate),
             // An unreachable kubelet cannot remove its pod.
             None if machine.is_down => None,
-            None => self.may_lose_disk(member).then_some(Next::End),
+            None => self.may_lose_disk(member).then_some(PodStep::Remove),
         }
     }
 
-    fn advance_pod(&mut self, member: MemberId, next: Next) -> std::io::Result<()> {
+    fn advance_pod(&mut self, member: MemberId, next: PodStep) -> std::io::Result<()> {
         // SIGTERM takes no time, and a process ignores repeats of it.
-        let takes_time = !matches!(next, Next::AskToEnd);
-        if takes_time && !self.kubernetes.is_done(member, self.now_ms, &mut self.random) {
+        let takes_time = !matches!(next, PodStep::Terminate);
+        if takes_time && !self.kubernetes.is_step_done(member, self.now_ms, &mut self.random) {
             return Ok(());
         }
         match next {
-            Next::MakePod => {
-                let uid = self.kubernetes.uid();
+            PodStep::Create => {
+                let uid = self.kubernetes.new_uid();
                 let pod = Pod::created(uid);
                 if let Some(workload) = self.kubernetes.workloads.get_mut(&member) {
                     workload.pod = Some(pod);
                 }
             }
-            Next::Schedule => {
+            PodStep::Schedule => {
                 let node = self.kubernetes.best_node(member);
                 let problem = PodProblem { reason: "Unschedulable".to_owned(), message: "no node fits".to_owned() };
                 if let Some(pod) = self.kubernetes.pod_mut(member) {
@@ -403,25 +403,25 @@ impl World {
                     pod.node = node;
                 }
             }
-            Next::Start => {
-                self.create(member);
-                self.start(member)?;
+            PodStep::Start => {
+                self.create_machine(member);
+                self.start_process(member)?;
             }
-            Next::End => {
-                self.trace.line(format_args!("the pod of {member} is gone"));
+            PodStep::Remove => {
+                self.trace.log(format_args!("the pod of {member} is gone"));
                 self.remove_machine(member);
                 self.kubernetes.lose_pod(member);
             }
-            Next::AskToEnd => {
+            PodStep::Terminate => {
                 let process = self.machines.get(&member).and_then(|machine| machine.process.as_ref());
-                process.into_iter().for_each(Process::ask_to_end);
+                process.into_iter().for_each(Process::terminate);
             }
         }
         Ok(())
     }
 
     /// Sets each pod's readiness to what the member's probe would report.
-    fn note_readiness(&mut self) {
+    fn update_readiness(&mut self) {
         let now = Kubernetes::timestamp(self.now_ms);
         for (member, workload) in &mut self.kubernetes.workloads {
             let Some(pod) = &mut workload.pod else { continue };

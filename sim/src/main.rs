@@ -10,8 +10,8 @@ use clap::Parser;
 use ringmaster_replica::{Mutations, Rule};
 use ringmaster_ring::SyncMode;
 use ringmaster_sim::growth::{self, Measurement};
-use ringmaster_sim::plot::Plot;
-use ringmaster_sim::scenario::Weather;
+use ringmaster_sim::plot::ScriptedScenario;
+use ringmaster_sim::scenario::FaultProfile;
 use ringmaster_sim::world::{Options, Report, run};
 use tracing_subscriber::EnvFilter;
 
@@ -32,11 +32,11 @@ struct Arguments {
     #[arg(long, requires = "trace")]
     log: Option<String>,
     /// Have this weather in every run, by its name in the code.
-    #[arg(long, value_parser = |text: &str| parse_name(text, &[Weather::Planned, Weather::Showers, Weather::Storm]))]
-    weather: Option<Weather>,
+    #[arg(long, value_parser = |text: &str| parse_name(text, &[FaultProfile::Planned, FaultProfile::Showers, FaultProfile::Storm]))]
+    weather: Option<FaultProfile>,
     /// Have this happen in every run, by its name in the code.
-    #[arg(long, value_parser = |text: &str| parse_name(text, &Plot::ALL))]
-    plot: Option<Plot>,
+    #[arg(long, value_parser = |text: &str| parse_name(text, &ScriptedScenario::ALL))]
+    plot: Option<ScriptedScenario>,
     /// Give members volumes that sync in this way, and cut the power of all.
     #[arg(long, value_parser = |text: &str| parse_name(text, &[SyncMode::Always, SyncMode::EverySecond]))]
     storage: Option<SyncMode>,
@@ -70,7 +70,7 @@ fn main() -> anyhow::Result<ExitCode> {
     let (first, end) = arguments.seed.map_or(arguments.seeds, |seed| (seed, seed + 1));
     let next = AtomicU64::new(first);
     let stop = AtomicBool::new(false);
-    let sum = Mutex::new(Sum::default());
+    let totals = Mutex::new(Totals::default());
     let began = Instant::now();
     std::thread::scope(|scope| {
         let workers: Vec<_> = (0..arguments.threads.max(1))
@@ -81,18 +81,25 @@ fn main() -> anyhow::Result<ExitCode> {
                         if seed >= end {
                             break;
                         }
-                        let Arguments { weather, plot, storage, moves, trace: prints, .. } = arguments;
-                        let options =
-                            Options { prints, mutations, weather, plot, storage, moves, ..Options::of_seed(seed) };
+                        let Arguments { weather, plot, storage, moves, trace: is_verbose, .. } = arguments;
+                        let options = Options {
+                            is_verbose,
+                            mutations,
+                            profile: weather,
+                            scripted: plot,
+                            storage,
+                            moves,
+                            ..Options::of_seed(seed)
+                        };
                         let report =
                             arguments.shards.map_or_else(|| run(&options), |shards| growth::run(&options, shards));
                         let report = report.with_context(|| format!("seed {seed}"))?;
                         let failed = !report.violations.is_empty();
-                        tell(&report, &arguments);
-                        if let Ok(mut sum) = sum.lock() {
-                            sum.add(&report);
-                            if sum.runs % 100 == 0 {
-                                eprintln!("{} runs in {:.0} s", sum.runs, began.elapsed().as_secs_f32());
+                        print_report(&report, &arguments);
+                        if let Ok(mut totals) = totals.lock() {
+                            totals.add(&report);
+                            if totals.runs % 100 == 0 {
+                                eprintln!("{} runs in {:.0} s", totals.runs, began.elapsed().as_secs_f32());
                             }
                         }
                         if failed && !arguments.keep_going {
@@ -108,9 +115,21 @@ fn main() -> anyhow::Result<ExitCode> {
             Err(_) => Err(anyhow::anyhow!("a thread panicked")),
         })
     })?;
-    let sum = sum.into_inner().unwrap_or_default();
-    let Sum { runs, failed, writes, reads, unknown, losses, recoveries, moved, flushed, refills, faults, simulated_ms } =
-        sum;
+    let totals = totals.into_inner().unwrap_or_default();
+    let Totals {
+        runs,
+        failed,
+        writes,
+        reads,
+        unknown,
+        losses,
+        recoveries,
+        moved,
+        flushed,
+        refills,
+        faults,
+        simulated_ms,
+    } = totals;
     println!(
         "{runs} runs, {failed} failed, in {:.1} s: {} s simulated, {faults} faults and planned changes, {writes} writes and {reads} reads \
          acknowledged, {unknown} writes of unknown outcome, {losses} declared losses, {recoveries} recoveries from disks, {moved} parts of the slots moved, \
@@ -122,7 +141,7 @@ fn main() -> anyhow::Result<ExitCode> {
 }
 
 #[derive(Debug, Default)]
-struct Sum {
+struct Totals {
     runs: u64,
     failed: u64,
     writes: u64,
@@ -137,7 +156,7 @@ struct Sum {
     simulated_ms: u64,
 }
 
-impl Sum {
+impl Totals {
     fn add(&mut self, report: &Report) {
         self.runs += 1;
         self.failed += u64::from(!report.violations.is_empty());
@@ -155,7 +174,7 @@ impl Sum {
 }
 
 /// Prints a run's violations and the command that reproduces them. For a single seed, also prints the run's hash.
-fn tell(report: &Report, arguments: &Arguments) {
+fn print_report(report: &Report, arguments: &Arguments) {
     if arguments.seed.is_some() {
         println!("seed {} went the way {:016x}", report.seed, report.hash);
     }
@@ -192,9 +211,9 @@ fn parse_seeds(text: &str) -> Result<(u64, u64), String> {
 
 /// Finds the value in `all` whose `Debug` name is `text`.
 fn parse_name<T: Copy + std::fmt::Debug>(text: &str, all: &[T]) -> Result<T, String> {
-    let found = all.iter().copied().find(|one| format!("{one:?}") == text);
+    let found = all.iter().copied().find(|value| format!("{value:?}") == text);
     found.ok_or_else(|| {
-        let names: Vec<String> = all.iter().map(|one| format!("{one:?}")).collect();
+        let names: Vec<String> = all.iter().map(|value| format!("{value:?}")).collect();
         format!("there are {}", names.join(", "))
     })
 }

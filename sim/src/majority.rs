@@ -14,7 +14,7 @@ impl World {
     pub(crate) fn may_lose_disk(&self, member: MemberId) -> bool {
         let Some(ring) = self.checks.newest() else { return false };
         // An orphaned process still votes until it is powered off.
-        if self.is_ring_lost() && !is_majority(&self.disks_left(), &ring.voters) {
+        if self.is_ring_lost() && !is_majority(&self.surviving_voters(), &ring.voters) {
             return true;
         }
         let lost = self.machines.get(&member).and_then(|machine| machine.voter);
@@ -23,7 +23,7 @@ impl World {
         let survives = |voters: &BTreeSet<VoterId>| {
             voters.len() >= 3 && voters.iter().all(|voter| Some(*voter) == lost || kept.contains(voter))
         };
-        self.electorates(ring).iter().all(survives)
+        self.voter_sets(ring).iter().all(survives)
     }
 
     /// Whether the ring survives the loss of all these members' disks at once.
@@ -31,29 +31,29 @@ impl World {
         let others = self.machines.values().filter(|machine| !members.contains(&machine.member));
         let kept = others.filter_map(|machine| machine.voter).collect();
         members.iter().all(|member| self.may_lose_disk(*member))
-            && self.checks.newest().is_some_and(|ring| self.electorates(ring).iter().all(|it| is_majority(&kept, it)))
+            && self.checks.newest().is_some_and(|ring| self.voter_sets(ring).iter().all(|it| is_majority(&kept, it)))
     }
 
     /// Whether a live ring may need this orphaned machine for its majority, because the machine is a voter or may
     /// become one. The ring may be newer than the fault, in which case `may_lose_disk` checked a different ring.
-    pub(crate) fn may_decide_majority(&self, machine: &Machine) -> bool {
+    pub(crate) fn may_need_for_majority(&self, machine: &Machine) -> bool {
         let (Some(ring), Some(voter)) = (self.checks.newest(), machine.voter) else { return false };
-        let kept = self.disks_left();
+        let kept = self.surviving_voters();
         let others = kept.iter().copied().filter(|other| *other != voter).collect();
         let needs_it = |voters: &BTreeSet<VoterId>| match voters.len() {
             ..3 => voters.is_subset(&kept),
             // After a power cut, the operator may abandon the ring, because it trusts that a force-deleted pod is gone.
-            _ => !self.was_cut && is_majority(&kept, voters) && !is_majority(&others, voters),
+            _ => !self.had_power_cut && is_majority(&kept, voters) && !is_majority(&others, voters),
         };
         (ring.voters.contains(&voter) || ring.member_of_voter(voter).is_some())
-            && self.electorates(ring).iter().any(needs_it)
+            && self.voter_sets(ring).iter().any(needs_it)
     }
 
     /// Whether disks were lost during a membership change, so that no voter can reach a majority of the voter sets in
     /// its own log.
-    pub(crate) fn is_vote_stranded(&self) -> bool {
+    pub(crate) fn is_membership_change_stuck(&self) -> bool {
         let Some(ring) = self.checks.newest().filter(|ring| !ring.voters.is_empty()) else { return false };
-        let kept = self.disks_left();
+        let kept = self.surviving_voters();
         let mut voters = self.machines.values().filter(|it| it.voter.is_some_and(|voter| ring.voters.contains(&voter)));
         voters.all(|machine| {
             let control = machine.process.as_ref().and_then(Process::control);
@@ -62,14 +62,15 @@ impl World {
     }
 
     /// The voters whose disks still exist, including those of orphaned machines.
-    fn disks_left(&self) -> BTreeSet<VoterId> {
-        self.machines.values().chain(&self.left_behind).filter_map(|machine| machine.voter).collect()
+    fn surviving_voters(&self) -> BTreeSet<VoterId> {
+        self.machines.values().chain(&self.orphans).filter_map(|machine| machine.voter).collect()
     }
 
     /// The ring's voters, and every voter set that one of them still uses in Raft.
-    fn electorates(&self, ring: &Ring) -> Vec<BTreeSet<VoterId>> {
-        let votes = |machine: &&Machine| machine.voter.is_some_and(|voter| ring.voters.contains(&voter));
-        let controls = self.machines.values().filter(votes).filter_map(|machine| machine.process.as_ref()?.control());
+    fn voter_sets(&self, ring: &Ring) -> Vec<BTreeSet<VoterId>> {
+        let is_voter = |machine: &&Machine| machine.voter.is_some_and(|voter| ring.voters.contains(&voter));
+        let controls =
+            self.machines.values().filter(is_voter).filter_map(|machine| machine.process.as_ref()?.control());
         controls.flat_map(|control| control.consensus().electorates()).chain([ring.voters.clone()]).collect()
     }
 

@@ -81,7 +81,7 @@ pub struct Traffic {
 /// The network of one simulation run. Clones share it.
 #[derive(Clone)]
 pub struct Net {
-    world: Arc<Mutex<World>>,
+    network: Arc<Mutex<Network>>,
 }
 
 impl std::fmt::Debug for Net {
@@ -90,7 +90,7 @@ impl std::fmt::Debug for Net {
     }
 }
 
-struct World {
+struct Network {
     now_ms: u64,
     random: StdRng,
     trace: Trace,
@@ -108,11 +108,11 @@ struct World {
     /// Traffic by destination port.
     traffic: BTreeMap<u16, Traffic>,
     /// Machines that cannot open connections.
-    shut_in: BTreeSet<HostId>,
+    outbound_blocked: BTreeSet<HostId>,
     /// The extra delay on each link, in ms.
     delays: BTreeMap<(HostId, HostId), u64>,
     /// Tasks to wake at the next delivery, so that no task is woken during another process's turn.
-    wakes: Vec<Waker>,
+    wakers: Vec<Waker>,
 }
 
 #[derive(Default)]
@@ -120,11 +120,11 @@ struct Host {
     /// Whether the machine's kernel responds to packets.
     is_up: bool,
     process: Option<ProcessId>,
-    listeners: BTreeMap<u16, Listening>,
+    listeners: BTreeMap<u16, ListenSocket>,
 }
 
 #[derive(Default)]
-struct Listening {
+struct ListenSocket {
     /// Incoming connections that are not accepted yet.
     backlog: VecDeque<u64>,
     waker: Option<Waker>,
@@ -148,19 +148,19 @@ impl Side {
 
 struct Connection {
     port: u16,
-    caller: End,
-    callee: End,
+    caller: Endpoint,
+    callee: Endpoint,
 }
 
 /// One side of a connection, with the packets in flight to it.
-struct End {
+struct Endpoint {
     host: HostId,
     /// `None` until the callee's kernel has received the connection.
     process: Option<ProcessId>,
-    state: EndState,
+    state: EndpointState,
     /// The packets on their way to this endpoint, in order, each with its earliest arrival time.
-    lane: VecDeque<(u64, Packet)>,
-    lane_bytes: usize,
+    in_flight: VecDeque<(u64, Packet)>,
+    in_flight_bytes: usize,
     /// Whether a delivery of `in_flight` is scheduled.
     scheduled: bool,
     received: VecDeque<u8>,
@@ -169,63 +169,63 @@ struct End {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum EndState {
+enum EndpointState {
     /// The handshake is not complete.
     Opening,
     Open,
     /// The peer will send no more data.
-    Ended,
+    PeerClosed,
     /// The peer refused or reset the connection.
     Reset,
     /// This side's process dropped the connection, or died.
-    Gone,
+    Closed,
 }
 
 #[derive(Debug)]
 enum Packet {
-    Open,
-    Opened,
+    Syn,
+    SynAck,
     Data(Vec<u8>),
-    End,
+    Fin,
     Reset,
 }
 
 impl Packet {
     fn trace(&self, trace: &Trace, connection: u64, to: Side) {
         let (kind, bytes) = match self {
-            Self::Open => (0, &[][..]),
-            Self::Opened => (1, &[][..]),
+            Self::Syn => (0, &[][..]),
+            Self::SynAck => (1, &[][..]),
             Self::Data(bytes) => (2, bytes.as_slice()),
-            Self::End => (3, &[][..]),
+            Self::Fin => (3, &[][..]),
             Self::Reset => (4, &[][..]),
         };
         let side = if to == Side::Caller { 0 } else { 8 };
-        trace.packet(connection, kind | side, bytes);
+        trace.record_packet(connection, kind | side, bytes);
     }
 }
 
 impl Connection {
-    fn end(&mut self, side: Side) -> &mut End {
+    fn end(&mut self, side: Side) -> &mut Endpoint {
         match side {
             Side::Caller => &mut self.caller,
             Side::Callee => &mut self.callee,
         }
     }
 
-    fn is_over(&self) -> bool {
-        let gone = |end: &End| end.state == EndState::Gone;
-        gone(&self.caller) && gone(&self.callee)
+    fn is_closed(&self) -> bool {
+        let closed = |end: &Endpoint| end.state == EndpointState::Closed;
+        closed(&self.caller) && closed(&self.callee)
     }
 }
 
-impl End {
-    fn new(host: HostId, process: Option<ProcessId>, state: EndState) -> Self {
+impl Endpoint {
+    fn new(host: HostId, process: Option<ProcessId>, state: EndpointState) -> Self {
         Self {
             host,
             process,
             state,
-            lane: VecDeque::new(),
-            lane_bytes: 0,
+            in_flight: VecDeque::new(),
+            in_flight_bytes: 0,
             scheduled: false,
             received: VecDeque::new(),
             reader: None,
@@ -234,14 +234,14 @@ impl End {
     }
 
     fn backlog_bytes(&self) -> usize {
-        self.lane_bytes + self.received.len()
+        self.in_flight_bytes + self.received.len()
     }
 }
 
 impl Net {
     #[must_use]
     pub fn new(seed: u64, latency: Latency, trace: Trace) -> Self {
-        let world = World {
+        let network = Network {
             now_ms: 0,
             random: StdRng::seed_from_u64(seed),
             trace,
@@ -254,112 +254,112 @@ impl Net {
             cuts: BTreeSet::new(),
             island: None,
             traffic: BTreeMap::new(),
-            shut_in: BTreeSet::new(),
+            outbound_blocked: BTreeSet::new(),
             delays: BTreeMap::new(),
-            wakes: Vec::new(),
+            wakers: Vec::new(),
         };
-        Self { world: Arc::new(Mutex::new(world)) }
+        Self { network: Arc::new(Mutex::new(network)) }
     }
 
     // ---- scenario actions
 
     /// Delivers the packets that are due at `now_ms`, and wakes the tasks that wait for them.
     pub fn deliver(&self, now_ms: u64) {
-        let wakes = {
-            let mut world = self.world.lock();
-            world.now_ms = now_ms;
-            while let Some(entry) = world.due.first_entry() {
+        let wakers = {
+            let mut network = self.network.lock();
+            network.now_ms = now_ms;
+            while let Some(entry) = network.due.first_entry() {
                 if entry.key().0 > now_ms {
                     break;
                 }
                 let (id, side) = entry.remove();
-                world.arrive(id, side);
+                network.deliver_to(id, side);
             }
-            std::mem::take(&mut world.wakes)
+            std::mem::take(&mut network.wakers)
         };
-        for waker in wakes {
+        for waker in wakers {
             waker.wake();
         }
     }
 
     /// Switches a machine on.
     pub fn host_up(&self, host: HostId) {
-        self.world.lock().hosts.entry(host).or_default().is_up = true;
+        self.network.lock().hosts.entry(host).or_default().is_up = true;
     }
 
     /// Registers a new process on a machine that is up.
     pub fn process_started(&self, host: HostId, process: ProcessId) {
-        let mut world = self.world.lock();
-        let host = world.hosts.entry(host).or_default();
+        let mut network = self.network.lock();
+        let host = network.hosts.entry(host).or_default();
         host.process = Some(process);
         host.listeners.clear();
     }
 
     /// Kills the process on a machine. The kernel resets its connections.
     pub fn process_died(&self, host: HostId) {
-        self.world.lock().kill(host, true);
+        self.network.lock().kill(host, true);
     }
 
     /// Powers off a machine and its process. Peers get no reset.
     pub fn host_down(&self, host: HostId) {
-        let mut world = self.world.lock();
-        world.kill(host, false);
-        world.hosts.entry(host).or_default().is_up = false;
+        let mut network = self.network.lock();
+        network.kill(host, false);
+        network.hosts.entry(host).or_default().is_up = false;
     }
 
     /// Nothing arrives at `to` from `from` until the cut is healed.
     pub fn cut(&self, from: HostId, to: HostId) {
-        self.world.lock().cuts.insert((from, to));
+        self.network.lock().cuts.insert((from, to));
     }
 
     /// Cuts these hosts off from all others but `except`, including those that start later.
     pub fn cut_off(&self, hosts: BTreeSet<HostId>, except: HostId) {
-        self.world.lock().island = Some((hosts, except));
+        self.network.lock().island = Some((hosts, except));
     }
 
     /// The traffic on connections to this port since the last call.
     #[must_use]
     pub fn take_traffic(&self, port: u16) -> Traffic {
-        self.world.lock().traffic.remove(&port).unwrap_or_default()
+        self.network.lock().traffic.remove(&port).unwrap_or_default()
     }
 
     /// Adds `ms` of latency to packets from `from` to `to`.
     pub fn delay(&self, from: HostId, to: HostId, ms: u64) {
-        self.world.lock().delays.insert((from, to), ms);
+        self.network.lock().delays.insert((from, to), ms);
     }
 
     /// Removes every cut and delay.
     pub fn heal(&self) {
-        let mut world = self.world.lock();
-        world.cuts.clear();
-        world.island = None;
-        world.shut_in.clear();
-        world.delays.clear();
+        let mut network = self.network.lock();
+        network.cuts.clear();
+        network.island = None;
+        network.outbound_blocked.clear();
+        network.delays.clear();
     }
 
     /// Resets every connection between two machines. Both sides see the reset, and packets in flight are lost.
     pub fn break_connections(&self, one: HostId, other: HostId) {
-        self.world
+        self.network
             .lock()
-            .break_those(|caller, callee| (caller, callee) == (one, other) || (callee, caller) == (one, other));
+            .reset_matching(|caller, callee| (caller, callee) == (one, other) || (callee, caller) == (one, other));
     }
 
     /// Blocks this machine's outgoing connections until the network heals, and resets those that it has open. Incoming
     /// connections still work.
-    pub fn shut_in(&self, host: HostId) {
-        let mut world = self.world.lock();
-        world.shut_in.insert(host);
-        world.break_those(|caller, _| caller == host);
+    pub fn block_outbound(&self, host: HostId) {
+        let mut network = self.network.lock();
+        network.outbound_blocked.insert(host);
+        network.reset_matching(|caller, _| caller == host);
     }
 
     /// Whether packets from one host arrive at the other.
     #[must_use]
-    pub fn reaches(&self, from: HostId, to: HostId) -> bool {
-        !self.world.lock().cuts.contains(&(from, to))
+    pub fn can_reach(&self, from: HostId, to: HostId) -> bool {
+        !self.network.lock().cuts.contains(&(from, to))
     }
 }
 
-impl World {
+impl Network {
     /// Queues a packet for the side `to` of a connection.
     fn send(&mut self, id: u64, to: Side, packet: Packet) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
@@ -369,18 +369,18 @@ impl World {
         let from_host = connection.end(to.other()).host;
         let end = connection.end(to);
         let Latency { usual_ms_max, slow_per_mille, slow_ms_max } = self.latency;
-        let mut took = self.random.gen_range(1..=usual_ms_max.max(1));
+        let mut latency_ms = self.random.gen_range(1..=usual_ms_max.max(1));
         if self.random.gen_range(0..1_000) < slow_per_mille {
-            took += self.random.gen_range(0..=slow_ms_max);
+            latency_ms += self.random.gen_range(0..=slow_ms_max);
         }
-        took += self.delays.get(&(from_host, end.host)).copied().unwrap_or(0);
-        let last = end.lane.back().map_or(0, |(due, _)| *due);
-        let due = (self.now_ms + took).max(last);
+        latency_ms += self.delays.get(&(from_host, end.host)).copied().unwrap_or(0);
+        let last = end.in_flight.back().map_or(0, |(due, _)| *due);
+        let due = (self.now_ms + latency_ms).max(last);
         if let Packet::Data(bytes) = &packet {
-            end.lane_bytes += bytes.len();
+            end.in_flight_bytes += bytes.len();
             traffic.bytes += bytes.len() as u64;
         }
-        end.lane.push_back((due, packet));
+        end.in_flight.push_back((due, packet));
         if !end.scheduled {
             end.scheduled = true;
             self.due.insert((due, self.next_due), (id, to));
@@ -389,7 +389,7 @@ impl World {
     }
 
     /// Delivers the due packets to `side`, or schedules a retransmission if the link is down.
-    fn arrive(&mut self, id: u64, side: Side) {
+    fn deliver_to(&mut self, id: u64, side: Side) {
         let now = self.now_ms;
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let from = connection.end(side.other()).host;
@@ -397,99 +397,100 @@ impl World {
         let end = connection.end(side);
         end.scheduled = false;
         let host = self.hosts.entry(end.host).or_default();
-        let is_shut_in = self.shut_in.contains(&from) && matches!(end.lane.front(), Some((_, Packet::Open)));
+        let is_blocked =
+            self.outbound_blocked.contains(&from) && matches!(end.in_flight.front(), Some((_, Packet::Syn)));
         let is_cut_off = self.island.as_ref().is_some_and(|(hosts, except)| {
             hosts.contains(&from) != hosts.contains(&end.host) && ![from, end.host].contains(except)
         });
-        if self.cuts.contains(&(from, end.host)) || is_cut_off || is_shut_in || !host.is_up {
-            let again = now + self.random.gen_range(RETRANSMIT_MS);
+        if self.cuts.contains(&(from, end.host)) || is_cut_off || is_blocked || !host.is_up {
+            let retry_at = now + self.random.gen_range(RETRANSMIT_MS);
             end.scheduled = true;
-            self.due.insert((again, self.next_due), (id, side));
+            self.due.insert((retry_at, self.next_due), (id, side));
             self.next_due += 1;
             return;
         }
         let mut replies = Vec::new();
-        while let Some((due, packet)) = end.lane.pop_front() {
+        while let Some((due, packet)) = end.in_flight.pop_front() {
             if due > now {
-                end.lane.push_front((due, packet));
+                end.in_flight.push_front((due, packet));
                 end.scheduled = true;
                 self.due.insert((due, self.next_due), (id, side));
                 self.next_due += 1;
                 break;
             }
             match packet {
-                Packet::Open => match host.listeners.get_mut(&port).filter(|_| host.process.is_some()) {
+                Packet::Syn => match host.listeners.get_mut(&port).filter(|_| host.process.is_some()) {
                     Some(listening) => {
-                        end.state = EndState::Open;
+                        end.state = EndpointState::Open;
                         end.process = host.process;
                         listening.backlog.push_back(id);
-                        self.wakes.extend(listening.waker.take());
-                        replies.push(Packet::Opened);
+                        self.wakers.extend(listening.waker.take());
+                        replies.push(Packet::SynAck);
                     }
                     None => {
-                        end.state = EndState::Gone;
+                        end.state = EndpointState::Closed;
                         replies.push(Packet::Reset);
                     }
                 },
-                Packet::Opened if end.state == EndState::Opening => end.state = EndState::Open,
-                Packet::Opened if end.state == EndState::Gone => replies.push(Packet::Reset),
-                Packet::Opened => {}
+                Packet::SynAck if end.state == EndpointState::Opening => end.state = EndpointState::Open,
+                Packet::SynAck if end.state == EndpointState::Closed => replies.push(Packet::Reset),
+                Packet::SynAck => {}
                 Packet::Data(bytes) => {
-                    end.lane_bytes -= bytes.len();
+                    end.in_flight_bytes -= bytes.len();
                     match end.state {
-                        EndState::Gone => replies.push(Packet::Reset),
+                        EndpointState::Closed => replies.push(Packet::Reset),
                         _ => end.received.extend(bytes),
                     }
                 }
-                Packet::End if end.state == EndState::Open => end.state = EndState::Ended,
-                Packet::End => {}
-                Packet::Reset if end.state != EndState::Gone => {
-                    end.state = EndState::Reset;
+                Packet::Fin if end.state == EndpointState::Open => end.state = EndpointState::PeerClosed,
+                Packet::Fin => {}
+                Packet::Reset if end.state != EndpointState::Closed => {
+                    end.state = EndpointState::Reset;
                     end.received.clear();
                 }
                 Packet::Reset => {}
             }
-            self.wakes.extend(end.reader.take());
-            self.wakes.extend(end.writer.take());
+            self.wakers.extend(end.reader.take());
+            self.wakers.extend(end.writer.take());
         }
-        let other_gone = connection.end(side.other()).state == EndState::Gone;
+        let is_peer_closed = connection.end(side.other()).state == EndpointState::Closed;
         for reply in replies {
             // A peer that has already closed its side needs no reset.
-            if !(other_gone && matches!(reply, Packet::Reset)) {
+            if !(is_peer_closed && matches!(reply, Packet::Reset)) {
                 self.send(id, side.other(), reply);
             }
         }
-        self.forget_if_over(id);
+        self.remove_if_closed(id);
     }
 
-    fn break_those(&mut self, is_broken: impl Fn(HostId, HostId) -> bool) {
-        let Self { connections, wakes, .. } = self;
+    fn reset_matching(&mut self, is_broken: impl Fn(HostId, HostId) -> bool) {
+        let Self { connections, wakers, .. } = self;
         let broken = |connection: &&mut Connection| is_broken(connection.caller.host, connection.callee.host);
         for connection in connections.values_mut().filter(broken) {
             for end in [&mut connection.caller, &mut connection.callee] {
                 end.state = match end.state {
                     // This side has not received the connection yet, or has already closed it.
-                    EndState::Opening if end.process.is_none() => EndState::Gone,
-                    EndState::Gone => EndState::Gone,
-                    _ => EndState::Reset,
+                    EndpointState::Opening if end.process.is_none() => EndpointState::Closed,
+                    EndpointState::Closed => EndpointState::Closed,
+                    _ => EndpointState::Reset,
                 };
-                end.lane.clear();
-                end.lane_bytes = 0;
+                end.in_flight.clear();
+                end.in_flight_bytes = 0;
                 end.received.clear();
-                wakes.extend(end.reader.take());
-                wakes.extend(end.writer.take());
+                wakers.extend(end.reader.take());
+                wakers.extend(end.writer.take());
             }
         }
-        connections.retain(|_, connection| !connection.is_over());
+        connections.retain(|_, connection| !connection.is_closed());
     }
 
-    fn forget_if_over(&mut self, id: u64) {
-        if self.connections.get(&id).is_some_and(Connection::is_over) {
+    fn remove_if_closed(&mut self, id: u64) {
+        if self.connections.get(&id).is_some_and(Connection::is_closed) {
             self.connections.remove(&id);
         }
     }
 
-    fn kill(&mut self, host: HostId, kernel_lives: bool) {
+    fn kill(&mut self, host: HostId, is_host_up: bool) {
         let state = self.hosts.entry(host).or_default();
         let Some(process) = state.process.take() else { return };
         state.listeners.clear();
@@ -498,27 +499,27 @@ impl World {
             for side in [Side::Caller, Side::Callee] {
                 let Some(connection) = self.connections.get_mut(&id) else { continue };
                 let end = connection.end(side);
-                if end.process != Some(process) || end.host != host || end.state == EndState::Gone {
+                if end.process != Some(process) || end.host != host || end.state == EndpointState::Closed {
                     continue;
                 }
-                end.state = EndState::Gone;
+                end.state = EndpointState::Closed;
                 end.received.clear();
                 (end.reader, end.writer) = (None, None);
-                if kernel_lives {
+                if is_host_up {
                     // Data already written to the kernel may or may not be sent before the reset.
                     if self.random.gen_bool(0.5) {
-                        let lane = connection.end(side.other());
-                        lane.lane.retain(|(_, packet)| !matches!(packet, Packet::Data(_)));
-                        lane.lane_bytes = 0;
+                        let peer = connection.end(side.other());
+                        peer.in_flight.retain(|(_, packet)| !matches!(packet, Packet::Data(_)));
+                        peer.in_flight_bytes = 0;
                     }
                     self.send(id, side.other(), Packet::Reset);
                 } else {
-                    let lane = connection.end(side.other());
-                    lane.lane.clear();
-                    lane.lane_bytes = 0;
+                    let peer = connection.end(side.other());
+                    peer.in_flight.clear();
+                    peer.in_flight_bytes = 0;
                 }
             }
-            self.forget_if_over(id);
+            self.remove_if_closed(id);
         }
     }
 
@@ -526,27 +527,27 @@ impl World {
     fn close(&mut self, process: ProcessId, id: u64, side: Side) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let end = connection.end(side);
-        if end.process != Some(process) || end.state == EndState::Gone {
+        if end.process != Some(process) || end.state == EndpointState::Closed {
             return;
         }
-        let was = std::mem::replace(&mut end.state, EndState::Gone);
+        let was = std::mem::replace(&mut end.state, EndpointState::Closed);
         let unread = !end.received.is_empty();
         end.received.clear();
         (end.reader, end.writer) = (None, None);
         match was {
-            EndState::Open | EndState::Ended if unread => self.send(id, side.other(), Packet::Reset),
-            EndState::Open | EndState::Ended => self.send(id, side.other(), Packet::End),
-            EndState::Opening => {
+            EndpointState::Open | EndpointState::PeerClosed if unread => self.send(id, side.other(), Packet::Reset),
+            EndpointState::Open | EndpointState::PeerClosed => self.send(id, side.other(), Packet::Fin),
+            EndpointState::Opening => {
                 // If the callee has not received the SYN yet, it never learns of the connection.
                 let callee = connection.end(side.other());
-                if callee.state == EndState::Opening {
+                if callee.state == EndpointState::Opening {
                     self.connections.remove(&id);
                     return;
                 }
                 self.send(id, side.other(), Packet::Reset);
             }
-            EndState::Reset | EndState::Gone => {}
+            EndpointState::Reset | EndpointState::Closed => {}
         }
-        self.forget_if_over(id);
+        self.remove_if_closed(id);
     }
 }

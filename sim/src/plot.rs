@@ -10,11 +10,11 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use ringmaster_ring::Acks;
 
-use crate::scenario::{Fault, ROUNDS, Scenario, Target, Weather};
+use crate::scenario::{Fault, FaultProfile, ROUNDS, Scenario, Target};
 
 /// A pattern of faults that repeats throughout a run. The variants' names are the values of `--plot`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Plot {
+pub enum ScriptedScenario {
     /// Primaries are cut off from the other members.
     PrimariesCutOff,
     /// As `PrimariesCutOff`, with large clock drift.
@@ -62,7 +62,7 @@ pub enum Plot {
     AllPodsRestart,
 }
 
-impl Plot {
+impl ScriptedScenario {
     pub const ALL: [Self; 22] = [
         Self::PrimariesCutOff,
         Self::ClocksApart,
@@ -89,18 +89,18 @@ impl Plot {
     ];
 
     /// Replaces the scenario's random faults with the scripted ones.
-    pub(crate) fn rewrite(self, scenario: &mut Scenario, random: &mut StdRng) {
-        scenario.weather = Weather::Storm;
+    pub(crate) fn apply(self, scenario: &mut Scenario, random: &mut StdRng) {
+        scenario.profile = FaultProfile::Storm;
         if self.is_outage() {
-            return self.arrange_outage(scenario, random);
+            return self.apply_outage(scenario, random);
         }
-        scenario.begins_early = false;
-        scenario.lasts_ms = random.gen_range(5_000..9_000);
+        scenario.has_early_faults = false;
+        scenario.duration_ms = random.gen_range(5_000..9_000);
         scenario.failover_after_ms = 150;
         // The timing of the faults below is tuned for this lease length.
         scenario.lease_ms = 400;
         scenario.drift_ppm = if self == Self::ClocksApart { 200_000 } else { 1_000 };
-        scenario.naps_per_mille = if self == Self::Naps { 100 } else { 0 };
+        scenario.stalls_per_mille = if self == Self::Naps { 100 } else { 0 };
         if self.moves_slots() {
             scenario.moves_slots = true;
             scenario.starts_old = false;
@@ -126,9 +126,9 @@ impl Plot {
         };
         scenario.faults.clear();
         let mut at_ms = random.gen_range(100..500);
-        while at_ms < scenario.lasts_ms {
+        while at_ms < scenario.duration_ms {
             let shard = random.gen_range(0..scenario.shards);
-            let (mut faults, pause_ms) = self.draw(random, shard);
+            let (mut faults, pause_ms) = self.random_round(random, shard);
             faults.sort_by_key(|(after_ms, _)| *after_ms);
             scenario.faults.extend(faults.into_iter().map(|(after_ms, fault)| (at_ms + after_ms, fault)));
             at_ms += pause_ms;
@@ -136,7 +136,7 @@ impl Plot {
     }
 
     /// Generates one round of faults, each with its offset in ms, and the time until the next round.
-    fn draw(self, random: &mut StdRng, shard: u16) -> (Vec<(u64, Fault)>, u64) {
+    fn random_round(self, random: &mut StdRng, shard: u16) -> (Vec<(u64, Fault)>, u64) {
         let (primary, replica) = (Target::Primary { shard }, Target::Replica { shard });
         let cut_off = |for_ms, from_clients_too| Fault::Isolate { target: primary, for_ms, from_clients_too };
         match self {
@@ -150,7 +150,7 @@ impl Plot {
             }
             Self::PrimariesLeftBehind => {
                 let (for_ms, is_cut_off) = (random.gen_range(400..1_500), random.gen_bool(0.7));
-                (vec![(0, Fault::LeaveBehind { target: primary, for_ms, is_cut_off })], random.gen_range(1_200..2_000))
+                (vec![(0, Fault::Orphan { target: primary, for_ms, is_cut_off })], random.gen_range(1_200..2_000))
             }
             Self::Handovers => {
                 let count = random.gen_range(1..=3);
@@ -180,7 +180,7 @@ impl Plot {
                 };
                 (vec![(0, delay), (random.gen_range(1..300), then)], random.gen_range(300..1_200))
             }
-            _ => self.draw_moves(random, shard),
+            _ => self.random_move_round(random, shard),
         }
     }
 }

@@ -21,14 +21,14 @@ use ringmaster_runtime::env::Env as _;
 use ringmaster_store::Origin;
 use tokio::sync::Notify;
 
-use crate::cache::keep_house;
+use crate::cache::run_maintenance;
 use crate::client::MEMBERS;
 use crate::disk::SimDisk;
 use crate::env::{Clock, Directory, EnvParts, SimEnv};
 use crate::net::{HostId, Net, ProcessId};
-use crate::serve::{CLIENT_PORT, Clients, Serving};
+use crate::serve::{CLIENT_PORT, ClientState, Server};
 use crate::time::TrueTime;
-use crate::turns::Turns;
+use crate::turns::SimRuntime;
 use crate::volume::Volume;
 
 pub(crate) const PEER_PORT: u16 = 7379;
@@ -48,9 +48,9 @@ pub struct MemberSettings {
     /// The clock drift that leases allow for, in parts per million.
     pub drift_ppm: u32,
     /// How many in 1,000 iterations of a serving thread are stalled for a long time.
-    pub naps_per_mille: u32,
+    pub stalls_per_mille: u32,
     /// Whether members set up buckets and free flushed keys.
-    pub keeps_house: bool,
+    pub runs_maintenance: bool,
 }
 
 /// A machine with a disk and clocks, for one member.
@@ -80,7 +80,7 @@ pub struct Machine {
 /// A member's process.
 pub struct Process {
     pub holder: Holder,
-    turns: Turns,
+    runtime: SimRuntime,
     clock: Clock,
     volume: Option<Volume>,
     node: Arc<NodeParts>,
@@ -91,8 +91,8 @@ pub(crate) struct NodeParts {
     engine: Arc<Engine>,
     gate: Arc<Gate>,
     control: Mutex<Option<Arc<Control<SimEnv>>>>,
-    pub(crate) clients: Clients,
-    failed: Mutex<Option<String>>,
+    pub(crate) clients: ClientState,
+    failure: Mutex<Option<String>>,
 }
 
 impl std::fmt::Debug for Process {
@@ -103,7 +103,7 @@ impl std::fmt::Debug for Process {
 
 /// The arguments of [`Machine::start`].
 #[derive(Clone, Debug)]
-pub struct Start {
+pub struct StartOptions {
     pub net: Net,
     pub directory: Directory,
     pub time: TrueTime,
@@ -118,12 +118,12 @@ impl Machine {
     ///
     /// # Errors
     /// A tokio runtime could not be created.
-    pub fn start(&mut self, start: Start) -> std::io::Result<()> {
-        let Start { net, directory, time, process, boot, seed, settings } = start;
+    pub fn start(&mut self, start: StartOptions) -> std::io::Result<()> {
+        let StartOptions { net, directory, time, process, boot, seed, settings } = start;
         self.is_down = false;
         net.host_up(self.host);
         net.process_started(self.host, process);
-        let turns = Turns::new(&time)?;
+        let runtime = SimRuntime::new(&time)?;
         let holder = Holder { member: self.member, boot };
         let env = SimEnv::new(EnvParts {
             net,
@@ -131,7 +131,7 @@ impl Machine {
             process,
             disk: self.disk.clone(),
             clock: self.clock,
-            timers: turns.timers().clone(),
+            timers: runtime.timers().clone(),
             directory,
             seed,
         });
@@ -146,10 +146,10 @@ impl Machine {
             engine: Arc::clone(&engine),
             gate: Arc::new(Gate::default()),
             control: Mutex::default(),
-            clients: Clients::new(env.clone()),
-            failed: Mutex::default(),
+            clients: ClientState::new(env.clone()),
+            failure: Mutex::default(),
         });
-        let place = Place {
+        let info = MemberInfo {
             generation: self.generation,
             shard: self.shard,
             feature_level: self.feature_level,
@@ -158,8 +158,8 @@ impl Machine {
             volume: self.volume.clone(),
             time,
         };
-        turns.spawn(run_member(env, holder, place, settings, Arc::clone(&node)));
-        self.process = Some(Process { holder, turns, clock: self.clock, volume: self.volume.clone(), node });
+        runtime.spawn(run_member(env, holder, info, settings, Arc::clone(&node)));
+        self.process = Some(Process { holder, runtime, clock: self.clock, volume: self.volume.clone(), node });
         Ok(())
     }
 
@@ -191,13 +191,13 @@ impl Machine {
     /// Whether the process has work to do.
     #[must_use]
     pub fn is_due(&self) -> bool {
-        self.process.as_ref().is_some_and(|process| process.turns.is_due())
+        self.process.as_ref().is_some_and(|process| process.runtime.is_due())
     }
 
     /// Gives the process its turn.
     pub fn take_turn(&mut self) {
         let Some(process) = &mut self.process else { return };
-        process.turns.take();
+        process.runtime.run_turn();
         if self.voter.is_none() {
             self.voter = process.control().map(|control| control.consensus().voter());
         }
@@ -218,7 +218,7 @@ impl Machine {
 }
 
 /// A member's identity and its machine's resources, as passed to [`run_member`].
-struct Place {
+struct MemberInfo {
     generation: Generation,
     shard: Option<ShardId>,
     feature_level: FeatureLevel,
@@ -235,7 +235,7 @@ fn address_of(host: HostId) -> Address {
 async fn run_member(
     env: SimEnv,
     holder: Holder,
-    Place { generation, shard, feature_level, pod, address, volume, time }: Place,
+    MemberInfo { generation, shard, feature_level, pod, address, volume, time }: MemberInfo,
     settings: MemberSettings,
     node: Arc<NodeParts>,
 ) {
@@ -247,13 +247,13 @@ async fn run_member(
         log_bytes_max: _,
         sync_bytes_per_second,
         drift_ppm,
-        naps_per_mille,
-        keeps_house,
+        stalls_per_mille,
+        runs_maintenance,
     } = settings;
-    let bell = Arc::new(Notify::new());
-    let (rung, held_rung) = (Arc::clone(&bell), Arc::clone(&bell));
+    let wakeup = Arc::new(Notify::new());
+    let (on_publish, on_hold_end) = (Arc::clone(&wakeup), Arc::clone(&wakeup));
     // Weak references, so that a reference cycle does not keep a dead process and its data in memory.
-    let (dying, held, holding) = (Arc::downgrade(&node), Arc::downgrade(&node), env.clone());
+    let (fatal_node, hold_node, hold_env) = (Arc::downgrade(&node), Arc::downgrade(&node), env.clone());
     let replica = shard.map(|shard| {
         MemberCore::new(MemberCoreConfig { me: member, boot, shard, drift_ppm, held: HeldLog::default() })
     });
@@ -279,46 +279,46 @@ async fn run_member(
         gate: Arc::clone(&node.gate),
         replica,
         lead: LeaderCore::default().with_long_lease(long_lease),
-        wake: Box::new(move || rung.notify_waiters()),
-        hold_writes: Box::new(move |span| {
-            let Some(held) = held.upgrade() else { return };
-            held.clients.hold_writes(span);
-            let (later, bell) = (holding.clone(), Arc::clone(&held_rung));
-            holding.spawn(async move {
-                later.sleep(span).await;
-                bell.notify_waiters();
+        wake: Box::new(move || on_publish.notify_waiters()),
+        hold_writes: Box::new(move |duration| {
+            let Some(live_node) = hold_node.upgrade() else { return };
+            live_node.clients.hold_writes(duration);
+            let (timer_env, wakeup) = (hold_env.clone(), Arc::clone(&on_hold_end));
+            hold_env.spawn(async move {
+                timer_env.sleep(duration).await;
+                wakeup.notify_waiters();
             });
         }),
         free_data: Box::new(drop),
         fatal: Box::new(move |why| {
-            if let Some(dying) = dying.upgrade() {
-                *dying.failed.lock() = Some(why.to_owned());
+            if let Some(failing_node) = fatal_node.upgrade() {
+                *failing_node.failure.lock() = Some(why.to_owned());
             }
         }),
     };
     let (control, streams) = match Control::start(parts).await {
         Ok(started) => started,
         Err(error) => {
-            *node.failed.lock() = Some(error.to_string());
+            *node.failure.lock() = Some(error.to_string());
             return;
         }
     };
     *node.control.lock() = Some(Arc::clone(&control));
     if let (Some(shard), Some(volume)) = (shard, volume) {
         let origin = Origin { cluster: CLUSTER, generation, shard, member, boot };
-        let (kept, node) = (volume.keep(Arc::clone(control.driver()), origin, time), Arc::clone(&node));
+        let (storage, node) = (volume.run(Arc::clone(control.driver()), origin, time), Arc::clone(&node));
         tokio::spawn(async move {
-            if let Err(error) = kept.await {
-                *node.failed.lock() = Some(error.to_string());
+            if let Err(error) = storage.await {
+                *node.failure.lock() = Some(error.to_string());
             }
         });
     }
     if let Some(shard) = shard {
-        if keeps_house {
-            tokio::spawn(keep_house(env.clone(), Arc::clone(&node.engine)));
+        if runs_maintenance {
+            tokio::spawn(run_maintenance(env.clone(), Arc::clone(&node.engine)));
         }
         let view = control.view().clone();
-        let serving = Serving {
+        let server = Server {
             env: env.clone(),
             holder,
             shard,
@@ -326,11 +326,11 @@ async fn run_member(
             gate: Arc::clone(&node.gate),
             ring: Box::new(move || view.ring()),
             control: Arc::clone(&control),
-            bell,
-            naps_per_mille,
+            wakeup,
+            stalls_per_mille,
             node: Arc::clone(&node),
         };
-        tokio::spawn(Arc::new(serving).run());
+        tokio::spawn(Arc::new(server).run());
     }
     control.run_streams(env, streams).await;
 }
@@ -338,17 +338,17 @@ async fn run_member(
 impl Process {
     /// SIGSTOP.
     pub fn stop(&mut self) {
-        self.turns.is_stopped = true;
+        self.runtime.is_stopped = true;
     }
 
     /// SIGCONT.
-    pub fn go_on(&mut self) {
-        self.turns.is_stopped = false;
+    pub fn resume(&mut self) {
+        self.runtime.is_stopped = false;
     }
 
     #[must_use]
     pub fn is_stopped(&self) -> bool {
-        self.turns.is_stopped
+        self.runtime.is_stopped
     }
 
     /// The control plane, once it has started.
@@ -362,26 +362,26 @@ impl Process {
     pub fn status(&self) -> Option<MemberStatus> {
         let control = self.control()?;
         let storage = self.volume.as_ref().map(Volume::status);
-        Some(MemberStatus { storage, ..self.turns.enter(|| control.status(&self.node.clients)) })
+        Some(MemberStatus { storage, ..self.runtime.enter(|| control.status(&self.node.clients)) })
     }
 
     /// SIGTERM.
-    pub fn ask_to_end(&self) {
+    pub fn terminate(&self) {
         if let Some(control) = self.control() {
-            self.turns.enter(|| control.leave());
+            self.runtime.enter(|| control.leave());
         }
     }
 
     /// Whether the process received SIGTERM, and is no longer needed.
     #[must_use]
-    pub fn may_end(&self) -> bool {
+    pub fn can_exit(&self) -> bool {
         let Some(control) = self.control() else { return false };
-        self.turns.enter(|| control.is_leaving() && control.may_exit(&self.node.clients))
+        self.runtime.enter(|| control.is_leaving() && control.may_exit(&self.node.clients))
     }
 
     /// Runs a task in the process.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.turns.spawn(task);
+        self.runtime.spawn(task);
     }
 
     #[must_use]
@@ -396,14 +396,14 @@ impl Process {
 
     /// Whether the process had a turn at this time.
     pub(crate) fn ran_at(&self, true_ms: u64) -> bool {
-        self.turns.ran_at(true_ms)
+        self.runtime.ran_at(true_ms)
     }
 
     /// Whether the process's data includes the write at this position.
-    pub(crate) fn holds(&self, epoch: ShardEpoch, seq: Seq) -> bool {
+    pub(crate) fn has_write(&self, epoch: ShardEpoch, seq: Seq) -> bool {
         let control = self.node.control.lock();
-        let of_copy = control.as_ref().and_then(|control| control.driver().inspect(|r| r.history().epoch_at(seq)));
-        of_copy.is_some_and(|found| found == Some(epoch)) && self.node.engine.log().end().seq >= seq
+        let copy_epoch = control.as_ref().and_then(|control| control.driver().inspect(|r| r.history().epoch_at(seq)));
+        copy_epoch.is_some_and(|found| found == Some(epoch)) && self.node.engine.log().end().seq >= seq
     }
 
     /// Reads a key directly from the engine, as a number. Returns 0 if it is missing.
@@ -418,7 +418,7 @@ impl Process {
     /// The fatal error that ended the process, if any.
     #[must_use]
     pub fn failure(&self) -> Option<String> {
-        self.node.failed.lock().clone()
+        self.node.failure.lock().clone()
     }
 
     /// The newest ring that the process knows.

@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use ringmaster_ring::{Acks, LONG_LEASE, OnDataLoss, Settings, SlotRange, SyncMode};
 
 /// The slots are split into this many equal ranges. A range always migrates as a whole.
-pub(crate) const PARTS: u16 = 8;
+pub(crate) const SLOT_RANGES: u16 = 8;
 /// The denominator of [`Scenario::replica_rounds`].
 pub(crate) const ROUNDS: u64 = 8;
 /// The maximum number of shards in a run that migrates slots.
@@ -18,7 +18,7 @@ const SHARDS_MAX: u16 = 3;
 
 /// How severe a run's faults are. `--weather` selects one by its variant's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Weather {
+pub enum FaultProfile {
     /// Only planned maintenance: replacements and handovers under load. Clients must not notice.
     Planned,
     /// One fault at a time. Each ends before the next starts.
@@ -41,30 +41,30 @@ pub enum Target {
     Any(u32),
     /// The primary or a replica of the shard that owns this slot range.
     Source {
-        part: u16,
+        range: u16,
         is_replica: bool,
     },
     /// The primary or a replica of the shard to which this slot range is migrating, or of any other shard if it is not
     /// migrating.
     Destination {
-        part: u16,
+        range: u16,
         is_replica: bool,
     },
 }
 
 /// A point in a slot migration that later faults can wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Moment {
+pub enum Milestone {
     /// Every shard has all its copies.
-    Whole,
+    FullyReplicated,
     /// The destination's primary has proposed to take over the slot range.
-    Taking { part: u16 },
+    TakeoverProposed { range: u16 },
     /// The slot range has changed its shard since the wait started.
-    Taken { part: u16 },
+    OwnerChanged { range: u16 },
     /// The slot range has a different primary than when the wait started.
-    FailedOver { part: u16 },
+    FailedOver { range: u16 },
     /// The destination has emptied the slot range, to restart its import.
-    Emptied { part: u16 },
+    Emptied { range: u16 },
 }
 
 /// An availability requirement that a scripted scenario checks for a period.
@@ -73,19 +73,19 @@ pub enum Expectation {
     /// Throughout the period, every shard whose copies are all running acknowledges writes.
     HealthyShardsServe,
     /// Throughout the period, a primary whose pod was force-deleted keeps serving.
-    ForgottenPrimaryServes,
+    OrphanedPrimaryServes,
     /// Before the period ends, every shard is served from a pod that exists.
     AllShardsResume,
 }
 
 /// Which disks survive a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Disks {
-    Kept,
+pub enum DiskLoss {
+    NoneLost,
     /// Only the disk of one random voter survives.
     MostLost,
     /// Only the disk of the member that formed the ring survives. Only tests use this.
-    FoundersKept,
+    AllButFounderLost,
     AllLost,
 }
 
@@ -98,16 +98,16 @@ pub enum Fault {
     /// after a while.
     PowerOff { target: Target, back_after_ms: u64, loses_disk: bool },
     /// Every machine loses power at once. Those that come back have a new address.
-    PowerCut { back_after_ms: u64, disks: Disks },
+    PowerCut { back_after_ms: u64, disks: DiskLoss },
     /// After `after_calls` calls to the member's volume, the next `calls + 1` fail, with a full disk or an I/O error.
     DiskFails { target: Target, after_calls: u64, calls: u64, is_full: bool },
     /// Every volume loses power during one of its next calls, just before its machine does.
-    DisksEnd { within_calls: u64 },
+    DisksLosePower { within_calls: u64 },
     /// The pod is force-deleted while its kubelet is unreachable. Its process, now an *orphan*, keeps running for a
     /// while next to its replacement.
-    LeaveBehind { target: Target, for_ms: u64, is_cut_off: bool },
+    Orphan { target: Target, for_ms: u64, is_cut_off: bool },
     /// As `Orphan`, for all pods of one shard. Their processes can reach only each other and the clients.
-    LeaveShardBehind { for_ms: u64 },
+    OrphanShard { for_ms: u64 },
     /// SIGTERM for every process.
     TerminateAll,
     /// While the power is off, every pod is replaced by one with the same disks.
@@ -115,7 +115,7 @@ pub enum Fault {
     /// SIGSTOP, then SIGCONT, for a majority of the voters.
     StopVoters { for_ms: u64 },
     /// Checks an expectation for up to `ms`. Later faults are postponed meanwhile.
-    Expect { what: Expectation, ms: u64 },
+    Expect { expectation: Expectation, ms: u64 },
     /// SIGSTOP, then SIGCONT.
     Stop { target: Target, for_ms: u64 },
     /// Cuts the member off from all other members in both directions, and optionally from clients.
@@ -129,15 +129,15 @@ pub enum Fault {
     /// Resets every connection between two members, as if a NAT between them had lost its state.
     BreakConnections { one: Target, other: Target },
     /// The member cannot open connections, but still accepts them.
-    ShutIn { target: Target, for_ms: u64 },
+    BlockOutbound { target: Target, for_ms: u64 },
     /// The member drops its replication backlog, as it would after a burst of writes.
-    ForgetLog { target: Target },
+    DropLog { target: Target },
     /// The operator does nothing for a while.
     OperatorPauses { for_ms: u64 },
     /// Removes all cuts and delays.
-    LinksHeal,
+    HealLinks,
     /// Postpones later faults until the milestone is reached, for at most `for_ms`.
-    Await { moment: Moment, for_ms: u64 },
+    Await { milestone: Milestone, for_ms: u64 },
     /// The member's node is cordoned.
     Cordon { target: Target },
     /// Uncordons the node that was cordoned first.
@@ -146,13 +146,13 @@ pub enum Fault {
     DeletePod { target: Target },
     /// Changes the spec's image, possibly back to an earlier one. Image 0 supports only the first feature level, and is
     /// skipped once the ring has a higher level.
-    Roll { image: u32 },
+    SetImage { image: u32 },
     /// Proposes a handover from a primary to a replica.
     Handover { from: Target },
     /// Proposes to migrate a slot range to another shard. If the range is already migrating, repeats that proposal.
-    MoveSlots { part: u16 },
+    MoveSlots { range: u16 },
     /// Aborts the migration of a slot range.
-    AbortMove { part: u16 },
+    AbortMove { range: u16 },
     /// Changes the number of shards in the spec.
     Scale { shards: u16 },
 }
@@ -160,7 +160,7 @@ pub enum Fault {
 /// The configuration and the faults of one run.
 #[derive(Clone, Debug)]
 pub struct Scenario {
-    pub weather: Weather,
+    pub profile: FaultProfile,
     pub shards: u16,
     pub copies: u16,
     pub acks: Acks,
@@ -174,7 +174,7 @@ pub struct Scenario {
     /// Slots move between the shards.
     pub moves_slots: bool,
     /// Faults start while the initial voters are still being added.
-    pub begins_early: bool,
+    pub has_early_faults: bool,
     pub clients: u32,
     /// Whether an extra client uses tags, refill tokens and buckets.
     pub has_cache_client: bool,
@@ -188,7 +188,7 @@ pub struct Scenario {
     /// The faults, each with its time in ms after the ring starts serving.
     pub faults: Vec<(u64, Fault)>,
     /// When all faults end, in ms after the ring starts serving.
-    pub lasts_ms: u64,
+    pub duration_ms: u64,
     pub log_bytes_max: usize,
     pub slow_syncs_per_mille: u32,
     pub slow_packets_per_mille: u32,
@@ -203,17 +203,17 @@ pub struct Scenario {
     /// The clock drift that leases allow for, in parts per million. The simulated clocks really drift that much.
     pub drift_ppm: u32,
     /// How many in 1,000 iterations of a serving thread are stalled after it reads the clock.
-    pub naps_per_mille: u32,
+    pub stalls_per_mille: u32,
 }
 
 impl Scenario {
     /// Generates a random scenario.
     #[must_use]
-    pub fn draw(random: &mut StdRng) -> Self {
-        let weather = match random.gen_range(0..10) {
-            0..3 => Weather::Planned,
-            3..6 => Weather::Showers,
-            _ => Weather::Storm,
+    pub fn generate(random: &mut StdRng) -> Self {
+        let profile = match random.gen_range(0..10) {
+            0..3 => FaultProfile::Planned,
+            3..6 => FaultProfile::Showers,
+            _ => FaultProfile::Storm,
         };
         let (shards, copies) = match random.gen_range(0..6) {
             0 | 1 => (1, 2),
@@ -223,38 +223,38 @@ impl Scenario {
         };
         // With one shard, slots migrate only after the spec asks for more shards.
         let moves_slots = random.gen_bool(if shards > 1 { 0.75 } else { 0.15 });
-        let lasts_ms = random.gen_range(2_000..3_600);
+        let duration_ms = random.gen_range(2_000..3_600);
         let mut faults = Vec::new();
         let mut at_ms = random.gen_range(10..300);
-        let is_storm = weather == Weather::Storm;
+        let is_storm = profile == FaultProfile::Storm;
         if moves_slots && shards == 1 {
             faults.push((at_ms, Fault::Scale { shards: random.gen_range(2..=SHARDS_MAX) }));
         }
-        while at_ms < lasts_ms {
+        while at_ms < duration_ms {
             // In a storm, other faults are timed to hit during a slot migration.
             let moves_now = moves_slots && random.gen_bool(if is_storm { 0.7 } else { 0.5 });
             if moves_now {
-                faults.extend(draw_moves(random).into_iter().map(|(after_ms, fault)| (at_ms + after_ms, fault)));
+                faults.extend(random_moves(random).into_iter().map(|(after_ms, fault)| (at_ms + after_ms, fault)));
             }
-            let mut lasts_for_ms = 0;
+            let mut fault_ms = 0;
             if is_storm || !moves_now {
-                let fault = draw_fault(random, weather, shards);
-                lasts_for_ms = fault.lasts_ms();
+                let fault = random_fault(random, profile, shards);
+                fault_ms = fault.duration_ms();
                 faults.push((at_ms + if moves_now { random.gen_range(0..60) } else { 0 }, fault));
             }
-            at_ms += match weather {
-                Weather::Planned => random.gen_range(80..600),
-                Weather::Showers => lasts_for_ms + random.gen_range(480..1_000),
-                Weather::Storm => random.gen_range(8..360),
+            at_ms += match profile {
+                FaultProfile::Planned => random.gen_range(80..600),
+                FaultProfile::Showers => fault_ms + random.gen_range(480..1_000),
+                FaultProfile::Storm => random.gen_range(8..360),
             };
         }
         let starts_old = random.gen_bool(0.3);
         if starts_old {
-            draw_upgrade(random, lasts_ms, &mut faults);
+            add_upgrade(random, duration_ms, &mut faults);
         }
         faults.sort_by_key(|(at_ms, _)| *at_ms);
         Self {
-            weather,
+            profile,
             shards,
             copies,
             acks: if !moves_slots && random.gen_bool(0.2) { Acks::Primary } else { Acks::InSync },
@@ -263,7 +263,7 @@ impl Scenario {
             sync: None,
             starts_old,
             moves_slots,
-            begins_early: weather != Weather::Planned,
+            has_early_faults: profile != FaultProfile::Planned,
             clients: random.gen_range(3..=6),
             has_cache_client: false,
             replica_rounds: 1,
@@ -271,58 +271,58 @@ impl Scenario {
             nodes: if moves_slots { SHARDS_MAX } else { shards } * copies + random.gen_range(3..6),
             surge: random.gen_range(1..=2),
             faults,
-            lasts_ms,
+            duration_ms,
             log_bytes_max: if random.gen_bool(0.3) { 2 << 10 } else { 1 << 20 },
-            slow_syncs_per_mille: if weather == Weather::Planned { 2 } else { random.gen_range(0..30) },
-            slow_packets_per_mille: if weather == Weather::Planned { 2 } else { random.gen_range(0..30) },
+            slow_syncs_per_mille: if profile == FaultProfile::Planned { 2 } else { random.gen_range(0..30) },
+            slow_packets_per_mille: if profile == FaultProfile::Planned { 2 } else { random.gen_range(0..30) },
             failover_after_ms: if is_storm && random.gen_bool(0.5) { random.gen_range(150..400) } else { 500 },
             lease_ms: if starts_old { 400 } else { Settings::default().lease_ms },
             long_lease: LONG_LEASE,
             is_large: false,
             drift_ppm: if is_storm && random.gen_bool(0.3) { 50_000 } else { 1_000 },
-            naps_per_mille: if is_storm && random.gen_bool(0.3) { random.gen_range(1..10) } else { 0 },
+            stalls_per_mille: if is_storm && random.gen_bool(0.3) { random.gen_range(1..10) } else { 0 },
         }
     }
 
     /// Resets the scenario to the current version, default timing and reliable machines.
-    pub(crate) fn calm(&mut self, shards: u16) {
+    pub(crate) fn reset_to_baseline(&mut self, shards: u16) {
         let Settings { lease_ms, failover_after_ms, .. } = Settings::default();
         (self.shards, self.nodes) = (shards, shards * self.copies + 3);
         (self.lease_ms, self.failover_after_ms, self.drift_ppm) = (lease_ms, failover_after_ms, 1_000);
-        (self.starts_old, self.moves_slots, self.begins_early) = (false, false, false);
-        (self.slow_packets_per_mille, self.slow_syncs_per_mille, self.naps_per_mille) = (2, 2, 0);
+        (self.starts_old, self.moves_slots, self.has_early_faults) = (false, false, false);
+        (self.slow_packets_per_mille, self.slow_syncs_per_mille, self.stalls_per_mille) = (2, 2, 0);
         (self.on_data_loss, self.log_bytes_max, self.clients) = (OnDataLoss::StartEmpty, 1 << 20, 2);
     }
 
     /// Whether the scenario migrates slots explicitly, between shards that exist from the start and run the current
     /// version.
-    pub(crate) fn is_about_moves(&self) -> bool {
-        let asks = self.faults.iter().any(|(_, fault)| matches!(fault, Fault::MoveSlots { .. }));
-        asks && self.shards > 1 && !self.starts_old
+    pub(crate) fn has_explicit_moves(&self) -> bool {
+        let has_moves = self.faults.iter().any(|(_, fault)| matches!(fault, Fault::MoveSlots { .. }));
+        has_moves && self.shards > 1 && !self.starts_old
     }
 }
 
 impl Fault {
-    fn lasts_ms(&self) -> u64 {
+    fn duration_ms(&self) -> u64 {
         match *self {
             Self::Kill { back_after_ms, .. }
             | Self::PowerOff { back_after_ms, .. }
             | Self::PowerCut { back_after_ms, .. } => back_after_ms,
-            Self::LeaveBehind { for_ms, .. }
-            | Self::LeaveShardBehind { for_ms }
+            Self::Orphan { for_ms, .. }
+            | Self::OrphanShard { for_ms }
             | Self::StopVoters { for_ms }
             | Self::Stop { for_ms, .. }
             | Self::Isolate { for_ms, .. }
             | Self::Split { for_ms, .. }
             | Self::CutOneWay { for_ms, .. }
             | Self::Delay { for_ms, .. }
-            | Self::ShutIn { for_ms, .. }
+            | Self::BlockOutbound { for_ms, .. }
             | Self::OperatorPauses { for_ms } => for_ms,
             Self::BreakConnections { .. }
-            | Self::ForgetLog { .. }
+            | Self::DropLog { .. }
             | Self::DiskFails { .. }
-            | Self::DisksEnd { .. }
-            | Self::LinksHeal
+            | Self::DisksLosePower { .. }
+            | Self::HealLinks
             | Self::TerminateAll
             | Self::RecreatePods
             | Self::Expect { .. }
@@ -330,7 +330,7 @@ impl Fault {
             | Self::Cordon { .. }
             | Self::Uncordon
             | Self::DeletePod { .. }
-            | Self::Roll { .. }
+            | Self::SetImage { .. }
             | Self::Handover { .. }
             | Self::MoveSlots { .. }
             | Self::AbortMove { .. }
@@ -339,56 +339,56 @@ impl Fault {
     }
 }
 
-fn draw_fault(random: &mut StdRng, weather: Weather, shards: u16) -> Fault {
-    let target = draw_target(random, shards);
-    if weather == Weather::Planned {
-        return draw_work(random, target, shards);
+fn random_fault(random: &mut StdRng, profile: FaultProfile, shards: u16) -> Fault {
+    let target = random_target(random, shards);
+    if profile == FaultProfile::Planned {
+        return random_maintenance(random, target, shards);
     }
-    let for_ms = draw_duration(random);
+    let for_ms = random_duration(random);
     match random.gen_range(0..200) {
         0..38 => Fault::Kill { target, back_after_ms: for_ms, loses_disk: random.gen_bool(0.3) },
         38..58 => Fault::PowerOff { target, back_after_ms: for_ms, loses_disk: random.gen_bool(0.4) },
         58..86 => Fault::Stop { target, for_ms },
         86..110 => Fault::Isolate { target, for_ms, from_clients_too: random.gen_bool(0.5) },
         110..118 => Fault::Split { sides: random.r#gen(), for_ms },
-        118..136 => Fault::CutOneWay { from: target, to: draw_target(random, shards), for_ms },
+        118..136 => Fault::CutOneWay { from: target, to: random_target(random, shards), for_ms },
         136..148 => {
-            Fault::Delay { from: target, to: draw_target(random, shards), ms: random.gen_range(5..200), for_ms }
+            Fault::Delay { from: target, to: random_target(random, shards), ms: random.gen_range(5..200), for_ms }
         }
-        148..154 => Fault::LeaveBehind { target, for_ms, is_cut_off: random.gen_bool(0.5) },
-        154..156 => Fault::PowerCut { back_after_ms: for_ms, disks: draw_disks(random) },
-        156..162 => Fault::BreakConnections { one: target, other: draw_target(random, shards) },
+        148..154 => Fault::Orphan { target, for_ms, is_cut_off: random.gen_bool(0.5) },
+        154..156 => Fault::PowerCut { back_after_ms: for_ms, disks: random_disk_loss(random) },
+        156..162 => Fault::BreakConnections { one: target, other: random_target(random, shards) },
         162..164 => Fault::OperatorPauses { for_ms },
-        164..168 => Fault::ShutIn { target, for_ms },
-        _ => draw_work(random, target, shards),
+        164..168 => Fault::BlockOutbound { target, for_ms },
+        _ => random_maintenance(random, target, shards),
     }
 }
 
 /// Adds a rolling update to the current version, and sometimes a rollback partway through. The final update starts when
 /// all faults end.
-fn draw_upgrade(random: &mut StdRng, lasts_ms: u64, faults: &mut Vec<(u64, Fault)>) {
-    let at_ms = random.gen_range(0..lasts_ms / 2);
-    faults.push((at_ms, Fault::Roll { image: 1 }));
+fn add_upgrade(random: &mut StdRng, duration_ms: u64, faults: &mut Vec<(u64, Fault)>) {
+    let at_ms = random.gen_range(0..duration_ms / 2);
+    faults.push((at_ms, Fault::SetImage { image: 1 }));
     if random.gen_bool(0.5) {
-        faults.push((at_ms + random.gen_range(40..1_200), Fault::Roll { image: 0 }));
+        faults.push((at_ms + random.gen_range(40..1_200), Fault::SetImage { image: 0 }));
     }
 }
 
 /// A random planned change, of the kind that administrators make to a healthy cluster.
-fn draw_work(random: &mut StdRng, target: Target, shards: u16) -> Fault {
+fn random_maintenance(random: &mut StdRng, target: Target, shards: u16) -> Fault {
     match random.gen_range(0..20) {
         0..6 => Fault::Cordon { target },
         6..8 => Fault::Uncordon,
         8..12 => Fault::DeletePod { target },
-        12..14 => Fault::Roll { image: random.gen_range(1..4) },
+        12..14 => Fault::SetImage { image: random.gen_range(1..4) },
         _ => Fault::Handover { from: Target::Primary { shard: random.gen_range(0..shards) } },
     }
 }
 
 /// Random slot migrations or rescalings, each with its offset in ms. Some are aborted or overridden midway.
-pub(crate) fn draw_moves(random: &mut StdRng) -> Vec<(u64, Fault)> {
-    let part = draw_part(random);
-    let begins = Fault::MoveSlots { part };
+pub(crate) fn random_moves(random: &mut StdRng) -> Vec<(u64, Fault)> {
+    let range = random_range(random);
+    let start = Fault::MoveSlots { range };
     match random.gen_range(0..20) {
         0..3 => {
             let scale = |random: &mut StdRng| Fault::Scale { shards: random.gen_range(1..=SHARDS_MAX) };
@@ -399,28 +399,28 @@ pub(crate) fn draw_moves(random: &mut StdRng) -> Vec<(u64, Fault)> {
             changes
         }
         3..8 => {
-            let ends_at = random.gen_range(2..60);
-            let mut changes = vec![(0, begins), (ends_at, Fault::AbortMove { part })];
+            let abort_at = random.gen_range(2..60);
+            let mut changes = vec![(0, start), (abort_at, Fault::AbortMove { range })];
             if random.gen_bool(0.6) {
-                changes.push((ends_at + random.gen_range(1..20), begins));
+                changes.push((abort_at + random.gen_range(1..20), start));
             }
             changes
         }
-        8..12 => vec![(0, begins), (random.gen_range(0..30), Fault::MoveSlots { part: draw_part(random) })],
-        _ => vec![(0, begins)],
+        8..12 => vec![(0, start), (random.gen_range(0..30), Fault::MoveSlots { range: random_range(random) })],
+        _ => vec![(0, start)],
     }
 }
 
-pub(crate) fn draw_part(random: &mut StdRng) -> u16 {
-    random.gen_range(0..PARTS)
+pub(crate) fn random_range(random: &mut StdRng) -> u16 {
+    random.gen_range(0..SLOT_RANGES)
 }
 
 /// All slot ranges. A `range` in a fault or a target is an index into this list.
-pub(crate) fn parts() -> Vec<SlotRange> {
-    SlotRange::split(PARTS)
+pub(crate) fn slot_ranges() -> Vec<SlotRange> {
+    SlotRange::split(SLOT_RANGES)
 }
 
-fn draw_target(random: &mut StdRng, shards: u16) -> Target {
+fn random_target(random: &mut StdRng, shards: u16) -> Target {
     match random.gen_range(0..10) {
         0..4 => Target::Primary { shard: random.gen_range(0..shards) },
         4..6 => Target::Replica { shard: random.gen_range(0..shards) },
@@ -429,16 +429,16 @@ fn draw_target(random: &mut StdRng, shards: u16) -> Target {
     }
 }
 
-fn draw_disks(random: &mut StdRng) -> Disks {
+fn random_disk_loss(random: &mut StdRng) -> DiskLoss {
     match random.gen_range(0..3) {
-        0 => Disks::Kept,
-        1 => Disks::MostLost,
-        _ => Disks::AllLost,
+        0 => DiskLoss::NoneLost,
+        1 => DiskLoss::MostLost,
+        _ => DiskLoss::AllLost,
     }
 }
 
 /// A random fault duration: very short, close to the lease and election timeouts, or long.
-fn draw_duration(random: &mut StdRng) -> u64 {
+fn random_duration(random: &mut StdRng) -> u64 {
     match random.gen_range(0..3) {
         0 => random.gen_range(1..100),
         1 => random.gen_range(100..600),

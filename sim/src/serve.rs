@@ -29,9 +29,9 @@ use crate::process::NodeParts;
 /// The port on which members serve clients.
 pub(crate) const CLIENT_PORT: u16 = 6379;
 /// How often a starting process checks whether it has received the ring.
-const LOOKS_FOR_RING: Duration = Duration::from_millis(5);
+const RING_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long a thread may be stalled, in ms.
-const NAP_MS: std::ops::Range<u64> = 1..1_000;
+const STALL_MS: std::ops::Range<u64> = 1..1_000;
 /// Flushes a tag in all shards. Any member accepts this command.
 pub(crate) const FLUSH_EVERYWHERE: &str = "FLUSHTAG";
 /// Flushes the tag that equals a key's name, on the primary of that key's slot. This is one shard's share of a
@@ -40,7 +40,7 @@ pub(crate) const FLUSH_HERE: &str = "FLUSHTAG.HERE";
 
 /// A command from a client. The first argument is the command's name, and the second is its key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Ask {
+pub(crate) struct Request {
     pub(crate) args: Vec<Vec<u8>>,
     pub(crate) db: u8,
     /// The command is a read that a replica may answer.
@@ -49,9 +49,9 @@ pub(crate) struct Ask {
 
 /// The response to a [`Request`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Told {
+pub(crate) enum Response {
     /// The command was executed, with this reply.
-    Reply(Executing),
+    Reply(Execution),
     /// Another member serves this key. Nothing was executed.
     Moved { host: String },
     /// No member is known to serve this key. Nothing was executed.
@@ -64,7 +64,7 @@ pub(crate) enum Told {
 
 /// An executed command's reply, with the details that the ledger checks.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Executing {
+pub(crate) struct Execution {
     pub(crate) bytes: Vec<u8>,
     pub(crate) by: Holder,
     pub(crate) shard: ShardId,
@@ -74,7 +74,7 @@ pub(crate) struct Executing {
 }
 
 /// The server's handles on the rest of its process.
-pub(crate) struct Serving {
+pub(crate) struct Server {
     pub(crate) env: SimEnv,
     pub(crate) holder: Holder,
     pub(crate) shard: ShardId,
@@ -83,32 +83,32 @@ pub(crate) struct Serving {
     pub(crate) ring: Box<dyn Fn() -> Option<Arc<Ring>> + Send + Sync>,
     pub(crate) control: Arc<Control<SimEnv>>,
     /// Notified when the gate's state is published, or a tag flush finishes.
-    pub(crate) bell: Arc<Notify>,
+    pub(crate) wakeup: Arc<Notify>,
     /// How many in 1,000 loop iterations are stalled after the thread reads the clock.
-    pub(crate) naps_per_mille: u32,
+    pub(crate) stalls_per_mille: u32,
     pub(crate) node: Arc<NodeParts>,
 }
 
 /// When clients last used a process, and whether their writes are throttled.
 #[derive(Debug)]
-pub(crate) struct Clients {
+pub(crate) struct ClientState {
     env: SimEnv,
     used_at: Mutex<Option<Mono>>,
     /// Writes wait until this time, so that a syncing replica can catch up.
     writes_held_until: Mutex<Mono>,
 }
 
-impl Clients {
+impl ClientState {
     pub(crate) fn new(env: SimEnv) -> Self {
         Self { env, used_at: Mutex::default(), writes_held_until: Mutex::default() }
     }
 
-    pub(crate) fn hold_writes(&self, span: Duration) {
-        *self.writes_held_until.lock() = self.env.now().plus(span);
+    pub(crate) fn hold_writes(&self, duration: Duration) {
+        *self.writes_held_until.lock() = self.env.now().plus(duration);
     }
 }
 
-impl ClientStats for Clients {
+impl ClientStats for ClientState {
     fn clients(&self) -> u64 {
         0
     }
@@ -123,11 +123,11 @@ impl ClientStats for Clients {
     }
 }
 
-impl Serving {
+impl Server {
     /// Serves until the process ends. Waits for the ring first, because it is needed to redirect clients.
     pub(crate) async fn run(self: Arc<Self>) {
         while (self.ring)().is_none() {
-            self.env.sleep(LOOKS_FOR_RING).await;
+            self.env.sleep(RING_POLL_INTERVAL).await;
         }
         let Ok(mut listener) = self.env.listen(CLIENT_PORT).await else { return };
         while let Ok(stream) = listener.accept().await {
@@ -136,108 +136,108 @@ impl Serving {
     }
 
     async fn serve(self: Arc<Self>, stream: SimStream) {
-        let (mut reading, writing) = split(stream);
-        let (heard, mut asks) = mpsc::unbounded_channel();
+        let (mut reader, writer) = split(stream);
+        let (sender, mut requests) = mpsc::unbounded_channel();
         self.env.spawn(async move {
-            while let Ok(ask) = read_frame::<Ask>(&mut reading).await {
-                if heard.send(ask).is_err() {
+            while let Ok(request) = read_frame::<Request>(&mut reader).await {
+                if sender.send(request).is_err() {
                     return;
                 }
             }
         });
-        let mut connection = Connection { node: Arc::clone(&self), writing, queue: VecDeque::new() };
+        let mut connection = Connection { server: Arc::clone(&self), writer, queue: VecDeque::new() };
         loop {
-            let mut rung = Box::pin(Arc::clone(&self.bell).notified_owned());
-            rung.as_mut().enable();
-            let looked_at = self.env.now();
-            self.nap().await;
-            while let Ok(ask) = asks.try_recv() {
-                connection.take(ask);
+            let mut notified = Box::pin(Arc::clone(&self.wakeup).notified_owned());
+            notified.as_mut().enable();
+            let cached_now = self.env.now();
+            self.maybe_stall().await;
+            while let Ok(request) = requests.try_recv() {
+                connection.enqueue(request);
             }
-            connection.execute_what_may_run(looked_at);
-            if connection.answer_what_may_leave().await.is_err() {
+            connection.execute_pending(cached_now);
+            if connection.send_responses().await.is_err() {
                 return;
             }
             tokio::select! {
                 biased;
-                ask = asks.recv() => match ask {
-                    Some(ask) => connection.take(ask),
+                request = requests.recv() => match request {
+                    Some(request) => connection.enqueue(request),
                     None => return,
                 },
-                () = rung => {}
+                () = notified => {}
             }
         }
     }
 
     /// Sometimes stalls, as if the kernel had preempted the thread.
-    async fn nap(&self) {
-        if self.naps_per_mille > 0 && self.env.random() % 1_000 < u64::from(self.naps_per_mille) {
-            let length_ms = NAP_MS.start + self.env.random() % (NAP_MS.end - NAP_MS.start);
+    async fn maybe_stall(&self) {
+        if self.stalls_per_mille > 0 && self.env.random() % 1_000 < u64::from(self.stalls_per_mille) {
+            let length_ms = STALL_MS.start + self.env.random() % (STALL_MS.end - STALL_MS.start);
             self.env.sleep(Duration::from_millis(length_ms)).await;
         }
     }
 
-    fn moved(&self, ring: &Ring, shard: ShardId) -> Told {
+    fn redirect(&self, ring: &Ring, shard: ShardId) -> Response {
         let primary = ring.shards.get(&shard).map(|shard| shard.primary.member);
         let member = primary.filter(|member| *member != self.holder.member).and_then(|id| ring.members.get(&id));
         match member.and_then(|member| member.present.as_ref()) {
-            Some(presence) => Told::Moved { host: presence.address.host.clone() },
-            None => Told::Down,
+            Some(presence) => Response::Moved { host: presence.address.host.clone() },
+            None => Response::Down,
         }
     }
 
     /// Whether a command may run now. The result holds while the slot's lane is locked. The ring already assigns the
     /// slot to this shard, so if the engine's slot state disagrees, the command waits for it to catch up.
-    fn admission(&self, access: Access, slot: Slot, looked_at: Mono) -> Admission {
-        let said = self.gate.may_execute(access, looked_at);
+    fn admission(&self, access: Access, slot: Slot, cached_now: Mono) -> Admission {
+        let verdict = self.gate.may_execute(access, cached_now);
         let waits = admission_to_slot(self.engine.slots(), Some(slot), access) != Admission::Yes;
-        if said == Admission::Yes && waits { Admission::Park } else { said }
+        if verdict == Admission::Yes && waits { Admission::Park } else { verdict }
     }
 
     fn flush_everywhere(&self, db: u8, tag: &[u8]) -> State {
-        let (control, bell, tag) = (Arc::clone(&self.control), Arc::clone(&self.bell), tag_of(tag));
+        let (control, wakeup, tag) = (Arc::clone(&self.control), Arc::clone(&self.wakeup), tag_of(tag));
         let outcome = Arc::new(OnceLock::new());
         let awaited = Arc::clone(&outcome);
         self.env.spawn(async move {
             let is_done = control.flush_tag(Database::from_byte(db), tag).await;
             outcome.get_or_init(|| is_done);
-            bell.notify_waiters();
+            wakeup.notify_waiters();
         });
         State::Flushing(awaited)
     }
 
     /// Executes or rejects one command. `cached_now` is the thread's last clock reading. Returns `None` if the command
     /// must wait.
-    fn execute(&self, ask: &Ask, looked_at: Mono) -> Option<State> {
-        let Some(ring) = (self.ring)() else { return Some(State::Told(Told::Down)) };
-        let key = ask.args.get(1).map(Vec::as_slice).unwrap_or_default();
-        let name = ask.args.first().map(Vec::as_slice).unwrap_or_default();
+    fn execute(&self, request: &Request, cached_now: Mono) -> Option<State> {
+        let Some(ring) = (self.ring)() else { return Some(State::Ready(Response::Down)) };
+        let key = request.args.get(1).map(Vec::as_slice).unwrap_or_default();
+        let name = request.args.first().map(Vec::as_slice).unwrap_or_default();
         if name == FLUSH_EVERYWHERE.as_bytes() {
-            return Some(self.flush_everywhere(ask.db, key));
+            return Some(self.flush_everywhere(request.db, key));
         }
         let slot = Slot::of_key(key);
-        let Some((shard, owner)) = ring.shard_of_slot(slot) else { return Some(State::Told(Told::Down)) };
+        let Some((shard, owner)) = ring.shard_of_slot(slot) else { return Some(State::Ready(Response::Down)) };
         if shard != self.shard {
-            return Some(State::Told(self.moved(&ring, shard)));
+            return Some(State::Ready(self.redirect(&ring, shard)));
         }
         let access = match name {
-            b"GET" if ask.at_replica => Access::ReplicaRead,
+            b"GET" if request.at_replica => Access::ReplicaRead,
             b"GET" => Access::Read,
             _ => Access::Write,
         };
-        if access == Access::Write && looked_at < *self.node.clients.writes_held_until.lock() {
+        if access == Access::Write && cached_now < *self.node.clients.writes_held_until.lock() {
             return None;
         }
         let ticket = self.gate.ticket(access);
         let verdict = Cell::new(Admission::Park);
         let permit = |_| {
-            verdict.set(self.admission(access, slot, looked_at));
+            verdict.set(self.admission(access, slot, cached_now));
             verdict.get() == Admission::Yes
         };
-        let args: Vec<&[u8]> = ask.args.iter().map(Vec::as_slice).collect();
+        let args: Vec<&[u8]> = request.args.iter().map(Vec::as_slice).collect();
         let context = Ctx {
             now: UnixMs(self.env.wall_ms()),
-            db: Database::from_byte(ask.db),
+            db: Database::from_byte(request.db),
             touches: true,
             permit: &permit,
             fetches: None,
@@ -255,68 +255,68 @@ impl Serving {
                     ExecOutcome::NotPermitted
                 }
             }
-            None => return Some(State::Told(Told::Down)),
+            None => return Some(State::Ready(Response::Down)),
         };
         match executed {
             ExecOutcome::Replied { after, wrote } => {
                 let bytes = reply.as_bytes().to_vec();
                 let (by, epoch) = (self.holder, ticket.epoch);
-                let executing = Executing { bytes, by, shard, epoch, after, wrote };
-                Some(State::Held { ticket: ticket.wrote(wrote), executing })
+                let execution = Execution { bytes, by, shard, epoch, after, wrote };
+                Some(State::Held { ticket: ticket.wrote(wrote), execution })
             }
             ExecOutcome::NotPermitted => match verdict.get() {
                 Admission::Yes | Admission::Park => None,
-                Admission::Elsewhere => Some(State::Told(self.moved(&ring, shard))),
-                Admission::Refused => Some(State::Told(Told::Refused)),
+                Admission::Elsewhere => Some(State::Ready(self.redirect(&ring, shard))),
+                Admission::Refused => Some(State::Ready(Response::Refused)),
             },
         }
     }
 }
 
 struct Connection {
-    node: Arc<Serving>,
-    writing: WriteHalf<SimStream>,
-    queue: VecDeque<Item>,
+    server: Arc<Server>,
+    writer: WriteHalf<SimStream>,
+    queue: VecDeque<QueuedRequest>,
 }
 
-struct Item {
-    ask: Ask,
+struct QueuedRequest {
+    request: Request,
     state: State,
 }
 
 enum State {
-    ToRun,
+    Pending,
     /// Executed. The gate decides when the reply may be sent.
     Held {
         ticket: Ticket,
-        executing: Executing,
+        execution: Execution,
     },
     /// A tag is being flushed in all shards. The cell receives the outcome.
     Flushing(Arc<OnceLock<bool>>),
     /// The response can be sent once all earlier ones are.
-    Told(Told),
+    Ready(Response),
 }
 
-impl Item {
+impl QueuedRequest {
     /// Whether this request wrote. If so, an earlier request cannot be rerun, because it would see this write.
     fn wrote(&self) -> bool {
-        matches!(&self.state, State::Held { executing, .. } if executing.wrote)
+        matches!(&self.state, State::Held { execution, .. } if execution.wrote)
     }
 }
 
 /// The connection must be closed.
-struct Over;
+struct Disconnect;
 
 impl Connection {
-    fn take(&mut self, ask: Ask) {
-        *self.node.node.clients.used_at.lock() = Some(self.node.env.now());
-        self.queue.push_back(Item { ask, state: State::ToRun });
+    fn enqueue(&mut self, request: Request) {
+        *self.server.node.clients.used_at.lock() = Some(self.server.env.now());
+        self.queue.push_back(QueuedRequest { request, state: State::Pending });
     }
 
-    fn execute_what_may_run(&mut self, looked_at: Mono) {
+    fn execute_pending(&mut self, cached_now: Mono) {
         for item in &mut self.queue {
-            if matches!(item.state, State::ToRun) {
-                match self.node.execute(&item.ask, looked_at) {
+            if matches!(item.state, State::Pending) {
+                match self.server.execute(&item.request, cached_now) {
                     Some(state) => item.state = state,
                     None => return,
                 }
@@ -324,42 +324,42 @@ impl Connection {
         }
     }
 
-    async fn answer_what_may_leave(&mut self) -> Result<(), Over> {
-        let look = self.node.gate.snapshot(self.node.env.now());
+    async fn send_responses(&mut self) -> Result<(), Disconnect> {
+        let snapshot = self.server.gate.snapshot(self.server.env.now());
         for item in &mut self.queue {
             if let State::Held { ticket, .. } = &mut item.state {
-                look.record_lease(ticket);
+                snapshot.record_lease(ticket);
             }
         }
         while let Some(item) = self.queue.front_mut() {
-            let told = match &item.state {
-                State::ToRun => return Ok(()),
+            let response = match &item.state {
+                State::Pending => return Ok(()),
                 State::Flushing(outcome) => match outcome.get() {
-                    Some(is_done) => Told::Flushed(*is_done),
+                    Some(is_done) => Response::Flushed(*is_done),
                     None => return Ok(()),
                 },
-                State::Told(told) => told.clone(),
-                State::Held { ticket, executing } => {
-                    match self.node.gate.answer(ticket, executing.after, self.node.env.now()) {
-                        Answer::Send => Told::Reply(executing.clone()),
+                State::Ready(response) => response.clone(),
+                State::Held { ticket, execution } => {
+                    match self.server.gate.answer(ticket, execution.after, self.server.env.now()) {
+                        Answer::Send => Response::Reply(execution.clone()),
                         Answer::Wait => return Ok(()),
-                        Answer::Close => return Err(Over),
+                        Answer::Close => return Err(Disconnect),
                         Answer::Rerun => {
-                            if self.queue.iter().any(Item::wrote) {
-                                return Err(Over);
+                            if self.queue.iter().any(QueuedRequest::wrote) {
+                                return Err(Disconnect);
                             }
                             // Rerun the later reads too, or they would return older data than this one.
                             let held = self.queue.iter_mut().filter(|item| matches!(item.state, State::Held { .. }));
-                            held.for_each(|item| item.state = State::ToRun);
-                            self.execute_what_may_run(self.node.env.now());
+                            held.for_each(|item| item.state = State::Pending);
+                            self.execute_pending(self.server.env.now());
                             continue;
                         }
                     }
                 }
             };
             self.queue.pop_front();
-            write_frame(&mut self.writing, &told).await.map_err(|_| Over)?;
-            self.writing.flush().await.map_err(|_| Over)?;
+            write_frame(&mut self.writer, &response).await.map_err(|_| Disconnect)?;
+            self.writer.flush().await.map_err(|_| Disconnect)?;
         }
         Ok(())
     }

@@ -31,11 +31,11 @@ impl TrueTime {
 #[derive(Clone, Debug)]
 pub struct Timers {
     time: TrueTime,
-    waiting: Arc<Mutex<Waiting>>,
+    queue: Arc<Mutex<TimerQueue>>,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct TimerQueue {
     /// Ordered by due time in ms, and then by when they started to wait.
     tasks: BTreeMap<(u64, u64), Waker>,
     next: u64,
@@ -44,7 +44,7 @@ struct Waiting {
 impl Timers {
     #[must_use]
     pub fn new(time: TrueTime) -> Self {
-        Self { time, waiting: Arc::default() }
+        Self { time, queue: Arc::default() }
     }
 
     #[must_use]
@@ -59,8 +59,8 @@ impl Timers {
     }
 
     pub(crate) fn is_due(&self) -> bool {
-        let waiting = self.waiting.lock();
-        waiting.tasks.first_key_value().is_some_and(|((due_ms, _), _)| *due_ms <= self.time.ms())
+        let queue = self.queue.lock();
+        queue.tasks.first_key_value().is_some_and(|((due_ms, _), _)| *due_ms <= self.time.ms())
     }
 
     /// Wakes the tasks that are due.
@@ -71,8 +71,8 @@ impl Timers {
     }
 
     fn next_due(&self) -> Option<Waker> {
-        let mut waiting = self.waiting.lock();
-        let first = waiting.tasks.first_entry().filter(|first| first.key().0 <= self.time.ms())?;
+        let mut queue = self.queue.lock();
+        let first = queue.tasks.first_entry().filter(|first| first.key().0 <= self.time.ms())?;
         Some(first.remove())
     }
 }
@@ -94,14 +94,14 @@ impl Future for Sleep {
             return Poll::Ready(());
         }
         let Self { timers, due_ms, number } = &mut *self;
-        let mut waiting = timers.waiting.lock();
+        let mut queue = timers.queue.lock();
         let number = *number.get_or_insert_with(|| {
-            waiting.next += 1;
-            waiting.next
+            queue.next += 1;
+            queue.next
         });
-        match waiting.tasks.get_mut(&(*due_ms, number)) {
+        match queue.tasks.get_mut(&(*due_ms, number)) {
             Some(waker) => waker.clone_from(cx.waker()),
-            None => drop(waiting.tasks.insert((*due_ms, number), cx.waker().clone())),
+            None => drop(queue.tasks.insert((*due_ms, number), cx.waker().clone())),
         }
         Poll::Pending
     }
@@ -110,7 +110,7 @@ impl Future for Sleep {
 impl Drop for Sleep {
     fn drop(&mut self) {
         if let Some(number) = self.number {
-            self.timers.waiting.lock().tasks.remove(&(self.due_ms, number));
+            self.timers.queue.lock().tasks.remove(&(self.due_ms, number));
         }
     }
 }

@@ -20,25 +20,25 @@ pub struct Trace {
 struct Shared {
     hash: AtomicU64,
     time: TrueTime,
-    prints: bool,
+    is_verbose: bool,
 }
 
 impl Trace {
     /// With `is_verbose`, every line goes to standard output at once.
     #[must_use]
-    pub fn new(time: TrueTime, prints: bool) -> Self {
-        Self { shared: Arc::new(Shared { hash: AtomicU64::new(0), time, prints }) }
+    pub fn new(time: TrueTime, is_verbose: bool) -> Self {
+        Self { shared: Arc::new(Shared { hash: AtomicU64::new(0), time, is_verbose }) }
     }
 
     /// Prints a log line, if the trace is verbose.
-    pub fn line(&self, line: fmt::Arguments<'_>) {
-        if self.shared.prints {
-            println!("{:>7} ms  {line}", self.shared.time.ms());
+    pub fn log(&self, log: fmt::Arguments<'_>) {
+        if self.shared.is_verbose {
+            println!("{:>7} ms  {log}", self.shared.time.ms());
         }
     }
 
     /// Adds a sent packet to the hash. Packets are not logged, since there are thousands per second.
-    pub(crate) fn packet(&self, connection: u64, kind: u8, bytes: &[u8]) {
+    pub(crate) fn record_packet(&self, connection: u64, kind: u8, bytes: &[u8]) {
         self.mix(self.shared.time.ms());
         self.mix(connection);
         self.mix(u64::from(kind));
@@ -50,8 +50,8 @@ impl Trace {
 
     /// Whether log lines are printed.
     #[must_use]
-    pub fn prints(&self) -> bool {
-        self.shared.prints
+    pub fn is_verbose(&self) -> bool {
+        self.shared.is_verbose
     }
 
     /// The hash of all packets so far.

@@ -16,9 +16,9 @@ use crate::time::{Timers, TrueTime};
 const RUNTIME_TIMERS_MS: u64 = 8;
 
 #[derive(Debug)]
-pub(crate) struct Turns {
+pub(crate) struct SimRuntime {
     runtime: Runtime,
-    idle: Arc<Idle>,
+    idle: Arc<IdleSignal>,
     timers: Timers,
     /// The true time of the last turn, in ms.
     last_ms: u64,
@@ -29,26 +29,26 @@ pub(crate) struct Turns {
 
 /// Signals to the current turn that all tasks are waiting.
 #[derive(Debug, Default)]
-struct Idle {
+struct IdleSignal {
     turn: Mutex<Option<Waker>>,
 }
 
-impl Idle {
+impl IdleSignal {
     /// Called when the runtime is about to park.
-    fn note(&self) {
+    fn notify(&self) {
         if let Some(turn) = self.turn.lock().take() {
             turn.wake();
         }
     }
 
     async fn wait(&self) {
-        let mut waits = false;
+        let mut is_registered = false;
         std::future::poll_fn(|cx| {
             let mut turn = self.turn.lock();
-            if waits && turn.is_none() {
+            if is_registered && turn.is_none() {
                 return Poll::Ready(());
             }
-            waits = true;
+            is_registered = true;
             *turn = Some(cx.waker().clone());
             Poll::Pending
         })
@@ -56,12 +56,12 @@ impl Idle {
     }
 }
 
-impl Turns {
+impl SimRuntime {
     pub(crate) fn new(time: &TrueTime) -> std::io::Result<Self> {
-        let idle = Arc::<Idle>::default();
-        let told = Arc::clone(&idle);
+        let idle = Arc::<IdleSignal>::default();
+        let on_park = Arc::clone(&idle);
         let mut builder = tokio::runtime::Builder::new_current_thread();
-        let runtime = builder.enable_time().start_paused(true).on_thread_park(move || told.note()).build()?;
+        let runtime = builder.enable_time().start_paused(true).on_thread_park(move || on_park.notify()).build()?;
         let now_ms = time.ms();
         let timers = Timers::new(time.clone());
         Ok(Self { runtime, idle, timers, last_ms: now_ms, runtime_ms: now_ms, is_stopped: false })
@@ -83,7 +83,7 @@ impl Turns {
 
     /// Runs all tasks until each is waiting. A process that was stopped finds that its clock has jumped, as after
     /// SIGCONT, and all timers that expired meanwhile fire late.
-    pub(crate) fn take(&mut self) {
+    pub(crate) fn run_turn(&mut self) {
         let now_ms = self.timers.time().ms();
         self.last_ms = now_ms;
         self.timers.wake();
@@ -104,9 +104,9 @@ impl Turns {
         self.runtime.spawn(task);
     }
 
-    pub(crate) fn enter<T>(&self, within: impl FnOnce() -> T) -> T {
+    pub(crate) fn enter<T>(&self, work: impl FnOnce() -> T) -> T {
         let _entered = self.runtime.enter();
-        within()
+        work()
     }
 
     /// Whether the process had a turn at this time.

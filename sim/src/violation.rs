@@ -4,22 +4,22 @@ use std::fmt;
 
 /// A guarantee that must hold under all faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Promise {
+pub enum Invariant {
     /// At most one member serves a slot, and only one that the ring names.
-    OneServes,
+    SinglePrimary,
     /// The replies to all clients form a linearizable history.
-    OneHistory,
+    Linearizable,
     /// Flushed keys stay deleted and other keys survive, refills with invalid tokens are refused, and databases are
     /// isolated.
-    NothingStale,
+    NoStaleData,
     /// All members have the same ring for an epoch, and that ring is valid.
-    OneRing,
+    ConsistentRing,
     /// Data is declared lost only when no copy of it is alive, and in-sync copies are equal.
-    KeepsData,
+    NoDataLoss,
     /// Migrated slots leave no data in their former shard.
-    LeavesNothing,
+    NoStaleSlots,
     /// Planned maintenance keeps every copy, and no client notices it.
-    PlannedIsUnnoticed,
+    SeamlessMaintenance,
     /// Once all faults have ended, the cluster becomes healthy again.
     Recovers,
     /// A healthy shard keeps serving while the ring has no quorum, and no shard waits longer for a lease than the rules
@@ -34,12 +34,12 @@ pub enum Promise {
 /// A violated invariant, with a description of the evidence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    pub promise: Promise,
-    pub what: String,
+    pub invariant: Invariant,
+    pub message: String,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}: {}", self.promise, self.what)
+        write!(f, "{:?}: {}", self.invariant, self.message)
     }
 }

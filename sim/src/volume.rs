@@ -23,11 +23,11 @@ use crate::env::SimEnv;
 use crate::time::TrueTime;
 
 /// The fsync interval, as in the real node.
-const SYNC_AFTER: Duration = Duration::from_millis(900);
+const SYNC_INTERVAL: Duration = Duration::from_millis(900);
 /// How often the task polls for new records: while a write waits for an fsync, and otherwise.
-const LOOKS_WHEN_URGENT: Duration = Duration::from_millis(1);
-const LOOKS_EVERY: Duration = Duration::from_millis(5);
-const AGAIN_AFTER: Duration = Duration::from_millis(100);
+const URGENT_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Small, so that a run produces several log files and snapshots.
 const LOG_FILE_BYTES: u64 = 16 << 10;
 const REPLAY_BYTES_MAX: u64 = 24 << 10;
@@ -41,12 +41,12 @@ pub struct Volume {
     /// The storage state of the current process.
     state: Arc<Mutex<StorageState>>,
     /// For the checks: the true time until which each process kept the files up to date. `None` after an I/O failure.
-    kept_until_ms: Arc<Mutex<BTreeMap<BootId, Option<u64>>>>,
+    written_until_ms: Arc<Mutex<BTreeMap<BootId, Option<u64>>>>,
 }
 
 /// Which acknowledged writes a volume must have, if one of its processes is in the in-sync set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct MustSurvive {
+pub(crate) struct RequiredWrites {
     /// All writes acknowledged before this time.
     pub(crate) before_ms: u64,
     pub(crate) has_failed: bool,
@@ -54,11 +54,11 @@ pub(crate) struct MustSurvive {
 
 impl Volume {
     /// How many ms of writes `everySecond` may lose.
-    const TAIL_MS: u64 = 2_000;
+    const LOSS_WINDOW_MS: u64 = 2_000;
 
     #[must_use]
     pub fn new(sync: SyncMode, seed: u64) -> Self {
-        Self { sync, files: MemoryDisk::new(seed), state: Arc::default(), kept_until_ms: Arc::default() }
+        Self { sync, files: MemoryDisk::new(seed), state: Arc::default(), written_until_ms: Arc::default() }
     }
 
     /// The storage status, with only the fields that the planner needs.
@@ -67,20 +67,20 @@ impl Volume {
     }
 
     /// The writes that the process `boot` must have persisted. `None` if it did not run on this volume.
-    pub(crate) fn owed_by(&self, boot: BootId) -> Option<MustSurvive> {
-        let until_ms = *self.kept_until_ms.lock().get(&boot)?;
+    pub(crate) fn required_writes(&self, boot: BootId) -> Option<RequiredWrites> {
+        let until_ms = *self.written_until_ms.lock().get(&boot)?;
         let before_ms = match self.sync {
             SyncMode::Always => u64::MAX,
-            SyncMode::EverySecond => until_ms.map_or(0, |until_ms| until_ms.saturating_sub(Self::TAIL_MS)),
+            SyncMode::EverySecond => until_ms.map_or(0, |until_ms| until_ms.saturating_sub(Self::LOSS_WINDOW_MS)),
         };
-        Some(MustSurvive { before_ms, has_failed: until_ms.is_none() })
+        Some(RequiredWrites { before_ms, has_failed: until_ms.is_none() })
     }
 
     /// Loads the files, and keeps them up to date until the process ends.
     ///
     /// # Errors
     /// The files are corrupt, which no simulated fault may cause.
-    pub(crate) async fn keep(
+    pub(crate) async fn run(
         self,
         driver: Arc<Driver<SimEnv>>,
         origin: Origin,
@@ -88,13 +88,13 @@ impl Volume {
     ) -> Result<(), StoreError> {
         let env = driver.env().clone();
         *self.state.lock() = StorageState::Loading;
-        self.kept_until_ms.lock().insert(origin.boot, Some(0));
+        self.written_until_ms.lock().insert(origin.boot, Some(0));
         env.sleep(Duration::from_millis(env.random() % 40)).await;
         let found = loop {
             match self.load(&driver, origin) {
                 Ok(found) => break found,
                 // A real node would exit, and its next process would try again.
-                Err(error) if error.io_kind().is_some() => env.sleep(AGAIN_AFTER).await,
+                Err(error) if error.io_kind().is_some() => env.sleep(RETRY_DELAY).await,
                 Err(error) => return Err(error),
             }
         };
@@ -104,28 +104,28 @@ impl Volume {
         let is_complete = self.sync == SyncMode::Always && found.boots().iter().any(|boot| boot.is_complete);
         let mut store = found.claim(is_complete).ok();
         driver.handle(loaded);
-        let mut keeper =
-            Keeper { driver, lineage: Some(0), is_complete, snapshot: None, synced_at: env.now(), told: None };
-        while let Some(duty) = keeper.driver.disk_duty() {
-            let kept = match &mut store {
-                Some(store) => keeper.step(store, duty).await,
+        let mut writer =
+            StoreWriter { driver, lineage: Some(0), is_complete, snapshot: None, synced_at: env.now(), reported: None };
+        while let Some(duty) = writer.driver.disk_duty() {
+            let result = match &mut store {
+                Some(store) => writer.step(store, duty).await,
                 None if duty.lineage == 0 => found.claim(is_complete).map(|claimed| store = Some(claimed)),
-                None => found.claim_cleared(is_complete).map(|claimed| (store, keeper.lineage) = (Some(claimed), None)),
+                None => found.claim_cleared(is_complete).map(|claimed| (store, writer.lineage) = (Some(claimed), None)),
             };
-            if let Some(until_ms) = self.kept_until_ms.lock().get_mut(&origin.boot) {
-                *until_ms = until_ms.filter(|_| kept.is_ok()).map(|_| time.ms());
+            if let Some(until_ms) = self.written_until_ms.lock().get_mut(&origin.boot) {
+                *until_ms = until_ms.filter(|_| result.is_ok()).map(|_| time.ms());
             }
             *self.state.lock() = match store.as_ref().and_then(Store::synced) {
-                _ if kept.is_err() => StorageState::Stopped,
+                _ if result.is_err() => StorageState::Stopped,
                 Some(_) => StorageState::Writing,
                 None => StorageState::Snapshotting,
             };
-            if kept.is_err() {
-                (keeper.snapshot, keeper.told) = (None, None);
-                keeper.driver.handle(Input::DiskStopped);
-                env.sleep(AGAIN_AFTER).await;
+            if result.is_err() {
+                (writer.snapshot, writer.reported) = (None, None);
+                writer.driver.handle(Input::DiskStopped);
+                env.sleep(RETRY_DELAY).await;
             }
-            env.sleep(if duty.is_urgent { LOOKS_WHEN_URGENT } else { LOOKS_EVERY }).await;
+            env.sleep(if duty.is_urgent { URGENT_POLL_INTERVAL } else { POLL_INTERVAL }).await;
         }
         Ok(())
     }
@@ -139,23 +139,23 @@ impl Volume {
             log_file_bytes: LOG_FILE_BYTES,
             boots_max: DISK_BOOTS_MAX,
         })?;
-        let _whole = found.load_snapshot(engine, |_| ControlFlow::Continue(()))?;
-        let _whole = found.load_log(engine, |_| ControlFlow::Continue(()))?;
+        let _complete = found.load_snapshot(engine, |_| ControlFlow::Continue(()))?;
+        let _complete = found.load_log(engine, |_| ControlFlow::Continue(()))?;
         Ok(found)
     }
 }
 
-struct Keeper {
+struct StoreWriter {
     driver: Arc<Driver<SimEnv>>,
     /// The lineage of the data in the files. `None` while they wait for a complete copy.
     lineage: Option<u64>,
     is_complete: bool,
     snapshot: Option<(SnapshotScan, NewSnapshot)>,
     synced_at: Mono,
-    told: Option<(u64, Seq)>,
+    reported: Option<(u64, Seq)>,
 }
 
-impl Keeper {
+impl StoreWriter {
     async fn step(&mut self, store: &mut Store, duty: DiskDuty) -> Result<(), StoreError> {
         let driver = Arc::clone(&self.driver);
         let (env, log) = (driver.env(), driver.engine().log());
@@ -190,14 +190,14 @@ impl Keeper {
             }
         }
         self.write_snapshot(store)?;
-        if store.is_unsynced() && (duty.is_urgent || env.now().since(self.synced_at) >= SYNC_AFTER) {
+        if store.is_unsynced() && (duty.is_urgent || env.now().since(self.synced_at) >= SYNC_INTERVAL) {
             self.synced_at = env.now();
             let is_slow = env.random().is_multiple_of(50);
             env.sleep(Duration::from_millis(1 + env.random() % if is_slow { 40 } else { 3 })).await;
             store.sync()?;
         }
-        if let Some(seq) = store.synced().filter(|seq| self.told != Some((duty.lineage, *seq))) {
-            self.told = Some((duty.lineage, seq));
+        if let Some(seq) = store.synced().filter(|seq| self.reported != Some((duty.lineage, *seq))) {
+            self.reported = Some((duty.lineage, seq));
             driver.handle(Input::Synced { lineage: duty.lineage, seq });
         }
         Ok(())
@@ -206,15 +206,15 @@ impl Keeper {
     /// Writes one chunk of a snapshot, if one is due or in progress.
     fn write_snapshot(&mut self, store: &mut Store) -> Result<(), StoreError> {
         let engine = self.driver.engine();
-        let (mut walk, mut new) = match self.snapshot.take() {
-            Some(begun) => begun,
+        let (mut scan, mut new) = match self.snapshot.take() {
+            Some(in_progress) => in_progress,
             None if store.needs_snapshot() || store.replay_bytes() > REPLAY_BYTES_MAX => {
                 (SnapshotScan::begin(engine), store.begin_snapshot()?)
             }
             None => return Ok(()),
         };
-        match walk.step(engine, CHUNK_BYTES, &mut new.writer) {
-            Ok(SnapshotStep::Continue | SnapshotStep::Busy) => self.snapshot = Some((walk, new)),
+        match scan.step(engine, CHUNK_BYTES, &mut new.writer) {
+            Ok(SnapshotStep::Continue | SnapshotStep::Busy) => self.snapshot = Some((scan, new)),
             Ok(SnapshotStep::Done(position)) => {
                 if let Some(end) = self.end_at(position) {
                     store.adopt(new.finish(end)?, 0)?;

@@ -17,51 +17,51 @@ use crate::checks::{Checks, Machines};
 use crate::client::{Client, MEMBERS, Mode, Workload};
 use crate::disk::SimDisk;
 use crate::env::{Clock, Directory, EnvParts, SimEnv};
-use crate::faults::Ending;
+use crate::faults::FaultEnd;
 use crate::growth::{self, Measurement, Phase};
 use crate::kubernetes::Kubernetes;
 use crate::ledger::Counts;
 use crate::net::{HostId, Latency, Net, ProcessId};
 use crate::operator::Operator;
 use crate::panics;
-use crate::plot::Plot;
-use crate::process::{Machine, MemberSettings, PEER_PORT, Process, Start};
-use crate::scenario::{Fault, Scenario, Weather};
+use crate::plot::ScriptedScenario;
+use crate::process::{Machine, MemberSettings, PEER_PORT, Process, StartOptions};
+use crate::scenario::{Fault, FaultProfile, Scenario};
 use crate::time::TrueTime;
 use crate::trace::Trace;
-use crate::turns::Turns;
-use crate::violation::{Promise, Violation};
+use crate::turns::SimRuntime;
+use crate::violation::{Invariant, Violation};
 use crate::volume::Volume;
 
 pub(crate) const CLIENTS_HOST: HostId = HostId(60_000);
 /// How long a ring may take to form and start serving.
-const FORM_LIMIT_MS: u64 = 10_000;
+const FORM_TIMEOUT_MS: u64 = 10_000;
 /// How long the cluster may take to become healthy after all faults have ended.
-pub(crate) const HEAL_LIMIT_MS: u64 = 30_000;
+pub(crate) const RECOVERY_TIMEOUT_MS: u64 = 30_000;
 /// When [`Options::fault`] is injected.
 const ONLY_FAULT_AT_MS: u64 = 500;
 /// The delay before a process that exited with an error is restarted.
 const RESTART_MS: u64 = 200;
 /// Without other options, one seed in this many runs the cache client.
-const CACHE_EVERY: u64 = 4;
+const CACHE_SEED_PERIOD: u64 = 4;
 
 /// How often the scheduler, the controllers and the kubelets reconcile the pods.
-const PODS_EVERY_MS: u64 = 4;
+const POD_RECONCILE_INTERVAL_MS: u64 = 4;
 
 /// The options of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     pub seed: u64,
     /// Print the trace.
-    pub prints: bool,
+    pub is_verbose: bool,
     /// The protocol rules to disable.
     pub mutations: Mutations,
     /// Use this fault profile instead of a random one.
-    pub weather: Option<Weather>,
+    pub profile: Option<FaultProfile>,
     /// Inject only this fault, soon after the ring starts serving, instead of random faults.
     pub fault: Option<Fault>,
     /// Run this scripted scenario instead of random faults.
-    pub plot: Option<Plot>,
+    pub scripted: Option<ScriptedScenario>,
     /// Give members volumes, and add cluster-wide power cuts to the other faults.
     pub storage: Option<SyncMode>,
     /// Migrate slots while the cache client runs. The fault profile defaults to `Storm`.
@@ -76,11 +76,11 @@ impl Options {
     pub fn of_seed(seed: u64) -> Self {
         Self {
             seed,
-            prints: false,
+            is_verbose: false,
             mutations: Mutations::none(),
-            weather: None,
+            profile: None,
             fault: None,
-            plot: None,
+            scripted: None,
             storage: None,
             moves: false,
             shards: None,
@@ -88,34 +88,35 @@ impl Options {
     }
 
     /// Generates the seed's scenario, and applies these options to it.
-    fn draw(&self, random: &mut StdRng) -> Scenario {
-        let Self { seed, weather, fault, plot, storage, moves, shards, prints: _, mutations: _ } = *self;
-        let wanted = weather.or(moves.then_some(Weather::Storm));
-        let mut scenario = Scenario::draw(random);
-        while wanted.is_some_and(|wanted| scenario.weather != wanted) || (moves && !scenario.is_about_moves()) {
-            scenario = Scenario::draw(random);
+    fn generate_scenario(&self, random: &mut StdRng) -> Scenario {
+        let Self { seed, profile, fault, scripted, storage, moves, shards, is_verbose: _, mutations: _ } = *self;
+        let required = profile.or(moves.then_some(FaultProfile::Storm));
+        let mut scenario = Scenario::generate(random);
+        while required.is_some_and(|required| scenario.profile != required) || (moves && !scenario.has_explicit_moves())
+        {
+            scenario = Scenario::generate(random);
         }
         scenario.add_outage(random);
         if let Some(fault) = fault {
             scenario.faults = vec![(ONLY_FAULT_AT_MS, fault)];
-            scenario.begins_early = false;
+            scenario.has_early_faults = false;
         }
-        if let Some(plot) = plot {
-            plot.rewrite(&mut scenario, random);
+        if let Some(scripted) = scripted {
+            scripted.apply(&mut scenario, random);
         }
         if let Some(shards) = shards {
-            growth::arrange(&mut scenario, shards);
+            growth::configure(&mut scenario, shards);
         }
         if let Some(sync) = storage {
             scenario.add_storage(sync, random);
         }
-        if !plot.is_some_and(Plot::is_outage) {
+        if !scripted.is_some_and(ScriptedScenario::is_outage) {
             scenario.fit_long_lease();
         }
-        let is_ordinary = weather.is_none() && fault.is_none() && plot.is_none() && shards.is_none();
+        let is_ordinary = profile.is_none() && fault.is_none() && scripted.is_none() && shards.is_none();
         // Tags need the current feature level, and their guarantee needs `acks: inSync`.
         let may_cache = !scenario.starts_old && scenario.acks == Acks::InSync;
-        scenario.has_cache_client = may_cache && (moves || (is_ordinary && seed.is_multiple_of(CACHE_EVERY)));
+        scenario.has_cache_client = may_cache && (moves || (is_ordinary && seed.is_multiple_of(CACHE_SEED_PERIOD)));
         scenario
     }
 }
@@ -138,7 +139,7 @@ pub struct Report {
     /// The ring's last epoch.
     pub ring_epoch: u64,
     /// Whether the ring was upgraded from the first feature level.
-    pub rose: bool,
+    pub was_upgraded: bool,
     /// How often a shard changed its primary, by handover or failover.
     pub primaries_changed: u64,
     /// How many spares were created.
@@ -156,10 +157,10 @@ pub struct Report {
 /// # Errors
 /// A tokio runtime could not be created.
 pub fn run(options: &Options) -> std::io::Result<Report> {
-    panics::record();
+    panics::start_recording();
     options.mutations.during(|| {
         let mut world = World::new(options)?;
-        world.live()?;
+        world.run_scenario()?;
         Ok(world.into_report(options.seed))
     })
 }
@@ -170,7 +171,7 @@ enum Turn {
     Clients,
     Member(MemberId),
     /// A machine whose pod was force-deleted, by its index in `World::orphans`.
-    LeftBehind(usize),
+    Orphan(usize),
 }
 
 /// The entire state of a run.
@@ -184,26 +185,26 @@ pub(crate) struct World {
     directory: Directory,
     pub(crate) machines: BTreeMap<MemberId, Machine>,
     /// Machines whose pods were force-deleted while their processes kept running.
-    pub(crate) left_behind: Vec<Machine>,
+    pub(crate) orphans: Vec<Machine>,
     /// Whether all machines have lost power at some point, which may have destroyed the ring's majority.
-    pub(crate) was_cut: bool,
+    pub(crate) had_power_cut: bool,
     next_host: u32,
     settings: MemberSettings,
-    clients: Turns,
+    client_runtime: SimRuntime,
     pub(crate) workload: Arc<Workload>,
     pub(crate) checks: Checks,
     pub(crate) kubernetes: Kubernetes,
     /// Usually one. A stalled operator may overlap with its successor.
     pub(crate) operators: Vec<Operator>,
     /// The administrator does not delete the pods again before this time.
-    pub(crate) owner_waits_until_ms: u64,
+    pub(crate) admin_waits_until_ms: u64,
     /// Why `ringmaster recover` would refuse, while the status recommends it.
     pub(crate) recovery_refusal: Option<String>,
     /// When the newest ring was first seen.
     pub(crate) ring_changed_ms: u64,
     /// The scheduled ends of faults, by time and then by scheduling order.
-    pub(crate) endings: BTreeMap<(u64, u64), Ending>,
-    pub(crate) next_ending: u64,
+    pub(crate) fault_ends: BTreeMap<(u64, u64), FaultEnd>,
+    pub(crate) next_fault_end: u64,
     /// How many faults have been injected.
     pub(crate) faults: u64,
     traffic: Vec<Measurement>,
@@ -213,9 +214,9 @@ pub(crate) struct World {
 impl World {
     pub(crate) fn new(options: &Options) -> std::io::Result<Self> {
         let mut random = StdRng::seed_from_u64(options.seed);
-        let scenario = options.draw(&mut random);
+        let scenario = options.generate_scenario(&mut random);
         let time = TrueTime::default();
-        let trace = Trace::new(time.clone(), options.prints);
+        let trace = Trace::new(time.clone(), options.is_verbose);
         let slow_per_mille = scenario.slow_packets_per_mille;
         let net = Net::new(random.next_u64(), Latency { slow_per_mille, ..Latency::default() }, trace.clone());
         let directory = Directory::default();
@@ -226,16 +227,16 @@ impl World {
             log_bytes_max: scenario.log_bytes_max,
             sync_bytes_per_second: 0,
             drift_ppm: scenario.drift_ppm,
-            naps_per_mille: scenario.naps_per_mille,
-            keeps_house: scenario.has_cache_client,
+            stalls_per_mille: scenario.stalls_per_mille,
+            runs_maintenance: scenario.has_cache_client,
         };
-        let is_cut = scenario.faults.iter().any(|(_, fault)| matches!(fault, Fault::PowerCut { .. }));
-        let checks = Checks::new(&scenario, scenario.weather != Weather::Storm && !is_cut);
-        let clients = start_clients(&net, &directory, &workload, &time, &scenario, random.next_u64())?;
+        let has_power_cut = scenario.faults.iter().any(|(_, fault)| matches!(fault, Fault::PowerCut { .. }));
+        let checks = Checks::new(&scenario, scenario.profile != FaultProfile::Storm && !has_power_cut);
+        let client_runtime = start_clients(&net, &directory, &workload, &time, &scenario, random.next_u64())?;
         let kubernetes = Kubernetes::new(&scenario)?;
-        trace.line(format_args!(
+        trace.log(format_args!(
             "{:?}: {} shards of {} copies on {} nodes, acks {:?}, minInSync {}, onDataLoss {:?}, long lease {:?}",
-            scenario.weather,
+            scenario.profile,
             scenario.shards,
             scenario.copies,
             scenario.nodes,
@@ -253,27 +254,27 @@ impl World {
             trace,
             directory,
             machines: BTreeMap::new(),
-            left_behind: Vec::new(),
-            was_cut: false,
+            orphans: Vec::new(),
+            had_power_cut: false,
             next_host: 1,
             settings,
-            clients,
+            client_runtime,
             workload,
             checks,
             kubernetes,
-            operators: vec![Operator::begins_at(0)],
-            owner_waits_until_ms: 0,
+            operators: vec![Operator::starting_at(0)],
+            admin_waits_until_ms: 0,
             recovery_refusal: None,
             ring_changed_ms: 0,
-            endings: BTreeMap::new(),
-            next_ending: 0,
+            fault_ends: BTreeMap::new(),
+            next_fault_end: 0,
             faults: 0,
             traffic: Vec::new(),
             next_process: 1,
         })
     }
 
-    fn live(&mut self) -> std::io::Result<()> {
+    fn run_scenario(&mut self) -> std::io::Result<()> {
         if !self.form()? {
             self.fail("the ring did not form");
             return Ok(());
@@ -284,20 +285,20 @@ impl World {
             self.measure(Phase::Idle);
         }
         self.workload.set_mode(Mode::Work);
-        self.endure()?;
+        self.run_faults()?;
         if self.scenario.is_large {
             self.measure(Phase::Changes);
         }
-        if self.is_broken() {
+        if self.has_failed() {
             return Ok(());
         }
-        self.clear_up()?;
-        let whole = self.run_until(HEAL_LIMIT_MS, true, Self::is_whole)?;
-        if !whole && !self.is_broken() {
-            let why = self.why_not_whole();
-            self.fail(&format!("not whole {HEAL_LIMIT_MS} ms after the last fault: {why}"));
+        self.end_all_faults()?;
+        let is_healthy = self.run_until(RECOVERY_TIMEOUT_MS, true, Self::is_healthy)?;
+        if !is_healthy && !self.has_failed() {
+            let why = self.why_unhealthy();
+            self.fail(&format!("not whole {RECOVERY_TIMEOUT_MS} ms after the last fault: {why}"));
         }
-        self.settle()
+        self.run_final_checks()
     }
 
     fn measure(&mut self, phase: Phase) {
@@ -313,37 +314,37 @@ impl World {
     /// Runs from a bare `CacheCluster` until the operator has created the members and their ring serves. Returns
     /// whether that succeeded.
     pub(crate) fn form(&mut self) -> std::io::Result<bool> {
-        let serves = |world: &mut Self| world.why_not_whole().is_empty();
-        if !self.run_until(FORM_LIMIT_MS, true, serves)? {
-            let why = self.why_not_whole();
+        let serves = |world: &mut Self| world.why_unhealthy().is_empty();
+        if !self.run_until(FORM_TIMEOUT_MS, true, serves)? {
+            let why = self.why_unhealthy();
             self.fail(&why);
             return Ok(false);
         }
-        let early = self.scenario.begins_early;
-        let settled = |world: &mut Self| world.everybody_knows_the_ring() && (early || world.votes_are_settled());
-        if !self.run_until(FORM_LIMIT_MS, true, settled)? {
+        let early = self.scenario.has_early_faults;
+        let settled = |world: &mut Self| world.all_have_ring() && (early || world.has_wanted_voters());
+        if !self.run_until(FORM_TIMEOUT_MS, true, settled)? {
             self.fail("votes do not settle");
             return Ok(false);
         }
         if let Some(ring) = self.checks.newest() {
             self.workload.set_ring(Arc::clone(ring));
         }
-        self.trace.line(format_args!("the ring serves"));
+        self.trace.log(format_args!("the ring serves"));
         Ok(true)
     }
 
-    fn everybody_knows_the_ring(&self) -> bool {
+    fn all_have_ring(&self) -> bool {
         self.machines.values().all(|machine| machine.process.as_ref().is_some_and(|process| process.ring().is_some()))
     }
 
     /// Whether the ring has the voters that it should have.
-    fn votes_are_settled(&self) -> bool {
+    fn has_wanted_voters(&self) -> bool {
         self.checks.newest().is_some_and(|ring| ring.voters == wanted_voters(ring))
     }
 
     /// Creates a machine for a member.
-    pub(crate) fn create(&mut self, member: MemberId) {
-        let Some((generation, shard, feature_level, pod)) = self.kubernetes.make_of(member) else { return };
+    pub(crate) fn create_machine(&mut self, member: MemberId) {
+        let Some((generation, shard, feature_level, pod)) = self.kubernetes.pod_details(member) else { return };
         let drift = i64::from(self.scenario.drift_ppm) / 2;
         let clock = Clock {
             offset_ns: self.random.gen_range(1..1_000_000_000_000),
@@ -395,7 +396,7 @@ impl World {
         self.directory.lock().insert(MEMBERS.to_owned(), names);
     }
 
-    pub(crate) fn start(&mut self, member: MemberId) -> std::io::Result<()> {
+    pub(crate) fn start_process(&mut self, member: MemberId) -> std::io::Result<()> {
         let Some(machine) = self.machines.get_mut(&member) else { return Ok(()) };
         if machine.process.is_some() {
             return Ok(());
@@ -403,8 +404,8 @@ impl World {
         let process = ProcessId(self.next_process);
         self.next_process += 1;
         let boot = BootId(self.random.next_u64());
-        self.trace.line(format_args!("start {member} as {boot}"));
-        machine.start(Start {
+        self.trace.log(format_args!("start {member} as {boot}"));
+        machine.start(StartOptions {
             net: self.net.clone(),
             directory: Arc::clone(&self.directory),
             time: self.time.clone(),
@@ -418,46 +419,46 @@ impl World {
     // ---- time
 
     /// Advances the simulation by one millisecond.
-    pub(crate) fn step(&mut self, operator_works: bool) -> std::io::Result<()> {
+    pub(crate) fn step(&mut self, runs_operator: bool) -> std::io::Result<()> {
         self.workload.ledger.lock().set_time(self.now_ms);
         self.net.deliver(self.now_ms);
-        self.end_faults()?;
+        self.end_due_faults()?;
         let due = self.machines.iter().filter(|(_, machine)| machine.is_due());
         let mut order: Vec<Turn> = due.map(|(id, _)| Turn::Member(*id)).collect();
-        let left_behind = self.left_behind.iter().enumerate().filter(|(_, machine)| machine.is_due());
-        order.extend(left_behind.map(|(index, _)| Turn::LeftBehind(index)));
-        order.extend(self.clients.is_due().then_some(Turn::Clients));
+        let orphans = self.orphans.iter().enumerate().filter(|(_, machine)| machine.is_due());
+        order.extend(orphans.map(|(index, _)| Turn::Orphan(index)));
+        order.extend(self.client_runtime.is_due().then_some(Turn::Clients));
         order.shuffle(&mut self.random);
         for turn in order {
             let machine = match turn {
                 Turn::Clients => {
-                    self.clients.take();
+                    self.client_runtime.run_turn();
                     None
                 }
                 Turn::Member(member) => self.machines.get_mut(&member),
-                Turn::LeftBehind(index) => self.left_behind.get_mut(index),
+                Turn::Orphan(index) => self.orphans.get_mut(index),
             };
             machine.into_iter().for_each(Machine::take_turn);
             for panic in panics::take() {
-                self.checks.report(Promise::NoPanic, format!("panic of {turn:?}: {panic}"));
+                self.checks.report(Invariant::NoPanic, format!("panic of {turn:?}: {panic}"));
             }
         }
         self.now_ms += 1;
         self.time.set(self.now_ms);
-        self.bury_the_failed();
+        self.restart_failed();
         let known = self.checks.newest().map(|ring| ring.epoch);
-        let machines = Machines { present: &self.machines, left_behind: &self.left_behind };
-        self.checks.look(machines, &mut self.workload.ledger.lock(), self.now_ms);
+        let machines = Machines { present: &self.machines, orphans: &self.orphans };
+        self.checks.check_all(machines, &mut self.workload.ledger.lock(), self.now_ms);
         if let Some(ring) = self.checks.newest().filter(|ring| Some(ring.epoch) != known) {
             self.ring_changed_ms = self.now_ms;
-            self.trace.line(format_args!("{}", in_short(ring)));
+            self.trace.log(format_args!("{}", ring_summary(ring)));
         }
-        if operator_works {
-            self.operate();
-            self.heed_status();
+        if runs_operator {
+            self.run_operators();
+            self.follow_status_advice();
         }
-        if self.now_ms.is_multiple_of(PODS_EVERY_MS) {
-            self.tend_pods()?;
+        if self.now_ms.is_multiple_of(POD_RECONCILE_INTERVAL_MS) {
+            self.reconcile_pods()?;
         }
         Ok(())
     }
@@ -467,12 +468,12 @@ impl World {
     pub(crate) fn run_until(
         &mut self,
         limit_ms: u64,
-        operator_works: bool,
+        runs_operator: bool,
         mut done: impl FnMut(&mut Self) -> bool,
     ) -> std::io::Result<bool> {
         let until_ms = self.now_ms + limit_ms;
-        while self.now_ms < until_ms && !self.is_broken() {
-            self.step(operator_works)?;
+        while self.now_ms < until_ms && !self.has_failed() {
+            self.step(runs_operator)?;
             if self.now_ms.is_multiple_of(8) && done(self) {
                 return Ok(true);
             }
@@ -480,60 +481,61 @@ impl World {
         Ok(false)
     }
 
-    pub(crate) fn is_broken(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         !self.checks.violations().is_empty()
     }
 
     /// Restarts the processes that hit a fatal error. That is a violation, except in two cases: an old version started
     /// after the ring's feature level was raised, or a process in a deleted pod displaced this one.
-    fn bury_the_failed(&mut self) {
+    fn restart_failed(&mut self) {
         let level = self.checks.newest().map(|ring| ring.feature_level);
         for (member, machine) in &mut self.machines {
             let Some(why) = machine.process.as_ref().and_then(Process::failure) else { continue };
-            self.trace.line(format_args!("{member} ended itself: {why}"));
+            self.trace.log(format_args!("{member} ended itself: {why}"));
             let is_displaced = self.checks.newest().is_some_and(|ring| machine.is_displaced(ring));
             if Some(machine.feature_level) >= level && !is_displaced {
-                self.checks.report(Promise::NoPanic, format!("{member} ended itself: {why}"));
+                self.checks.report(Invariant::NoPanic, format!("{member} ended itself: {why}"));
             }
             machine.kill(&self.net);
-            self.endings.insert((self.now_ms + RESTART_MS, self.next_ending), Ending::Start { member: *member });
-            self.next_ending += 1;
+            self.fault_ends
+                .insert((self.now_ms + RESTART_MS, self.next_fault_end), FaultEnd::Restart { member: *member });
+            self.next_fault_end += 1;
         }
     }
 
     /// Reports that the cluster is stuck, unless the run has already failed.
     pub(crate) fn fail(&mut self, why: &str) {
-        if !self.is_broken() {
-            self.checks.report(Promise::Recovers, why.to_owned());
+        if !self.has_failed() {
+            self.checks.report(Invariant::Recovers, why.to_owned());
         }
     }
 
     /// Prints the state of the ring and of every member.
-    fn describe(&self) {
-        if let Some((one, other)) = self.checks.unlike() {
-            self.trace.line(format_args!("one: {one:#?}\nother: {other:#?}"));
+    fn print_state(&self) {
+        if let Some((one, other)) = self.checks.ring_conflict() {
+            self.trace.log(format_args!("one: {one:#?}\nother: {other:#?}"));
         }
         if let Some(ring) = self.checks.newest() {
-            self.trace.line(format_args!("{ring:#?}"));
+            self.trace.log(format_args!("{ring:#?}"));
         }
         let status = self.kubernetes.cluster.status.as_ref();
         for condition in status.map_or(&[][..], |status| &status.conditions) {
             let (kind, reason, message) = (&condition.type_, &condition.reason, &condition.message);
-            self.trace.line(format_args!("{kind} {}: {reason}: {message}", condition.status));
+            self.trace.log(format_args!("{kind} {}: {reason}: {message}", condition.status));
         }
         for (member, machine) in &self.machines {
             let Some(process) = &machine.process else {
-                self.trace.line(format_args!("member {member}: no process"));
+                self.trace.log(format_args!("member {member}: no process"));
                 continue;
             };
             let known = process.ring().map(|ring| ring.epoch);
             let gate = process.gate();
             let may = gate.may_execute(ringmaster_replica::Access::Write, process.now(self.now_ms));
             let leadership = process.control().map(|control| control.consensus().leadership());
-            self.trace.line(format_args!("member {member}: ring {known:?}, writes {may:?}, {leadership:?}"));
+            self.trace.log(format_args!("member {member}: ring {known:?}, writes {may:?}, {leadership:?}"));
             if let Some(control) = process.control() {
-                let told = control.driver().inspect(|replica| format!("{replica:?}"));
-                self.trace.line(format_args!("    {}", told.unwrap_or_default()));
+                let replica_state = control.driver().inspect(|replica| format!("{replica:?}"));
+                self.trace.log(format_args!("    {}", replica_state.unwrap_or_default()));
             }
         }
     }
@@ -541,10 +543,10 @@ impl World {
     fn into_report(self, seed: u64) -> Report {
         let ring = self.checks.newest();
         for violation in self.checks.violations() {
-            self.trace.line(format_args!("VIOLATION: {violation}"));
+            self.trace.log(format_args!("VIOLATION: {violation}"));
         }
-        if self.is_broken() && self.trace.prints() {
-            self.describe();
+        if self.has_failed() && self.trace.is_verbose() {
+            self.print_state();
         }
         let cache = self.workload.ledger.lock().cache.counts();
         Report {
@@ -559,7 +561,7 @@ impl World {
                 of_shards + ring.generation.0.saturating_sub(1)
             }),
             ring_epoch: ring.map_or(0, |ring| ring.epoch.0),
-            rose: self.scenario.starts_old && ring.is_some_and(|ring| ring.feature_level > FeatureLevel::FIRST),
+            was_upgraded: self.scenario.starts_old && ring.is_some_and(|ring| ring.feature_level > FeatureLevel::FIRST),
             primaries_changed: ring.map_or(0, |ring| ring.shards.values().map(|s| s.epoch.0.saturating_sub(1)).sum()),
             spares: self.checks.spares(),
             recoveries: self.checks.recoveries(),
@@ -571,7 +573,7 @@ impl World {
 }
 
 /// Summarises a ring in one line.
-fn in_short(ring: &Ring) -> String {
+fn ring_summary(ring: &Ring) -> String {
     let mut text = format!("ring {} of level {}: votes", ring.epoch, ring.feature_level);
     for voter in &ring.voters {
         match ring.member_of_voter(*voter) {
@@ -600,8 +602,8 @@ fn start_clients(
     time: &TrueTime,
     scenario: &Scenario,
     seed: u64,
-) -> std::io::Result<Turns> {
-    let turns = Turns::new(time)?;
+) -> std::io::Result<SimRuntime> {
+    let runtime = SimRuntime::new(time)?;
     let process = ProcessId(0);
     net.host_up(CLIENTS_HOST);
     net.process_started(CLIENTS_HOST, process);
@@ -612,17 +614,17 @@ fn start_clients(
             process,
             disk: SimDisk::new(0, 0),
             clock: Clock { offset_ns: 0, drift_ppm: 0, wall_ms: 1_800_000_000_000 },
-            timers: turns.timers().clone(),
+            timers: runtime.timers().clone(),
             directory: Arc::clone(directory),
             seed: seed.wrapping_add(u64::from(number)),
         })
     };
     let clients = scenario.clients;
     for number in 0..clients {
-        turns.spawn(Client::new(env_of(number), Arc::clone(workload), number, clients).run());
+        runtime.spawn(Client::new(env_of(number), Arc::clone(workload), number, clients).run());
     }
     if scenario.has_cache_client {
-        turns.spawn(CacheClient::new(env_of(clients), Arc::clone(workload)).run());
+        runtime.spawn(CacheClient::new(env_of(clients), Arc::clone(workload)).run());
     }
-    Ok(turns)
+    Ok(runtime)
 }

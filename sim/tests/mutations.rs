@@ -4,9 +4,9 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use ringmaster_replica::{Mutations, Rule};
-use ringmaster_sim::plot::Plot;
-use ringmaster_sim::scenario::Weather;
-use ringmaster_sim::violation::{Promise, Violation};
+use ringmaster_sim::plot::ScriptedScenario;
+use ringmaster_sim::scenario::FaultProfile;
+use ringmaster_sim::violation::{Invariant, Violation};
 use ringmaster_sim::world::{Options, run};
 
 /// How many seeds to try. One seed in fifty triggers the rarest failure, and any change to the members' code changes
@@ -14,7 +14,7 @@ use ringmaster_sim::world::{Options, run};
 const SEEDS: u64 = 300;
 
 /// The tests that replay fixed message schedules, each with and without a rule.
-const SCRIPTS: &str = concat!(
+const SCHEDULES: &str = concat!(
     include_str!("../../node/replica/tests/protocol/scripted.rs"),
     include_str!("../../node/replica/tests/protocol/moves.rs"),
     include_str!("../../node/replica/tests/protocol/disks.rs"),
@@ -22,46 +22,46 @@ const SCRIPTS: &str = concat!(
 );
 
 /// The scenario that fails when a rule is disabled.
-enum Finder {
+enum Detector {
     /// A cluster under this scripted scenario.
-    Plot(Plot),
+    Scripted(ScriptedScenario),
     /// A cluster under either of two scripted scenarios, since neither reliably sets up the failure.
-    Either(Plot, Plot),
+    Either(ScriptedScenario, ScriptedScenario),
     /// A cluster under random faults of this profile.
-    Weather(Weather),
+    Random(FaultProfile),
     /// A fixed message schedule for one or two shards, for a race of milliseconds that simulated clusters hit too
     /// rarely.
-    Script,
+    Schedule,
 }
 
-fn finder(rule: Rule) -> Finder {
+fn detector(rule: Rule) -> Detector {
     match rule {
-        Rule::FailoverWaitsForGrants => Finder::Plot(Plot::PrimariesCutOff),
-        Rule::LeaseRunsFromAsk => Finder::Plot(Plot::PrimariesStopped),
-        Rule::LeaseAllowsForDrift => Finder::Plot(Plot::ClocksApart),
-        Rule::NoGrantsDuringFailover => Finder::Script,
-        Rule::NewLeaderWaits => Finder::Plot(Plot::PrimariesLeftBehind),
-        Rule::QuorumAfterAsk => Finder::Plot(Plot::PrimariesCutOff),
-        Rule::RemovalSeenCommitted => Finder::Plot(Plot::ReplicasRestart),
-        Rule::AdditionNeedsUnion => Finder::Plot(Plot::ReplicasRestart),
-        Rule::AdditionHasNoTimeout => Finder::Script,
-        Rule::AdditionNeedsMark => Finder::Plot(Plot::SlowReplicas),
-        Rule::AdditionNamesBoot => Finder::Script,
-        Rule::RolesNameBoot => Finder::Weather(Weather::Storm),
-        Rule::AcksNameBoot => Finder::Script,
-        Rule::ChangesAreConditional => Finder::Script,
-        Rule::NoDiscardInSet => Finder::Script,
-        Rule::UnfreezeByCommit => Finder::Script,
-        Rule::SuccessorWaits => Finder::Plot(Plot::Handovers),
-        Rule::OneHandoverAtATime => Finder::Script,
-        Rule::PreviousOverMeansAllGrants => Finder::Plot(Plot::HandoversInTheDark),
-        Rule::StoppedReleases => Finder::Weather(Weather::Planned),
-        Rule::ReleaseNeedsTail => Finder::Script,
-        Rule::FormerAnswersByMark => Finder::Plot(Plot::Handovers),
-        Rule::ReadsAreGated => Finder::Plot(Plot::PrimariesCutOff),
-        Rule::LeaseAtFlush => Finder::Script,
-        Rule::RetireCounts => Finder::Script,
-        Rule::TailMatchesByEpoch => Finder::Plot(Plot::PrimariesCutOff),
+        Rule::FailoverWaitsForGrants => Detector::Scripted(ScriptedScenario::PrimariesCutOff),
+        Rule::LeaseRunsFromAsk => Detector::Scripted(ScriptedScenario::PrimariesStopped),
+        Rule::LeaseAllowsForDrift => Detector::Scripted(ScriptedScenario::ClocksApart),
+        Rule::NoGrantsDuringFailover => Detector::Schedule,
+        Rule::NewLeaderWaits => Detector::Scripted(ScriptedScenario::PrimariesLeftBehind),
+        Rule::QuorumAfterAsk => Detector::Scripted(ScriptedScenario::PrimariesCutOff),
+        Rule::RemovalSeenCommitted => Detector::Scripted(ScriptedScenario::ReplicasRestart),
+        Rule::AdditionNeedsUnion => Detector::Scripted(ScriptedScenario::ReplicasRestart),
+        Rule::AdditionHasNoTimeout => Detector::Schedule,
+        Rule::AdditionNeedsMark => Detector::Scripted(ScriptedScenario::SlowReplicas),
+        Rule::AdditionNamesBoot => Detector::Schedule,
+        Rule::RolesNameBoot => Detector::Random(FaultProfile::Storm),
+        Rule::AcksNameBoot => Detector::Schedule,
+        Rule::ChangesAreConditional => Detector::Schedule,
+        Rule::NoDiscardInSet => Detector::Schedule,
+        Rule::UnfreezeByCommit => Detector::Schedule,
+        Rule::SuccessorWaits => Detector::Scripted(ScriptedScenario::Handovers),
+        Rule::OneHandoverAtATime => Detector::Schedule,
+        Rule::PreviousOverMeansAllGrants => Detector::Scripted(ScriptedScenario::HandoversInTheDark),
+        Rule::StoppedReleases => Detector::Random(FaultProfile::Planned),
+        Rule::ReleaseNeedsTail => Detector::Schedule,
+        Rule::FormerAnswersByMark => Detector::Scripted(ScriptedScenario::Handovers),
+        Rule::ReadsAreGated => Detector::Scripted(ScriptedScenario::PrimariesCutOff),
+        Rule::LeaseAtFlush => Detector::Schedule,
+        Rule::RetireCounts => Detector::Schedule,
+        Rule::TailMatchesByEpoch => Detector::Scripted(ScriptedScenario::PrimariesCutOff),
         Rule::FreezeBeforeTake
         | Rule::FreezeEndsByVersion
         | Rule::TakeNamesSource
@@ -69,18 +69,18 @@ fn finder(rule: Rule) -> Finder {
         | Rule::ServeAfterTake
         | Rule::ImportInLog
         | Rule::ImportsAreNoLeftovers
-        | Rule::LeftoversAreEmptied => Finder::Plot(Plot::SlotsMove),
-        Rule::FreezeStopsReads => Finder::Either(Plot::RingsComeLate, Plot::TakesAreSlow),
-        Rule::EmptyByLog => Finder::Plot(Plot::RingsComeLate),
-        Rule::ReplicasGoByNoOlderRing => Finder::Plot(Plot::ReplicasAreRead),
+        | Rule::LeftoversAreEmptied => Detector::Scripted(ScriptedScenario::SlotsMove),
+        Rule::FreezeStopsReads => Detector::Either(ScriptedScenario::RingsComeLate, ScriptedScenario::TakesAreSlow),
+        Rule::EmptyByLog => Detector::Scripted(ScriptedScenario::RingsComeLate),
+        Rule::ReplicasGoByNoOlderRing => Detector::Scripted(ScriptedScenario::ReplicasAreRead),
         Rule::TakeNamesTarget | Rule::ImportStandsWhileTaking | Rule::EmptyAfterTake => {
-            Finder::Plot(Plot::TakesAreSlow)
+            Detector::Scripted(ScriptedScenario::TakesAreSlow)
         }
-        Rule::TakeNeedsLog => Finder::Plot(Plot::TailsComeLate),
-        Rule::TakeNeedsCopies => Finder::Plot(Plot::TargetsDie),
-        Rule::ReleaseNeedsCopies => Finder::Plot(Plot::SourcesComeBack),
-        Rule::ImportMatchesByEpoch => Finder::Plot(Plot::SourcesDie),
-        Rule::ImportEmptiesFirst => Finder::Plot(Plot::ImportsBreak),
+        Rule::TakeNeedsLog => Detector::Scripted(ScriptedScenario::TailsComeLate),
+        Rule::TakeNeedsCopies => Detector::Scripted(ScriptedScenario::TargetsDie),
+        Rule::ReleaseNeedsCopies => Detector::Scripted(ScriptedScenario::SourcesComeBack),
+        Rule::ImportMatchesByEpoch => Detector::Scripted(ScriptedScenario::SourcesDie),
+        Rule::ImportEmptiesFirst => Detector::Scripted(ScriptedScenario::ImportsBreak),
         Rule::DiskNamesBoot
         | Rule::DiskStandsInSet
         | Rule::AcksFollowSync
@@ -91,31 +91,31 @@ fn finder(rule: Rule) -> Finder {
         | Rule::RecoveryTakesGreatest
         | Rule::DisksRaiseVersion
         | Rule::EmptyVoidsDisks
-        | Rule::TakeNeedsDisks => Finder::Script,
-        Rule::PromotedOutwaitsGrant => Finder::Plot(Plot::PrimariesLeftBehind),
+        | Rule::TakeNeedsDisks => Detector::Schedule,
+        Rule::PromotedOutwaitsGrant => Detector::Scripted(ScriptedScenario::PrimariesLeftBehind),
         // `ScriptedScenario::ShardLeftBehind` detects these too, but takes seconds per run.
-        Rule::LossOutwaitsLongLease | Rule::GrantsNeedLongLease => Finder::Script,
+        Rule::LossOutwaitsLongLease | Rule::GrantsNeedLongLease => Detector::Schedule,
         Rule::AllReplicasGrant | Rule::AdditionMustGrant | Rule::LossOutwaitsLastGrant | Rule::LeavingEndsGrants => {
-            Finder::Script
+            Detector::Schedule
         }
     }
 }
 
 /// Runs seeds with the rule disabled until one fails. That seed must pass with the rule enabled.
 fn check(rule: Rule) {
-    let clusters = match finder(rule) {
-        Finder::Plot(plot) => vec![(None, Some(plot))],
-        Finder::Either(one, other) => vec![(None, Some(one)), (None, Some(other))],
-        Finder::Weather(weather) => vec![(Some(weather), None)],
-        Finder::Script => {
-            assert!(SCRIPTS.contains(&format!("rule: Rule::{rule:?},")), "{rule:?} has no schedule");
+    let clusters = match detector(rule) {
+        Detector::Scripted(scripted) => vec![(None, Some(scripted))],
+        Detector::Either(one, other) => vec![(None, Some(one)), (None, Some(other))],
+        Detector::Random(profile) => vec![(Some(profile), None)],
+        Detector::Schedule => {
+            assert!(SCHEDULES.contains(&format!("rule: Rule::{rule:?},")), "{rule:?} has no schedule");
             return;
         }
     };
-    let violations = |(weather, plot): (Option<Weather>, Option<Plot>), seed, mutations| {
-        run(&Options { mutations, weather, plot, ..Options::of_seed(seed) }).expect("a runtime").violations
+    let violations = |(profile, scripted): (Option<FaultProfile>, Option<ScriptedScenario>), seed, mutations| {
+        run(&Options { mutations, profile, scripted, ..Options::of_seed(seed) }).expect("a runtime").violations
     };
-    let is_unsafe = |violation: &Violation| violation.promise != Promise::Recovers;
+    let is_unsafe = |violation: &Violation| violation.invariant != Invariant::Recovers;
     let mut runs = clusters.into_iter().flat_map(|cluster| (0..SEEDS).map(move |seed| (cluster, seed)));
     let found = runs.find(|(cluster, seed)| violations(*cluster, *seed, Mutations::only(rule)).iter().any(is_unsafe));
     let Some((cluster, seed)) = found else { panic!("nothing goes wrong without {rule:?}") };

@@ -1,11 +1,11 @@
 //! The seeds that every change has to pass.
 
 use ringmaster_ring::SyncMode;
-use ringmaster_sim::plot::Plot;
-use ringmaster_sim::scenario::{Disks, Fault, Weather};
+use ringmaster_sim::plot::ScriptedScenario;
+use ringmaster_sim::scenario::{DiskLoss, Fault, FaultProfile};
 use ringmaster_sim::world::{Options, Report, run};
 
-fn run_well(options: &Options) -> Report {
+fn assert_passes(options: &Options) -> Report {
     let report = run(options).expect("a runtime");
     let Report { violations, seed, .. } = &report;
     let moves = if options.moves { " --moves" } else { "" };
@@ -18,27 +18,27 @@ fn run_well(options: &Options) -> Report {
 
 #[test]
 fn a_hundred_seeds_hold_every_invariant() {
-    let reports: Vec<Report> = (0..100).map(|seed| run_well(&Options::of_seed(seed))).collect();
+    let reports: Vec<Report> = (0..100).map(|seed| assert_passes(&Options::of_seed(seed))).collect();
     let writes: u64 = reports.iter().map(|report| report.counts.writes).sum();
     assert!(writes > 30_000, "only {writes} writes were acknowledged: the simulation has come to prove little");
-    let rose = reports.iter().filter(|report| report.rose).count();
-    assert!(rose >= 10, "only {rose} rings of an older version were rolled to this one");
+    let upgraded = reports.iter().filter(|report| report.was_upgraded).count();
+    assert!(upgraded >= 10, "only {upgraded} rings of an older version were rolled to this one");
     let moved: usize = reports.iter().map(|report| report.moved).sum();
     assert!(moved > 100, "parts of the slots got another shard only {moved} times");
 }
 
 /// These scenarios set up races that random faults rarely reach.
 #[test]
-fn plots_of_slot_moves_hold_every_invariant() {
-    for plot in Plot::ALL.into_iter().filter(|plot| plot.moves_slots()) {
-        assert_plot_holds(plot, 5);
+fn scripted_slot_migrations_hold_every_invariant() {
+    for scripted in ScriptedScenario::ALL.into_iter().filter(|scripted| scripted.moves_slots()) {
+        assert_scripted_passes(scripted, 5);
     }
 }
 
-fn assert_plot_holds(plot: Plot, seeds: u64) -> Vec<Report> {
+fn assert_scripted_passes(scripted: ScriptedScenario, seeds: u64) -> Vec<Report> {
     let run_seed = |seed| {
-        let report = run(&Options { plot: Some(plot), ..Options::of_seed(seed) }).expect("a runtime");
-        assert!(report.violations.is_empty(), "--plot {plot:?} --seed {seed}: {:#?}", report.violations);
+        let report = run(&Options { scripted: Some(scripted), ..Options::of_seed(seed) }).expect("a runtime");
+        assert!(report.violations.is_empty(), "--plot {scripted:?} --seed {seed}: {:#?}", report.violations);
         report
     };
     (0..seeds).map(run_seed).collect()
@@ -46,21 +46,21 @@ fn assert_plot_holds(plot: Plot, seeds: u64) -> Vec<Report> {
 
 #[test]
 fn healthy_shards_serve_while_a_majority_of_the_voters_is_stopped_for_a_minute() {
-    assert!(assert_plot_holds(Plot::VotersStopped, 1).iter().all(|report| report.losses == 0));
+    assert!(assert_scripted_passes(ScriptedScenario::VotersStopped, 1).iter().all(|report| report.losses == 0));
 }
 
 #[test]
 fn a_shard_that_is_cut_off_and_declared_gone_stops_before_its_successor_serves() {
-    assert!(assert_plot_holds(Plot::ShardLeftBehind, 1).iter().all(|report| report.losses == 1));
+    assert!(assert_scripted_passes(ScriptedScenario::ShardLeftBehind, 1).iter().all(|report| report.losses == 1));
 }
 
 #[test]
 fn a_restart_of_all_pods_does_not_wait_for_the_long_lease() {
-    assert!(assert_plot_holds(Plot::AllPodsRestart, 3).iter().any(|report| report.recoveries > 0));
+    assert!(assert_scripted_passes(ScriptedScenario::AllPodsRestart, 3).iter().any(|report| report.recoveries > 0));
 }
 
 #[test]
-fn tags_refills_and_buckets_hold_while_slots_move_in_a_storm() {
+fn tags_refills_and_buckets_stay_correct_while_slots_migrate_under_faults() {
     let (mut moved, mut flushed, mut stored, mut void) = (0, 0, 0, 0);
     for seed in 0..12 {
         let report = run(&Options { moves: true, ..Options::of_seed(seed) }).expect("a runtime");
@@ -76,9 +76,9 @@ fn tags_refills_and_buckets_hold_while_slots_move_in_a_storm() {
 /// The seeds cover, in order: an import that is abandoned during a pause, a reply that outlives its shard's log, a lost
 /// voter with a recent heartbeat, and a process that announces itself from a deleted pod.
 #[test]
-fn storms_that_met_rare_orders_of_events_hold_every_invariant() {
+fn seeds_with_rare_event_orders_hold_every_invariant() {
     for seed in [4_094, 6_232, 7_758, 8_591] {
-        run_well(&Options { moves: true, ..Options::of_seed(seed) });
+        assert_passes(&Options { moves: true, ..Options::of_seed(seed) });
     }
 }
 
@@ -91,18 +91,18 @@ fn storms_that_met_rare_orders_of_events_hold_every_invariant() {
 /// - A leader is elected while its vote is moving to another member.
 /// - A burst of records causes writes to be throttled.
 #[test]
-fn storms_after_which_a_cluster_stayed_stuck_end_well() {
+fn seeds_that_once_left_a_cluster_stuck_recover() {
     for seed in [23_255, 23_491, 46_415, 31_290, 37_814, 45_632, 53_000] {
-        run_well(&Options { moves: true, ..Options::of_seed(seed) });
+        assert_passes(&Options { moves: true, ..Options::of_seed(seed) });
     }
 }
 
 /// The seeds cover, in order: two voters orphaned at once, an orphaned voter that outlives a power cut, and (three
 /// seeds) a power cut while the second voter is added and the first voter's pod is deleted.
 #[test]
-fn storms_at_the_bounds_of_the_fault_model_end_well() {
+fn seeds_at_the_limits_of_the_fault_model_recover() {
     for seed in [57_683, 4_076, 65_286, 67_042, 96_148] {
-        run_well(&Options { moves: true, ..Options::of_seed(seed) });
+        assert_passes(&Options { moves: true, ..Options::of_seed(seed) });
     }
 }
 
@@ -126,16 +126,16 @@ fn seeds_that_once_failed_pass() {
         if let Some(seed) = words.next() {
             let seed = seed.parse().expect("a seed at the beginning of the line");
             let moves = words.next().inspect(|flag| assert_eq!(*flag, "--moves")).is_some();
-            run_well(&Options { moves, ..Options::of_seed(seed) });
+            assert_passes(&Options { moves, ..Options::of_seed(seed) });
         }
     }
 }
 
 #[test]
-fn planned_work_is_noticed_by_no_client() {
+fn clients_do_not_notice_planned_maintenance() {
     let (mut writes, mut primaries_changed, mut spares) = (0, 0, 0);
     for seed in 1_000..1_030 {
-        let options = Options { weather: Some(Weather::Planned), ..Options::of_seed(seed) };
+        let options = Options { profile: Some(FaultProfile::Planned), ..Options::of_seed(seed) };
         let report = run(&options).expect("a runtime");
         assert!(report.violations.is_empty(), "seed {seed}: {:#?}", report.violations);
         assert_eq!((report.counts.unknown, report.counts.errors, report.losses), (0, 0, 0), "seed {seed}");
@@ -151,17 +151,18 @@ fn planned_work_is_noticed_by_no_client() {
 
 /// The only surviving voter is the member that formed the ring.
 #[test]
-fn a_lost_ring_is_given_up_although_its_founder_is_left() {
-    let fault = Some(Fault::PowerCut { back_after_ms: 500, disks: Disks::FoundersKept });
-    let report = run(&Options { weather: Some(Weather::Showers), fault, ..Options::of_seed(1) }).expect("a runtime");
+fn a_lost_ring_is_replaced_even_if_its_founder_survives() {
+    let fault = Some(Fault::PowerCut { back_after_ms: 500, disks: DiskLoss::AllButFounderLost });
+    let report =
+        run(&Options { profile: Some(FaultProfile::Showers), fault, ..Options::of_seed(1) }).expect("a runtime");
     assert!(report.violations.is_empty(), "{:#?}", report.violations);
 }
 
 #[test]
-fn a_ring_that_lost_most_disks_or_all_is_followed_by_another() {
-    for (seed, disks) in [Disks::MostLost, Disks::AllLost].into_iter().cycle().take(6).enumerate() {
+fn a_ring_that_lost_most_or_all_disks_is_replaced() {
+    for (seed, disks) in [DiskLoss::MostLost, DiskLoss::AllLost].into_iter().cycle().take(6).enumerate() {
         let fault = Some(Fault::PowerCut { back_after_ms: 500, disks });
-        let report = run(&Options { weather: Some(Weather::Showers), fault, ..Options::of_seed(seed as u64) });
+        let report = run(&Options { profile: Some(FaultProfile::Showers), fault, ..Options::of_seed(seed as u64) });
         let report = report.expect("a runtime");
         assert!(report.violations.is_empty(), "seed {seed}: {:#?}", report.violations);
         assert!(report.losses > 0, "seed {seed}: the ring outlived its disks");
@@ -169,11 +170,11 @@ fn a_ring_that_lost_most_disks_or_all_is_followed_by_another() {
 }
 
 #[test]
-fn a_ring_whose_members_all_come_back_with_other_addresses_forms_again() {
+fn a_ring_recovers_after_all_members_restart_with_new_addresses() {
     for seed in 0..6 {
-        let fault = Some(Fault::PowerCut { back_after_ms: 1_500, disks: Disks::Kept });
+        let fault = Some(Fault::PowerCut { back_after_ms: 1_500, disks: DiskLoss::NoneLost });
         let report =
-            run(&Options { weather: Some(Weather::Showers), fault, ..Options::of_seed(seed) }).expect("a runtime");
+            run(&Options { profile: Some(FaultProfile::Showers), fault, ..Options::of_seed(seed) }).expect("a runtime");
         assert!(report.violations.is_empty(), "seed {seed}: {:#?}", report.violations);
         assert!(report.losses > 0, "seed {seed}: data in memory outlived a power cut, so there was none");
     }

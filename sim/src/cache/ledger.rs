@@ -19,7 +19,7 @@ use std::fmt;
 
 use ringmaster_ring::{BUCKET_DATABASES, Slot, SlotMove, SlotRange};
 
-use crate::scenario::parts;
+use crate::scenario::slot_ranges;
 use crate::serve::{FLUSH_EVERYWHERE, FLUSH_HERE};
 
 /// The default database and two buckets.
@@ -27,7 +27,7 @@ pub(crate) const DATABASES: [u8; 3] = [0, *BUCKET_DATABASES.start(), *BUCKET_DAT
 
 /// What a request does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Deed {
+pub(crate) enum Action {
     Get,
     Set {
         has_tags: bool,
@@ -43,38 +43,38 @@ pub(crate) enum Deed {
 
 /// A request in progress.
 #[derive(Clone, Debug)]
-pub(crate) struct Step {
-    part: u16,
+pub(crate) struct CacheOp {
+    range: u16,
     db: u8,
     name: String,
-    deed: Deed,
+    action: Action,
     /// The value to store, if the request is a write.
     value: String,
     /// The number of the shared tag that the request uses.
-    shared: u64,
+    shared_tag: u64,
     /// Empty except for a refill.
     token: String,
 }
 
-impl Step {
+impl CacheOp {
     pub(crate) fn args(&self) -> Vec<Vec<u8>> {
         let Self { name, value, token, .. } = self;
-        let shared = format!("shared{}", self.shared);
-        let words: &[&str] = match self.deed {
-            Deed::Get => &["GET", name],
-            Deed::Set { has_tags: false } => &["SET", name, value],
-            Deed::Set { has_tags: true } => &["SET", name, value, "TAGS", "2", name, &shared],
-            Deed::Delete => &["DEL", name],
-            Deed::Fill => &["GETEX", name, "FILL", "0"],
-            Deed::Refill => &["SET", name, value, "IFTOKEN", token, "TAGS", "2", name, &shared],
-            Deed::FlushOwn => &[FLUSH_HERE, name],
-            Deed::FlushShared => &[FLUSH_EVERYWHERE, &shared],
+        let shared_tag = format!("shared{}", self.shared_tag);
+        let words: &[&str] = match self.action {
+            Action::Get => &["GET", name],
+            Action::Set { has_tags: false } => &["SET", name, value],
+            Action::Set { has_tags: true } => &["SET", name, value, "TAGS", "2", name, &shared_tag],
+            Action::Delete => &["DEL", name],
+            Action::Fill => &["GETEX", name, "FILL", "0"],
+            Action::Refill => &["SET", name, value, "IFTOKEN", token, "TAGS", "2", name, &shared_tag],
+            Action::FlushOwn => &[FLUSH_HERE, name],
+            Action::FlushShared => &[FLUSH_EVERYWHERE, &shared_tag],
         };
         words.iter().map(|word| word.as_bytes().to_vec()).collect()
     }
 }
 
-impl fmt::Display for Step {
+impl fmt::Display for CacheOp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} in database {}", String::from_utf8_lossy(&self.args().join(&b' ')), self.db)
     }
@@ -83,7 +83,7 @@ impl fmt::Display for Step {
 /// Counts of the cache client's requests, by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CacheCounts {
-    pub answers: u64,
+    pub replies: u64,
     /// Keys removed by an acknowledged flush.
     pub flushed: u64,
     pub refills_stored: u64,
@@ -92,7 +92,7 @@ pub struct CacheCounts {
 }
 
 #[derive(Debug)]
-struct Name {
+struct KeyName {
     text: String,
     slot: Slot,
     /// The key with this name in each database.
@@ -109,14 +109,14 @@ struct Key {
 struct Value {
     text: String,
     /// The number of the value's shared tag. `None` if it has no tags.
-    shared: Option<u64>,
+    shared_tag: Option<u64>,
 }
 
 #[derive(Debug)]
 struct Token {
     text: String,
     /// The number of the shared tag when the token was issued.
-    shared: u64,
+    shared_tag: u64,
     is_void: bool,
 }
 
@@ -124,94 +124,103 @@ struct Token {
 #[derive(Debug, Default)]
 pub(crate) struct CacheLedger {
     /// The key name in use in each slot range.
-    names: BTreeMap<u16, Name>,
+    names: BTreeMap<u16, KeyName>,
     /// The number of each database's current shared tag. A value that still has an earlier tag was the target of a
     /// flush with unknown outcome.
-    shared: BTreeMap<u8, u64>,
+    shared_tag: BTreeMap<u8, u64>,
     /// Counts requests, to make names and values unique.
-    steps: u64,
-    moved_last: Vec<u16>,
+    op_count: u64,
+    moved_ranges: Vec<u16>,
     counts: CacheCounts,
     violations: Vec<String>,
 }
 
 impl CacheLedger {
     /// Starts a request. Returns `None` for a refill without a token.
-    pub(crate) fn begin(&mut self, part: u16, db: u8, deed: Deed) -> Option<Step> {
-        self.steps += 1;
-        let (number, shared) = (self.steps, self.shared_of(db));
-        let name = match self.names.remove(&part) {
+    pub(crate) fn begin(&mut self, range: u16, db: u8, action: Action) -> Option<CacheOp> {
+        self.op_count += 1;
+        let (number, shared_tag) = (self.op_count, self.shared_tag_of(db));
+        let name = match self.names.remove(&range) {
             Some(name) => name,
-            None => Name::in_part(part, number)?,
+            None => KeyName::in_range(range, number)?,
         };
-        let name = self.names.entry(part).or_insert(name);
+        let name = self.names.entry(range).or_insert(name);
         let key = name.keys.entry(db).or_default();
-        let (token, shared) = match deed {
-            Deed::Refill => key.token.as_ref().map(|token| (token.text.clone(), token.shared))?,
-            _ => (String::new(), shared),
+        let (token, shared_tag) = match action {
+            Action::Refill => key.token.as_ref().map(|token| (token.text.clone(), token.shared_tag))?,
+            _ => (String::new(), shared_tag),
         };
-        Some(Step { part, db, name: name.text.clone(), deed, value: format!("{number}in{db}"), shared, token })
+        Some(CacheOp {
+            range,
+            db,
+            name: name.text.clone(),
+            action,
+            value: format!("{number}in{db}"),
+            shared_tag,
+            token,
+        })
     }
 
     /// Checks the RESP2 `reply` to a request, and updates the expected state.
-    pub(crate) fn complete(&mut self, step: &Step, reply: &str) {
-        self.counts.answers += 1;
-        if step.deed == Deed::FlushShared {
-            for key in self.names.values_mut().filter_map(|name| name.keys.get_mut(&step.db)) {
-                self.counts.flushed += key.flush(|shared| shared == step.shared);
+    pub(crate) fn complete(&mut self, op: &CacheOp, reply: &str) {
+        self.counts.replies += 1;
+        if op.action == Action::FlushShared {
+            for key in self.names.values_mut().filter_map(|name| name.keys.get_mut(&op.db)) {
+                self.counts.flushed += key.flush(|shared_tag| shared_tag == op.shared_tag);
             }
-            self.shared.insert(step.db, step.shared + 1);
+            self.shared_tag.insert(op.db, op.shared_tag + 1);
             return;
         }
-        let shared = self.shared_of(step.db);
+        let shared_tag = self.shared_tag_of(op.db);
         // The key's slot may have been declared lost since the request started.
-        let name = self.names.get_mut(&step.part).filter(|name| name.text == step.name);
-        let Some(key) = name.and_then(|name| name.keys.get_mut(&step.db)) else { return };
-        if let Err(wrong) = key.take_reply(step, reply, shared, &mut self.counts) {
-            self.violations.push(format!("{step} was answered with {reply:?}: {wrong}"));
+        let name = self.names.get_mut(&op.range).filter(|name| name.text == op.name);
+        let Some(key) = name.and_then(|name| name.keys.get_mut(&op.db)) else { return };
+        if let Err(problem) = key.apply_reply(op, reply, shared_tag, &mut self.counts) {
+            self.violations.push(format!("{op} was answered with {reply:?}: {problem}"));
         }
     }
 
     /// Records that a request got no reply, so it may take effect at any time, or never.
-    pub(crate) fn give_up(&mut self, step: &Step) {
-        match step.deed {
-            Deed::Get | Deed::Fill => {}
-            Deed::FlushShared => {
-                self.shared.insert(step.db, step.shared + 1);
+    pub(crate) fn record_unknown(&mut self, op: &CacheOp) {
+        match op.action {
+            Action::Get | Action::Fill => {}
+            Action::FlushShared => {
+                self.shared_tag.insert(op.db, op.shared_tag + 1);
             }
-            Deed::Set { .. } | Deed::Delete | Deed::Refill | Deed::FlushOwn => {
-                self.names.remove(&step.part);
+            Action::Set { .. } | Action::Delete | Action::Refill | Action::FlushOwn => {
+                self.names.remove(&op.range);
             }
         }
     }
 
     /// Forgets the keys in these slots, after a data loss that is allowed.
-    pub(crate) fn lose(&mut self, slots: &[SlotRange]) {
+    pub(crate) fn forget_slots(&mut self, slots: &[SlotRange]) {
         self.names.retain(|_, name| !slots.iter().any(|range| range.contains(name.slot)));
     }
 
     /// Records which slot ranges are migrating in the current ring.
-    pub(crate) fn note_moves(&mut self, moves: &[SlotMove]) {
+    pub(crate) fn record_moves(&mut self, moves: &[SlotMove]) {
         if !moves.is_empty() {
-            let is_moving = |part: &SlotRange| {
-                moves.iter().any(|SlotMove { slots, .. }| slots.first <= part.last && part.first <= slots.last)
+            let is_moving = |range: &SlotRange| {
+                moves.iter().any(|SlotMove { slots, .. }| slots.first <= range.last && range.first <= slots.last)
             };
-            self.moved_last = (0..).zip(parts()).filter(|(_, part)| is_moving(part)).map(|(part, _)| part).collect();
+            self.moved_ranges =
+                (0..).zip(slot_ranges()).filter(|(_, range)| is_moving(range)).map(|(range, _)| range).collect();
         }
     }
 
     /// The slot ranges that are migrating, or that migrated most recently.
-    pub(crate) fn moved_last(&self) -> &[u16] {
-        &self.moved_last
+    pub(crate) fn moved_ranges(&self) -> &[u16] {
+        &self.moved_ranges
     }
 
-    pub(crate) fn has_token(&self, part: u16, db: u8) -> bool {
-        self.names.get(&part).and_then(|name| name.keys.get(&db)).is_some_and(|key| key.token.is_some())
+    pub(crate) fn has_token(&self, range: u16, db: u8) -> bool {
+        self.names.get(&range).and_then(|name| name.keys.get(&db)).is_some_and(|key| key.token.is_some())
     }
 
     /// The slot range and the database of every key, for the final reads.
-    pub(crate) fn used(&self) -> Vec<(u16, u8)> {
-        self.names.iter().flat_map(|(part, name)| name.keys.keys().map(|db| (*part, *db))).collect()
+    pub(crate) fn used_keys(&self) -> Vec<(u16, u8)> {
+        self.names.iter().flat_map(|(range, name)| name.keys.keys().map(|db| (*range, *db))).collect()
     }
 
     pub(crate) fn slots(&self) -> Vec<Slot> {
@@ -227,14 +236,14 @@ impl CacheLedger {
         std::mem::take(&mut self.violations)
     }
 
-    fn shared_of(&self, db: u8) -> u64 {
-        self.shared.get(&db).copied().unwrap_or(0)
+    fn shared_tag_of(&self, db: u8) -> u64 {
+        self.shared_tag.get(&db).copied().unwrap_or(0)
     }
 }
 
-impl Name {
-    fn in_part(part: u16, number: u64) -> Option<Self> {
-        let slots = *parts().get(usize::from(part))?;
+impl KeyName {
+    fn in_range(range: u16, number: u64) -> Option<Self> {
+        let slots = *slot_ranges().get(usize::from(range))?;
         (0..1_000).map(|salt| format!("k{number}#{salt}")).find_map(|text| {
             let slot = Slot::of_key(text.as_bytes());
             slots.contains(slot).then(|| Self { text, slot, keys: BTreeMap::new() })
@@ -245,44 +254,51 @@ impl Name {
 impl Key {
     /// Checks a reply against this key's state, and updates the state. `shared_tag` is the number of the database's
     /// current shared tag.
-    fn take_reply(&mut self, step: &Step, reply: &str, shared: u64, counts: &mut CacheCounts) -> Result<(), String> {
+    fn apply_reply(
+        &mut self,
+        op: &CacheOp,
+        reply: &str,
+        shared_tag: u64,
+        counts: &mut CacheCounts,
+    ) -> Result<(), String> {
         // Drop the length prefixes of bulk strings.
         let words: Vec<&str> = reply.lines().filter(|line| *line == "$-1" || !line.starts_with('$')).collect();
-        let value = |has_tags: bool| Some(Value { text: step.value.clone(), shared: has_tags.then_some(step.shared) });
-        match (step.deed, words.as_slice()) {
-            (Deed::Get, ["$-1"]) | (Deed::Fill, ["*2", "$-1", "$-1"]) => self.expect_absent(shared)?,
-            (Deed::Get, [text]) | (Deed::Fill, ["*2", text, "$-1"]) => match &self.value {
+        let value =
+            |has_tags: bool| Some(Value { text: op.value.clone(), shared_tag: has_tags.then_some(op.shared_tag) });
+        match (op.action, words.as_slice()) {
+            (Action::Get, ["$-1"]) | (Action::Fill, ["*2", "$-1", "$-1"]) => self.expect_absent(shared_tag)?,
+            (Action::Get, [text]) | (Action::Fill, ["*2", text, "$-1"]) => match &self.value {
                 Some(value) if value.text == *text => {}
                 other => return Err(format!("the key holds {other:?}")),
             },
-            (Deed::Fill, ["*2", "$-1", token]) => {
-                self.expect_absent(shared)?;
-                self.token = Some(Token { text: (*token).to_owned(), shared, is_void: false });
+            (Action::Fill, ["*2", "$-1", token]) => {
+                self.expect_absent(shared_tag)?;
+                self.token = Some(Token { text: (*token).to_owned(), shared_tag, is_void: false });
             }
-            (Deed::Set { has_tags }, ["+OK"]) => self.write(value(has_tags)),
-            (Deed::Delete, [":0"]) => {
-                self.expect_absent(shared)?;
+            (Action::Set { has_tags }, ["+OK"]) => self.write(value(has_tags)),
+            (Action::Delete, [":0"]) => {
+                self.expect_absent(shared_tag)?;
                 self.write(None);
             }
-            (Deed::Delete, [":1"]) if self.value.is_some() => self.write(None),
-            (Deed::Delete, [":1"]) => return Err("the key was gone".to_owned()),
-            (Deed::Refill, ["$-1"]) => counts.refills_void += u64::from(self.token.take().is_some_and(|t| t.is_void)),
-            (Deed::Refill, ["+OK"]) => {
+            (Action::Delete, [":1"]) if self.value.is_some() => self.write(None),
+            (Action::Delete, [":1"]) => return Err("the key was gone".to_owned()),
+            (Action::Refill, ["$-1"]) => counts.refills_void += u64::from(self.token.take().is_some_and(|t| t.is_void)),
+            (Action::Refill, ["+OK"]) => {
                 if self.token.take().is_none_or(|token| token.is_void) {
                     return Err("the key was written, deleted or flushed after the token was given".to_owned());
                 }
                 counts.refills_stored += 1;
                 self.write(value(true));
             }
-            (Deed::FlushOwn, ["+OK"]) => counts.flushed += self.flush(|_| true),
+            (Action::FlushOwn, ["+OK"]) => counts.flushed += self.flush(|_| true),
             _ => return Err("the command has no such reply".to_owned()),
         }
         Ok(())
     }
 
-    fn expect_absent(&self, present_shared: u64) -> Result<(), String> {
+    fn expect_absent(&self, current_tag: u64) -> Result<(), String> {
         match &self.value {
-            Some(Value { text, shared }) if shared.is_none_or(|shared| shared == present_shared) => {
+            Some(Value { text, shared_tag }) if shared_tag.is_none_or(|shared_tag| shared_tag == current_tag) => {
                 Err(format!("the key holds {text}, which nothing has deleted or flushed"))
             }
             _ => Ok(()),
@@ -300,19 +316,19 @@ impl Key {
     /// stay. Returns how many values were removed.
     fn flush(&mut self, is_hit: impl Fn(u64) -> bool) -> u64 {
         if let Some(token) = &mut self.token {
-            token.is_void |= is_hit(token.shared);
+            token.is_void |= is_hit(token.shared_tag);
         }
-        u64::from(self.value.take_if(|value| value.shared.is_some_and(&is_hit)).is_some())
+        u64::from(self.value.take_if(|value| value.shared_tag.is_some_and(&is_hit)).is_some())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Deed::{Delete, Fill, FlushOwn, FlushShared, Get, Refill};
+    use super::Action::{Delete, Fill, FlushOwn, FlushShared, Get, Refill};
     use super::*;
 
-    const TAGGED: Deed = Deed::Set { has_tags: true };
-    const PLAIN: Deed = Deed::Set { has_tags: false };
+    const TAGGED: Action = Action::Set { has_tags: true };
+    const PLAIN: Action = Action::Set { has_tags: false };
     const OK: &str = "+OK\r\n";
     const NULL: &str = "$-1\r\n";
     const TOKEN: &str = "*2\r\n$-1\r\n$2\r\nt1\r\n";
@@ -323,12 +339,12 @@ mod tests {
     const BUCKET: u8 = DATABASES[1];
 
     /// Whether the ledger accepts the last reply. Asserts that it accepts all earlier ones.
-    fn allows(history: &[(u8, Deed, &str)]) -> bool {
+    fn allows(history: &[(u8, Action, &str)]) -> bool {
         let mut ledger = CacheLedger::default();
-        for &(db, deed, reply) in history {
+        for &(db, action, reply) in history {
             assert_eq!(ledger.take_violations(), Vec::<String>::new());
-            let step = ledger.begin(0, db, deed).unwrap();
-            if reply == UNKNOWN { ledger.give_up(&step) } else { ledger.complete(&step, reply) }
+            let op = ledger.begin(0, db, action).unwrap();
+            if reply == UNKNOWN { ledger.record_unknown(&op) } else { ledger.complete(&op, reply) }
         }
         ledger.take_violations().is_empty()
     }
@@ -336,14 +352,14 @@ mod tests {
     #[test]
     fn a_flushed_key_is_never_read_again() {
         for flush in [FlushOwn, FlushShared] {
-            let then = |deed, reply| allows(&[(0, TAGGED, OK), (0, flush, OK), (0, deed, reply)]);
+            let then = |action, reply| allows(&[(0, TAGGED, OK), (0, flush, OK), (0, action, reply)]);
             assert!(then(Get, NULL) && then(Delete, ":0\r\n") && then(Fill, TOKEN));
             assert!(!then(Get, FIRST) && !then(Delete, ":1\r\n") && !then(Fill, &format!("*2\r\n{FIRST}{NULL}")));
         }
     }
 
     #[test]
-    fn a_flush_spares_later_keys_and_those_without_tags_or_of_another_database() {
+    fn a_flush_keeps_later_keys_untagged_keys_and_other_databases() {
         for flush in [FlushOwn, FlushShared] {
             assert!(!allows(&[(0, flush, OK), (0, TAGGED, OK), (0, Get, NULL)]));
             assert!(!allows(&[(0, PLAIN, OK), (0, flush, OK), (0, Get, NULL)]));
@@ -352,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flush_of_unknown_outcome_may_end_earlier_keys_at_any_time_and_no_later_one() {
+    fn a_flush_with_unknown_outcome_may_remove_earlier_keys_but_no_later_ones() {
         assert!(allows(&[(0, TAGGED, OK), (0, FlushShared, UNKNOWN), (0, Get, FIRST), (0, Get, NULL)]));
         assert!(allows(&[(0, Fill, TOKEN), (0, FlushShared, UNKNOWN), (0, Refill, OK), (0, Get, NULL)]));
         assert!(allows(&[(0, TAGGED, OK), (0, FlushShared, UNKNOWN), (0, FlushShared, OK), (0, Get, FIRST)]));
@@ -360,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_never_shows_in_another_database() {
+    fn a_key_is_never_visible_in_another_database() {
         assert!(allows(&[(0, PLAIN, OK), (BUCKET, Get, NULL), (0, Get, FIRST)]));
         assert!(!allows(&[(0, PLAIN, OK), (BUCKET, Get, FIRST)]));
         assert!(!allows(&[(0, PLAIN, OK), (BUCKET, PLAIN, OK), (BUCKET, Get, FIRST)]));
@@ -376,12 +392,12 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_given_up_after_a_write_of_unknown_outcome_or_a_loss() {
+    fn a_name_is_abandoned_after_a_write_with_unknown_outcome_or_a_loss() {
         let mut ledger = CacheLedger::default();
         let unknown = ledger.begin(0, 0, PLAIN).unwrap();
-        ledger.give_up(&unknown);
+        ledger.record_unknown(&unknown);
         let lost = ledger.begin(0, 0, PLAIN).unwrap();
-        ledger.lose(&[SlotRange::ALL]);
+        ledger.forget_slots(&[SlotRange::ALL]);
         let read = ledger.begin(0, 0, Get).unwrap();
         ledger.complete(&lost, OK);
         ledger.complete(&read, NULL);

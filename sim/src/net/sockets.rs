@@ -6,33 +6,33 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::{Connection, End, EndState, HostId, Listening, Net, Packet, ProcessId, Side, WINDOW_BYTES};
+use super::{Connection, Endpoint, EndpointState, HostId, ListenSocket, Net, Packet, ProcessId, Side, WINDOW_BYTES};
 
 impl Net {
     /// # Errors
     /// The port is taken.
     pub(crate) fn listen(&self, host: HostId, process: ProcessId, port: u16) -> io::Result<SimListener> {
-        let mut world = self.world.lock();
-        let state = world.hosts.entry(host).or_default();
+        let mut network = self.network.lock();
+        let state = network.hosts.entry(host).or_default();
         if state.process != Some(process) {
             return Err(io::ErrorKind::NotConnected.into());
         }
         if state.listeners.contains_key(&port) {
             return Err(io::ErrorKind::AddrInUse.into());
         }
-        state.listeners.insert(port, Listening::default());
+        state.listeners.insert(port, ListenSocket::default());
         Ok(SimListener { net: self.clone(), host, process, port })
     }
 
-    pub(crate) fn connect(&self, from: HostId, process: ProcessId, to: HostId, port: u16) -> Connecting {
-        let mut world = self.world.lock();
-        let id = world.next_connection;
-        world.next_connection += 1;
-        let caller = End::new(from, Some(process), EndState::Opening);
-        let callee = End::new(to, None, EndState::Opening);
-        world.connections.insert(id, Connection { port, caller, callee });
-        world.send(id, Side::Callee, Packet::Open);
-        Connecting { stream: Some(SimStream { net: self.clone(), process, id, side: Side::Caller }) }
+    pub(crate) fn connect(&self, from: HostId, process: ProcessId, to: HostId, port: u16) -> ConnectFuture {
+        let mut network = self.network.lock();
+        let id = network.next_connection;
+        network.next_connection += 1;
+        let caller = Endpoint::new(from, Some(process), EndpointState::Opening);
+        let callee = Endpoint::new(to, None, EndpointState::Opening);
+        network.connections.insert(id, Connection { port, caller, callee });
+        network.send(id, Side::Callee, Packet::Syn);
+        ConnectFuture { stream: Some(SimStream { net: self.clone(), process, id, side: Side::Caller }) }
     }
 }
 
@@ -47,17 +47,17 @@ pub struct SimListener {
 
 impl SimListener {
     fn poll_accept(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<SimStream>> {
-        let mut world = self.net.world.lock();
-        let host = world.hosts.entry(self.host).or_default();
-        let listening = host.listeners.get_mut(&self.port).filter(|_| host.process == Some(self.process));
-        let Some(listening) = listening else { return Poll::Ready(Err(io::ErrorKind::NotConnected.into())) };
-        match listening.backlog.pop_front() {
+        let mut network = self.net.network.lock();
+        let host = network.hosts.entry(self.host).or_default();
+        let socket = host.listeners.get_mut(&self.port).filter(|_| host.process == Some(self.process));
+        let Some(socket) = socket else { return Poll::Ready(Err(io::ErrorKind::NotConnected.into())) };
+        match socket.backlog.pop_front() {
             Some(id) => {
                 let (net, process) = (self.net.clone(), self.process);
                 Poll::Ready(Ok(SimStream { net, process, id, side: Side::Callee }))
             }
             None => {
-                listening.waker = Some(cx.waker().clone());
+                socket.waker = Some(cx.waker().clone());
                 Poll::Pending
             }
         }
@@ -73,31 +73,31 @@ impl ringmaster_runtime::env::Listener for SimListener {
 }
 
 /// A connection attempt in progress.
-pub(crate) struct Connecting {
+pub(crate) struct ConnectFuture {
     stream: Option<SimStream>,
 }
 
-impl Future for Connecting {
+impl Future for ConnectFuture {
     type Output = io::Result<SimStream>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Some(stream) = self.stream.take() else { return Poll::Pending };
         let state = {
-            let mut world = stream.net.world.lock();
-            let end = world.connections.get_mut(&stream.id).map(|connection| connection.end(stream.side));
+            let mut network = stream.net.network.lock();
+            let end = network.connections.get_mut(&stream.id).map(|connection| connection.end(stream.side));
             end.map(|end| {
                 end.reader = Some(cx.waker().clone());
                 end.state
             })
         };
         match state {
-            Some(EndState::Opening) => {
+            Some(EndpointState::Opening) => {
                 self.stream = Some(stream);
                 Poll::Pending
             }
-            Some(EndState::Open | EndState::Ended) => Poll::Ready(Ok(stream)),
-            Some(EndState::Reset) => Poll::Ready(Err(io::ErrorKind::ConnectionRefused.into())),
-            Some(EndState::Gone) | None => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
+            Some(EndpointState::Open | EndpointState::PeerClosed) => Poll::Ready(Ok(stream)),
+            Some(EndpointState::Reset) => Poll::Ready(Err(io::ErrorKind::ConnectionRefused.into())),
+            Some(EndpointState::Closed) | None => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
         }
     }
 }
@@ -115,22 +115,22 @@ impl SimStream {
     /// Whether the connection is open, as far as this side knows.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        let mut world = self.net.world.lock();
-        world.connections.get_mut(&self.id).is_some_and(|c| c.end(self.side).state == EndState::Open)
+        let mut network = self.net.network.lock();
+        network.connections.get_mut(&self.id).is_some_and(|c| c.end(self.side).state == EndpointState::Open)
     }
 }
 
 impl Drop for SimStream {
     fn drop(&mut self) {
-        self.net.world.lock().close(self.process, self.id, self.side);
+        self.net.network.lock().close(self.process, self.id, self.side);
     }
 }
 
 impl AsyncRead for SimStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let mut world = self.net.world.lock();
-        let world = &mut *world;
-        let Some(connection) = world.connections.get_mut(&self.id) else {
+        let mut network = self.net.network.lock();
+        let network = &mut *network;
+        let Some(connection) = network.connections.get_mut(&self.id) else {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         };
         let end = connection.end(self.side);
@@ -139,13 +139,13 @@ impl AsyncRead for SimStream {
             let count = front.len().min(buf.remaining());
             buf.put_slice(front.get(..count).unwrap_or_default());
             end.received.drain(..count);
-            world.wakes.extend(connection.end(self.side.other()).writer.take());
+            network.wakers.extend(connection.end(self.side.other()).writer.take());
             return Poll::Ready(Ok(()));
         }
         match end.state {
-            EndState::Ended => Poll::Ready(Ok(())),
-            EndState::Reset | EndState::Gone => Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())),
-            EndState::Opening | EndState::Open => {
+            EndpointState::PeerClosed => Poll::Ready(Ok(())),
+            EndpointState::Reset | EndpointState::Closed => Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())),
+            EndpointState::Opening | EndpointState::Open => {
                 end.reader = Some(cx.waker().clone());
                 Poll::Pending
             }
@@ -155,11 +155,11 @@ impl AsyncRead for SimStream {
 
 impl AsyncWrite for SimStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let mut world = self.net.world.lock();
-        let Some(connection) = world.connections.get_mut(&self.id) else {
+        let mut network = self.net.network.lock();
+        let Some(connection) = network.connections.get_mut(&self.id) else {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         };
-        if matches!(connection.end(self.side).state, EndState::Reset | EndState::Gone) {
+        if matches!(connection.end(self.side).state, EndpointState::Reset | EndpointState::Closed) {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         let room = WINDOW_BYTES.saturating_sub(connection.end(self.side.other()).backlog_bytes());
@@ -169,7 +169,7 @@ impl AsyncWrite for SimStream {
         }
         let count = bytes.len().min(room);
         let sent = bytes.get(..count).unwrap_or_default().to_vec();
-        world.send(self.id, self.side.other(), Packet::Data(sent));
+        network.send(self.id, self.side.other(), Packet::Data(sent));
         Poll::Ready(Ok(count))
     }
 
@@ -178,8 +178,8 @@ impl AsyncWrite for SimStream {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut world = self.net.world.lock();
-        world.send(self.id, self.side.other(), Packet::End);
+        let mut network = self.net.network.lock();
+        network.send(self.id, self.side.other(), Packet::Fin);
         Poll::Ready(Ok(()))
     }
 }

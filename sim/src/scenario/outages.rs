@@ -5,7 +5,7 @@ use std::time::Duration;
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use super::{Disks, Fault, Scenario, Weather};
+use super::{DiskLoss, Fault, FaultProfile, Scenario};
 
 /// A little less than the operator's wait for a long lease, given that the operator's clock runs faster.
 const SHORTENED_LEASE_MS: u64 = 4_000;
@@ -13,18 +13,18 @@ const SHORTENED_LEASE_MS: u64 = 4_000;
 impl Scenario {
     /// Sometimes adds a fault that hits many members at once.
     pub(crate) fn add_outage(&mut self, random: &mut StdRng) {
-        let (at_ms, is_storm) = (random.gen_range(0..self.lasts_ms), self.weather == Weather::Storm);
+        let (at_ms, is_storm) = (random.gen_range(0..self.duration_ms), self.profile == FaultProfile::Storm);
         match random.gen_range(0..20) {
-            0..3 if self.weather != Weather::Planned => {
+            0..3 if self.profile != FaultProfile::Planned => {
                 self.faults.push((at_ms, Fault::StopVoters { for_ms: random.gen_range(300..2_000) }));
             }
             3..8 if is_storm && self.shards > 1 => {
                 let for_ms = random.gen_range(500..SHORTENED_LEASE_MS + 1_500);
-                self.faults.push((at_ms, Fault::LeaveShardBehind { for_ms }));
-                self.lasts_ms = self.lasts_ms.max(at_ms + for_ms);
+                self.faults.push((at_ms, Fault::OrphanShard { for_ms }));
+                self.duration_ms = self.duration_ms.max(at_ms + for_ms);
             }
             8 if is_storm => {
-                let cut = Fault::PowerCut { back_after_ms: random.gen_range(1..300), disks: Disks::Kept };
+                let cut = Fault::PowerCut { back_after_ms: random.gen_range(1..300), disks: DiskLoss::NoneLost };
                 self.faults.extend([(at_ms, Fault::TerminateAll), (at_ms + random.gen_range(0..200), cut)]);
             }
             _ => {}
@@ -35,18 +35,18 @@ impl Scenario {
     /// Shortens the long lease if a shard may have to wait for it to expire, to keep the run cheap. In all other runs
     /// it exceeds the recovery timeout, so that a needless wait fails the run.
     pub(crate) fn fit_long_lease(&mut self) {
-        let may_lack_copies = self.weather == Weather::Storm || self.moves_slots || self.sync.is_some();
+        let may_lack_copies = self.profile == FaultProfile::Storm || self.moves_slots || self.sync.is_some();
         let may_lose_shard = |(_, fault): &(u64, Fault)| match *fault {
-            Fault::LeaveShardBehind { .. } => true,
-            Fault::PowerCut { disks, .. } => disks != Disks::Kept || self.starts_old,
+            Fault::OrphanShard { .. } => true,
+            Fault::PowerCut { disks, .. } => disks != DiskLoss::NoneLost || self.starts_old,
             Fault::Kill { loses_disk, .. } | Fault::PowerOff { loses_disk, .. } => {
                 // At the old version's feature level, the ring does not record that a restart proved a process dead.
                 may_lack_copies && (loses_disk || self.starts_old)
             }
-            Fault::LeaveBehind { .. } | Fault::DeletePod { .. } => may_lack_copies,
+            Fault::Orphan { .. } | Fault::DeletePod { .. } => may_lack_copies,
             _ => false,
         };
-        if self.weather != Weather::Planned && self.faults.iter().any(may_lose_shard) {
+        if self.profile != FaultProfile::Planned && self.faults.iter().any(may_lose_shard) {
             self.long_lease = Duration::from_millis(SHORTENED_LEASE_MS);
         }
     }
