@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::load::{Load, Request};
-use crate::servers::{Kind, Memory, Server};
+use crate::servers::{Kind, MemoryLimit, Server};
 
 /// The server's memory limit and eviction policy, as in a pod.
-pub(crate) const MEMORY: Memory = Memory { max_bytes: 1 << 30, policy: "allkeys-lru" };
+pub(crate) const MEMORY: MemoryLimit = MemoryLimit { max_bytes: 1 << 30, policy: "allkeys-lru" };
 /// The measured client's requests per second, and its number of connections.
 pub(crate) const RATE: u64 = 2_000;
 pub(crate) const CONNECTIONS: usize = 20;
@@ -21,7 +21,7 @@ pub(crate) const LOAD: Load = Load { keys: 100_000, ..Request::Set.load() };
 
 const IDLE_CONNECTIONS: usize = 9_900;
 const VALUE_BYTES: usize = 512 << 20;
-const ENDLESS: &str = "while true do end";
+const ENDLESS_SCRIPT: &str = "while true do end";
 const COMMANDS_QUEUED: usize = 1_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,8 +57,8 @@ impl Abuse {
 
     /// Whether other clients get replies at all. During an endless script, Valkey replies to no client for 5 s, and
     /// then to all with BUSY.
-    pub(crate) fn can_be_endured_by(self, kind: Kind) -> bool {
-        self != Self::EndlessScript || !kind.is_peer()
+    pub(crate) fn is_measurable_on(self, kind: Kind) -> bool {
+        self != Self::EndlessScript || !kind.is_competitor()
     }
 
     /// Puts the server into the state that this workload needs.
@@ -71,38 +71,38 @@ impl Abuse {
                     drain(&mut stream)?;
                 }
             }
-            Self::EndlessScript => drop(server.load_script(ENDLESS)?),
+            Self::EndlessScript => drop(server.load_script(ENDLESS_SCRIPT)?),
             _ => {}
         }
         Ok(())
     }
 
     /// Runs this workload until `stop` is set.
-    pub(crate) fn go_on(self, port: u16, stop: &AtomicBool) {
+    pub(crate) fn run(self, port: u16, stop: &AtomicBool) {
         let mut idle = Vec::new();
         while !stop.load(Ordering::Relaxed) {
             // Start again, whether the last run finished or failed.
-            let ended = self.once(port, stop, &mut idle);
-            if ended.is_err() {
+            let outcome = self.run_once(port, stop, &mut idle);
+            if outcome.is_err() {
                 std::thread::sleep(Duration::from_millis(10));
             }
         }
     }
 
-    fn once(self, port: u16, stop: &AtomicBool, idle: &mut Vec<TcpStream>) -> anyhow::Result<()> {
-        let goes_on = || !stop.load(Ordering::Relaxed);
+    fn run_once(self, port: u16, stop: &AtomicBool, idle: &mut Vec<TcpStream>) -> anyhow::Result<()> {
+        let is_running = || !stop.load(Ordering::Relaxed);
         let mut stream = connect(port)?;
         match self {
             Self::FullMemory => {
                 let mut number = 200_000;
-                while goes_on() {
+                while is_running() {
                     write_set(&mut stream, number, 10_000)?;
                     drain(&mut stream)?;
                     number += 1;
                 }
             }
             Self::IdleConnections => {
-                while goes_on() {
+                while is_running() {
                     if idle.len() < IDLE_CONNECTIONS {
                         idle.push(connect(port)?);
                     } else {
@@ -112,31 +112,31 @@ impl Abuse {
             }
             Self::NeverReads => {
                 write_set(&mut stream, 0, 1 << 20)?;
-                while goes_on() {
+                while is_running() {
                     write_all(&mut stream, b"GET abuse:0\r\n", stop)?;
                 }
             }
             Self::HugeValue => {
                 stream.write_all(format!("*3\r\n$3\r\nSET\r\n$7\r\nabuse:0\r\n${VALUE_BYTES}\r\n").as_bytes())?;
-                let piece = vec![b'v'; 1 << 20];
-                for _ in 0..VALUE_BYTES / piece.len() {
-                    write_all(&mut stream, &piece, stop)?;
+                let chunk = vec![b'v'; 1 << 20];
+                for _ in 0..VALUE_BYTES / chunk.len() {
+                    write_all(&mut stream, &chunk, stop)?;
                 }
                 write_all(&mut stream, b"\r\n", stop)?;
                 await_reply(&mut stream, stop)?;
             }
             Self::LongTransaction => {
-                let piece = b"*2\r\n$4\r\nINCR\r\n$5\r\nabuse\r\n".repeat(1_000);
+                let chunk = b"*2\r\n$4\r\nINCR\r\n$5\r\nabuse\r\n".repeat(1_000);
                 stream.write_all(b"MULTI\r\n")?;
                 for _ in 0..COMMANDS_QUEUED / 1_000 {
-                    write_all(&mut stream, &piece, stop)?;
+                    write_all(&mut stream, &chunk, stop)?;
                     drain(&mut stream)?;
                 }
                 write_all(&mut stream, b"EXEC\r\n", stop)?;
                 await_reply(&mut stream, stop)?;
             }
             Self::EndlessScript => {
-                stream.write_all(format!("EVAL \"{ENDLESS}\" 0\r\n").as_bytes())?;
+                stream.write_all(format!("EVAL \"{ENDLESS_SCRIPT}\" 0\r\n").as_bytes())?;
                 await_reply(&mut stream, stop)?;
             }
         }
@@ -165,7 +165,7 @@ fn write_all(stream: &mut TcpStream, mut rest: &[u8], stop: &AtomicBool) -> std:
     while !rest.is_empty() {
         match stream.write(rest) {
             Ok(count) => rest = rest.get(count..).unwrap_or_default(),
-            Err(error) if is_late(&error) && !stop.load(Ordering::Relaxed) => {}
+            Err(error) if is_timeout(&error) && !stop.load(Ordering::Relaxed) => {}
             Err(error) => return Err(error),
         }
     }
@@ -180,7 +180,7 @@ fn drain(stream: &mut TcpStream) -> anyhow::Result<()> {
         match stream.read(&mut buffer) {
             Ok(0) => break Err(ErrorKind::UnexpectedEof.into()),
             Ok(_) => {}
-            Err(error) if is_late(&error) => break Ok(()),
+            Err(error) if is_timeout(&error) => break Ok(()),
             Err(error) => break Err(error),
         }
     };
@@ -195,13 +195,13 @@ fn await_reply(stream: &mut TcpStream, stop: &AtomicBool) -> anyhow::Result<()> 
         match stream.read(&mut first) {
             Ok(0) => return Err(std::io::Error::from(ErrorKind::UnexpectedEof).into()),
             Ok(_) => return drain(stream),
-            Err(error) if is_late(&error) => {}
+            Err(error) if is_timeout(&error) => {}
             Err(error) => return Err(error.into()),
         }
     }
     Ok(())
 }
 
-fn is_late(error: &std::io::Error) -> bool {
+fn is_timeout(error: &std::io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut)
 }

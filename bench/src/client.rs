@@ -14,13 +14,13 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
 
-use crate::load::{Dialect, Expect, Load, command};
+use crate::load::{ExpectedReply, Load, Protocol, append_command};
 
 /// The run fails if the server sends no reply for this long.
-const SILENCE_MAX: Duration = Duration::from_secs(20);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) struct Client {
-    dialect: Dialect,
+    protocol: Protocol,
     epoll: std::os::fd::OwnedFd,
     connections: Vec<Connection>,
     /// State of the random number generator that picks the requests.
@@ -33,12 +33,12 @@ struct Connection {
     out: Vec<u8>,
     written: usize,
     input: Vec<u8>,
-    pending: VecDeque<(Expect, Option<Instant>)>,
+    pending: VecDeque<(ExpectedReply, Option<Instant>)>,
 }
 
 /// When a closed loop ends.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Until {
+pub(crate) enum StopAfter {
     /// Stop sending after this long.
     Time(Duration),
     /// Send the requests numbered `0..count`, each once.
@@ -47,13 +47,13 @@ pub(crate) enum Until {
 
 /// How many operations a closed loop completed, and how long it took.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Done {
+pub(crate) struct LoopResult {
     pub(crate) operations: u64,
     pub(crate) elapsed: Duration,
 }
 
 impl Client {
-    pub(crate) fn connect(port: u16, dialect: Dialect, connections: usize, seed: u64) -> anyhow::Result<Self> {
+    pub(crate) fn connect(port: u16, protocol: Protocol, connections: usize, seed: u64) -> anyhow::Result<Self> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let mut all = Vec::with_capacity(connections);
         for number in 0..connections {
@@ -65,55 +65,60 @@ impl Client {
             epoll::add(&epoll, &stream, data, epoll::EventFlags::IN)?;
             all.push(Connection { stream, out: Vec::new(), written: 0, input: Vec::new(), pending: VecDeque::new() });
         }
-        Ok(Self { dialect, epoll, connections: all, random: seed | 1, scratch: vec![0; 256 << 10] })
+        Ok(Self { protocol, epoll, connections: all, random: seed | 1, scratch: vec![0; 256 << 10] })
     }
 
     /// Sends `AUTH` on every connection. The replies are checked when the next load runs.
     pub(crate) fn authenticate(&mut self, user: &str, password: &str) -> anyhow::Result<()> {
         self.connections.iter_mut().try_for_each(|connection| {
-            command(&mut connection.out, &[b"AUTH", user.as_bytes(), password.as_bytes()]);
-            connection.pending.push_back((Expect::Exactly(b"+OK\r\n"), None));
+            append_command(&mut connection.out, &[b"AUTH", user.as_bytes(), password.as_bytes()]);
+            connection.pending.push_back((ExpectedReply::Exactly(b"+OK\r\n"), None));
             connection.write()
         })
     }
 
     /// Sends batches of `depth` requests on every connection until `stop_after` is reached, then waits for the last
     /// reply.
-    pub(crate) fn closed(&mut self, load: Load, depth: usize, until: Until) -> anyhow::Result<Done> {
+    pub(crate) fn closed_loop(
+        &mut self,
+        load: Load,
+        depth: usize,
+        stop_after: StopAfter,
+    ) -> anyhow::Result<LoopResult> {
         let began = Instant::now();
         let (mut operations, mut next) = (0, 0);
-        let mut open = true;
+        let mut is_sending = true;
         let mut active: Vec<usize> = (0..self.connections.len()).collect();
-        let mut heard = Instant::now();
+        let mut last_reply_at = Instant::now();
         loop {
-            open &= !matches!(until, Until::Time(limit) if began.elapsed() >= limit);
+            is_sending &= !matches!(stop_after, StopAfter::Time(duration) if began.elapsed() >= duration);
             for &at in &active {
                 let connection = self.connections.get_mut(at).context("no such connection")?;
                 for _ in 0..if connection.pending.is_empty() { depth } else { 0 } {
-                    open &= !matches!(until, Until::Count(count) if next >= count);
-                    if !open {
+                    is_sending &= !matches!(stop_after, StopAfter::Count(count) if next >= count);
+                    if !is_sending {
                         break;
                     }
-                    let number = match until {
-                        Until::Count(_) => next,
-                        Until::Time(_) => next_random(&mut self.random),
+                    let number = match stop_after {
+                        StopAfter::Count(_) => next,
+                        StopAfter::Time(_) => next_random(&mut self.random),
                     };
                     next += 1;
-                    let expect = load.request(self.dialect, number, &mut connection.out);
+                    let expect = load.encode(self.protocol, number, &mut connection.out);
                     connection.pending.push_back((expect, None));
                 }
                 connection.write()?;
             }
-            if !open && self.connections.iter().all(|connection| connection.pending.is_empty()) {
-                return Ok(Done { operations, elapsed: began.elapsed() });
+            if !is_sending && self.connections.iter().all(|connection| connection.pending.is_empty()) {
+                return Ok(LoopResult { operations, elapsed: began.elapsed() });
             }
             let (ready, answered) = self.read(Duration::from_millis(100), |_| {})?;
             active = ready;
             operations += answered;
             if answered > 0 {
-                heard = Instant::now();
+                last_reply_at = Instant::now();
             } else {
-                anyhow::ensure!(heard.elapsed() < SILENCE_MAX, "the server does not answer");
+                anyhow::ensure!(last_reply_at.elapsed() < REPLY_TIMEOUT, "the server does not answer");
                 // Resume writing any batch that did not fit the socket's buffer.
                 active = (0..self.connections.len()).collect();
             }
@@ -122,11 +127,17 @@ impl Client {
 
     /// Sends `rate` requests per second for `duration`, in batches of `depth`, round-robin over the connections.
     /// Returns the latencies in nanoseconds.
-    pub(crate) fn open(&mut self, load: Load, depth: u64, rate: u64, limit: Duration) -> anyhow::Result<Vec<u64>> {
+    pub(crate) fn open_loop(
+        &mut self,
+        load: Load,
+        depth: u64,
+        rate: u64,
+        duration: Duration,
+    ) -> anyhow::Result<Vec<u64>> {
         // The kernel would otherwise end each wait up to 50 µs late.
         rustix::thread::set_current_timer_slack(Some(NonZeroU64::MIN))?;
         let began = Instant::now();
-        let total = (rate * u64::try_from(limit.as_millis())? / 1_000).next_multiple_of(depth);
+        let total = (rate * u64::try_from(duration.as_millis())? / 1_000).next_multiple_of(depth);
         let due_at = |number: u64| began + Duration::from_nanos(number.saturating_mul(1_000_000_000) / rate.max(1));
         let mut latencies = Vec::with_capacity(usize::try_from(total)?);
         let mut sent = 0;
@@ -136,13 +147,14 @@ impl Client {
                 let at = usize::try_from(sent / depth)? % self.connections.len();
                 let connection = self.connections.get_mut(at).context("no such connection")?;
                 for _ in 0..depth {
-                    let expect = load.request(self.dialect, next_random(&mut self.random), &mut connection.out);
+                    let expect = load.encode(self.protocol, next_random(&mut self.random), &mut connection.out);
                     connection.pending.push_back((expect, Some(due_at(sent))));
                 }
                 connection.write()?;
                 sent += depth;
             }
-            let wait = if sent < total { due_at(sent).saturating_duration_since(Instant::now()) } else { SILENCE_MAX };
+            let wait =
+                if sent < total { due_at(sent).saturating_duration_since(Instant::now()) } else { REPLY_TIMEOUT };
             // Use `poll`: epoll's timeout is in whole milliseconds, which would delay requests by up to that much.
             match poll(&mut [PollFd::new(&self.epoll, PollFlags::IN)], Some(&Timespec::try_from(wait)?)) {
                 Ok(_) | Err(rustix::io::Errno::INTR) => {}
@@ -152,13 +164,16 @@ impl Client {
                 let latency = due.map_or(0, |due| due.elapsed().as_nanos());
                 latencies.push(u64::try_from(latency).unwrap_or(u64::MAX));
             })?;
-            anyhow::ensure!(began.elapsed() < limit + SILENCE_MAX, "the server cannot keep up with {rate} a second");
+            anyhow::ensure!(
+                began.elapsed() < duration + REPLY_TIMEOUT,
+                "the server cannot keep up with {rate} a second"
+            );
         }
         Ok(latencies)
     }
 
     /// Waits for input and checks the replies in it. Returns the connections that had input, and the number of replies.
-    fn read(&mut self, wait: Duration, mut answered: impl FnMut(Option<Instant>)) -> anyhow::Result<(Vec<usize>, u64)> {
+    fn read(&mut self, wait: Duration, mut on_reply: impl FnMut(Option<Instant>)) -> anyhow::Result<(Vec<usize>, u64)> {
         let timeout = Timespec::try_from(wait)?;
         let mut events = Vec::with_capacity(self.connections.len());
         match epoll::wait(&self.epoll, rustix::buffer::spare_capacity(&mut events), Some(&timeout)) {
@@ -176,16 +191,18 @@ impl Client {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => continue,
                 Err(error) => return Err(error.into()),
             }
-            let mut taken = 0;
+            let mut consumed = 0;
             while let Some((expect, due)) = connection.pending.front() {
-                let rest = connection.input.get(taken..).unwrap_or_default();
-                let Some(len) = (if rest.is_empty() { None } else { expect.check(self.dialect, rest)? }) else { break };
-                taken += len;
-                answered(*due);
+                let rest = connection.input.get(consumed..).unwrap_or_default();
+                let Some(len) = (if rest.is_empty() { None } else { expect.check(self.protocol, rest)? }) else {
+                    break;
+                };
+                consumed += len;
+                on_reply(*due);
                 count += 1;
                 connection.pending.pop_front();
             }
-            connection.input.drain(..taken);
+            connection.input.drain(..consumed);
         }
         Ok((ready, count))
     }
@@ -241,19 +258,19 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_counts_for_the_requests_that_were_due_meanwhile() {
+    fn a_stall_adds_latency_to_all_requests_due_during_it() {
         let pause = Duration::from_millis(50);
-        let mut client = Client::connect(serve(pause), Dialect::Resp, 1, 1).unwrap();
-        let latencies = client.open(Request::Set.load(), 1, 200, Duration::from_millis(300)).unwrap();
+        let mut client = Client::connect(serve(pause), Protocol::Resp, 1, 1).unwrap();
+        let latencies = client.open_loop(Request::Set.load(), 1, 200, Duration::from_millis(300)).unwrap();
         assert_eq!(latencies.len(), 60);
         let over = latencies.iter().filter(|ns| **ns >= 40_000_000).count();
         assert!(over > 10, "{over} of 60 waited for most of a pause");
     }
 
     #[test]
-    fn a_closed_loop_asks_each_number_once() {
-        let mut client = Client::connect(serve(Duration::ZERO), Dialect::Resp, 1, 1).unwrap();
-        let done = client.closed(Request::Set.load(), 3, Until::Count(10)).unwrap();
-        assert_eq!(done.operations, 10);
+    fn a_closed_loop_sends_each_numbered_request_once() {
+        let mut client = Client::connect(serve(Duration::ZERO), Protocol::Resp, 1, 1).unwrap();
+        let result = client.closed_loop(Request::Set.load(), 3, StopAfter::Count(10)).unwrap();
+        assert_eq!(result.operations, 10);
     }
 }

@@ -3,11 +3,11 @@
 use std::time::Instant;
 
 use crate::accounts::cpu_ns;
-use crate::client::Until;
+use crate::client::StopAfter;
 use crate::load::{Load, Request};
-use crate::pieces::{ALONE, ALONE_IN_RESP, Bench, CONNECTIONS, fill, per, seed, turns};
-use crate::results::{Compared, Measure};
-use crate::servers::{Kind, Memory, Server, Setting};
+use crate::pieces::{Bench, CONNECTIONS, STANDALONE, STANDALONE_RESP, fill, interleave, per, seed};
+use crate::results::{Comparison, Measure};
+use crate::servers::{Kind, MemoryLimit, Server, ServerConfig};
 
 pub(crate) const ROUNDS: usize = 7;
 /// The column name for the replica's own cost, with `acks: inSync`.
@@ -51,18 +51,18 @@ pub(crate) fn goal(request: Request, depth: usize) -> Option<f64> {
 }
 
 pub(crate) fn strings(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
-    let servers = bench.start(&[&ALONE[..], &[Kind::ValkeyThreads]].concat(), Setting::PLAIN)?;
+    let servers = bench.start(&[&STANDALONE[..], &[Kind::ValkeyThreads]].concat(), ServerConfig::DEFAULT)?;
     measure(bench, &servers, &at_both_depths(&[Request::Set, Request::Get]))
 }
 
 pub(crate) fn commands(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
-    let requests = [Request::Incr, Request::Hset, Request::Lpush, Request::Zadd, Request::Limit];
+    let requests = [Request::Incr, Request::Hset, Request::Lpush, Request::Zadd, Request::RateLimit];
     let mut measures = Vec::new();
     for row in requests.map(|request| Row::with_goal(request, 16)) {
         // Use new servers for each row. Otherwise a server that frees flushed data in the background would be charged
         // for that.
-        if bench.measures(&row.name()) {
-            measures.extend(measure(bench, &bench.start(&ALONE_IN_RESP, Setting::PLAIN)?, &[row])?);
+        if bench.is_selected(&row.name()) {
+            measures.extend(measure(bench, &bench.start(&STANDALONE_RESP, ServerConfig::DEFAULT)?, &[row])?);
         }
     }
     Ok(measures)
@@ -76,7 +76,7 @@ pub(crate) fn mixes(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
         Row::new(popular, 16, ", Zipf"),
         Row::new(popular, 1, ", Zipf"),
     ];
-    measure(bench, &bench.start(&ALONE, Setting::PLAIN)?, &rows)
+    measure(bench, &bench.start(&STANDALONE, ServerConfig::DEFAULT)?, &rows)
 }
 
 pub(crate) fn sizes(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
@@ -86,7 +86,7 @@ pub(crate) fn sizes(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
         [(1_000_000, 1 << 10, 16, " of 1 KiB"), (50_000, 16 << 10, 1, " of 16 KiB")]
     {
         let row = |request: Request| Row::new(Load { keys, value_bytes, ..request.load() }, depth, detail);
-        let servers = bench.start(&ALONE, Setting::PLAIN)?;
+        let servers = bench.start(&STANDALONE, ServerConfig::DEFAULT)?;
         measures.extend(measure(bench, &servers, &[Request::Set, Request::Get].map(row))?);
     }
     Ok(measures)
@@ -99,27 +99,27 @@ pub(crate) fn large(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
         Row::new(load(Request::Get, false), 16, ", 10M keys"),
         Row::new(load(Request::Mix(9), true), 16, ", Zipf, 10M keys"),
     ];
-    measure(bench, &bench.start(&ALONE, Setting::PLAIN)?, &rows)
+    measure(bench, &bench.start(&STANDALONE, ServerConfig::DEFAULT)?, &rows)
 }
 
 /// SETs into a full cache. Nine in ten of them evict a key.
 pub(crate) fn full(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let load = Load { keys: 1_000_000, value_bytes: 600, ..Request::Set.load() };
-    let memory = Some(Memory { max_bytes: 64 << 20, policy: "allkeys-lru" });
-    let servers = bench.start(&[Kind::Ringmaster, Kind::Before, Kind::Valkey], Setting { memory, threads: 1 })?;
+    let memory = Some(MemoryLimit { max_bytes: 64 << 20, policy: "allkeys-lru" });
+    let servers = bench.start(&[Kind::Ringmaster, Kind::Before, Kind::Valkey], ServerConfig { memory, threads: 1 })?;
     measure(bench, &servers, &[1, 16].map(|depth| Row::new(load, depth, " into a full cache")))
 }
 
 /// A primary's CPU time per write when it has a replica, for each `acks` setting.
 pub(crate) fn copies(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
-    writes_of_pair(bench, &[Kind::Ringmaster, Kind::RingmasterCopied, Kind::RingmasterInSync], 1.5)
+    compare_writes(bench, &[Kind::Ringmaster, Kind::RingmasterAsync, Kind::RingmasterInSync], 1.5)
 }
 
 /// Measures SETs on these servers. The reported ratio is the last server's cost over the second last's.
-pub(crate) fn writes_of_pair(bench: &Bench<'_>, kinds: &[Kind], goal: f64) -> anyhow::Result<Vec<Measure>> {
+pub(crate) fn compare_writes(bench: &Bench<'_>, kinds: &[Kind], goal: f64) -> anyhow::Result<Vec<Measure>> {
     let [.., without, with] = kinds else { anyhow::bail!("a pair takes two servers") };
-    let compared = Compared::Pair(with.name().to_owned(), without.name().to_owned());
-    let measures = measure(bench, &bench.start(kinds, Setting::PLAIN)?, &at_both_depths(&[Request::Set]))?;
+    let compared = Comparison::Pair(with.name().to_owned(), without.name().to_owned());
+    let measures = measure(bench, &bench.start(kinds, ServerConfig::DEFAULT)?, &at_both_depths(&[Request::Set]))?;
     Ok(measures
         .into_iter()
         .map(|measure| Measure { goal: Some(goal), compared: compared.clone(), ..measure })
@@ -128,8 +128,8 @@ pub(crate) fn writes_of_pair(bench: &Bench<'_>, kinds: &[Kind], goal: f64) -> an
 
 /// Compares a member's memcached port with memcached itself.
 pub(crate) fn memcached(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
-    let mut servers = bench.start(&[Kind::Ringmaster, Kind::Before, Kind::Memcached], Setting::PLAIN)?;
-    servers.iter_mut().filter(|server| !server.kind.is_peer()).try_for_each(Server::turn_to_memcached)?;
+    let mut servers = bench.start(&[Kind::Ringmaster, Kind::Before, Kind::Memcached], ServerConfig::DEFAULT)?;
+    servers.iter_mut().filter(|server| !server.kind.is_competitor()).try_for_each(Server::switch_to_memcached)?;
     let row = |row: Row| Row::new(Load { keys: 100_000, ..row.load }, row.depth, "");
     let rows: Vec<Row> = at_both_depths(&[Request::Set, Request::Get]).into_iter().map(row).collect();
     measure(bench, &servers, &rows)
@@ -137,7 +137,7 @@ pub(crate) fn memcached(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
 
 /// Only the basic commands, as a quick check of a change's effect.
 pub(crate) fn plain(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
-    let servers = bench.start(&[Kind::Ringmaster, Kind::Before], Setting::PLAIN)?;
+    let servers = bench.start(&[Kind::Ringmaster, Kind::Before], ServerConfig::DEFAULT)?;
     let rows = at_both_depths(&[Request::Set, Request::Get]).into_iter().chain([Row::with_goal(Request::Del, 16)]);
     measure(bench, &servers, &rows.collect::<Vec<_>>())
 }
@@ -148,25 +148,25 @@ pub(crate) fn threads(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let load = Request::Mix(1).load();
     let (mut costs, mut rates, mut shares) = (Vec::new(), Vec::new(), Vec::new());
     for (threads, name) in [(1, "1 thread"), (2, "2 threads"), (4, "4 threads")] {
-        let servers = bench.start(&ALONE, Setting { threads, memory: None })?;
+        let servers = bench.start(&STANDALONE, ServerConfig { threads, memory: None })?;
         fill(&servers, load)?;
-        let mut cost = Measure::of_cost(format!("{name}: µs at {FIXED_RATE} a second"), None);
-        for (round, server) in turns(&servers, bench.rounds(ROUNDS)) {
+        let mut cost = Measure::new_cost(format!("{name}: µs at {FIXED_RATE} a second"), None);
+        for (round, server) in interleave(&servers, bench.rounds(ROUNDS)) {
             let mut client = server.client(CONNECTIONS, seed(round))?;
-            client.open(load, 16, FIXED_RATE, bench.span / 10)?;
+            client.open_loop(load, 16, FIXED_RATE, bench.duration / 10)?;
             let before = cpu_ns(server.pid)?;
-            let operations = client.open(load, 16, FIXED_RATE, bench.span)?.len();
-            cost.note(server.kind.name(), per(cpu_ns(server.pid)? - before, operations as u64) / 1e3);
+            let operations = client.open_loop(load, 16, FIXED_RATE, bench.duration)?.len();
+            cost.record(server.kind.name(), per(cpu_ns(server.pid)? - before, operations as u64) / 1e3);
         }
         let mut rate = Measure::new(format!("{name}: thousands a second at full speed"));
         let mut share = Measure::new(format!("{name}: % of a CPU that the client takes for it"));
-        for (round, server) in turns(&servers, bench.rounds(3)) {
+        for (round, server) in interleave(&servers, bench.rounds(3)) {
             let mut client = server.client(CONNECTIONS, seed(round))?;
             let (before, began) = (cpu_ns(std::process::id())?, Instant::now());
-            let done = client.closed(load, 16, Until::Time(bench.span))?;
-            let taken_ns = cpu_ns(std::process::id())? - before;
-            rate.note(server.kind.name(), done.operations as f64 / done.elapsed.as_secs_f64() / 1e3);
-            share.note(server.kind.name(), taken_ns as f64 / 1e7 / began.elapsed().as_secs_f64());
+            let result = client.closed_loop(load, 16, StopAfter::Time(bench.duration))?;
+            let client_cpu_ns = cpu_ns(std::process::id())? - before;
+            rate.record(server.kind.name(), result.operations as f64 / result.elapsed.as_secs_f64() / 1e3);
+            share.record(server.kind.name(), client_cpu_ns as f64 / 1e7 / began.elapsed().as_secs_f64());
         }
         costs.push(cost);
         rates.push(rate);
@@ -182,28 +182,28 @@ fn at_both_depths(requests: &[Request]) -> Vec<Row> {
 /// Measures each row on all servers. Refills them only if a row needs different data than the previous one.
 fn measure(bench: &Bench<'_>, servers: &[Server], rows: &[Row]) -> anyhow::Result<Vec<Measure>> {
     let (mut measures, mut filled) = (Vec::new(), None);
-    for row in rows.iter().filter(|row| bench.measures(&row.name())) {
+    for row in rows.iter().filter(|row| bench.is_selected(&row.name())) {
         let Row { load, depth, goal, .. } = *row;
-        if filled.replace(load.fill()) != Some(load.fill()) {
+        if filled.replace(load.fill_load()) != Some(load.fill_load()) {
             fill(servers, load)?;
         }
-        let mut measure = Measure::of_cost(row.name(), goal);
-        for (round, server) in turns(servers, bench.rounds(ROUNDS)) {
+        let mut measure = Measure::new_cost(row.name(), goal);
+        for (round, server) in interleave(servers, bench.rounds(ROUNDS)) {
             let mut client = server.client(CONNECTIONS, seed(round))?;
-            let until = if load.request == Request::Del {
-                client.closed(load.fill(), depth, Until::Count(load.keys))?;
+            let stop_after = if load.request == Request::Del {
+                client.closed_loop(load.fill_load(), depth, StopAfter::Count(load.keys))?;
                 filled = None;
-                Until::Count(load.keys)
+                StopAfter::Count(load.keys)
             } else {
-                client.closed(load, depth, Until::Time(bench.span / 10))?;
-                Until::Time(bench.span)
+                client.closed_loop(load, depth, StopAfter::Time(bench.duration / 10))?;
+                StopAfter::Time(bench.duration)
             };
-            let replica = server.copy.filter(|_| server.kind == Kind::RingmasterInSync);
+            let replica = server.replica_pid.filter(|_| server.kind == Kind::RingmasterInSync);
             let (replica_before, before) = (replica.map(cpu_ns).transpose()?, cpu_ns(server.pid)?);
-            let operations = client.closed(load, depth, until)?.operations;
-            measure.note(server.kind.name(), per(cpu_ns(server.pid)? - before, operations) / 1e3);
+            let operations = client.closed_loop(load, depth, stop_after)?.operations;
+            measure.record(server.kind.name(), per(cpu_ns(server.pid)? - before, operations) / 1e3);
             if let Some((pid, before)) = replica.zip(replica_before) {
-                measure.note(REPLICA, per(cpu_ns(pid)? - before, operations) / 1e3);
+                measure.record(REPLICA, per(cpu_ns(pid)? - before, operations) / 1e3);
             }
         }
         measures.push(measure);

@@ -13,18 +13,18 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use ringmaster_engine::Eviction;
 
-use crate::load::{command, decimal, named, scrambled};
-use crate::pieces::at_once;
+use crate::load::{append_command, decimal, numbered_key, scrambled};
+use crate::pieces::in_parallel;
 use crate::results::Measure;
-use crate::servers::{Kind, Memory, Programs, Server, Setting};
-use crate::traces::{Sizes, column};
+use crate::servers::{Kind, MemoryLimit, Programs, Server, ServerConfig};
+use crate::traces::{ValueSize, column_name};
 
 /// How many items each cache has room for.
-const ROOM: u64 = 20_000;
+const CAPACITY: u64 = 20_000;
 const VALUE_BYTES: usize = 1_000;
 /// The number of keys that are requested repeatedly.
-const KEYS: u64 = 10 * ROOM;
-const REQUESTS_A_SECOND: u32 = 10_000;
+const KEYS: u64 = 10 * CAPACITY;
+const REQUESTS_PER_SECOND: u32 = 10_000;
 /// Requests that are sent together.
 const BATCH: usize = 32;
 /// A memory limit high enough that no item is refused while the size of the data is measured.
@@ -41,7 +41,7 @@ const POLICIES: [(Kind, Eviction); 6] = [
 
 /// The order in which keys are requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Shape {
+enum AccessPattern {
     /// Popularity by Zipf's law (Breslau et al., "Web caching and Zipf-like distributions", INFOCOM 1999), with the
     /// constant of YCSB (Cooper et al., SoCC 2010).
     Zipf,
@@ -56,7 +56,7 @@ enum Shape {
     Shifting,
 }
 
-impl Shape {
+impl AccessPattern {
     const ALL: [Self; 5] = [Self::Zipf, Self::Scans, Self::Loop, Self::OneHitWonders, Self::Shifting];
 
     fn name(self) -> &'static str {
@@ -76,14 +76,14 @@ impl Shape {
             let drawn = popular.draw(scrambled(number));
             match self {
                 Self::Zipf => drawn,
-                Self::Scans => match number % (5 * ROOM) {
-                    asked if asked < 3 * ROOM => drawn,
+                Self::Scans => match number % (5 * CAPACITY) {
+                    offset if offset < 3 * CAPACITY => drawn,
                     scanned => unique(scanned),
                 },
-                Self::Loop => number % (ROOM * 3 / 2),
+                Self::Loop => number % (CAPACITY * 3 / 2),
                 Self::OneHitWonders if scrambled(!number) % 10 < 4 => unique(number),
                 Self::OneHitWonders => drawn,
-                Self::Shifting => (drawn + number / (4 * ROOM) * (KEYS / 7)) % KEYS,
+                Self::Shifting => (drawn + number / (4 * CAPACITY) * (KEYS / 7)) % KEYS,
             }
         };
         (0..count).map(key).collect()
@@ -106,44 +106,46 @@ impl Zipf {
     }
 
     fn draw(&self, random: u64) -> u64 {
-        let wanted = random as f64 / u64::MAX as f64 * self.sums.last().copied().unwrap_or(0.0);
-        self.sums.partition_point(|sum| *sum < wanted) as u64
+        let target = random as f64 / u64::MAX as f64 * self.sums.last().copied().unwrap_or(0.0);
+        self.sums.partition_point(|sum| *sum < target) as u64
     }
 }
 
 /// Returns each policy's misses in percent, for each access pattern. Each pattern runs for `duration`.
-pub(crate) fn compare(programs: &Programs, span: Duration) -> anyhow::Result<Vec<Measure>> {
-    let ours = Cache::used_bytes(programs, Kind::Ringmaster, ROOM)?;
-    let theirs = Cache::used_bytes(programs, Kind::Valkey, ROOM)?;
-    let count = u64::from(REQUESTS_A_SECOND) * span.as_secs();
-    Shape::ALL
+pub(crate) fn compare(programs: &Programs, duration: Duration) -> anyhow::Result<Vec<Measure>> {
+    let ringmaster_bytes = CacheClient::used_bytes(programs, Kind::Ringmaster, CAPACITY)?;
+    let valkey_bytes = CacheClient::used_bytes(programs, Kind::Valkey, CAPACITY)?;
+    let count = u64::from(REQUESTS_PER_SECOND) * duration.as_secs();
+    AccessPattern::ALL
         .into_iter()
-        .map(|shape| {
-            let keys = shape.keys(count);
-            let ask = |&(kind, policy): &(Kind, Eviction)| {
-                let max_bytes = if kind == Kind::Ringmaster { ours } else { theirs };
-                let server = programs
-                    .start(kind, Setting { memory: Some(Memory { max_bytes, policy: policy.name() }), threads: 1 })?;
-                let hits = Cache::of(&server, |_| VALUE_BYTES)?.ask(&keys, REQUESTS_A_SECOND)?;
+        .map(|pattern| {
+            let keys = pattern.keys(count);
+            let measure_policy = |&(kind, policy): &(Kind, Eviction)| {
+                let max_bytes = if kind == Kind::Ringmaster { ringmaster_bytes } else { valkey_bytes };
+                let server = programs.start(
+                    kind,
+                    ServerConfig { memory: Some(MemoryLimit { max_bytes, policy: policy.name() }), threads: 1 },
+                )?;
+                let hits = CacheClient::connect(&server, |_| VALUE_BYTES)?.replay(&keys, REQUESTS_PER_SECOND)?;
                 let misses = hits.iter().filter(|is_hit| !**is_hit).count();
-                Ok((column(kind, policy), vec![misses as f64 * 100.0 / keys.len() as f64]))
+                Ok((column_name(kind, policy), vec![misses as f64 * 100.0 / keys.len() as f64]))
             };
-            let rounds = at_once(&POLICIES, ask)?.into_iter().collect();
-            eprintln!("{}: done", shape.name());
-            Ok(Measure { rounds, ..Measure::new(shape.name()) })
+            let rounds = in_parallel(&POLICIES, measure_policy)?.into_iter().collect();
+            eprintln!("{}: done", pattern.name());
+            Ok(Measure { rounds, ..Measure::new(pattern.name()) })
         })
         .collect()
 }
 
 /// A cache-aside client: it reads keys, and sets those that are missing.
-pub(crate) struct Cache {
+pub(crate) struct CacheClient {
     stream: BufReader<TcpStream>,
     out: Vec<u8>,
-    sizes: Sizes,
+    sizes: ValueSize,
 }
 
-impl Cache {
-    pub(crate) fn of(server: &Server, sizes: Sizes) -> anyhow::Result<Self> {
+impl CacheClient {
+    pub(crate) fn connect(server: &Server, sizes: ValueSize) -> anyhow::Result<Self> {
         let stream = TcpStream::connect(("127.0.0.1", server.port))?;
         stream.set_nodelay(true)?;
         Ok(Self { stream: BufReader::new(stream), out: Vec::new(), sizes })
@@ -151,44 +153,44 @@ impl Cache {
 
     /// Starts a server, stores `items` items, and returns its `used_memory`.
     pub(crate) fn used_bytes(programs: &Programs, kind: Kind, items: u64) -> anyhow::Result<u64> {
-        let memory = Memory { max_bytes: AMPLE_BYTES, policy: "noeviction" };
-        let server = programs.start(kind, Setting { memory: Some(memory), threads: 1 })?;
-        Self::of(&server, |_| VALUE_BYTES)?.take_in(&Vec::from_iter(0..items))?;
-        let info = server.ask(b"INFO memory\r\n")?;
+        let memory = MemoryLimit { max_bytes: AMPLE_BYTES, policy: "noeviction" };
+        let server = programs.start(kind, ServerConfig { memory: Some(memory), threads: 1 })?;
+        Self::connect(&server, |_| VALUE_BYTES)?.set_all(&Vec::from_iter(0..items))?;
+        let info = server.query(b"INFO memory\r\n")?;
         let used = info.lines().find_map(|line| line.strip_prefix("used_memory:"));
         Ok(used.context("no used_memory")?.trim().parse()?)
     }
 
     /// GETs the keys at the given rate, and sets those that are missing. Returns whether each request was a hit.
-    pub(crate) fn ask(&mut self, keys: &[u64], requests_a_second: u32) -> anyhow::Result<Vec<bool>> {
+    pub(crate) fn replay(&mut self, keys: &[u64], requests_per_second: u32) -> anyhow::Result<Vec<bool>> {
         let (began, mut hits) = (Instant::now(), Vec::new());
         for (batch, number) in keys.chunks(BATCH).zip(0u32..) {
-            let due = Duration::from_secs(1) * number * BATCH as u32 / requests_a_second;
+            let due = Duration::from_secs(1) * number * BATCH as u32 / requests_per_second;
             std::thread::sleep(due.saturating_sub(began.elapsed()));
             for key in batch {
-                command(&mut self.out, &[b"GET", &named(b"key:", *key)]);
+                append_command(&mut self.out, &[b"GET", &numbered_key(b"key:", *key)]);
             }
             self.send()?;
             let mut missing = Vec::new();
             for key in batch {
                 // A repeated key in one batch counts as a hit: without batching, its first miss would have set it.
-                let is_hit = self.has_value(*key)? || missing.contains(key);
+                let is_hit = self.read_is_hit(*key)? || missing.contains(key);
                 missing.extend((!is_hit).then_some(*key));
                 hits.push(is_hit);
             }
-            self.take_in(&missing)?;
+            self.set_all(&missing)?;
         }
         Ok(hits)
     }
 
-    fn take_in(&mut self, keys: &[u64]) -> anyhow::Result<()> {
+    fn set_all(&mut self, keys: &[u64]) -> anyhow::Result<()> {
         for batch in keys.chunks(BATCH) {
             for key in batch {
-                command(&mut self.out, &[b"SET", &named(b"key:", *key), &vec![b'v'; (self.sizes)(*key)]]);
+                append_command(&mut self.out, &[b"SET", &numbered_key(b"key:", *key), &vec![b'v'; (self.sizes)(*key)]]);
             }
             self.send()?;
             for _ in batch {
-                let line = self.line()?;
+                let line = self.read_line()?;
                 anyhow::ensure!(line == "+OK", "unexpected reply: {line}");
             }
         }
@@ -202,8 +204,8 @@ impl Cache {
     }
 
     /// Reads the reply to a GET.
-    fn has_value(&mut self, key: u64) -> anyhow::Result<bool> {
-        let (line, bytes) = (self.line()?, (self.sizes)(key));
+    fn read_is_hit(&mut self, key: u64) -> anyhow::Result<bool> {
+        let (line, bytes) = (self.read_line()?, (self.sizes)(key));
         if line == "$-1" {
             return Ok(false);
         }
@@ -212,7 +214,7 @@ impl Cache {
         Ok(true)
     }
 
-    fn line(&mut self) -> anyhow::Result<String> {
+    fn read_line(&mut self) -> anyhow::Result<String> {
         let mut line = String::new();
         self.stream.read_line(&mut line)?;
         Ok(line.trim_end().to_owned())
@@ -226,12 +228,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shapes_ask_for_what_they_promise() {
-        let different = |shape: Shape| shape.keys(100_000).into_iter().collect::<BTreeSet<u64>>().len();
-        assert_eq!(different(Shape::Loop), 30_000);
-        let (zipf, once) = (different(Shape::Zipf), different(Shape::OneHitWonders));
+    fn access_patterns_have_the_documented_distributions() {
+        let distinct = |pattern: AccessPattern| pattern.keys(100_000).into_iter().collect::<BTreeSet<u64>>().len();
+        assert_eq!(distinct(AccessPattern::Loop), 30_000);
+        let (zipf, once) = (distinct(AccessPattern::Zipf), distinct(AccessPattern::OneHitWonders));
         assert!(once > 40_000 && zipf < 30_000, "{once} and {zipf} different keys");
-        let first = Shape::Zipf.keys(100_000).into_iter().filter(|key| *key == 0).count();
+        let first = AccessPattern::Zipf.keys(100_000).into_iter().filter(|key| *key == 0).count();
         assert!((6_000..10_000).contains(&first), "the most popular key came {first} times");
     }
 }

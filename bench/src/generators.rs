@@ -9,9 +9,9 @@ use redis::Commands as _;
 use crate::accounts::cpu_ns;
 use crate::cpu::{ROUNDS, goal};
 use crate::load::{Load, Request, key_of, scrambled, value_of};
-use crate::pieces::{ALONE_IN_RESP, Bench, CONNECTIONS, at_once, fill, per, seed, turns};
+use crate::pieces::{Bench, CONNECTIONS, STANDALONE_RESP, fill, in_parallel, interleave, per, seed};
 use crate::results::Measure;
-use crate::servers::{Server, Setting};
+use crate::servers::{Server, ServerConfig};
 
 /// Approximate requests per second at pipeline depths 1 and 16. They are needed because `valkey-benchmark` takes a
 /// number of requests, not a duration.
@@ -23,28 +23,30 @@ pub(crate) fn valkey_benchmark(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>
     let others = [Request::Incr, Request::Hset, Request::Lpush, Request::Zadd].map(|request| (request, 16));
     let (mut measures, mut servers, mut filled) = (Vec::new(), Vec::new(), None);
     for (request, depth) in [strings, others].concat() {
-        let mut measure = Measure::of_cost(format!("{}, P={depth}", request.name()), goal(request, depth));
-        if !bench.measures(&measure.name) {
+        let mut measure = Measure::new_cost(format!("{}, P={depth}", request.name()), goal(request, depth));
+        if !bench.is_selected(&measure.name) {
             continue;
         }
-        let filling = request.load().fill();
-        if filled.replace(filling) != Some(filling) {
+        let fill_load = request.load().fill_load();
+        if filled.replace(fill_load) != Some(fill_load) {
             servers.clear();
-            servers.extend(bench.start(&ALONE_IN_RESP, Setting::PLAIN)?);
-            at_once(&servers, |server| run_tool(bench, server, filling, filling.keys, &["-P", "64", "--sequential"]))?;
+            servers.extend(bench.start(&STANDALONE_RESP, ServerConfig::DEFAULT)?);
+            in_parallel(&servers, |server| {
+                run_valkey_benchmark(bench, server, fill_load, fill_load.keys, &["-P", "64", "--sequential"])
+            })?;
         }
         let [single, pipelined] = RATES;
-        let count = ((if depth == 1 { single } else { pipelined }) as f64 * bench.span.as_secs_f64()) as u64;
-        for (round, server) in turns(&servers, bench.rounds(ROUNDS)) {
+        let count = ((if depth == 1 { single } else { pipelined }) as f64 * bench.duration.as_secs_f64()) as u64;
+        for (round, server) in interleave(&servers, bench.rounds(ROUNDS)) {
             let before = cpu_ns(server.pid)?;
-            run_tool(
+            run_valkey_benchmark(
                 bench,
                 server,
                 request.load(),
                 count,
                 &["-P", &depth.to_string(), "--seed", &(round + 1).to_string()],
             )?;
-            measure.note(server.kind.name(), per(cpu_ns(server.pid)? - before, count) / 1e3);
+            measure.record(server.kind.name(), per(cpu_ns(server.pid)? - before, count) / 1e3);
         }
         measures.push(measure);
     }
@@ -52,45 +54,51 @@ pub(crate) fn valkey_benchmark(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>
 }
 
 /// Runs `valkey-benchmark` once. It fails if any reply is an error.
-fn run_tool(bench: &Bench<'_>, server: &Server, load: Load, count: u64, options: &[&str]) -> anyhow::Result<()> {
+fn run_valkey_benchmark(
+    bench: &Bench<'_>,
+    server: &Server,
+    load: Load,
+    count: u64,
+    options: &[&str],
+) -> anyhow::Result<()> {
     let mut command = Command::new(&bench.programs.valkey_benchmark);
     command.args(["-h", "127.0.0.1", "-p", &server.port.to_string(), "-q", "-c", &CONNECTIONS.to_string()]);
     command.args(["-t", &load.request.name(), "-r", &load.keys.to_string(), "-d", &load.value_bytes.to_string()]);
     let output = command.args(["-n", &count.to_string()]).args(options).output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    anyhow::ensure!(output.status.success(), "valkey-benchmark failed at {}: {said}", server.kind.name());
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    anyhow::ensure!(output.status.success(), "valkey-benchmark failed at {}: {stderr}", server.kind.name());
     Ok(())
 }
 
 /// Simulates an application with one thread per connection. Each thread waits for a reply before its next request.
 pub(crate) fn library(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let load = Load { is_zipf: true, ..Request::Mix(9).load() };
-    let servers = bench.start(&ALONE_IN_RESP, Setting::PLAIN)?;
+    let servers = bench.start(&STANDALONE_RESP, ServerConfig::DEFAULT)?;
     fill(&servers, load)?;
     let mut measure =
-        Measure::of_cost(format!("{}, Zipf, {CONNECTIONS} threads of redis-rs", load.request.name()), None);
-    for (round, server) in turns(&servers, bench.rounds(ROUNDS)) {
+        Measure::new_cost(format!("{}, Zipf, {CONNECTIONS} threads of redis-rs", load.request.name()), None);
+    for (round, server) in interleave(&servers, bench.rounds(ROUNDS)) {
         let client = redis::Client::open(("127.0.0.1", server.port))?;
         let firsts: Vec<u64> = (0..CONNECTIONS as u64).map(|thread| scrambled(seed(round) + thread) >> 8).collect();
         let before = cpu_ns(server.pid)?;
-        let counts = at_once(&firsts, |first| use_library(&client, load, *first, bench.span))?;
-        measure.note(server.kind.name(), per(cpu_ns(server.pid)? - before, counts.iter().sum()) / 1e3);
+        let counts = in_parallel(&firsts, |first| run_library_client(&client, load, *first, bench.duration))?;
+        measure.record(server.kind.name(), per(cpu_ns(server.pid)? - before, counts.iter().sum()) / 1e3);
     }
     Ok(vec![measure])
 }
 
 /// Sends the requests numbered from `first` for `duration`. Returns how many it sent.
-fn use_library(client: &redis::Client, load: Load, first: u64, span: Duration) -> anyhow::Result<u64> {
+fn run_library_client(client: &redis::Client, load: Load, first: u64, duration: Duration) -> anyhow::Result<u64> {
     let (mut connection, began, mut count) = (client.get_connection()?, Instant::now(), 0);
-    while began.elapsed() < span {
+    while began.elapsed() < duration {
         let (request, number) = load.draw(first + count);
         let (key, (head, letters)) = (key_of(number), value_of(number, load.value_bytes));
         let value = [&head[..], letters].concat();
         if request == Request::Set {
             let () = connection.set(&key[..], value)?;
         } else {
-            let found: Vec<u8> = connection.get(&key[..])?;
-            anyhow::ensure!(found == value, "unexpected value: {}", found.escape_ascii());
+            let actual: Vec<u8> = connection.get(&key[..])?;
+            anyhow::ensure!(actual == value, "unexpected value: {}", actual.escape_ascii());
         }
         count += 1;
     }

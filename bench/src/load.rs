@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 
 /// The wire protocol that a client uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Dialect {
+pub(crate) enum Protocol {
     Resp,
     /// memcached's text protocol.
     Memcached,
@@ -25,9 +25,9 @@ const ELEMENTS: u64 = 4;
 const ZIPF_EXPONENT: f64 = 0.99;
 const VALUE_BYTES_MAX: usize = 16 << 10;
 /// A value is its key followed by a slice of `LETTERS`. The slice starts at one of this many offsets.
-const LETTER_PLACES: usize = 251;
+const LETTER_OFFSETS: usize = 251;
 static LETTERS: LazyLock<Vec<u8>> = LazyLock::new(|| {
-    (0..(VALUE_BYTES_MAX + LETTER_PLACES) as u64).map(|at| b'a' + (scrambled(at) % 26) as u8).collect()
+    (0..(VALUE_BYTES_MAX + LETTER_OFFSETS) as u64).map(|at| b'a' + (scrambled(at) % 26) as u8).collect()
 });
 
 /// A Lua rate limiter. It counts calls in a window of ARGV[1] ms, and returns whether there were at most ARGV[2]. It
@@ -62,7 +62,7 @@ pub(crate) enum Request {
     Lpush,
     Zadd,
     /// A rate limiter, as a script.
-    Limit,
+    RateLimit,
     SetWithExpiry,
     /// SET of keys that no other request uses. They expire over the second that starts at `from_ms`, in Unix time.
     SetExpiring {
@@ -79,7 +79,7 @@ pub(crate) enum Request {
 
 /// The expected reply to a request.
 #[derive(Debug)]
-pub(crate) enum Expect {
+pub(crate) enum ExpectedReply {
     /// These bytes.
     Exactly(&'static [u8]),
     /// The value for this key number, with this length in bytes.
@@ -106,7 +106,7 @@ impl Request {
             Self::Hset => "HSET",
             Self::Lpush => "LPUSH",
             Self::Zadd => "ZADD",
-            Self::Limit => "EVALSHA of a rate limiter",
+            Self::RateLimit => "EVALSHA of a rate limiter",
             Self::SetWithExpiry => "SET with an expiry",
             Self::SetExpiring { .. } => "SET that expires within a second",
             Self::FillHash => "HSET of five fields",
@@ -118,14 +118,14 @@ impl Request {
         name.to_owned()
     }
 
-    pub(crate) fn is_known_to(self, dialect: Dialect) -> bool {
-        dialect == Dialect::Resp || matches!(self, Self::Set | Self::Get | Self::Mix(_) | Self::SetWithExpiry)
+    pub(crate) fn is_supported_by(self, protocol: Protocol) -> bool {
+        protocol == Protocol::Resp || matches!(self, Self::Set | Self::Get | Self::Mix(_) | Self::SetWithExpiry)
     }
 }
 
 impl Load {
     /// The load that creates all keys of this one, when it is run once for each number below `keys`.
-    pub(crate) fn fill(self) -> Self {
+    pub(crate) fn fill_load(self) -> Self {
         let is_on_strings = matches!(self.request, Request::Get | Request::Mix(_) | Request::Del);
         Self { request: if is_on_strings { Request::Set } else { self.request }, is_zipf: false, ..self }
     }
@@ -142,94 +142,105 @@ impl Load {
     }
 
     /// Encodes the request with this number into `out`, and returns the expected reply.
-    pub(crate) fn request(self, dialect: Dialect, number: u64, out: &mut Vec<u8>) -> Expect {
-        match dialect {
-            Dialect::Resp => self.resp(number, out),
-            Dialect::Memcached => self.memcached(number, out),
-            Dialect::Http { credentials } => self.http(credentials, number, out),
+    pub(crate) fn encode(self, protocol: Protocol, number: u64, out: &mut Vec<u8>) -> ExpectedReply {
+        match protocol {
+            Protocol::Resp => self.encode_resp(number, out),
+            Protocol::Memcached => self.encode_memcached(number, out),
+            Protocol::Http { credentials } => self.encode_http(credentials, number, out),
         }
     }
 
-    fn resp(self, number: u64, out: &mut Vec<u8>) -> Expect {
+    fn encode_resp(self, number: u64, out: &mut Vec<u8>) -> ExpectedReply {
         let (request, key) = self.draw(number);
         let (name, element) = (&key_of(key), number / self.keys % ELEMENTS);
-        let (args, expect): (&[&[u8]], Expect) = match request {
-            Request::Set => return self.set(key, &[], out),
-            Request::SetWithExpiry => return self.set(key, &[b"EX", b"86400"], out),
+        let (args, expect): (&[&[u8]], ExpectedReply) = match request {
+            Request::Set => return self.encode_set(key, &[], out),
+            Request::SetWithExpiry => return self.encode_set(key, &[b"EX", b"86400"], out),
             Request::SetExpiring { from_ms } => {
-                return self.set(self.keys + key, &[b"PXAT", &decimal(from_ms + scrambled(number) % 1_000)], out);
+                return self.encode_set(
+                    self.keys + key,
+                    &[b"PXAT", &decimal(from_ms + scrambled(number) % 1_000)],
+                    out,
+                );
             }
-            Request::Get | Request::Mix(_) => (&[b"GET", name], Expect::Value(key, self.value_bytes)),
-            Request::Del => (&[b"DEL", name], Expect::Exactly(b":1\r\n")),
-            Request::Incr => (&[b"INCR", name], Expect::Integer),
-            Request::Hset => {
-                (&[b"HSET", name, &short(element), &short(scrambled(number) % 100_000_000)], Expect::Integer)
-            }
-            Request::Lpush => (&[b"LPUSH", name, &short(key)], Expect::Integer),
-            Request::Zadd => {
-                (&[b"ZADD", name, &decimal(scrambled(number) % 1_000_000), &short(element)], Expect::Integer)
-            }
-            Request::Limit => (&[b"EVALSHA", LIMITER_SHA.as_bytes(), b"1", name, b"600000", b"100"], Expect::Integer),
-            Request::FillHash => {
-                let [a, b, c, d, e] = &[0, 1, 2, 3, 4].map(|field| short(key * 5 + field));
-                command(out, &[b"HSET", name, b"field1", a, b"field2", b, b"field3", c, b"field4", d, b"field5", e]);
-                return Expect::Exactly(b":5\r\n");
-            }
-            Request::ExpireHash => (&[b"EXPIRE", name, b"86400"], Expect::Exactly(b":1\r\n")),
-            Request::FillSortedSet => (
-                &[b"ZADD", b"board", &decimal(scrambled(key) % 1_000_000_000), &short(key)],
-                Expect::Exactly(b":1\r\n"),
+            Request::Get | Request::Mix(_) => (&[b"GET", name], ExpectedReply::Value(key, self.value_bytes)),
+            Request::Del => (&[b"DEL", name], ExpectedReply::Exactly(b":1\r\n")),
+            Request::Incr => (&[b"INCR", name], ExpectedReply::Integer),
+            Request::Hset => (
+                &[b"HSET", name, &element_of(element), &element_of(scrambled(number) % 100_000_000)],
+                ExpectedReply::Integer,
             ),
-            Request::FillSet => (&[b"SADD", b"set", &short(key)], Expect::Exactly(b":1\r\n")),
-            Request::FillList => (&[b"RPUSH", b"list", &short(key)], Expect::Integer),
+            Request::Lpush => (&[b"LPUSH", name, &element_of(key)], ExpectedReply::Integer),
+            Request::Zadd => (
+                &[b"ZADD", name, &decimal(scrambled(number) % 1_000_000), &element_of(element)],
+                ExpectedReply::Integer,
+            ),
+            Request::RateLimit => {
+                (&[b"EVALSHA", LIMITER_SHA.as_bytes(), b"1", name, b"600000", b"100"], ExpectedReply::Integer)
+            }
+            Request::FillHash => {
+                let [a, b, c, d, e] = &[0, 1, 2, 3, 4].map(|field| element_of(key * 5 + field));
+                append_command(
+                    out,
+                    &[b"HSET", name, b"field1", a, b"field2", b, b"field3", c, b"field4", d, b"field5", e],
+                );
+                return ExpectedReply::Exactly(b":5\r\n");
+            }
+            Request::ExpireHash => (&[b"EXPIRE", name, b"86400"], ExpectedReply::Exactly(b":1\r\n")),
+            Request::FillSortedSet => (
+                &[b"ZADD", b"board", &decimal(scrambled(key) % 1_000_000_000), &element_of(key)],
+                ExpectedReply::Exactly(b":1\r\n"),
+            ),
+            Request::FillSet => (&[b"SADD", b"set", &element_of(key)], ExpectedReply::Exactly(b":1\r\n")),
+            Request::FillList => (&[b"RPUSH", b"list", &element_of(key)], ExpectedReply::Integer),
         };
-        command(out, args);
+        append_command(out, args);
         expect
     }
 
-    fn set(self, key: u64, options: &[&[u8]], out: &mut Vec<u8>) -> Expect {
+    fn encode_set(self, key: u64, options: &[&[u8]], out: &mut Vec<u8>) -> ExpectedReply {
         let (name, letters) = value_of(key, self.value_bytes);
         append(out, &[b"*", &decimal(3 + options.len() as u64), b"\r\n$3\r\nSET\r\n$16\r\n", &name, b"\r\n$"]);
         append(out, &[&decimal(self.value_bytes as u64), b"\r\n", &name, letters, b"\r\n"]);
-        options.iter().for_each(|option| argument(out, option));
-        Expect::Exactly(b"+OK\r\n")
+        options.iter().for_each(|option| append_bulk(out, option));
+        ExpectedReply::Exactly(b"+OK\r\n")
     }
 
     /// Sends every request other than GET as a PUT.
-    fn http(self, credentials: &str, number: u64, out: &mut Vec<u8>) -> Expect {
+    fn encode_http(self, credentials: &str, number: u64, out: &mut Vec<u8>) -> ExpectedReply {
         let (request, key) = self.draw(number);
         let (name, letters) = value_of(key, self.value_bytes);
         let method = if request == Request::Get { b"GET /keys/" } else { b"PUT /keys/" };
         append(out, &[method, &name, b" HTTP/1.1\r\nHost: bench\r\nAuthorization: Basic ", credentials.as_bytes()]);
         if request == Request::Get {
             append(out, &[b"\r\n\r\n"]);
-            return Expect::Value(key, self.value_bytes);
+            return ExpectedReply::Value(key, self.value_bytes);
         }
         append(out, &[b"\r\nContent-Length: ", &decimal(self.value_bytes as u64), b"\r\n\r\n", &name, letters]);
-        Expect::NoContent
+        ExpectedReply::NoContent
     }
 
     /// Sends every request other than GET as a `set`.
-    fn memcached(self, number: u64, out: &mut Vec<u8>) -> Expect {
+    fn encode_memcached(self, number: u64, out: &mut Vec<u8>) -> ExpectedReply {
         let (request, key) = self.draw(number);
         let (name, letters) = value_of(key, self.value_bytes);
         if request == Request::Get {
             append(out, &[b"get ", &name, b"\r\n"]);
-            return Expect::Value(key, self.value_bytes);
+            return ExpectedReply::Value(key, self.value_bytes);
         }
-        let flags_and_life: &[u8] = if request == Request::SetWithExpiry { b" 0 86400 " } else { b" 0 0 " };
+        let flags_and_ttl: &[u8] = if request == Request::SetWithExpiry { b" 0 86400 " } else { b" 0 0 " };
         let length = decimal(self.value_bytes as u64);
-        append(out, &[b"set ", &name, flags_and_life, &length, b"\r\n", &name, letters, b"\r\n"]);
-        Expect::Exactly(b"STORED\r\n")
+        append(out, &[b"set ", &name, flags_and_ttl, &length, b"\r\n", &name, letters, b"\r\n"]);
+        ExpectedReply::Exactly(b"STORED\r\n")
     }
 }
 
-impl Expect {
+impl ExpectedReply {
     /// Returns the length of the reply at the start of `input`, or `None` if it is incomplete. An unexpected reply is
     /// an error that quotes it.
-    pub(crate) fn check(&self, dialect: Dialect, input: &[u8]) -> anyhow::Result<Option<usize>> {
+    pub(crate) fn check(&self, protocol: Protocol, input: &[u8]) -> anyhow::Result<Option<usize>> {
         match *self {
-            Self::Exactly(bytes) => begins_with(input, &[bytes]),
+            Self::Exactly(bytes) => match_prefix(input, &[bytes]),
             Self::NoContent => http_response(input, b"204", &[]),
             Self::Integer => match input.iter().position(|&byte| byte == b'\n') {
                 None => Ok(None),
@@ -240,10 +251,10 @@ impl Expect {
             },
             Self::Value(key, bytes) => {
                 let ((name, letters), length) = (value_of(key, bytes), decimal(bytes as u64));
-                match dialect {
-                    Dialect::Resp => begins_with(input, &[b"$", &length, b"\r\n", &name, letters, b"\r\n"]),
-                    Dialect::Http { .. } => http_response(input, b"200", &[&name, letters]),
-                    Dialect::Memcached => begins_with(
+                match protocol {
+                    Protocol::Resp => match_prefix(input, &[b"$", &length, b"\r\n", &name, letters, b"\r\n"]),
+                    Protocol::Http { .. } => http_response(input, b"200", &[&name, letters]),
+                    Protocol::Memcached => match_prefix(
                         input,
                         &[b"VALUE ", &name, b" 0 ", &length, b"\r\n", &name, letters, b"\r\nEND\r\n"],
                     ),
@@ -256,11 +267,11 @@ impl Expect {
 /// Checks that `input` starts with the concatenated parts of `reply`. Returns their length, or `None` if more input is
 /// needed.
 #[inline(always)]
-fn begins_with(input: &[u8], reply: &[&[u8]]) -> anyhow::Result<Option<usize>> {
+fn match_prefix(input: &[u8], reply: &[&[u8]]) -> anyhow::Result<Option<usize>> {
     let mut rest = input;
     for part in reply {
         match rest.strip_prefix(*part) {
-            Some(behind) => rest = behind,
+            Some(tail) => rest = tail,
             None if part.starts_with(rest) => return Ok(None),
             None => return Err(unexpected(input)),
         }
@@ -271,9 +282,9 @@ fn begins_with(input: &[u8], reply: &[&[u8]]) -> anyhow::Result<Option<usize>> {
 /// Checks that `input` starts with a response with this status and body. Returns its length, or `None` if more input is
 /// needed.
 fn http_response(input: &[u8], status: &[u8], body: &[&[u8]]) -> anyhow::Result<Option<usize>> {
-    begins_with(input, &[b"HTTP/1.1 ", status])?;
+    match_prefix(input, &[b"HTTP/1.1 ", status])?;
     let Some(head) = input.windows(4).position(|end| end == b"\r\n\r\n").map(|at| at + 4) else { return Ok(None) };
-    Ok(begins_with(input.get(head..).unwrap_or_default(), body)?.map(|body| head + body))
+    Ok(match_prefix(input.get(head..).unwrap_or_default(), body)?.map(|body| head + body))
 }
 
 fn unexpected(input: &[u8]) -> anyhow::Error {
@@ -281,12 +292,12 @@ fn unexpected(input: &[u8]) -> anyhow::Error {
 }
 
 /// Appends a command in RESP.
-pub(crate) fn command(out: &mut Vec<u8>, args: &[&[u8]]) {
+pub(crate) fn append_command(out: &mut Vec<u8>, args: &[&[u8]]) {
     append(out, &[b"*", &decimal(args.len() as u64), b"\r\n"]);
-    args.iter().for_each(|arg| argument(out, arg));
+    args.iter().for_each(|arg| append_bulk(out, arg));
 }
 
-fn argument(out: &mut Vec<u8>, bytes: &[u8]) {
+fn append_bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     append(out, &[b"$", &decimal(bytes.len() as u64), b"\r\n", bytes, b"\r\n"]);
 }
 
@@ -318,7 +329,7 @@ pub(crate) fn key_of(number: u64) -> [u8; 16] {
 }
 
 /// The 16-byte element of a collection for a number.
-fn short(number: u64) -> [u8; 16] {
+fn element_of(number: u64) -> [u8; 16] {
     let mut text = *b"element-00000000";
     write_digits(&mut text, number);
     text
@@ -326,11 +337,11 @@ fn short(number: u64) -> [u8; 16] {
 
 /// The value for a key number, `bytes` long, in two parts. The first part is the key, which makes the value unique.
 pub(crate) fn value_of(number: u64, bytes: usize) -> ([u8; 16], &'static [u8]) {
-    let (key, from) = (key_of(number), number as usize % LETTER_PLACES);
+    let (key, from) = (key_of(number), number as usize % LETTER_OFFSETS);
     (key, LETTERS.get(from..from + bytes.saturating_sub(key.len())).unwrap_or_default())
 }
 
-pub(crate) fn named(prefix: &[u8], number: u64) -> Vec<u8> {
+pub(crate) fn numbered_key(prefix: &[u8], number: u64) -> Vec<u8> {
     [prefix, &decimal(number)].concat()
 }
 
@@ -357,11 +368,11 @@ pub(crate) fn decimal(number: u64) -> Decimal {
 /// Writes the number's digits at the end of `text`. Returns how many it wrote, which is none for 0.
 fn write_digits(text: &mut [u8], mut number: u64) -> usize {
     let mut count = 0;
-    for place in text.iter_mut().rev() {
+    for digit in text.iter_mut().rev() {
         if number == 0 {
             break;
         }
-        *place = b'0' + (number % 10) as u8;
+        *digit = b'0' + (number % 10) as u8;
         (number, count) = (number / 10, count + 1);
     }
     count
@@ -381,31 +392,31 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_is_checked_to_the_byte_and_waited_for() {
+    fn a_reply_is_checked_byte_for_byte_and_may_be_incomplete() {
         let (key, letters) = value_of(7, 64);
         let reply = [&b"$64\r\n"[..], &key, letters, b"\r\n+OK\r\n"].concat();
-        let check = |expect: Expect, input: &[u8]| expect.check(Dialect::Resp, input).ok();
-        assert_eq!(check(Expect::Value(7, 64), &reply), Some(Some(71)));
-        assert_eq!(check(Expect::Value(7, 64), &reply[..40]), Some(None));
-        assert_eq!(check(Expect::Value(8, 64), &reply), None);
-        assert_eq!(check(Expect::Integer, b":12\r\n"), Some(Some(5)));
-        assert_eq!(check(Expect::Integer, b"-ERR no\r\n"), None);
-        assert_eq!(check(Expect::Exactly(b"+OK\r\n"), b"-E"), None);
+        let check = |expect: ExpectedReply, input: &[u8]| expect.check(Protocol::Resp, input).ok();
+        assert_eq!(check(ExpectedReply::Value(7, 64), &reply), Some(Some(71)));
+        assert_eq!(check(ExpectedReply::Value(7, 64), &reply[..40]), Some(None));
+        assert_eq!(check(ExpectedReply::Value(8, 64), &reply), None);
+        assert_eq!(check(ExpectedReply::Integer, b":12\r\n"), Some(Some(5)));
+        assert_eq!(check(ExpectedReply::Integer, b"-ERR no\r\n"), None);
+        assert_eq!(check(ExpectedReply::Exactly(b"+OK\r\n"), b"-E"), None);
     }
 
     #[test]
-    fn requests_have_the_sizes_that_their_names_promise() {
-        assert_eq!((key_of(9_999_999).len(), short(5).len()), (16, 16));
+    fn keys_and_values_have_the_documented_sizes() {
+        assert_eq!((key_of(9_999_999).len(), element_of(5).len()), (16, 16));
         for bytes in [64, 1_024, VALUE_BYTES_MAX] {
-            assert_eq!(16 + value_of(LETTER_PLACES as u64 - 1, bytes).1.len(), bytes);
+            assert_eq!(16 + value_of(LETTER_OFFSETS as u64 - 1, bytes).1.len(), bytes);
         }
         let mut out = Vec::new();
-        Request::Get.load().request(Dialect::Resp, 12, &mut out);
+        Request::Get.load().encode(Protocol::Resp, 12, &mut out);
         assert_eq!(out, b"*2\r\n$3\r\nGET\r\n$16\r\nkey:000000000012\r\n");
     }
 
     #[test]
-    fn a_mix_has_its_share_of_writes_and_popular_keys_theirs_of_requests() {
+    fn a_zipf_mix_has_the_expected_write_ratio_and_key_popularity() {
         let load = Load { is_zipf: true, ..Request::Mix(9).load() };
         let drawn: Vec<(Request, u64)> = (0..100_000).map(|number| load.draw(number)).collect();
         let writes = drawn.iter().filter(|(request, _)| *request == Request::Set).count();

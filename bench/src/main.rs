@@ -38,18 +38,18 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use clap::builder::PossibleValuesParser;
 
-use pieces::{Bench, PIECES};
+use pieces::{BENCHMARKS, Bench};
 use results::Results;
 use servers::{Kind, Programs};
 
 /// The default duration of one measurement.
-const SPAN_MS: u64 = 500;
+const DURATION_MS: u64 = 500;
 
 /// Measures Ringmaster beside its peers. A run with --quick, --only, --row or --before changes no page, unless it has --record.
 #[derive(Debug, Parser)]
 struct Options {
     /// Which pieces to run; without a name those of docs/benchmarks/performance.md. `report` runs none, and writes the tables anew.
-    #[arg(value_parser = PossibleValuesParser::new(PIECES.iter().map(|piece| piece.name).chain(["report"])))]
+    #[arg(value_parser = PossibleValuesParser::new(BENCHMARKS.iter().map(|piece| piece.name).chain(["report"])))]
     pieces: Vec<String>,
     /// Two rounds.
     #[arg(long)]
@@ -57,7 +57,7 @@ struct Options {
     #[arg(long)]
     rounds: Option<usize>,
     /// How long one measurement takes.
-    #[arg(long, default_value_t = SPAN_MS)]
+    #[arg(long, default_value_t = DURATION_MS)]
     span_ms: u64,
     /// Only servers of these names.
     #[arg(long)]
@@ -126,19 +126,22 @@ fn main() -> anyhow::Result<()> {
         .collect();
     let mut versions = kinds.iter().map(|kind| programs.version(*kind)).collect::<anyhow::Result<Vec<_>>>()?;
     versions.dedup();
-    let (rounds, span) = (options.rounds.or(options.quick.then_some(2)), Duration::from_millis(options.span_ms));
+    let (rounds, duration) = (options.rounds.or(options.quick.then_some(2)), Duration::from_millis(options.span_ms));
     let (keys, traces) = (options.keys, options.traces.as_deref());
-    let bench = Bench { programs: &programs, kinds: &kinds, rows: &options.row, rounds, span, keys, traces };
+    let bench = Bench { programs: &programs, kinds: &kinds, rows: &options.row, rounds, duration, keys, traces };
     let is_complete = !options.quick && options.only.is_empty() && options.row.is_empty() && programs.before.is_none();
     let is_recorded = is_complete || options.record;
-    let is_named = |name: &str| options.pieces.iter().any(|named| named == name);
-    for piece in PIECES.iter().filter(|piece| is_named(piece.name) || options.pieces.is_empty() && piece.is_usual) {
+    let is_selected = |name: &str| options.pieces.iter().any(|selected| selected == name);
+    for benchmark in BENCHMARKS
+        .iter()
+        .filter(|benchmark| is_selected(benchmark.name) || options.pieces.is_empty() && benchmark.is_default)
+    {
         let began = Instant::now();
-        let measures = (piece.run)(&bench)?;
+        let measures = (benchmark.run)(&bench)?;
         let results = Results { machine: machine(), date: today(), versions: versions.clone(), measures };
-        println!("== {}, in {} s\n{}", piece.name, began.elapsed().as_secs(), report::summary(&results));
+        println!("== {}, in {} s\n{}", benchmark.name, began.elapsed().as_secs(), report::summary(&results));
         if is_recorded {
-            results.write(&programs.folder, piece.name)?;
+            results.write(&programs.folder, benchmark.name)?;
         }
     }
     if is_recorded {

@@ -4,12 +4,12 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use crate::accounts::{cpu_percent, rss_bytes};
-use crate::client::Until;
+use crate::client::StopAfter;
 use crate::cpu::{REPLICA, ROUNDS};
 use crate::load::Request;
-use crate::pieces::{ALONE, Bench, at_once, per};
+use crate::pieces::{Bench, STANDALONE, in_parallel, per};
 use crate::results::Measure;
-use crate::servers::{Kind, Server, Setting};
+use crate::servers::{Kind, Server, ServerConfig};
 
 /// This many items are written and flushed before the measurement, so that code and buffers are already resident.
 const WARM_UP_ITEMS: u64 = 1_000;
@@ -24,20 +24,20 @@ const ITEMS: [(&str, &[Request], Option<f64>); 7] = [
     ("element of a list, 16 bytes", &[Request::FillList], None),
 ];
 /// How long after their start servers count as idle.
-const SETTLES: Duration = Duration::from_secs(3);
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 /// The growth of resident memory per item, in bytes and including all overhead, on freshly started servers.
-pub(crate) fn of_items(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
+pub(crate) fn per_item(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let mut measures = Vec::new();
-    for (name, requests, goal) in ITEMS.into_iter().filter(|(name, ..)| bench.measures(name)) {
-        let knows_them = |kind: &Kind| requests.iter().all(|request| request.is_known_to(kind.dialect()));
-        let kinds: Vec<Kind> = ALONE.into_iter().filter(knows_them).collect();
-        let mut measure = Measure::of_cost(name, goal);
+    for (name, requests, goal) in ITEMS.into_iter().filter(|(name, ..)| bench.is_selected(name)) {
+        let is_supported = |kind: &Kind| requests.iter().all(|request| request.is_supported_by(kind.protocol()));
+        let kinds: Vec<Kind> = STANDALONE.into_iter().filter(is_supported).collect();
+        let mut measure = Measure::new_cost(name, goal);
         // Rounds differ by only a memory page or two, so one is enough for a row without a goal.
         for _ in 0..bench.rounds(if goal.is_some() { ROUNDS } else { 1 }) {
-            let servers = bench.start(&kinds, Setting::PLAIN)?;
-            for (server, bytes) in servers.iter().zip(at_once(&servers, |server| growth(server, requests))?) {
-                measure.note(server.kind.name(), bytes);
+            let servers = bench.start(&kinds, ServerConfig::DEFAULT)?;
+            for (server, bytes) in servers.iter().zip(in_parallel(&servers, |server| growth(server, requests))?) {
+                measure.record(server.kind.name(), bytes);
             }
         }
         measures.push(measure);
@@ -47,16 +47,18 @@ pub(crate) fn of_items(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
 
 fn growth(server: &Server, requests: &[Request]) -> anyhow::Result<f64> {
     let (mut client, items) = (server.client(4, 1)?, Request::Set.load().keys);
-    let mut make = |count| {
-        requests.iter().try_for_each(|request| client.closed(request.load(), 64, Until::Count(count)).map(drop))
+    let mut create = |count| {
+        requests
+            .iter()
+            .try_for_each(|request| client.closed_loop(request.load(), 64, StopAfter::Count(count)).map(drop))
     };
     // Remove the keys that the readiness check wrote.
     server.flush()?;
-    make(WARM_UP_ITEMS)?;
+    create(WARM_UP_ITEMS)?;
     server.flush()?;
     sleep(Duration::from_millis(300));
     let before = rss_bytes(server.pid)?;
-    make(items)?;
+    create(items)?;
     // Let incremental table resizes finish.
     sleep(Duration::from_millis(500));
     Ok(per(rss_bytes(server.pid)?.saturating_sub(before), items))
@@ -64,16 +66,16 @@ fn growth(server: &Server, requests: &[Request]) -> anyhow::Result<f64> {
 
 /// Measures servers that have no clients and one key.
 pub(crate) fn when_idle(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
-    let servers = bench.start(&[&ALONE[..], &[Kind::RingmasterInSync]].concat(), Setting::PLAIN)?;
-    let replicas = servers.iter().filter_map(|server| Some((REPLICA, server.copy?)));
+    let servers = bench.start(&[&STANDALONE[..], &[Kind::RingmasterInSync]].concat(), ServerConfig::DEFAULT)?;
+    let replicas = servers.iter().filter_map(|server| Some((REPLICA, server.replica_pid?)));
     let (names, pids): (Vec<_>, Vec<_>) =
         servers.iter().map(|server| (server.kind.name(), server.pid)).chain(replicas).unzip();
-    let [mut resident, mut busy] = ["resident memory, MiB", "CPU, % of one"].map(|name| Measure::of_cost(name, None));
-    sleep(SETTLES);
+    let [mut resident, mut busy] = ["resident memory, MiB", "CPU, % of one"].map(|name| Measure::new_cost(name, None));
+    sleep(SETTLE_TIME);
     for _ in 0..bench.rounds(ROUNDS) {
-        for ((name, pid), percent) in names.iter().zip(&pids).zip(cpu_percent(&pids, bench.span * 4)?) {
-            busy.note(name, percent);
-            resident.note(name, per(rss_bytes(*pid)?, 1 << 20));
+        for ((name, pid), percent) in names.iter().zip(&pids).zip(cpu_percent(&pids, bench.duration * 4)?) {
+            busy.record(name, percent);
+            resident.record(name, per(rss_bytes(*pid)?, 1 << 20));
         }
     }
     Ok(vec![resident, busy])

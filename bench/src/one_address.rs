@@ -10,9 +10,9 @@ use std::time::Instant;
 use anyhow::Context as _;
 
 use self::deployment::{Deployment, PASSWORD, Topology};
-use crate::client::{Client, Until};
-use crate::load::{Dialect, Load, Request};
-use crate::pieces::{Bench, CONNECTIONS, per, seed, turns};
+use crate::client::{Client, StopAfter};
+use crate::load::{Load, Protocol, Request};
+use crate::pieces::{Bench, CONNECTIONS, interleave, per, seed};
 use crate::results::Measure;
 
 const ROUNDS: usize = 5;
@@ -73,12 +73,12 @@ const COLUMNS: [Column; 5] = [
 
 pub(crate) fn run(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let can_run = |row: &Row| row.topology != Topology::OneShardBefore || bench.programs.before.is_some();
-    let chosen = ROWS.iter().filter(|row| bench.measures(row.name) && can_run(row));
+    let chosen = ROWS.iter().filter(|row| bench.is_selected(row.name) && can_run(row));
     let rows: Vec<&Row> = [&BASELINE].into_iter().chain(chosen).collect();
     let mut deployments = BTreeMap::new();
     for row in &rows {
-        if let std::collections::btree_map::Entry::Vacant(place) = deployments.entry(row.topology) {
-            place.insert(Deployment::start(bench.programs, row.topology).context(row.name)?);
+        if let std::collections::btree_map::Entry::Vacant(vacant) = deployments.entry(row.topology) {
+            vacant.insert(Deployment::start(bench.programs, row.topology).context(row.name)?);
         }
     }
     let mut targets: Vec<Target<'_>> = Vec::new();
@@ -100,11 +100,11 @@ fn measure(bench: &Bench<'_>, targets: &[Target<'_>], column: &Column) -> anyhow
     let sized = targets.map(|target| Ok((target, target.warm_up(column).context(target.row.name)?)));
     let sized = sized.collect::<anyhow::Result<Vec<_>>>()?;
     let mut costs = Measure::new(column.name);
-    for (round, (target, batches)) in turns(&sized, bench.rounds(ROUNDS)) {
+    for (round, (target, batches)) in interleave(&sized, bench.rounds(ROUNDS)) {
         let before = target.deployment.cpu_ns()?;
         let requests = target.send(column, *batches, round).context(target.row.name)?;
         target.deployment.await_replicas()?;
-        costs.note(target.row.name, per(target.deployment.cpu_ns()?.saturating_sub(before), requests) / 1e3);
+        costs.record(target.row.name, per(target.deployment.cpu_ns()?.saturating_sub(before), requests) / 1e3);
     }
     Ok(costs)
 }
@@ -116,7 +116,7 @@ fn ratios(row: &str, costs: &[Measure]) -> Measure {
     for column in costs {
         let rounds = |row: &str| column.rounds.get(row).into_iter().flatten();
         for (cost, baseline) in rounds(row).zip(rounds(BASELINE.name)) {
-            ratios.note(&column.name, if row == BASELINE.name { *cost } else { cost / baseline });
+            ratios.record(&column.name, if row == BASELINE.name { *cost } else { cost / baseline });
         }
     }
     ratios
@@ -136,11 +136,11 @@ impl Target<'_> {
 
     fn fill(&self) -> anyhow::Result<()> {
         let entry = if self.row.entry == Entry::Http { Entry::Proxy } else { self.row.entry };
-        let mut client = Client::connect(self.deployment.port(entry)?, Dialect::Resp, 4, 1)?;
+        let mut client = Client::connect(self.deployment.port(entry)?, Protocol::Resp, 4, 1)?;
         if let Some(user) = self.row.user {
             client.authenticate(user, PASSWORD)?;
         }
-        client.closed(self.load(Request::Set), 128, Until::Count(self.bench.keys))?;
+        client.closed_loop(self.load(Request::Set), 128, StopAfter::Count(self.bench.keys))?;
         self.deployment.await_replicas()
     }
 
@@ -150,7 +150,7 @@ impl Target<'_> {
         loop {
             let began = Instant::now();
             self.send(column, batches, self.bench.rounds(ROUNDS))?;
-            let scale = self.bench.span.div_duration_f64(began.elapsed());
+            let scale = self.bench.duration.div_duration_f64(began.elapsed());
             // A much shorter run would mostly time the start of the client.
             if scale < 2.0 {
                 return Ok((batches as f64 * scale).ceil() as usize);
@@ -164,7 +164,7 @@ impl Target<'_> {
         let (port, load) = (self.deployment.port(self.row.entry)?, self.load(column.request));
         if self.row.entry == Entry::Http {
             let mut client = Client::connect(port, deployment::HTTP, column.clients, seed(round))?;
-            return Ok(client.closed(load, column.depth, Until::Time(self.bench.span))?.operations);
+            return Ok(client.closed_loop(load, column.depth, StopAfter::Time(self.bench.duration))?.operations);
         }
         let requests = batches * column.clients * column.depth;
         let mut command = Command::new(&self.bench.programs.valkey_benchmark);
@@ -188,9 +188,9 @@ mod tests {
     fn a_round_is_compared_with_the_same_round_of_the_baseline() {
         let mut costs = [Measure::new("GET"), Measure::new("SET")];
         for (row, cost) in [(BASELINE.name, 2.0), ("proxy", 3.0), (BASELINE.name, 4.0), ("proxy", 8.0)] {
-            costs[0].note(row, cost);
+            costs[0].record(row, cost);
         }
-        costs[1].note(BASELINE.name, 5.0);
+        costs[1].record(BASELINE.name, 5.0);
         assert_eq!(ratios("proxy", &costs).rounds, BTreeMap::from([("GET".to_owned(), vec![1.5, 2.0])]));
         assert_eq!(ratios(BASELINE.name, &costs).rounds["SET"], [5.0]);
     }

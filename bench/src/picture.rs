@@ -21,9 +21,9 @@ const WORSE: &str = "#d98a4b";
 
 /// Draws one bar for each measure that has a goal, grouped by title.
 pub(crate) fn ratios(measures: &[(&str, Measure)]) -> String {
-    let shown = measures.iter().filter(|(_, measure)| measure.goal.is_some());
+    let with_goal = measures.iter().filter(|(_, measure)| measure.goal.is_some());
     let rows: Vec<(&str, &Measure, Spread)> =
-        shown.filter_map(|(title, measure)| Some((*title, measure, measure.verdict()?.1))).collect();
+        with_goal.filter_map(|(title, measure)| Some((*title, measure, measure.summary_ratio()?.1))).collect();
     let mut tables: Vec<&str> = rows.iter().map(|(title, ..)| *title).collect();
     tables.dedup();
     // Each section has an extra row for its title.
@@ -64,8 +64,8 @@ pub(crate) fn ratios(measures: &[(&str, Measure)]) -> String {
 
 fn legend(svg: &mut String) {
     let entries = [(BETTER, "less than any peer"), (WORSE, "more than a peer")];
-    for (place, (colour, text)) in entries.into_iter().enumerate() {
-        let x = 20.0 + place as f64 * 130.0;
+    for (index, (colour, text)) in entries.into_iter().enumerate() {
+        let x = 20.0 + index as f64 * 130.0;
         let _ = writeln!(
             svg,
             "<rect x=\"{x}\" y=\"60\" width=\"10\" height=\"10\" rx=\"2\" fill=\"{colour}\"/>\

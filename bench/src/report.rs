@@ -45,7 +45,7 @@ const PAGES: [(&str, &[Table]); 5] = [
     ("benchmarks/storage.md", &[("volume", &["volume"]), ("snapshot", &["snapshot"]), ("tier", &["tier"])]),
 ];
 /// The chart's section titles, and the benchmarks in each section.
-const PICTURED: [Table; 4] = [
+const CHART_SECTIONS: [Table; 4] = [
     ("CPU for an operation", &["strings", "commands"]),
     ("The same under valkey-benchmark", &["valkey-benchmark"]),
     ("Latency", &["latency"]),
@@ -56,14 +56,15 @@ const PICTURED: [Table; 4] = [
 pub(crate) fn summary(results: &Results) -> String {
     let mut text = String::new();
     for measure in &results.measures {
-        let verdict = measure.verdict().map(|(to, ratio)| format!(": {} of {to}", spread(ratio)));
+        let comparison =
+            measure.summary_ratio().map(|(baseline, ratio)| format!(": {} of {baseline}", format_spread(ratio)));
         // Writing to a string cannot fail.
-        let _ = writeln!(text, "{}{}", measure.name, verdict.unwrap_or_default());
+        let _ = writeln!(text, "{}{}", measure.name, comparison.unwrap_or_default());
         for server in columns(std::slice::from_ref(measure)) {
             let Some(values) = measure.spread(server) else { continue };
             let ratio = measure.ratio(Kind::Ringmaster.name(), server).filter(|_| server != Kind::Ringmaster.name());
-            let ratio = ratio.map(|ratio| format!("Ringmaster takes {}", spread(ratio))).unwrap_or_default();
-            let _ = writeln!(text, "    {server:26} {:24} {ratio}", spread(values));
+            let ratio = ratio.map(|ratio| format!("Ringmaster takes {}", format_spread(ratio))).unwrap_or_default();
+            let _ = writeln!(text, "    {server:26} {:24} {ratio}", format_spread(values));
         }
     }
     text
@@ -71,64 +72,68 @@ pub(crate) fn summary(results: &Results) -> String {
 
 /// Brings the pages in `docs` up to date with the results in `folder`.
 pub(crate) fn write_pages(folder: &Path, docs: &Path) -> anyhow::Result<()> {
-    let read = |pieces: &[&str]| pieces.iter().map(|piece| Results::read(folder, piece)).collect::<Option<Vec<_>>>();
+    let read = |benchmarks: &[&str]| {
+        benchmarks.iter().map(|benchmark| Results::read(folder, benchmark)).collect::<Option<Vec<_>>>()
+    };
     let rows = |all: Vec<Results>| all.into_iter().flat_map(|results| results.measures);
     for (name, tables) in PAGES {
         let path = docs.join(name);
         let mut page = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
         let mut conditions = Vec::new();
-        for (name, pieces) in tables {
-            let Some(all) = read(pieces) else { continue };
+        for (name, benchmarks) in tables {
+            let Some(all) = read(benchmarks) else { continue };
             conditions.extend(all.iter().cloned());
-            page = with_part(&page, name, &table(&rows(all).collect::<Vec<_>>()))?;
+            page = replace_section(&page, name, &table(&rows(all).collect::<Vec<_>>()))?;
         }
         if !conditions.is_empty() {
-            fs::write(&path, with_part(&page, "conditions", &conditions_of(&conditions))?)?;
+            fs::write(&path, replace_section(&page, "conditions", &conditions_of(&conditions))?)?;
         }
     }
-    let pictured =
-        PICTURED.map(|(title, pieces)| Some(rows(read(pieces)?).map(|row| (title, row)).collect::<Vec<_>>()));
-    if let Some(pictured) = pictured.into_iter().collect::<Option<Vec<_>>>() {
-        fs::write(docs.join("benchmarks/ratios.svg"), picture::ratios(&pictured.concat()))?;
+    let charted = CHART_SECTIONS
+        .map(|(title, benchmarks)| Some(rows(read(benchmarks)?).map(|row| (title, row)).collect::<Vec<_>>()));
+    if let Some(charted) = charted.into_iter().collect::<Option<Vec<_>>>() {
+        fs::write(docs.join("benchmarks/ratios.svg"), picture::ratios(&charted.concat()))?;
     }
     Ok(())
 }
 
-fn with_part(page: &str, name: &str, part: &str) -> anyhow::Result<String> {
+fn replace_section(page: &str, name: &str, section: &str) -> anyhow::Result<String> {
     let (begin, end) = (format!("<!-- bench: {name} -->\n"), "<!-- end -->");
     let (before, rest) = page.split_once(&begin).with_context(|| format!("the page has no place for {name}"))?;
-    let (_, behind) = rest.split_once(end).with_context(|| format!("the place for {name} does not end"))?;
-    Ok(format!("{before}{begin}\n{part}\n{end}{behind}"))
+    let (_, after) = rest.split_once(end).with_context(|| format!("the place for {name} does not end"))?;
+    Ok(format!("{before}{begin}\n{section}\n{end}{after}"))
 }
 
 fn conditions_of(all: &[Results]) -> String {
-    let each_once = |mut words: Vec<&str>| {
+    let join_distinct = |mut words: Vec<&str>| {
         words.sort_unstable();
         words.dedup();
         words.join(", ")
     };
-    let machines = each_once(all.iter().map(|results| results.machine.as_str()).collect());
-    let dates = each_once(all.iter().map(|results| results.date.as_str()).collect());
-    let versions = each_once(all.iter().flat_map(|results| &results.versions).map(String::as_str).collect());
+    let machines = join_distinct(all.iter().map(|results| results.machine.as_str()).collect());
+    let dates = join_distinct(all.iter().map(|results| results.date.as_str()).collect());
+    let versions = join_distinct(all.iter().flat_map(|results| &results.versions).map(String::as_str).collect());
     format!("{machines}; {dates}; {versions}.\n")
 }
 
 /// Formats the medians as a Markdown table. In each row, the ratio's baseline is bold.
 fn table(measures: &[Measure]) -> String {
     let columns = columns(measures);
-    let has_ratios = measures.iter().any(|measure| measure.verdict().is_some());
-    let mut heads = [&[""], &columns[..]].concat();
-    heads.extend(has_ratios.then_some("ratio"));
-    let mut text = format!("| {} |\n|---|{}\n", heads.join(" | "), "--:|".repeat(heads.len() - 1));
+    let has_ratios = measures.iter().any(|measure| measure.summary_ratio().is_some());
+    let mut headers = [&[""], &columns[..]].concat();
+    headers.extend(has_ratios.then_some("ratio"));
+    let mut text = format!("| {} |\n|---|{}\n", headers.join(" | "), "--:|".repeat(headers.len() - 1));
     for measure in measures {
-        let verdict = measure.verdict();
+        let comparison = measure.summary_ratio();
         let mut cells = vec![measure.name.clone()];
-        cells.extend(columns.iter().map(|server| match (measure.spread(server), verdict) {
-            (Some(values), Some((to, _))) if to == *server => format!("**{}**", number(values.median)),
-            (values, _) => values.map(|values| number(values.median)).unwrap_or_default(),
+        cells.extend(columns.iter().map(|server| match (measure.spread(server), comparison) {
+            (Some(values), Some((baseline, _))) if baseline == *server => {
+                format!("**{}**", format_number(values.median))
+            }
+            (values, _) => values.map(|values| format_number(values.median)).unwrap_or_default(),
         }));
         if has_ratios {
-            cells.push(verdict.map(|(_, ratio)| spread(ratio)).unwrap_or_default());
+            cells.push(comparison.map(|(_, ratio)| format_spread(ratio)).unwrap_or_default());
         }
         let _ = writeln!(text, "| {} |", cells.join(" | "));
     }
@@ -139,14 +144,14 @@ fn columns(measures: &[Measure]) -> Vec<&str> {
     let present = measures.iter().flat_map(|measure| measure.rounds.keys()).map(String::as_str);
     let mut columns: Vec<&str> = present.collect();
     columns.sort_by_key(|&name| {
-        let beside = if name == REPLICA { Kind::RingmasterInSync.name() } else { name };
-        (Kind::ALL.iter().position(|kind| kind.name() == beside).unwrap_or(Kind::ALL.len()), name)
+        let sorts_with = if name == REPLICA { Kind::RingmasterInSync.name() } else { name };
+        (Kind::ALL.iter().position(|kind| kind.name() == sorts_with).unwrap_or(Kind::ALL.len()), name)
     });
     columns.dedup();
     columns
 }
 
-fn number(value: f64) -> String {
+fn format_number(value: f64) -> String {
     let digits = match value {
         200.0.. => 0,
         10.0.. => 1,
@@ -155,8 +160,8 @@ fn number(value: f64) -> String {
     format!("{value:.digits$}")
 }
 
-fn spread(Spread { median, min, max }: Spread) -> String {
-    let [median, min, max] = [median, min, max].map(number);
+fn format_spread(Spread { median, min, max }: Spread) -> String {
+    let [median, min, max] = [median, min, max].map(format_number);
     if min == max { median } else { format!("{median} ({min}–{max})") }
 }
 
@@ -165,23 +170,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_replaces_the_one_before_and_leaves_the_words_around_it() {
-        let mut measure = Measure::of_cost("GET", Some(0.5));
+    fn a_table_replaces_the_old_one_and_keeps_the_surrounding_text() {
+        let mut measure = Measure::new_cost("GET", Some(0.5));
         for (server, value) in [("Redis", 4.0), ("Valkey", 5.0), ("Ringmaster", 3.0)] {
-            measure.note(server, value);
+            measure.record(server, value);
         }
         let page = "a\n<!-- bench: one -->\nold\n<!-- end -->\nb\n<!-- bench: two -->\nstays\n<!-- end -->\n";
         let new = "\n|  | Ringmaster | Valkey | Redis | ratio |\n|---|--:|--:|--:|--:|\n\
                    | GET | 3.00 | 5.00 | **4.00** | 0.75 |\n\n";
-        assert_eq!(with_part(page, "one", &table(&[measure])).unwrap(), page.replace("old\n", new));
+        assert_eq!(replace_section(page, "one", &table(&[measure])).unwrap(), page.replace("old\n", new));
     }
 
     #[test]
-    fn the_pages_have_a_place_for_each_table() {
+    fn the_pages_have_a_marker_for_each_table() {
         for (name, tables) in PAGES {
             let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(name)).unwrap();
-            for part in tables.iter().map(|(name, _)| *name).chain(["conditions"]) {
-                with_part(&page, part, "").unwrap();
+            for section in tables.iter().map(|(name, _)| *name).chain(["conditions"]) {
+                replace_section(&page, section, "").unwrap();
             }
         }
     }

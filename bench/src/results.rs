@@ -23,14 +23,14 @@ pub(crate) struct Measure {
     pub(crate) name: String,
     /// The ratio that Ringmaster aims for, if there is one.
     pub(crate) goal: Option<f64>,
-    pub(crate) compared: Compared,
+    pub(crate) compared: Comparison,
     /// Each server's values, one per round. Values at the same index were measured back to back.
     pub(crate) rounds: BTreeMap<String, Vec<f64>>,
 }
 
 /// Which ratio summarises a measure.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Compared {
+pub(crate) enum Comparison {
     /// Ringmaster over the competitor with the lowest median.
     WithBestPeer,
     /// The first of these columns over the second.
@@ -61,32 +61,32 @@ impl Spread {
 impl Measure {
     /// An empty measure that reports no ratio.
     pub(crate) fn new(name: impl Into<String>) -> Self {
-        Self { name: name.into(), goal: None, compared: Compared::Not, rounds: BTreeMap::new() }
+        Self { name: name.into(), goal: None, compared: Comparison::Not, rounds: BTreeMap::new() }
     }
 
     /// An empty measure of a cost, where less is better. It is compared with the best competitor.
-    pub(crate) fn of_cost(name: impl Into<String>, goal: Option<f64>) -> Self {
-        Self { goal, compared: Compared::WithBestPeer, ..Self::new(name) }
+    pub(crate) fn new_cost(name: impl Into<String>, goal: Option<f64>) -> Self {
+        Self { goal, compared: Comparison::WithBestPeer, ..Self::new(name) }
     }
 
     /// Records a server's value for its next round.
-    pub(crate) fn note(&mut self, server: &str, value: f64) {
+    pub(crate) fn record(&mut self, server: &str, value: f64) {
         self.rounds.entry(server.to_owned()).or_default().push(value);
     }
 
     /// The name of the baseline server, and the ratio that summarises this measure.
-    pub(crate) fn verdict(&self) -> Option<(&str, Spread)> {
-        let (server, to) = match &self.compared {
-            Compared::WithBestPeer => (Kind::Ringmaster.name(), self.best_peer()?),
-            Compared::Pair(server, to) => (server.as_str(), to.as_str()),
-            Compared::Not => return None,
+    pub(crate) fn summary_ratio(&self) -> Option<(&str, Spread)> {
+        let (server, baseline) = match &self.compared {
+            Comparison::WithBestPeer => (Kind::Ringmaster.name(), self.best_competitor()?),
+            Comparison::Pair(server, baseline) => (server.as_str(), baseline.as_str()),
+            Comparison::Not => return None,
         };
-        Some((to, self.ratio(server, to)?))
+        Some((baseline, self.ratio(server, baseline)?))
     }
 
-    fn best_peer(&self) -> Option<&'static str> {
-        let peers = Kind::ALL.into_iter().filter(|kind| kind.is_peer()).map(Kind::name);
-        let medians = peers.filter_map(|peer| Some((peer, self.spread(peer)?.median)));
+    fn best_competitor(&self) -> Option<&'static str> {
+        let competitors = Kind::ALL.into_iter().filter(|kind| kind.is_competitor()).map(Kind::name);
+        let medians = competitors.filter_map(|competitor| Some((competitor, self.spread(competitor)?.median)));
         Some(medians.min_by(|(_, one), (_, other)| one.total_cmp(other))?.0)
     }
 
@@ -95,19 +95,19 @@ impl Measure {
     }
 
     /// Divides a server's value in each round by the baseline's value in the same round.
-    pub(crate) fn ratio(&self, server: &str, to: &str) -> Option<Spread> {
-        let (values, others) = (self.rounds.get(server)?, self.rounds.get(to)?);
+    pub(crate) fn ratio(&self, server: &str, baseline: &str) -> Option<Spread> {
+        let (values, others) = (self.rounds.get(server)?, self.rounds.get(baseline)?);
         Spread::of(values.iter().zip(others).map(|(value, other)| value / other))
     }
 }
 
 impl Results {
-    pub(crate) fn write(&self, folder: &Path, piece: &str) -> anyhow::Result<()> {
-        Ok(fs::write(folder.join(piece).with_extension("json"), serde_json::to_vec_pretty(self)?)?)
+    pub(crate) fn write(&self, folder: &Path, benchmark: &str) -> anyhow::Result<()> {
+        Ok(fs::write(folder.join(benchmark).with_extension("json"), serde_json::to_vec_pretty(self)?)?)
     }
 
-    pub(crate) fn read(folder: &Path, piece: &str) -> Option<Self> {
-        serde_json::from_slice(&fs::read(folder.join(piece).with_extension("json")).ok()?).ok()
+    pub(crate) fn read(folder: &Path, benchmark: &str) -> Option<Self> {
+        serde_json::from_slice(&fs::read(folder.join(benchmark).with_extension("json")).ok()?).ok()
     }
 }
 
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ratios_pair_the_rounds_that_ran_beside_each_other() {
+    fn ratios_pair_values_from_the_same_round() {
         let rounds = BTreeMap::from([("a".to_owned(), vec![1.0, 4.0, 3.0]), ("b".to_owned(), vec![2.0, 4.0, 1.0])]);
         let measure = Measure { rounds, ..Measure::new("") };
         assert_eq!(measure.ratio("a", "b"), Some(Spread { median: 1.0, min: 0.5, max: 3.0 }));
@@ -125,11 +125,14 @@ mod tests {
     }
 
     #[test]
-    fn a_cost_is_compared_with_the_peer_that_has_the_least() {
-        let mut measure = Measure::of_cost("", None);
+    fn a_cost_is_compared_with_the_cheapest_competitor() {
+        let mut measure = Measure::new_cost("", None);
         for (server, value) in [("Ringmaster", 2.0), ("Before", 1.0), ("Valkey", 5.0), ("memcached", 4.0)] {
-            measure.note(server, value);
+            measure.record(server, value);
         }
-        assert_eq!(measure.verdict().map(|(peer, ratio)| (peer, ratio.median)), Some(("memcached", 0.5)));
+        assert_eq!(
+            measure.summary_ratio().map(|(competitor, ratio)| (competitor, ratio.median)),
+            Some(("memcached", 0.5))
+        );
     }
 }

@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
-use crate::client::{Client, Until};
-use crate::load::{Dialect, Request};
+use crate::client::{Client, StopAfter};
+use crate::load::{Protocol, Request};
 use crate::ports::free_port;
 
 /// How long a server may take to start serving.
-const START_MAX: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a member may take to be replaced and exit.
-const END_MAX: Duration = Duration::from_secs(180);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// The size of a disk tier, as a multiple of the memory limit.
 pub(crate) const TIER_FACTOR: u64 = 4;
 
@@ -25,11 +25,11 @@ pub(crate) enum Kind {
     /// One member, `acks: primary`.
     Ringmaster,
     /// A primary and a replica, `acks: primary`.
-    RingmasterCopied,
+    RingmasterAsync,
     /// A primary and a replica, `acks: inSync`.
     RingmasterInSync,
     /// As [`Kind::Ringmaster`], with a volume and `sync: everySecond`.
-    RingmasterStored,
+    RingmasterVolume,
     /// As [`Kind::RingmasterVolume`], with a disk tier.
     RingmasterTiered,
     /// As [`Kind::Ringmaster`], but another build, for before-and-after comparisons.
@@ -60,18 +60,18 @@ pub(crate) struct Programs {
 
 /// The options that a server is started with.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Setting {
+pub(crate) struct ServerConfig {
     pub(crate) threads: u16,
     /// `None` means no effective limit.
-    pub(crate) memory: Option<Memory>,
+    pub(crate) memory: Option<MemoryLimit>,
 }
 
-impl Setting {
-    pub(crate) const PLAIN: Self = Self { threads: 1, memory: None };
+impl ServerConfig {
+    pub(crate) const DEFAULT: Self = Self { threads: 1, memory: None };
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Memory {
+pub(crate) struct MemoryLimit {
     pub(crate) max_bytes: u64,
     /// The eviction policy, by its name in Redis.
     pub(crate) policy: &'static str,
@@ -82,11 +82,11 @@ pub(crate) struct Server {
     pub(crate) kind: Kind,
     pub(crate) port: u16,
     /// The protocol that `port` speaks.
-    pub(crate) dialect: Dialect,
+    pub(crate) protocol: Protocol,
     /// The process that clients connect to.
     pub(crate) pid: u32,
     /// The replica's process, if there is one.
-    pub(crate) copy: Option<u32>,
+    pub(crate) replica_pid: Option<u32>,
     child: Process,
 }
 
@@ -97,9 +97,9 @@ impl Kind {
     /// In the order of the tables' columns.
     pub(crate) const ALL: [Self; 10] = [
         Self::Ringmaster,
-        Self::RingmasterCopied,
+        Self::RingmasterAsync,
         Self::RingmasterInSync,
-        Self::RingmasterStored,
+        Self::RingmasterVolume,
         Self::RingmasterTiered,
         Self::Before,
         Self::Valkey,
@@ -108,20 +108,20 @@ impl Kind {
         Self::Memcached,
     ];
 
-    pub(crate) fn is_peer(self) -> bool {
+    pub(crate) fn is_competitor(self) -> bool {
         matches!(self, Self::Valkey | Self::ValkeyThreads | Self::Redis | Self::Memcached)
     }
 
     fn has_replica(self) -> bool {
-        matches!(self, Self::RingmasterCopied | Self::RingmasterInSync)
+        matches!(self, Self::RingmasterAsync | Self::RingmasterInSync)
     }
 
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Ringmaster => "Ringmaster",
-            Self::RingmasterCopied => "Ringmaster, acks: primary",
+            Self::RingmasterAsync => "Ringmaster, acks: primary",
             Self::RingmasterInSync => "Ringmaster, inSync",
-            Self::RingmasterStored => "Ringmaster, with a volume",
+            Self::RingmasterVolume => "Ringmaster, with a volume",
             Self::RingmasterTiered => "Ringmaster, with a tier",
             Self::Before => "Before",
             Self::Valkey => "Valkey",
@@ -131,8 +131,8 @@ impl Kind {
         }
     }
 
-    pub(crate) fn dialect(self) -> Dialect {
-        if self == Self::Memcached { Dialect::Memcached } else { Dialect::Resp }
+    pub(crate) fn protocol(self) -> Protocol {
+        if self == Self::Memcached { Protocol::Memcached } else { Protocol::Resp }
     }
 }
 
@@ -140,9 +140,9 @@ impl Programs {
     fn program(&self, kind: Kind) -> anyhow::Result<&Path> {
         let program = match kind {
             Kind::Ringmaster
-            | Kind::RingmasterCopied
+            | Kind::RingmasterAsync
             | Kind::RingmasterInSync
-            | Kind::RingmasterStored
+            | Kind::RingmasterVolume
             | Kind::RingmasterTiered => Some(&self.node),
             Kind::Before => self.before.as_ref(),
             Kind::Valkey | Kind::ValkeyThreads => Some(&self.valkey),
@@ -172,21 +172,21 @@ impl Programs {
         Ok(command)
     }
 
-    pub(crate) fn start(&self, kind: Kind, setting: Setting) -> anyhow::Result<Server> {
-        let Setting { threads, memory } = setting;
+    pub(crate) fn start(&self, kind: Kind, config: ServerConfig) -> anyhow::Result<Server> {
+        let ServerConfig { threads, memory } = config;
         // Servers that run at the same time differ in kind or policy, so this name is unique.
         let name = [kind.name(), memory.map_or("", |memory| memory.policy)].join(" ");
         let port = free_port()?;
         let mut command = Command::new(self.program(kind)?);
         match kind {
             Kind::Ringmaster
-            | Kind::RingmasterCopied
+            | Kind::RingmasterAsync
             | Kind::RingmasterInSync
-            | Kind::RingmasterStored
+            | Kind::RingmasterVolume
             | Kind::RingmasterTiered
             | Kind::Before => {
-                let place = self.folder.join(name.trim_end());
-                command = self.playground(self.program(kind)?, &place, &cluster(kind, setting), port)?;
+                let folder = self.folder.join(name.trim_end());
+                command = self.playground(self.program(kind)?, &folder, &cluster_manifest(kind, config), port)?;
             }
             Kind::Valkey | Kind::ValkeyThreads | Kind::Redis => {
                 // Otherwise the server would load a snapshot left by an earlier benchmark.
@@ -194,7 +194,7 @@ impl Programs {
                 let threads = threads.max(if kind == Kind::ValkeyThreads { 2 } else { 1 }).to_string();
                 command.args(["--bind", "127.0.0.1", "--save", "", "--appendonly", "no", "--io-threads", &threads]);
                 command.arg("--port").arg(port.to_string()).arg("--dir").arg(&self.folder);
-                if let Some(Memory { max_bytes, policy }) = memory {
+                if let Some(MemoryLimit { max_bytes, policy }) = memory {
                     command.args(["--maxmemory", &max_bytes.to_string(), "--maxmemory-policy", policy]);
                 }
             }
@@ -204,72 +204,72 @@ impl Programs {
             }
         }
         let child = Process::spawn(&mut command, &self.folder.join(format!("{}.log", name.trim_end())))?;
-        let mut server = Server { kind, port, dialect: kind.dialect(), pid: child.id(), copy: None, child };
-        server.wait_until_it_serves()?;
+        let mut server = Server { kind, port, protocol: kind.protocol(), pid: child.id(), replica_pid: None, child };
+        server.wait_until_ready()?;
         Ok(server)
     }
 }
 
 impl Server {
     pub(crate) fn client(&self, connections: usize, seed: u64) -> anyhow::Result<Client> {
-        Client::connect(self.port, self.dialect, connections, seed)
+        Client::connect(self.port, self.protocol, connections, seed)
     }
 
     /// Makes later clients connect to the member's memcached port.
-    pub(crate) fn turn_to_memcached(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn switch_to_memcached(&mut self) -> anyhow::Result<()> {
         self.port = port_of(self.pid, "--memcached-port=").context("the member has no port for memcached")?;
-        self.dialect = Dialect::Memcached;
+        self.protocol = Protocol::Memcached;
         Ok(())
     }
 
     /// Deletes all keys. Fails for HTTP.
     pub(crate) fn flush(&self) -> anyhow::Result<()> {
-        let command: &[u8] = match self.dialect {
-            Dialect::Resp => b"FLUSHALL\r\n",
-            Dialect::Memcached => b"flush_all\r\n",
-            Dialect::Http { .. } => anyhow::bail!("no piece flushes over HTTP"),
+        let command: &[u8] = match self.protocol {
+            Protocol::Resp => b"FLUSHALL\r\n",
+            Protocol::Memcached => b"flush_all\r\n",
+            Protocol::Http { .. } => anyhow::bail!("no piece flushes over HTTP"),
         };
-        let reply = self.ask(command)?;
+        let reply = self.query(command)?;
         anyhow::ensure!(reply.contains("OK"), "{} does not flush: {reply}", self.kind.name());
         Ok(())
     }
 
-    pub(crate) fn keys(&self) -> anyhow::Result<u64> {
-        let reply = self.ask(b"DBSIZE\r\n")?;
+    pub(crate) fn key_count(&self) -> anyhow::Result<u64> {
+        let reply = self.query(b"DBSIZE\r\n")?;
         reply.trim_end().strip_prefix(':').and_then(|count| count.parse().ok()).context(reply)
     }
 
     /// Sends SCRIPT LOAD and returns the reply, which contains the script's SHA-1.
     pub(crate) fn load_script(&self, script: &str) -> anyhow::Result<String> {
-        self.ask(format!("SCRIPT LOAD \"{script}\"\r\n").as_bytes())
+        self.query(format!("SCRIPT LOAD \"{script}\"\r\n").as_bytes())
     }
 
     /// Sends one inline command, and returns the first chunk of the reply.
-    pub(crate) fn ask(&self, line: &[u8]) -> anyhow::Result<String> {
-        ask(self.port, line)
+    pub(crate) fn query(&self, line: &[u8]) -> anyhow::Result<String> {
+        query(self.port, line)
     }
 
     /// Sends SIGTERM to the members, and waits until they are replaced and have exited normally. Stopping the
     /// playground would kill them instead.
-    pub(crate) fn end_members(&self) -> anyhow::Result<()> {
-        for pid in self.copy.into_iter().chain([self.pid]) {
+    pub(crate) fn replace_members(&self) -> anyhow::Result<()> {
+        for pid in self.replica_pid.into_iter().chain([self.pid]) {
             let process = Pid::from_raw(i32::try_from(pid)?).context("a member without a process")?;
             kill_process(process, Signal::TERM)?;
             let began = Instant::now();
             while test_kill_process(process).is_ok() {
-                anyhow::ensure!(began.elapsed() < END_MAX, "a member of {} does not end", self.kind.name());
+                anyhow::ensure!(began.elapsed() < EXIT_TIMEOUT, "a member of {} does not end", self.kind.name());
                 std::thread::sleep(Duration::from_millis(100));
             }
         }
         Ok(())
     }
 
-    fn wait_until_it_serves(&mut self) -> anyhow::Result<()> {
+    fn wait_until_ready(&mut self) -> anyhow::Result<()> {
         let began = Instant::now();
         loop {
-            match self.try_it() {
+            match self.probe() {
                 Ok(()) => return Ok(()),
-                Err(error) if began.elapsed() > START_MAX => {
+                Err(error) if began.elapsed() > START_TIMEOUT => {
                     return Err(error.context(format!("{} does not serve", self.kind.name())));
                 }
                 Err(_) => std::thread::sleep(Duration::from_millis(100)),
@@ -280,24 +280,24 @@ impl Server {
         }
     }
 
-    fn try_it(&mut self) -> anyhow::Result<()> {
-        if !self.kind.is_peer() {
+    fn probe(&mut self) -> anyhow::Result<()> {
+        if !self.kind.is_competitor() {
             let members = members_of(self.child.id())?;
             let primary = members.iter().find(|(_, port)| {
-                let said = ask(*port, b"SET begun yes\r\n");
-                said.is_ok_and(|reply| reply.starts_with("+OK"))
+                let response = query(*port, b"SET begun yes\r\n");
+                response.is_ok_and(|reply| reply.starts_with("+OK"))
             });
             let &(pid, port) = primary.context("no primary yet")?;
             if self.kind.has_replica() {
-                let &(copy, _) = members.iter().find(|(other, _)| *other != pid).context("no copy yet")?;
-                let info = ask(port, b"INFO replication\r\n")?;
+                let &(replica_pid, _) = members.iter().find(|(other, _)| *other != pid).context("no copy yet")?;
+                let info = query(port, b"INFO replication\r\n")?;
                 anyhow::ensure!(info.contains("state=online"), "no copy in sync yet");
-                self.copy = Some(copy);
+                self.replica_pid = Some(replica_pid);
             }
             (self.pid, self.port) = (pid, port);
         }
-        let mut client = Client::connect(self.port, self.dialect, 1, 1)?;
-        client.closed(Request::Set.load(), 1, Until::Count(1)).map(drop)
+        let mut client = Client::connect(self.port, self.protocol, 1, 1)?;
+        client.closed_loop(Request::Set.load(), 1, StopAfter::Count(1)).map(drop)
     }
 }
 
@@ -332,12 +332,12 @@ impl Drop for Process {
     }
 }
 
-fn cluster(kind: Kind, Setting { threads, memory }: Setting) -> String {
+fn cluster_manifest(kind: Kind, ServerConfig { threads, memory }: ServerConfig) -> String {
     let copies = if kind.has_replica() { 2 } else { 1 };
     let acks = if kind == Kind::RingmasterInSync { "inSync" } else { "primary" };
-    let Memory { max_bytes, policy } = memory.unwrap_or(Memory { max_bytes: 8 << 30, policy: "noeviction" });
+    let MemoryLimit { max_bytes, policy } = memory.unwrap_or(MemoryLimit { max_bytes: 8 << 30, policy: "noeviction" });
     let storage = match kind {
-        Kind::RingmasterStored => "type: Volume".to_owned(),
+        Kind::RingmasterVolume => "type: Volume".to_owned(),
         Kind::RingmasterTiered => format!("type: Volume, tier: {{size: \"{}\"}}", TIER_FACTOR * max_bytes),
         _ => "type: Memory".to_owned(),
     };
@@ -362,10 +362,10 @@ pub(crate) fn port_of(pid: u32, option: &str) -> Option<u16> {
 }
 
 /// Sends one inline command, and returns the first chunk of the reply.
-fn ask(port: u16, line: &[u8]) -> anyhow::Result<String> {
+fn query(port: u16, line: &[u8]) -> anyhow::Result<String> {
     use std::io::{Read as _, Write as _};
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    stream.set_read_timeout(Some(START_MAX))?;
+    stream.set_read_timeout(Some(START_TIMEOUT))?;
     stream.write_all(line)?;
     let mut reply = vec![0; 8 << 10];
     let count = stream.read(&mut reply)?;

@@ -15,17 +15,17 @@ use ringmaster_engine::Eviction;
 use ringmaster_ring::HitCurve;
 
 use self::engine::{Layout, Replay};
-use crate::eviction::Cache;
+use crate::eviction::CacheClient;
 use crate::load::scrambled;
-use crate::pieces::{Bench, at_once};
-use crate::results::{Compared, Measure};
-use crate::servers::{Kind, Memory, Setting};
+use crate::pieces::{Bench, in_parallel};
+use crate::results::{Comparison, Measure};
+use crate::servers::{Kind, MemoryLimit, ServerConfig};
 
 /// How many requests of a trace are replayed at most, on the engine and on real servers.
 const ENGINE_REQUESTS_MAX: usize = 1_000_000;
 const SERVER_REQUESTS_MAX: usize = 200_000;
 /// At this rate a key stays cached for several seconds. Valkey needs that, as it tracks a key's age in whole seconds.
-const REQUESTS_A_SECOND: u32 = 4_000;
+const REQUESTS_PER_SECOND: u32 = 4_000;
 /// The first `1 / WARM_UP_DIVISOR` of a trace warms the cache, and is not counted.
 const WARM_UP_DIVISOR: usize = 5;
 /// Room for about 4,000 values of one size, or 5,000 of mixed sizes.
@@ -45,7 +45,7 @@ struct Trace {
 }
 
 /// Returns the length of a key's value.
-pub(crate) type Sizes = fn(u64) -> usize;
+pub(crate) type ValueSize = fn(u64) -> usize;
 
 /// The misses after the warm-up, in percent of requests and of bytes.
 #[derive(Clone, Copy, Debug, Default)]
@@ -55,18 +55,18 @@ struct Misses {
 }
 
 /// Replays the traces on real servers and on the reference policies, with values of mixed sizes.
-pub(crate) fn of_servers(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
+pub(crate) fn on_servers(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let ours = OUR_POLICIES.map(|policy| (Kind::Ringmaster, policy));
     let servers = [&ours[..], &VALKEY_POLICIES.map(|policy| (Kind::Valkey, policy))].concat();
-    let valkey_idle_bytes = Cache::used_bytes(bench.programs, Kind::Valkey, 0)?;
+    let valkey_idle_bytes = CacheClient::used_bytes(bench.programs, Kind::Valkey, 0)?;
     let mut measures = Vec::new();
     for Trace { name, requests } in read_traces(bench, SERVER_REQUESTS_MAX)? {
-        let mut results = at_once(&servers, |&(kind, policy)| {
+        let mut results = in_parallel(&servers, |&(kind, policy)| {
             let max_bytes = MIXED_MEMORY_BYTES + if kind == Kind::Valkey { valkey_idle_bytes } else { 0 };
-            let memory = Some(Memory { max_bytes, policy: policy.name() });
-            let server = bench.programs.start(kind, Setting { memory, threads: 1 })?;
-            let hits = Cache::of(&server, mixed_size)?.ask(&requests, REQUESTS_A_SECOND)?;
-            Ok((column(kind, policy), Misses::of(&requests, &hits, mixed_size)))
+            let memory = Some(MemoryLimit { max_bytes, policy: policy.name() });
+            let server = bench.programs.start(kind, ServerConfig { memory, threads: 1 })?;
+            let hits = CacheClient::connect(&server, mixed_size)?.replay(&requests, REQUESTS_PER_SECOND)?;
+            Ok((column_name(kind, policy), Misses::of(&requests, &hits, mixed_size)))
         })?;
         let valkey =
             results.iter().skip(ours.len()).min_by(|(_, one), (_, other)| one.requests.total_cmp(&other.requests));
@@ -76,12 +76,12 @@ pub(crate) fn of_servers(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
             let hits = replay(&requests, &bytes, MIXED_MEMORY_BYTES);
             results.push((model.to_owned(), Misses::of(&requests, &hits, mixed_size)));
         }
-        let compared = Compared::Pair(column(Kind::Ringmaster, Eviction::AllKeysDensity), best);
+        let compared = Comparison::Pair(column_name(Kind::Ringmaster, Eviction::AllKeysDensity), best);
         let [mut by_requests, mut by_bytes] = ["requests", "bytes"]
             .map(|unit| Measure { compared: compared.clone(), ..Measure::new(format!("{name}, {unit}")) });
         for (column, misses) in results {
-            by_requests.note(&column, misses.requests);
-            by_bytes.note(&column, misses.bytes);
+            by_requests.record(&column, misses.requests);
+            by_bytes.record(&column, misses.bytes);
         }
         measures.extend([by_requests, by_bytes]);
     }
@@ -94,22 +94,22 @@ pub(crate) fn by_layout(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     for Trace { name, requests } in read_traces(bench, ENGINE_REQUESTS_MAX)? {
         for layout in Layout::ALL {
             let mut measure = Measure::new(format!("{name}, {}", layout.name()));
-            let misses = |hits: &[bool]| Misses::of(&requests, hits, layout.sizes()).requests;
+            let misses = |hits: &[bool]| Misses::of(&requests, hits, layout.value_size()).requests;
             let replay = |policy: &Eviction| {
                 let mut replay = Replay::full(layout, *policy, layout.memory_bytes())?;
-                Ok((*policy, misses(&replay.ask(&requests)?), replay.keys()))
+                Ok((*policy, misses(&replay.run(&requests)?), replay.key_count()))
             };
             let bytes = layout.entry_bytes(&requests);
             let mut capacity = layout.memory_bytes();
-            for (policy, misses, keys) in at_once(&OUR_POLICIES, replay)? {
-                measure.note(policy.name(), misses);
+            for (policy, misses, keys) in in_parallel(&OUR_POLICIES, replay)? {
+                measure.record(policy.name(), misses);
                 if policy == Eviction::AllKeysLru && matches!(layout, Layout::Bucket(_)) {
                     // A bucket's tables use part of its quota. Give exact LRU only the bytes that were left for
                     // entries.
                     capacity = keys * bytes.iter().sum::<u64>() / bytes.len() as u64;
                 }
             }
-            measure.note(reference::EXACT_LRU, misses(&reference::lru(&requests, &bytes, capacity)));
+            measure.record(reference::EXACT_LRU, misses(&reference::lru(&requests, &bytes, capacity)));
             measures.push(measure);
         }
     }
@@ -125,7 +125,7 @@ pub(crate) fn curve_errors(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
             let error = |policy: &Eviction| {
                 let replay = |factor: f64| {
                     let mut replay = Replay::empty(layout, *policy, (layout.memory_bytes() as f64 * factor) as u64);
-                    replay.ask(&requests)?;
+                    replay.run(&requests)?;
                     replay.curve().context("no lookups")
                 };
                 let estimates =
@@ -135,8 +135,8 @@ pub(crate) fn curve_errors(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
                 Ok(errors.sum::<anyhow::Result<f64>>()? * 100.0 / estimates.len() as f64)
             };
             let mut measure = Measure::new(format!("{name}, {}", layout.name()));
-            for (policy, error) in OUR_POLICIES.iter().zip(at_once(&OUR_POLICIES, error)?) {
-                measure.note(policy.name(), error);
+            for (policy, error) in OUR_POLICIES.iter().zip(in_parallel(&OUR_POLICIES, error)?) {
+                measure.record(policy.name(), error);
             }
             measures.push(measure);
         }
@@ -144,18 +144,18 @@ pub(crate) fn curve_errors(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     Ok(measures)
 }
 
-pub(crate) fn column(kind: Kind, policy: Eviction) -> String {
+pub(crate) fn column_name(kind: Kind, policy: Eviction) -> String {
     format!("{} {}", kind.name(), policy.name().trim_start_matches("allkeys-"))
 }
 
 impl Misses {
-    fn of(requests: &[u64], hits: &[bool], sizes: Sizes) -> Self {
+    fn of(requests: &[u64], hits: &[bool], value_size: ValueSize) -> Self {
         let counted = || requests.iter().zip(hits).skip(requests.len() / WARM_UP_DIVISOR);
-        let percent = |weight: Sizes| {
+        let percent = |weight: ValueSize| {
             let missed: usize = counted().filter(|(_, is_hit)| !**is_hit).map(|(key, _)| weight(*key)).sum();
             missed as f64 * 100.0 / counted().map(|(key, _)| weight(*key)).sum::<usize>() as f64
         };
-        Self { requests: percent(|_| 1), bytes: percent(sizes) }
+        Self { requests: percent(|_| 1), bytes: percent(value_size) }
     }
 }
 
@@ -173,7 +173,7 @@ fn read_traces(bench: &Bench<'_>, requests_max: usize) -> anyhow::Result<Vec<Tra
         let path = file?.path();
         let file_name = path.file_name().unwrap_or_default().to_string_lossy();
         let name = file_name.strip_suffix(".trace.xz").or_else(|| file_name.strip_suffix(".trace"));
-        if let Some(name) = name.filter(|name| bench.measures(name)) {
+        if let Some(name) = name.filter(|name| bench.is_selected(name)) {
             let requests = read_requests(&path, requests_max).with_context(|| path.display().to_string())?;
             traces.push(Trace { name: name.to_owned(), requests });
         }

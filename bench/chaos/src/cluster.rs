@@ -142,12 +142,12 @@ fn limit_bytes(scenario: &Scenario) -> anyhow::Result<u64> {
 
 /// Polls until `poll` returns a value.
 pub fn wait_for<T>(what: &str, mut poll: impl FnMut() -> anyhow::Result<Option<T>>) -> anyhow::Result<T> {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         if let Some(value) = poll()? {
             return Ok(value);
         }
-        ensure!(began.elapsed() < HANG_TIMEOUT, "timed out waiting for {what}");
+        ensure!(started.elapsed() < HANG_TIMEOUT, "timed out waiting for {what}");
         std::thread::sleep(POLL_INTERVAL);
     }
 }

@@ -90,12 +90,12 @@ impl<'a> EventRunner<'a> {
         wait_for("the cluster to settle", || {
             let Some(topology) = self.cluster.refresh_topology() else { return Ok(None) };
             let shards = &topology.ring.shards;
-            let is_whole = shards.values().all(|shard| {
+            let has_all_copies = shards.values().all(|shard| {
                 let live = shard.in_sync.keys().filter(|member| topology.process(**member).is_some_and(is_in_sync));
                 live.count() == self.cluster.scenario.copies
             });
             status = self.cluster.playground.run("status")?;
-            Ok((is_whole && shards.len() == self.shards && status.lines().all(is_quiet)).then_some(()))
+            Ok((has_all_copies && shards.len() == self.shards && status.lines().all(is_quiet)).then_some(()))
         })
         .with_context(|| status)?;
         self.history.record("settled");

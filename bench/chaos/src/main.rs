@@ -56,7 +56,7 @@ fn main() -> anyhow::Result<()> {
     let deadline = Instant::now() + Duration::from_secs(options.seconds);
     let (mut passed, mut failed) = (0, Vec::new());
     for seed in u64::from(options.seed.unwrap_or_else(rand::random)).. {
-        let scenario = Scenario::draw(seed);
+        let scenario = Scenario::generate(seed);
         println!("seed {seed}: {scenario}");
         let directory = std::path::absolute(options.out.join(format!("seed-{seed}")))?;
         match round::run(scenario, options.program.as_deref(), &directory) {

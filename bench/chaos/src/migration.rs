@@ -56,8 +56,8 @@ impl Migration {
         Ok(Some(Self { successor, application, log: cluster.directory.join("successor.log") }))
     }
 
-    pub fn write_until(&mut self, is_over: impl Fn() -> bool) -> anyhow::Result<()> {
-        self.application.write_until(is_over)
+    pub fn write_until(&mut self, should_stop: impl Fn() -> bool) -> anyhow::Result<()> {
+        self.application.write_until(should_stop)
     }
 
     /// Cuts over, which stops the writes at the source, and checks the list.
@@ -76,8 +76,8 @@ impl Migration {
 }
 
 impl Application {
-    fn write_until(&mut self, is_over: impl Fn() -> bool) -> anyhow::Result<()> {
-        while !is_over() {
+    fn write_until(&mut self, should_stop: impl Fn() -> bool) -> anyhow::Result<()> {
+        while !should_stop() {
             self.append()?;
             thread::sleep(THINK_TIME);
         }
@@ -108,15 +108,15 @@ impl Application {
 
     fn check(&mut self) -> anyhow::Result<()> {
         let list = wait_for("the list", || self.call("LRANGE moved 0 -1"))?;
-        let mut held = BTreeSet::new();
+        let mut stored = BTreeSet::new();
         for element in list.elements() {
             let number = number(element)?.context("a null element")?;
-            ensure!(held.insert(number), "the list holds {number} twice");
+            ensure!(stored.insert(number), "the list holds {number} twice");
         }
         for (number, outcome) in self.outcomes.iter().enumerate() {
             match outcome {
-                Outcome::Executed(_) => ensure!(held.contains(&number), "{number} was acknowledged, and is gone"),
-                Outcome::Refused => ensure!(!held.contains(&number), "{number} was refused, and is in the list"),
+                Outcome::Executed(_) => ensure!(stored.contains(&number), "{number} was acknowledged, and is gone"),
+                Outcome::Refused => ensure!(!stored.contains(&number), "{number} was refused, and is in the list"),
                 Outcome::InDoubt => {}
             }
         }

@@ -25,14 +25,14 @@ const SETTLED_TIME: Duration = Duration::from_secs(1);
 
 /// Returns a summary, or the findings.
 pub fn run(scenario: Scenario, program: Option<&Path>, directory: &Path) -> anyhow::Result<String> {
-    let began = Instant::now();
+    let started = Instant::now();
     if directory.exists() {
         std::fs::remove_dir_all(directory)?;
     }
     std::fs::create_dir_all(directory)?;
     let cluster = Cluster::start(scenario, program, directory)?;
     let registers = Registers::default();
-    let clients = workloads::draw(&cluster, &registers)?;
+    let clients = workloads::create_clients(&cluster, &registers)?;
     let (monitor, history) = (Monitor::new(&cluster), History::create(directory, "events")?);
     let round = Round { findings: Mutex::default(), start: Barrier::new(clients.len() + 1), is_over: false.into() };
     let mut events = EventRunner::new(&cluster, &monitor, &history);
@@ -65,7 +65,7 @@ pub fn run(scenario: Scenario, program: Option<&Path>, directory: &Path) -> anyh
         workloads::summary(&clients),
         monitor.peak_bytes() >> 20,
         cluster.limit_bytes >> 20,
-        began.elapsed().as_secs()
+        started.elapsed().as_secs()
     ))
 }
 

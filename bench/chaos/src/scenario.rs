@@ -89,7 +89,7 @@ pub fn pick<T: Copy>(rng: &mut impl Rng, choices: &[T]) -> T {
 }
 
 impl Scenario {
-    pub fn draw(seed: u64) -> Self {
+    pub fn generate(seed: u64) -> Self {
         let rng = &mut StdRng::seed_from_u64(seed);
         let cluster_mode = rng.gen_ratio(3, 4);
         let sync = pick(rng, &[None, None, Some("everySecond"), Some("always"), Some("always")]);
@@ -109,15 +109,15 @@ impl Scenario {
             events: Vec::new(),
             buckets: Vec::new(),
         };
-        scenario.draw_tenants(rng);
-        scenario.draw_events(rng);
+        scenario.generate_tenants(rng);
+        scenario.generate_events(rng);
         scenario.alters_a_copy = scenario.copies > 1 && !scenario.tenants[0].may_evict_any_key() && rng.gen_ratio(1, 3);
-        let can_move = !scenario.has_tls && scenario.tenants[0].full_at_bytes.is_none();
-        scenario.successor_shards = (can_move && rng.r#gen()).then(|| rng.gen_range(1..=SHARDS_MAX));
+        let can_migrate = !scenario.has_tls && scenario.tenants[0].full_at_bytes.is_none();
+        scenario.successor_shards = (can_migrate && rng.r#gen()).then(|| rng.gen_range(1..=SHARDS_MAX));
         scenario
     }
 
-    fn draw_tenants(&mut self, rng: &mut StdRng) {
+    fn generate_tenants(&mut self, rng: &mut StdRng) {
         let is_full: bool = rng.r#gen();
         let eviction = match self.policy.split_once('-') {
             Some(("allkeys", _)) if is_full => Eviction::AllKeys,
@@ -147,15 +147,15 @@ impl Scenario {
     }
 
     /// Generates only events that the spec guarantees to survive without losing an acknowledged write.
-    fn draw_events(&mut self, rng: &mut StdRng) {
+    fn generate_events(&mut self, rng: &mut StdRng) {
         let mut shards = self.shards;
         while self.events.len() < EVENTS {
-            let (target, wanted) = (rng.gen_range(0..60), rng.gen_range(1..=SHARDS_MAX));
-            let has_room = wanted > shards || !self.tenants[0].may_get_oom;
+            let (target, new_shards) = (rng.gen_range(0..60), rng.gen_range(1..=SHARDS_MAX));
+            let has_room = new_shards > shards || !self.tenants[0].may_get_oom;
             let event = match rng.gen_range(0..20) {
                 0..4 => Event::Cordon { target },
-                4..9 if self.cluster_mode && wanted != shards && has_room => {
-                    shards = wanted;
+                4..9 if self.cluster_mode && new_shards != shards && has_room => {
+                    shards = new_shards;
                     Event::Scale { shards }
                 }
                 9..13 if self.copies > 1 || self.is_durable() => Event::Kill { target },

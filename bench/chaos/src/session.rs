@@ -242,8 +242,8 @@ impl<'a> Session<'a> {
         }
         let is_complete = replies.len() == count;
         replies.dedup();
-        let (shown, end) = (short_list(&replies, " ", short_reply), if is_complete { "" } else { "(disconnected)" });
-        self.client.history.record(format_args!("{:?} {port}: {request} -> {shown}{end}", self.route));
+        let (summary, end) = (short_list(&replies, " ", short_reply), if is_complete { "" } else { "(disconnected)" });
+        self.client.history.record(format_args!("{:?} {port}: {request} -> {summary}{end}", self.route));
         Ok(is_complete.then_some(replies))
     }
 }

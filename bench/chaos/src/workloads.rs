@@ -86,7 +86,7 @@ pub struct Client<'a> {
     counts: [AtomicUsize; 3],
 }
 
-pub fn draw<'a>(cluster: &'a Cluster, registers: &'a Registers) -> anyhow::Result<Vec<Client<'a>>> {
+pub fn create_clients<'a>(cluster: &'a Cluster, registers: &'a Registers) -> anyhow::Result<Vec<Client<'a>>> {
     let rng = &mut StdRng::seed_from_u64(!cluster.scenario.seed);
     let all = &cluster.scenario.tenants;
     let shared = pick(rng, all);
@@ -146,7 +146,7 @@ impl Client<'_> {
     }
 
     /// Waits until requests that are in doubt can no longer take effect.
-    fn outwait_requests_in_flight(&self) -> anyhow::Result<()> {
+    fn wait_out_in_flight_requests(&self) -> anyhow::Result<()> {
         for pause in [IN_FLIGHT_TIME, Duration::ZERO] {
             self.proxy_session().retry(&request!("DBSIZE"))?;
             std::thread::sleep(pause);

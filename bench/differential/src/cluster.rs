@@ -12,14 +12,14 @@ use anyhow::Context;
 use ringmaster_engine::Protocol;
 use ringmaster_ring::{Command, Holder, Shard, ShardChange, ShardId};
 
-use crate::follower::Follower;
+use crate::follower::ClusterClient;
 use crate::playground::Playground;
-use crate::target::Place;
+use crate::target::Endpoint;
 
-const HAND_OVER_EVERY: Duration = Duration::from_secs(1);
-const LOOK_EVERY: Duration = Duration::from_millis(2);
-const START_MAX: Duration = Duration::from_secs(60);
-const SETTLE_MAX: Duration = Duration::from_secs(20);
+const HANDOVER_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(20);
 const SHARD: ShardId = ShardId(0);
 
 /// How commands reach the primary of their keys.
@@ -37,7 +37,7 @@ pub struct Cluster {
     pub route: Route,
     playground: Arc<Playground>,
     handovers: Arc<Handovers>,
-    proposing: Option<JoinHandle<()>>,
+    proposer: Option<JoinHandle<()>>,
     first_epoch: u64,
 }
 
@@ -45,23 +45,23 @@ pub struct Cluster {
 #[derive(Debug, Default)]
 pub struct Handovers {
     /// `started` is incremented before a handover is proposed, and `finished` when it is over.
-    begun: AtomicU64,
-    ended: AtomicU64,
-    end: AtomicBool,
+    started: AtomicU64,
+    finished: AtomicU64,
+    should_stop: AtomicBool,
     /// The duration of each handover, from its proposal until the new primary served.
-    took: Mutex<Vec<Duration>>,
+    durations: Mutex<Vec<Duration>>,
     failures: Mutex<Vec<String>>,
 }
 
 impl Handovers {
     /// The number of finished handovers. Read it before an operation, and pass it to [`Self::overlapped`] afterwards.
-    pub fn ended(&self) -> u64 {
-        self.ended.load(Ordering::SeqCst)
+    pub fn finished_count(&self) -> u64 {
+        self.finished.load(Ordering::SeqCst)
     }
 
     /// Whether a handover may have overlapped an operation that started when `finished_before` handovers had finished.
-    pub fn came_between(&self, ended_before: u64) -> bool {
-        self.begun.load(Ordering::SeqCst) > ended_before
+    pub fn overlapped(&self, finished_before: u64) -> bool {
+        self.started.load(Ordering::SeqCst) > finished_before
     }
 }
 
@@ -82,22 +82,22 @@ impl Cluster {
         });
         let playground = Arc::new(Playground::start(program, &spec.to_string(), &[])?);
         let handovers = Arc::<Handovers>::default();
-        let mut cluster = Self { route, playground, handovers, proposing: None, first_epoch: 0 };
-        let began = Instant::now();
+        let mut cluster = Self { route, playground, handovers, proposer: None, first_epoch: 0 };
+        let started_at = Instant::now();
         while cluster.shard()?.in_sync.len() < copies {
-            anyhow::ensure!(began.elapsed() < START_MAX, "no copy comes in sync");
-            std::thread::sleep(LOOK_EVERY);
+            anyhow::ensure!(started_at.elapsed() < START_TIMEOUT, "no copy comes in sync");
+            std::thread::sleep(POLL_INTERVAL);
         }
         cluster.first_epoch = cluster.shard()?.epoch.0;
         let (playground, handovers) = (Arc::clone(&cluster.playground), Arc::clone(&cluster.handovers));
-        cluster.proposing = (route == Route::Handovers)
+        cluster.proposer = (route == Route::Handovers)
             .then(|| std::thread::spawn(move || hand_over_every_second(&playground, &handovers)));
         Ok(cluster)
     }
 
     /// The endpoint for a client without cluster support: the replica, or the proxy port of the member that `seed`
     /// selects.
-    pub fn place(&self, seed: u64) -> anyhow::Result<Place> {
+    pub fn endpoint(&self, seed: u64) -> anyhow::Result<Endpoint> {
         let port = if self.route == Route::Proxy {
             let processes = self.playground.processes();
             processes[usize::try_from(seed)? % processes.len()].proxy_port
@@ -107,15 +107,15 @@ impl Cluster {
             let present = replica.and_then(|member| ring.members.get(member)?.present.as_ref());
             present.context("no replica is in sync")?.address.client_port
         };
-        Ok(Place::Tcp(format!("127.0.0.1:{port}")))
+        Ok(Endpoint::Tcp(format!("127.0.0.1:{port}")))
     }
 
-    pub fn follower(&self, protocol: Protocol) -> anyhow::Result<Follower<'_>> {
+    pub fn client(&self, protocol: Protocol) -> anyhow::Result<ClusterClient<'_>> {
         let ring = self.playground.ring()?;
         let primary = &ring.shards.get(&SHARD).context("no shard")?.primary;
         let present = ring.members.get(&primary.member).and_then(|member| member.present.as_ref());
         let address = &present.context("the primary has no address")?.address;
-        Follower::begin(self, format!("{}:{}", address.host, address.client_port), protocol)
+        ClusterClient::new(self, format!("{}:{}", address.host, address.client_port), protocol)
     }
 
     pub fn handovers(&self) -> &Handovers {
@@ -132,19 +132,19 @@ impl Cluster {
     /// primary changed for another reason.
     pub fn report(mut self) -> bool {
         self.stop_proposing();
-        let took = self.handovers.took.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let durations = self.handovers.durations.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let failures = self.handovers.failures.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let epochs = self.shard().map(|shard| shard.epoch.0 - self.first_epoch);
-        let ms = |took: Option<&Duration>| took.map_or(0, Duration::as_millis);
+        let ms = |durations: Option<&Duration>| durations.map_or(0, Duration::as_millis);
         println!(
             "{} handovers, of {} to {} ms from proposal to the new primary's word",
-            took.len(),
-            ms(took.iter().min()),
-            ms(took.iter().max())
+            durations.len(),
+            ms(durations.iter().min()),
+            ms(durations.iter().max())
         );
         failures.iter().for_each(|failure| println!("{failure}"));
         match epochs {
-            Ok(epochs) if epochs == took.len() as u64 => !took.is_empty() && failures.is_empty(),
+            Ok(epochs) if epochs == durations.len() as u64 => !durations.is_empty() && failures.is_empty(),
             Ok(epochs) => {
                 println!("{epochs} changes of the primary, which no handover was behind");
                 false
@@ -161,10 +161,10 @@ impl Cluster {
     }
 
     fn stop_proposing(&mut self) {
-        self.handovers.end.store(true, Ordering::SeqCst);
-        if let Some(proposing) = self.proposing.take() {
+        self.handovers.should_stop.store(true, Ordering::SeqCst);
+        if let Some(proposer) = self.proposer.take() {
             // The thread exits by itself, and has already recorded its failures.
-            let _ = proposing.join();
+            let _ = proposer.join();
         }
     }
 }
@@ -177,18 +177,18 @@ impl Drop for Cluster {
 
 fn hand_over_every_second(playground: &Playground, handovers: &Handovers) {
     let mut next = Instant::now();
-    while !handovers.end.load(Ordering::SeqCst) {
+    while !handovers.should_stop.load(Ordering::SeqCst) {
         if Instant::now() < next {
             std::thread::sleep(Duration::from_millis(20));
             continue;
         }
-        next += HAND_OVER_EVERY;
-        let began = Instant::now();
-        handovers.begun.fetch_add(1, Ordering::SeqCst);
+        next += HANDOVER_INTERVAL;
+        let started_at = Instant::now();
+        handovers.started.fetch_add(1, Ordering::SeqCst);
         let outcome = hand_over(playground);
-        handovers.ended.fetch_add(1, Ordering::SeqCst);
+        handovers.finished.fetch_add(1, Ordering::SeqCst);
         match outcome {
-            Ok(()) => handovers.took.lock().unwrap_or_else(PoisonError::into_inner).push(began.elapsed()),
+            Ok(()) => handovers.durations.lock().unwrap_or_else(PoisonError::into_inner).push(started_at.elapsed()),
             Err(error) => {
                 let text = format!("a handover failed: {error:#}");
                 handovers.failures.lock().unwrap_or_else(PoisonError::into_inner).push(text);
@@ -207,14 +207,14 @@ fn hand_over(playground: &Playground) -> anyhow::Result<()> {
     let epoch = shard.epoch;
     let command = Command::on_shard(&ring, SHARD, ShardChange::Handover { to }).context("no shard")?;
     playground.propose(&command)?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
         let ring = playground.ring()?;
         let shard = ring.shards.get(&SHARD).context("no shard")?;
         if shard.epoch > epoch && shard.pending_from.is_none() {
             return Ok(());
         }
-        anyhow::ensure!(began.elapsed() < SETTLE_MAX, "it does not end");
-        std::thread::sleep(LOOK_EVERY);
+        anyhow::ensure!(started_at.elapsed() < HANDOVER_TIMEOUT, "it does not end");
+        std::thread::sleep(POLL_INTERVAL);
     }
 }

@@ -14,119 +14,119 @@
 //! - In scripts, commands that are random, return a time or have a known difference, because the script's result could
 //!   not be compared.
 
-use crate::generate::is_given_time;
+use crate::generate::is_explicit_time;
 use crate::reply::Reply;
 use crate::target::Command;
 
 /// The largest allowed difference between the times at which the two servers executed a command.
-const CLOCK_MS_MAX: i64 = 5_000;
+const CLOCK_SKEW_MS_MAX: i64 = 5_000;
 
 /// An intentional difference from Valkey.
-pub struct Known {
+pub struct KnownDifference {
     pub reason: &'static str,
     /// Whether the two servers hold different data afterwards.
     diverges: bool,
-    holds: fn(&Command, &Reply, &Reply) -> bool,
+    applies: fn(&Command, &Reply, &Reply) -> bool,
 }
 
 /// All intentional differences. Keep the list short.
-pub const KNOWN: &[Known] = &[
-    Known {
+pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
+    KnownDifference {
         diverges: false,
         reason: "an error of a script names the script, as documented; Valkey 9.1 leaves a gap there",
-        holds: |_, valkey, ours| match (valkey, ours) {
+        applies: |_, valkey, ours| match (valkey, ours) {
             (Reply::Error(valkey), Reply::Error(ours)) => without_script_id(ours).as_ref() == Some(valkey),
             _ => false,
         },
     },
-    Known {
+    KnownDifference {
         diverges: false,
         reason: "XREAD from + gives the last entry that there is; Valkey none if the one that was added last is deleted",
-        holds: |command, valkey, ours| {
+        applies: |command, valkey, ours| {
             let asked_for_last = |key: &Reply| {
                 let streams = command.iter().position(|word| word.eq_ignore_ascii_case(b"STREAMS")).unwrap_or(0);
                 let (keys, ids) = command[streams + 1..].split_at((command.len() - streams) / 2);
                 keys.iter().zip(ids).any(|(name, id)| id == b"+" && Some(name.as_slice()) == key.bulk())
             };
-            let beside_last = |reply: &Reply| -> Vec<Reply> {
-                let run = if matches!(reply, Reply::Map(_)) { 2 } else { 1 };
-                let streams = reply.elements().chunks(run);
+            let other_streams = |reply: &Reply| -> Vec<Reply> {
+                let chunk_len = if matches!(reply, Reply::Map(_)) { 2 } else { 1 };
+                let streams = reply.elements().chunks(chunk_len);
                 let key = |stream: &[Reply]| stream[0].elements().first().unwrap_or(&stream[0]).clone();
                 streams.filter(|stream| !asked_for_last(&key(stream))).flatten().cloned().collect()
             };
             name(command) == "XREAD"
                 && command.iter().any(|word| word == b"+")
                 && valkey.elements().len() < ours.elements().len()
-                && beside_last(valkey) == beside_last(ours)
+                && other_streams(valkey) == other_streams(ours)
         },
     },
-    Known {
+    KnownDifference {
         diverges: false,
         reason: "HELP is in our own words",
-        holds: |command, _, _| command.get(1).is_some_and(|word| word.eq_ignore_ascii_case(b"HELP")),
+        applies: |command, _, _| command.get(1).is_some_and(|word| word.eq_ignore_ascii_case(b"HELP")),
     },
-    Known {
+    KnownDifference {
         diverges: false,
         reason: "a score is written in its shortest form; Valkey takes another one now and then, and 17 digits in ZSCAN if the set is large",
-        holds: |command, valkey, ours| {
+        applies: |command, valkey, ours| {
             let is_shorter = name(command) == "ZSCAN" || length(ours) <= length(valkey);
             is_on_sorted_sets(command) && same_numbers(valkey, ours) && is_shorter
         },
     },
-    Known {
+    KnownDifference {
         diverges: false,
         reason: "zero has no sign in a sorted set; in Valkey it has one if the set is large, or in the reply that made it",
-        holds: |command, valkey, ours| is_on_sorted_sets(command) && same_but_zeros_sign(valkey, ours),
+        applies: |command, valkey, ours| is_on_sorted_sets(command) && same_except_zero_sign(valkey, ours),
     },
-    Known {
+    KnownDifference {
         diverges: true,
         reason: "decimal fractions add up exactly; in Valkey as the machine's long doubles do",
-        holds: |command, valkey, ours| {
+        applies: |command, valkey, ours| {
             let number = |reply: &Reply| -> Option<f64> { std::str::from_utf8(reply.bulk()?).ok()?.parse().ok() };
             let near = |(a, b): (f64, f64)| (a - b).abs() <= 1e-9 * a.abs().max(b.abs()).max(1e-6);
             let both = number(valkey).zip(number(ours));
             matches!(name(command).as_str(), "INCRBYFLOAT" | "HINCRBYFLOAT") && both.is_some_and(near)
         },
     },
-    Known {
+    KnownDifference {
         diverges: false,
         reason: "no two keys share a value; Valkey's OBJECT REFCOUNT also counts the transaction that brought it",
-        holds: |command, valkey, ours| {
-            let asks = command.get(1).is_some_and(|word| word.eq_ignore_ascii_case(b"REFCOUNT"));
-            name(command) == "OBJECT" && asks && *valkey == Reply::Integer(2) && *ours == Reply::Integer(1)
+        applies: |command, valkey, ours| {
+            let is_refcount = command.get(1).is_some_and(|word| word.eq_ignore_ascii_case(b"REFCOUNT"));
+            name(command) == "OBJECT" && is_refcount && *valkey == Reply::Integer(2) && *ours == Reply::Integer(1)
         },
     },
-    Known {
+    KnownDifference {
         diverges: false,
         reason: "a cursor that no scan gave goes on somewhere else",
-        holds: |command, valkey, ours| {
+        applies: |command, valkey, ours| {
             let at = if name(command) == "SCAN" { 1 } else { 2 };
-            let is_one = name(command).ends_with("SCAN") && command.get(at).is_some_and(|cursor| cursor != b"0");
-            is_one && matches!((valkey, ours), (Reply::Array(_), Reply::Array(_)))
+            let has_cursor = name(command).ends_with("SCAN") && command.get(at).is_some_and(|cursor| cursor != b"0");
+            has_cursor && matches!((valkey, ours), (Reply::Array(_), Reply::Array(_)))
         },
     },
-    Known {
+    KnownDifference {
         diverges: true,
         reason: "a list's index beyond 32 bits is out of range; Valkey takes its low bits if the list is small",
-        holds: |command, _, ours| {
-            let is_far = command.get(2).is_some_and(|index| index.len() > 15);
+        applies: |command, _, ours| {
+            let is_huge = command.get(2).is_some_and(|index| index.len() > 15);
             let is_none = matches!(ours, Reply::Error(_) | Reply::Null | Reply::NullBulk);
-            matches!(name(command).as_str(), "LSET" | "LINDEX") && is_far && is_none
+            matches!(name(command).as_str(), "LSET" | "LINDEX") && is_huge && is_none
         },
     },
-    Known {
+    KnownDifference {
         diverges: true,
         reason: "a hash may have any name; Valkey 9.1 takes the key `fields` for the option FIELDS",
-        holds: |command, valkey, ours| {
+        applies: |command, valkey, ours| {
             let is_refused = matches!(valkey, Reply::Error(_)) || matches!(ours, Reply::Error(_));
-            let is_named_so = command.get(1).is_some_and(|key| key.eq_ignore_ascii_case(b"fields"));
-            matches!(name(command).as_str(), "HGETEX" | "HSETEX") && is_named_so && is_refused
+            let is_named_fields = command.get(1).is_some_and(|key| key.eq_ignore_ascii_case(b"fields"));
+            matches!(name(command).as_str(), "HGETEX" | "HSETEX") && is_named_fields && is_refused
         },
     },
-    Known {
+    KnownDifference {
         diverges: false,
         reason: "SORT ALPHA compares whole texts; Valkey ends each at its first zero byte",
-        holds: |command, valkey, ours| {
+        applies: |command, valkey, ours| {
             let sorts = match name(command).as_str() {
                 "EVAL" | "EVAL_RO" => String::from_utf8_lossy(&command[1]).contains("'SORT"),
                 "SORT" | "SORT_RO" | "EVALSHA" | "EVALSHA_RO" => true,
@@ -138,28 +138,28 @@ pub const KNOWN: &[Known] = &[
             sorts && valkey == ours && has_zero_byte(&ours)
         },
     },
-    Known {
+    KnownDifference {
         diverges: true,
         reason: "a number in hexadecimal is none",
-        holds: |command, _, ours| {
+        applies: |command, _, ours| {
             let adds = matches!(name(command).as_str(), "INCRBYFLOAT" | "HINCRBYFLOAT");
             adds && command.last().is_some_and(|word| word.eq_ignore_ascii_case(b"0x10"))
                 && matches!(ours, Reply::Error(_))
         },
     },
-    Known {
+    KnownDifference {
         diverges: true,
         reason: "a LIMIT from before the first member takes nothing; in Valkey it counts from the end if the set is large",
-        holds: |command, _, ours| {
+        applies: |command, _, ours| {
             let limit = command.iter().position(|word| word.eq_ignore_ascii_case(b"LIMIT"));
             let is_negative = limit.and_then(|at| command.get(at + 1)).is_some_and(|offset| offset.starts_with(b"-"));
             is_negative && (*ours == Reply::Integer(0) || *ours == Reply::Array(Vec::new()))
         },
     },
-    Known {
+    KnownDifference {
         diverges: true,
         reason: "the proxy port refuses what would cover only one member or shard, and a script's keys of other shards",
-        holds: |command, _, ours| {
+        applies: |command, _, ours| {
             let Reply::Error(error) = ours else { return false };
             let sets_untagged_key =
                 command.get(1).is_some_and(|body| body.starts_with(b"return redis.pcall('SET', 'a'"));
@@ -180,16 +180,16 @@ fn has_zero_byte(reply: &Reply) -> bool {
 
 /// Whether a known difference leaves the two servers with different data.
 pub fn diverges(known: usize) -> bool {
-    KNOWN.get(known).is_some_and(|known| known.diverges)
+    KNOWN_DIFFERENCES.get(known).is_some_and(|known| known.diverges)
 }
 
 /// Rewrites `… script: ID, on …` to the form of Valkey 9.1, `… script: on …`. For a function, its name takes the place
 /// of the ID.
 fn without_script_id(error: &str) -> Option<String> {
     let (before, after) = error.rsplit_once(" script: ")?;
-    let (id, behind) = after.split_once(", ")?;
+    let (id, rest) = after.split_once(", ")?;
     let is_id = id.len() == 40 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
-    (is_id || behind.starts_with("on @user_function:")).then(|| format!("{before} script: {behind}"))
+    (is_id || rest.starts_with("on @user_function:")).then(|| format!("{before} script: {rest}"))
 }
 
 /// Whether two replies are equal except for the formatting of their numbers.
@@ -212,23 +212,23 @@ fn length(reply: &Reply) -> usize {
 }
 
 /// Whether two replies are equal except for the signs of zeros, including zeros inside a string that a script built.
-fn same_but_zeros_sign(a: &Reply, b: &Reply) -> bool {
+fn same_except_zero_sign(a: &Reply, b: &Reply) -> bool {
     let is_zero = |reply: &Reply| match reply {
         Reply::Double(text) => matches!(text.as_str(), "0" | "-0"),
         reply => matches!(reply.bulk(), Some(b"0" | b"-0")),
     };
     if let (Some(a), Some(b)) = (a.bulk(), b.bulk()) {
-        return without_zeros_sign(a) == without_zeros_sign(b);
+        return without_zero_sign(a) == without_zero_sign(b);
     }
     match (a, b) {
         (Reply::Array(a), Reply::Array(b)) => {
-            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| same_but_zeros_sign(a, b))
+            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| same_except_zero_sign(a, b))
         }
         _ => a == b || is_zero(a) && is_zero(b),
     }
 }
 
-fn without_zeros_sign(text: &[u8]) -> Vec<u8> {
+fn without_zero_sign(text: &[u8]) -> Vec<u8> {
     let is_sign = |at: usize| {
         let is_part = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'.';
         text[at..].starts_with(b"-0") && !text.get(at + 2).is_some_and(is_part)
@@ -245,16 +245,16 @@ pub enum Comparison {
 }
 
 pub fn compare(command: &Command, valkey: &Reply, ours: &Reply) -> Comparison {
-    compare_within(CLOCK_MS_MAX, command, valkey, ours)
+    compare_within(CLOCK_SKEW_MS_MAX, command, valkey, ours)
 }
 
 /// Compares the replies of two servers that executed the command up to `skew_ms` apart.
-pub fn compare_within(apart_ms: i64, command: &Command, valkey: &Reply, ours: &Reply) -> Comparison {
-    let (a, b) = (normal(command, valkey.clone()), normal(command, ours.clone()));
-    if a == b || near(apart_ms, command, &a, &b) {
+pub fn compare_within(skew_ms: i64, command: &Command, valkey: &Reply, ours: &Reply) -> Comparison {
+    let (a, b) = (normalize(command, valkey.clone()), normalize(command, ours.clone()));
+    if a == b || is_nearly_same_time(skew_ms, command, &a, &b) {
         return Comparison::Same;
     }
-    match KNOWN.iter().position(|known| (known.holds)(command, &a, &b)) {
+    match KNOWN_DIFFERENCES.iter().position(|known| (known.applies)(command, &a, &b)) {
         Some(at) => Comparison::Known(at),
         None => Comparison::Different,
     }
@@ -278,11 +278,11 @@ fn is_on_sorted_sets(command: &Command) -> bool {
 }
 
 /// Normalizes a reply: sorts unordered parts, and blanks random or server-specific ones.
-fn normal(command: &Command, reply: Reply) -> Reply {
+fn normalize(command: &Command, reply: Reply) -> Reply {
     let mut reply = reply.sorted();
     match name(command).as_str() {
-        "SMEMBERS" | "SUNION" | "SINTER" | "SDIFF" | "HKEYS" | "HVALS" | "KEYS" | "SPOP" => reply.sort_runs(1),
-        "HGETALL" => reply.sort_runs(2),
+        "SMEMBERS" | "SUNION" | "SINTER" | "SDIFF" | "HKEYS" | "HVALS" | "KEYS" | "SPOP" => reply.sort_chunks(1),
+        "HGETALL" => reply.sort_chunks(2),
         "FUNCTION" if command.get(1).is_some_and(|word| word == b"DUMP") => reply = shape(&reply),
         "FUNCTION" => reply.sort_all(),
         // One value has many valid encodings. A dump is checked by restoring it on the other server.
@@ -290,7 +290,7 @@ fn normal(command: &Command, reply: Reply) -> Reply {
         // The count exceeds the size of any collection, so the reply holds all elements, in any order.
         "SRANDMEMBER" | "HRANDFIELD" | "ZRANDMEMBER" if command.get(2).is_some_and(|count| count == b"100000") => {
             let flat = command.len() > 3 && reply.elements().iter().all(|element| element.elements().is_empty());
-            reply.sort_runs(if flat { 2 } else { 1 });
+            reply.sort_chunks(if flat { 2 } else { 1 });
         }
         "SRANDMEMBER" | "HRANDFIELD" | "ZRANDMEMBER" | "RANDOMKEY" => reply = shape(&reply),
         // Elements with equal weights have no defined order, and neither do the members of a set that SORT leaves
@@ -322,11 +322,11 @@ fn normal(command: &Command, reply: Reply) -> Reply {
                 *offset = Reply::Null;
             }
         }
-        "PUBSUB" => reply.sort_runs(1),
+        "PUBSUB" => reply.sort_chunks(1),
         "TIME" => reply = shape(&reply),
         "ACL" if command.get(1).is_some_and(|word| word == b"GENPASS") => reply = shape(&reply),
-        "HELLO" => forget_server(&mut reply),
-        "XINFO" => forget_times(&mut reply),
+        "HELLO" => blank_server_info(&mut reply),
+        "XINFO" => blank_times(&mut reply),
         // Blank the time since each entry was delivered.
         "XPENDING" if command.len() > 3 => {
             for at in 0..reply.elements().len() {
@@ -354,30 +354,31 @@ fn without_estimates(reply: &Reply) -> Reply {
     Reply::Array(lines.map(|line| Reply::Simple(line.to_owned())).collect())
 }
 
-fn sort_scanned(reply: &mut Reply, run: usize) {
+fn sort_scanned(reply: &mut Reply, chunk_len: usize) {
     if let Some(elements) = reply.element_mut(1) {
-        elements.sort_runs(run);
+        elements.sort_chunks(chunk_len);
     }
 }
 
 /// Blanks the server's name, version, modules and connection ID in a HELLO reply. Also removes the availability zone,
 /// which only Ringmaster reports without being configured to.
-fn forget_server(reply: &mut Reply) {
+fn blank_server_info(reply: &mut Reply) {
     if let Some(elements) = reply.elements_mut()
         && let Some(at) = elements.iter().position(|name| matches!(name.bulk(), Some(b"availability_zone")))
     {
         elements.drain(at..at + 2);
     }
     for at in 1..reply.elements().len() {
-        let is_own = matches!(reply.elements()[at - 1].bulk(), Some(b"server" | b"version" | b"id" | b"modules"));
-        if let Some(value) = reply.element_mut(at).filter(|_| is_own) {
+        let is_server_specific =
+            matches!(reply.elements()[at - 1].bulk(), Some(b"server" | b"version" | b"id" | b"modules"));
+        if let Some(value) = reply.element_mut(at).filter(|_| is_server_specific) {
             *value = Reply::Null;
         }
     }
 }
 
 /// Blanks the times in an XINFO reply, and the size of the radix tree, which only Valkey has.
-fn forget_times(reply: &mut Reply) {
+fn blank_times(reply: &mut Reply) {
     const TIMES: [&[u8]; 6] =
         [b"idle", b"inactive", b"seen-time", b"active-time", b"radix-tree-keys", b"radix-tree-nodes"];
     let count = reply.elements().len();
@@ -398,7 +399,7 @@ fn forget_times(reply: &mut Reply) {
             match element.integer() {
                 // A negative value means "never active", and is compared.
                 Some(time) if is_time && time >= 0 => *element = Reply::Null,
-                _ => forget_times(element),
+                _ => blank_times(element),
             }
         }
     }
@@ -416,21 +417,22 @@ fn shape(reply: &Reply) -> Reply {
 
 /// Whether two replies hold nearly the same time. Only applies to times that each server computed from its own clock:
 /// an absolute time that a command specified must match exactly.
-fn near(apart_ms: i64, command: &Command, a: &Reply, b: &Reply) -> bool {
+fn is_nearly_same_time(skew_ms: i64, command: &Command, a: &Reply, b: &Reply) -> bool {
     if let (Reply::Array(a), Reply::Array(b)) = (a, b)
         && name(command).starts_with('H')
     {
-        return a.len() == b.len() && a.iter().zip(b).all(|(a, b)| a == b || near(apart_ms, command, a, b));
+        return a.len() == b.len()
+            && a.iter().zip(b).all(|(a, b)| a == b || is_nearly_same_time(skew_ms, command, a, b));
     }
     let (Some(a), Some(b)) = (a.integer(), b.integer()) else { return false };
-    let (unit_ms, was_named) = match name(command).as_str() {
+    let (unit_ms, is_explicit) = match name(command).as_str() {
         "TTL" | "HTTL" => (1000, false),
         "PTTL" | "HPTTL" => (1, false),
-        "EXPIRETIME" | "HEXPIRETIME" => (1000, is_given_time(a)),
-        "PEXPIRETIME" | "HPEXPIRETIME" => (1, a % 1000 == 0 && is_given_time(a / 1000)),
+        "EXPIRETIME" | "HEXPIRETIME" => (1000, is_explicit_time(a)),
+        "PEXPIRETIME" | "HPEXPIRETIME" => (1, a % 1000 == 0 && is_explicit_time(a / 1000)),
         _ => return false,
     };
-    a > 0 && b > 0 && !was_named && (a - b).saturating_mul(unit_ms).abs() <= apart_ms
+    a > 0 && b > 0 && !is_explicit && (a - b).saturating_mul(unit_ms).abs() <= skew_ms
 }
 
 #[cfg(test)]
@@ -438,7 +440,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_what_scripts_make_of_scores_only_the_sign_of_zeros_is_passed_over() {
+    fn only_the_sign_of_zero_is_ignored_in_scores_returned_by_scripts() {
         let script = ["EVAL", "local ok, e = pcall(redis.call, 'BZPOPMIN', 'z', 1) return e", "0"];
         let script: Command = script.iter().map(|word| word.as_bytes().to_vec()).collect();
         let compared =

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use ringmaster_engine::{Flags, Protocol, lookup};
 
 use crate::generate::has_one_slot;
-use crate::target::{Connection, Place, Step, command};
+use crate::target::{Connection, Endpoint, Step, command};
 
 /// One key in each of three shards. Once the events of these keys have arrived, the events of all earlier commands have
 /// too.
@@ -34,18 +34,18 @@ pub struct Event {
 }
 
 impl Observer {
-    pub fn start(place: &Place) -> anyhow::Result<Self> {
-        let mut control = Connection::open(place, Protocol::Resp2)?;
-        let set = control.ask(&command(&[b"CONFIG", b"SET", b"notify-keyspace-events", b"EAmn"]))?;
+    pub fn start(endpoint: &Endpoint) -> anyhow::Result<Self> {
+        let mut control = Connection::open(endpoint, Protocol::Resp2)?;
+        let set = control.call(&command(&[b"CONFIG", b"SET", b"notify-keyspace-events", b"EAmn"]))?;
         anyhow::ensure!(set.text() == b"OK", "notifications cannot be enabled: {set}");
-        let mut listener = Connection::open(place, Protocol::Resp2)?;
-        listener.ask(&command(&[b"PSUBSCRIBE", b"__keyevent@*"]))?;
+        let mut listener = Connection::open(endpoint, Protocol::Resp2)?;
+        listener.call(&command(&[b"PSUBSCRIBE", b"__keyevent@*"]))?;
         Ok(Self { control, listener, counters: BTreeMap::new() })
     }
 
     pub fn take(&mut self) -> anyhow::Result<Effects> {
         let events = self.take_events()?;
-        let info = self.control.ask(&command(&[b"INFO", b"stats", b"commandstats", b"errorstats"]))?;
+        let info = self.control.call(&command(&[b"INFO", b"stats", b"commandstats", b"errorstats"]))?;
         let mut before = std::mem::replace(&mut self.counters, counters(&String::from_utf8_lossy(info.text())));
         *before.entry("cmdstat_set.calls".to_owned()).or_default() += i64::try_from(MARKERS.len())?;
         let changes = self.counters.iter().map(|(name, count)| (name, count - before.get(name).unwrap_or(&0)));
@@ -57,11 +57,11 @@ impl Observer {
     fn take_events(&mut self) -> anyhow::Result<Vec<Event>> {
         self.control.send(&MARKERS.map(|key| command(&[b"SET", key, b"1"])))?;
         for _ in MARKERS {
-            self.control.reply()?;
+            self.control.read_reply()?;
         }
         let (mut events, mut markers) = (Vec::new(), 0);
         while markers < MARKERS.len() {
-            let message = self.listener.reply()?;
+            let message = self.listener.read_reply()?;
             let [_, _, channel, key] = message.elements() else { anyhow::bail!("{message} is no notification") };
             let channel = String::from_utf8_lossy(channel.text());
             let (db, name) = channel.trim_start_matches("__keyevent@").split_once("__:").unwrap_or_default();
@@ -136,11 +136,11 @@ fn drop_known_differences(step: &Step, at_proxy: bool, sides: &mut [Effects; 2])
         }
     }
     // Ringmaster counts an unknown subcommand as a rejected call of its container command.
-    let is_of_container = |name: &&str| {
+    let is_container_counter = |name: &&str| {
         let command = name.strip_prefix("cmdstat_").and_then(|name| name.strip_suffix(".rejected_calls"));
         command.and_then(|name| lookup(name.as_bytes())).is_some_and(|spec| spec.flags.has(Flags::CONTAINER))
     };
-    dropped.extend(ours.counters.keys().map(String::as_str).filter(is_of_container));
+    dropped.extend(ours.counters.keys().map(String::as_str).filter(is_container_counter));
     // Only one of the servers sends a notification when these commands change nothing.
     let unchanged = [("ltrim", "ltrim"), ("pfmerge", "pfadd"), ("bitfield", "setbit")];
     dropped.extend(unchanged.into_iter().filter(|(name, _)| ran(name)).map(|(_, event)| event));

@@ -13,21 +13,21 @@ use crate::scripts::Scripts;
 use crate::target::{Command, Step};
 
 /// One in this many commands is malformed: it has a missing, extra or odd argument.
-const SPOILT_ONE_IN: u32 = 25;
+const MALFORMED_ONE_IN: u32 = 25;
 /// One in this many keys is drawn from the keys of a random type.
-const STRANGER_ONE_IN: u32 = 30;
+const WRONG_TYPE_ONE_IN: u32 = 30;
 /// One in this many steps is a transaction.
 const TRANSACTION_ONE_IN: u32 = 40;
 /// One in this many steps is a transaction with WATCH.
 const WATCHED_ONE_IN: u32 = 200;
 /// One in this many steps is a blocking command, which a second connection wakes.
-const WAITING_ONE_IN: u32 = 200;
+const BLOCKING_ONE_IN: u32 = 200;
 /// One in this many steps uses Pub/Sub.
-const CHANNELS_ONE_IN: u32 = 300;
+const PUBSUB_ONE_IN: u32 = 300;
 /// One in this many commands runs or manages a script.
 const SCRIPT_ONE_IN: u32 = 10;
 /// One in this many commands with keys is passed to COMMAND GETKEYSANDFLAGS instead of being executed.
-const DESCRIBED_ONE_IN: u32 = 100;
+const GETKEYS_ONE_IN: u32 = 100;
 /// At the proxy port, one in this many steps has keys in several shards.
 const SPLIT_ONE_IN: u32 = 15;
 /// In a cluster, every key begins with this.
@@ -37,22 +37,22 @@ pub const OTHER_DATABASE: &[u8] = b"3";
 
 /// Modulus and remainder, in seconds, of every absolute time that a command specifies. The comparison recognizes such
 /// times by the remainder, and requires them to match exactly.
-const GIVEN_TIME: (u64, u64) = (10_000, 7_777);
+const EXPLICIT_TIME: (u64, u64) = (10_000, 7_777);
 
 /// A time after `after_s`, in seconds, with the remainder of [`EXPLICIT_TIME`].
-fn given_time(after_s: u64) -> u64 {
-    let (cycle, end) = GIVEN_TIME;
-    (after_s / cycle + 1) * cycle + end
+fn explicit_time(after_s: u64) -> u64 {
+    let (modulus, remainder) = EXPLICIT_TIME;
+    (after_s / modulus + 1) * modulus + remainder
 }
 
 /// Whether a time, in seconds, was specified by a command rather than computed from a server's clock.
-pub fn is_given_time(s: i64) -> bool {
-    u64::try_from(s).is_ok_and(|s| s % GIVEN_TIME.0 == GIVEN_TIME.1)
+pub fn is_explicit_time(s: i64) -> bool {
+    u64::try_from(s).is_ok_and(|s| s % EXPLICIT_TIME.0 == EXPLICIT_TIME.1)
 }
 
 /// Replacement arguments for malformed commands. Small positive numbers are left out: as TTLs they would expire during
 /// the run, at slightly different times on the two servers.
-const STRANGE: [&str; 15] = [
+const ODD_ARGUMENTS: [&str; 15] = [
     "",
     "abc",
     "0",
@@ -83,7 +83,7 @@ pub fn keys_of(command: &Command) -> Vec<&[u8]> {
 
 /// The properties of the servers under test that limit which commands can be generated.
 #[derive(Clone, Copy, Debug)]
-pub struct Setting {
+pub struct TargetProfile {
     /// In a cluster all keys of a step are in one slot, and there is one database.
     pub in_cluster: bool,
     /// The cluster is reached through its proxy port, which splits some commands among shards.
@@ -98,10 +98,10 @@ pub struct Generator<'g> {
     grammar: &'g Grammar,
     pub(crate) templates: &'g Templates,
     pub(crate) rng: StdRng,
-    setting: Setting,
+    profile: TargetProfile,
     pub(crate) scripts: Scripts,
     /// How often each command was placed in a generated script.
-    called: BTreeMap<String, u64>,
+    script_calls: BTreeMap<String, u64>,
     /// A step that must follow the previous one.
     next: Option<Step>,
     /// How many stream entries were added to wake blocked readers.
@@ -109,21 +109,21 @@ pub struct Generator<'g> {
 }
 
 impl<'g> Generator<'g> {
-    pub fn new(grammar: &'g Grammar, templates: &'g Templates, rng: StdRng, setting: Setting) -> Self {
+    pub fn new(grammar: &'g Grammar, templates: &'g Templates, rng: StdRng, profile: TargetProfile) -> Self {
         Self {
             grammar,
             templates,
             rng,
-            setting,
+            profile,
             scripts: Scripts::default(),
-            called: BTreeMap::new(),
+            script_calls: BTreeMap::new(),
             next: None,
             entries: 0,
         }
     }
 
     pub fn step(&mut self) -> Step {
-        if !self.setting.at_proxy {
+        if !self.profile.at_proxy {
             return self.any_step();
         }
         if self.next.is_none() && self.one_in(SPLIT_ONE_IN) {
@@ -167,7 +167,7 @@ impl<'g> Generator<'g> {
                 let choices = [vec![b"MULTI".to_vec()], vec![b"WATCH".to_vec(), key], vec![b"UNWATCH".to_vec()]];
                 commands.extend(choices.get(self.rng.gen_range(0..4)).cloned());
             }
-            if !self.setting.in_cluster && self.one_in(10) {
+            if !self.profile.in_cluster && self.one_in(10) {
                 commands.insert(0, vec![b"SELECT".to_vec(), OTHER_DATABASE.to_vec()]);
                 commands.push(vec![b"SELECT".to_vec(), b"0".to_vec()]);
             }
@@ -176,7 +176,7 @@ impl<'g> Generator<'g> {
         if self.one_in(WATCHED_ONE_IN) {
             let keys = (0..self.rng.gen_range(1..3)).map(|_| self.word("k")).collect();
             let keys: Vec<Vec<u8>> = keys;
-            let meanwhile = self.one_in(2).then(|| match self.setting.in_cluster {
+            let concurrent = self.one_in(2).then(|| match self.profile.in_cluster {
                 // XSETID and XGROUP abort a transaction that watches the stream; in Valkey they do not.
                 false => loop {
                     let command = self.data_command();
@@ -189,13 +189,13 @@ impl<'g> Generator<'g> {
                 true => vec![b"SET".to_vec(), keys[0].clone(), self.word("v")],
             });
             let commands = (0..self.rng.gen_range(1..4)).map(|_| self.data_command()).collect();
-            return Step::Watched { keys, meanwhile, commands };
+            return Step::Watched { keys, concurrent, commands };
         }
-        if self.one_in(WAITING_ONE_IN) {
-            return self.waiting();
+        if self.one_in(BLOCKING_ONE_IN) {
+            return self.blocking_step();
         }
-        if !self.setting.in_cluster && self.one_in(CHANNELS_ONE_IN) {
-            return self.channels();
+        if !self.profile.in_cluster && self.one_in(PUBSUB_ONE_IN) {
+            return self.pubsub_step();
         }
         let command = self.command();
         if command[0] == b"RESET" {
@@ -207,11 +207,11 @@ impl<'g> Generator<'g> {
 
     /// How often each command was placed in a generated script.
     pub fn called_in_scripts(&self) -> &BTreeMap<String, u64> {
-        &self.called
+        &self.script_calls
     }
 
-    pub(crate) fn called(&mut self, command: &Command) {
-        *self.called.entry(String::from_utf8_lossy(&command[0]).to_ascii_uppercase()).or_default() += 1;
+    pub(crate) fn count_script_call(&mut self, command: &Command) {
+        *self.script_calls.entry(String::from_utf8_lossy(&command[0]).to_ascii_uppercase()).or_default() += 1;
     }
 
     fn command(&mut self) -> Command {
@@ -229,39 +229,39 @@ impl<'g> Generator<'g> {
     }
 
     /// A blocking command, and a write that wakes it.
-    fn waiting(&mut self) -> Step {
+    fn blocking_step(&mut self) -> Step {
         if self.one_in(4) {
-            return self.waiting_reader();
+            return self.blocking_read_step();
         }
-        let of_lists = self.rng.gen_range(0..5) < 3;
-        let kind = if of_lists { "l" } else { "z" };
+        let is_list = self.rng.gen_range(0..5) < 3;
+        let kind = if is_list { "l" } else { "z" };
         let (first, second) = (self.word(kind), self.word(kind));
         let keys = [first.clone(), second.clone()];
-        let brought = if self.one_in(4) { second.clone() } else { first.clone() };
-        let timeout = if self.setting.in_cluster { "20" } else { "2" };
+        let woken_key = if self.one_in(4) { second.clone() } else { first.clone() };
+        let timeout = if self.profile.in_cluster { "20" } else { "2" };
         let mut text = |choices: &[&str]| choices[self.rng.gen_range(0..choices.len())].as_bytes().to_vec();
         let (left, right) = (text(&["LEFT", "RIGHT"]), text(&["LEFT", "RIGHT"]));
         let (low, pop, push) = (text(&["MIN", "MAX"]), text(&["BLPOP", "BRPOP"]), text(&["LPUSH", "RPUSH"]));
         let take = text(&["BZPOPMIN", "BZPOPMAX"]);
         let word = |text: &str| text.as_bytes().to_vec();
         // BLMOVE and BRPOPLPUSH block only on their source key, so the write must go to that key.
-        let (command, key) = match (of_lists, self.rng.gen_range(0..5)) {
+        let (command, key) = match (is_list, self.rng.gen_range(0..5)) {
             (true, 0) => (vec![word("BLMOVE"), first.clone(), second, left, right, word(timeout)], first),
             (true, 1) => (vec![word("BRPOPLPUSH"), first.clone(), second, word(timeout)], first),
             (true, 2) => {
                 let options = [left, word("COUNT"), word("2")];
-                ([vec![word("BLMPOP"), word(timeout), word("2"), first, second], options.to_vec()].concat(), brought)
+                ([vec![word("BLMPOP"), word(timeout), word("2"), first, second], options.to_vec()].concat(), woken_key)
             }
-            (true, _) => (vec![pop, first, second, word(timeout)], brought),
-            (false, 0) => (vec![word("BZMPOP"), word(timeout), word("2"), first, second, low], brought),
-            (false, _) => (vec![take, first, second, word(timeout)], brought),
+            (true, _) => (vec![pop, first, second, word(timeout)], woken_key),
+            (false, 0) => (vec![word("BZMPOP"), word(timeout), word("2"), first, second, low], woken_key),
+            (false, _) => (vec![take, first, second, word(timeout)], woken_key),
         };
-        let then = match of_lists {
+        let waker = match is_list {
             true => vec![push, key, self.word("m"), self.word("m")],
             false => vec![word("ZADD"), key, self.word("n"), self.word("m"), word("7"), self.word("m")],
         };
-        let step = Step::Waiting { command, then };
-        if !self.setting.in_cluster {
+        let step = Step::Blocking { command, waker };
+        if !self.profile.in_cluster {
             return step;
         }
         // After a handover, the blocking command may be retried after the write. Delete the keys first, so that both
@@ -271,14 +271,14 @@ impl<'g> Generator<'g> {
     }
 
     /// An XREAD that blocks for the next entry. It uses a dedicated stream, so that adding the entry always succeeds.
-    fn waiting_reader(&mut self) -> Step {
+    fn blocking_read_step(&mut self) -> Step {
         let word = |text: &str| text.as_bytes().to_vec();
         let number = self.rng.gen_range(0..2);
         let (key, other) = (self.key("w", number), self.key("w", 9));
-        let (block, streams) = (word(if self.setting.in_cluster { "20000" } else { "2000" }), word("STREAMS"));
+        let (block, streams) = (word(if self.profile.in_cluster { "20000" } else { "2000" }), word("STREAMS"));
         // IDs only increase. Avoid `$` in a cluster, where a retry after a handover would resolve it to a later ID.
         let end = format!("{}-5", 1_000 + self.entries).into();
-        let end = if self.setting.in_cluster || self.one_in(2) { end } else { word("$") };
+        let end = if self.profile.in_cluster || self.one_in(2) { end } else { word("$") };
         self.entries += 1;
         let id = format!("{}-1", 1_000 + self.entries);
         let command = match self.rng.gen_range(0..3) {
@@ -286,10 +286,10 @@ impl<'g> Generator<'g> {
             1 => vec![word("XREAD"), word("BLOCK"), block, streams, other, key.clone(), word("0"), end],
             _ => vec![word("XREAD"), word("BLOCK"), block, word("COUNT"), word("1"), streams, key.clone(), end],
         };
-        Step::Waiting { command, then: vec![word("XADD"), key, id.into(), self.word("m"), self.word("v")] }
+        Step::Blocking { command, waker: vec![word("XADD"), key, id.into(), self.word("m"), self.word("v")] }
     }
 
-    fn channels(&mut self) -> Step {
+    fn pubsub_step(&mut self) -> Step {
         let rng = &mut self.rng;
         let mut draw = |choices: &[&str]| choices[rng.gen_range(0..choices.len())].as_bytes().to_vec();
         const CHANNELS: [&str; 3] = ["c0", "c1", "c2"];
@@ -300,9 +300,9 @@ impl<'g> Generator<'g> {
             let names: &[&str] = if name == b"PSUBSCRIBE" { &PATTERNS } else { &CHANNELS };
             subscriptions.push(vec![name, draw(names), draw(names)]);
         }
-        let mut meanwhile: Vec<Command> = Vec::new();
-        while meanwhile.len() < 6 {
-            meanwhile.push(match draw(&["PUBLISH", "SPUBLISH", "PUBSUB"]) {
+        let mut concurrent: Vec<Command> = Vec::new();
+        while concurrent.len() < 6 {
+            concurrent.push(match draw(&["PUBLISH", "SPUBLISH", "PUBSUB"]) {
                 name if name == b"PUBSUB" => {
                     match draw(&["CHANNELS", "NUMSUB", "NUMPAT", "SHARDCHANNELS", "SHARDNUMSUB"]) {
                         word if word == b"NUMPAT" => vec![name, word],
@@ -313,7 +313,7 @@ impl<'g> Generator<'g> {
                 name => vec![name, draw(&CHANNELS), draw(&["", "message", "other"])],
             });
         }
-        Step::Channels { subscriptions, meanwhile }
+        Step::PubSub { subscriptions, concurrent }
     }
 
     /// A command from the grammar, as opposed to a generated script.
@@ -325,29 +325,29 @@ impl<'g> Generator<'g> {
         if !self.is_comparable(&command) {
             return self.plain_command();
         }
-        if self.one_in(DESCRIBED_ONE_IN) && has_keys(&command) {
+        if self.one_in(GETKEYS_ONE_IN) && has_keys(&command) {
             return [vec![b"COMMAND".to_vec(), b"GETKEYSANDFLAGS".to_vec()], command].concat();
         }
         // Malforming such a ZADD could add a different score to a set whose scores must be equal, which makes results
         // unspecified.
         let one_score = command[0] == b"ZADD" && command[1].get(self.key_prefix().len()) == Some(&b'y');
         // Malforming these commands could change the state of the connection or the server.
-        const NEVER: [&[u8]; 12] = [
+        const NEVER_MALFORMED: [&[u8]; 12] = [
             b"EXEC", b"COMMAND", b"SPOP", b"PFCOUNT", b"SELECT", b"HELLO", b"CLIENT", b"CONFIG", b"WAIT", b"XREAD",
             b"ROLE", b"SLOWLOG",
         ];
         // A malformed blocking command could block forever.
-        let waits = lookup(&command[0]).is_some_and(|spec| spec.flags.has(Flags::BLOCKING));
-        let lasts = NEVER.contains(&command[0].as_slice()) || changes_users(&command);
-        if !one_score && !waits && !lasts && self.one_in(SPOILT_ONE_IN) {
-            let whole = command.clone();
-            self.spoil(&mut command);
+        let blocks = lookup(&command[0]).is_some_and(|spec| spec.flags.has(Flags::BLOCKING));
+        let changes_state = NEVER_MALFORMED.contains(&command[0].as_slice()) || changes_users(&command);
+        if !one_score && !blocks && !changes_state && self.one_in(MALFORMED_ONE_IN) {
+            let original = command.clone();
+            self.malform(&mut command);
             // Without its section INFO describes the process, and so does MEMORY for an existing key.
-            let tells_of_process = matches!(command[0].as_slice(), b"INFO" | b"MEMORY");
+            let describes_process = matches!(command[0].as_slice(), b"INFO" | b"MEMORY");
             // A cluster refuses SORT patterns that may refer to other slots, while the Valkey is a single server.
             let needs_one_server = command[0].starts_with(b"SORT") || !self.is_in_one_slot(&command);
-            if tells_of_process || self.setting.in_cluster && needs_one_server {
-                return whole;
+            if describes_process || self.profile.in_cluster && needs_one_server {
+                return original;
             }
         }
         command
@@ -355,29 +355,29 @@ impl<'g> Generator<'g> {
 
     fn is_comparable(&self, command: &Command) -> bool {
         match command[0].as_slice() {
-            b"WAIT" | b"ROLE" => !self.setting.has_replica,
+            b"WAIT" | b"ROLE" => !self.profile.has_replica,
             // At the proxy port, a SCAN page ends at a shard boundary. Complete scans are compared in the data check
             // instead.
-            b"SCAN" => !self.setting.at_proxy,
-            b"CLIENT" => !self.setting.at_proxy || command.get(1).is_none_or(|word| word != b"UNBLOCK"),
+            b"SCAN" => !self.profile.at_proxy,
+            b"CLIENT" => !self.profile.at_proxy || command.get(1).is_none_or(|word| word != b"UNBLOCK"),
             _ => true,
         }
     }
 
     /// Whether a script may call the command at any point. In a cluster, a script that has written cannot run commands
     /// that cover the whole keyspace.
-    pub(crate) fn may_be_called(&self, command: &Command) -> bool {
+    pub(crate) fn is_callable_in_script(&self, command: &Command) -> bool {
         let all_keys =
             lookup(&command[0]).is_some_and(|spec| spec.keys == Keys::None && matches!(spec.handler, Handler::Data(_)));
-        !(self.setting.in_cluster && all_keys)
+        !(self.profile.in_cluster && all_keys)
     }
 
     pub(crate) fn is_at_proxy(&self) -> bool {
-        self.setting.at_proxy
+        self.profile.at_proxy
     }
 
     pub(crate) fn is_in_cluster(&self) -> bool {
-        self.setting.in_cluster
+        self.profile.in_cluster
     }
 
     fn is_in_one_slot(&self, command: &Command) -> bool {
@@ -400,14 +400,14 @@ impl<'g> Generator<'g> {
 
     /// The prefix of every key. In a cluster, it puts all keys in one slot.
     fn key_prefix(&self) -> &'static str {
-        if self.setting.in_cluster { HASH_TAG } else { "" }
+        if self.profile.in_cluster { HASH_TAG } else { "" }
     }
 
     fn expand(&mut self, nodes: &[Node], out: &mut Command) {
         for node in nodes {
             match node {
                 Node::Word(word) => out.push(word.as_bytes().to_vec()),
-                Node::Drawn(name) => {
+                Node::Placeholder(name) => {
                     let word = self.word(name);
                     out.push(word);
                 }
@@ -415,7 +415,7 @@ impl<'g> Generator<'g> {
                     let choice = self.rng.gen_range(0..choices.len());
                     self.expand(&choices[choice], out);
                 }
-                Node::Some(repeated) => {
+                Node::Repeat(repeated) => {
                     for _ in 0..self.rng.gen_range(1..5) {
                         self.expand(repeated, out);
                     }
@@ -424,13 +424,13 @@ impl<'g> Generator<'g> {
         }
     }
 
-    fn spoil(&mut self, command: &mut Command) {
+    fn malform(&mut self, command: &mut Command) {
         let at = self.rng.gen_range(0..command.len());
         match self.rng.gen_range(0..4) {
             0 if command.len() > 1 && at > 0 => drop(command.remove(at)),
-            1 => command.push(STRANGE[self.rng.gen_range(0..STRANGE.len())].into()),
+            1 => command.push(ODD_ARGUMENTS[self.rng.gen_range(0..ODD_ARGUMENTS.len())].into()),
             2 if at > 0 => command[at] = command[at].to_ascii_uppercase(),
-            _ if at > 0 => command[at] = STRANGE[self.rng.gen_range(0..STRANGE.len())].into(),
+            _ if at > 0 => command[at] = ODD_ARGUMENTS[self.rng.gen_range(0..ODD_ARGUMENTS.len())].into(),
             _ => {}
         }
     }
@@ -438,13 +438,13 @@ impl<'g> Generator<'g> {
     /// Generates a value for the grammar's placeholder `$name`.
     pub(crate) fn word(&mut self, name: &str) -> Vec<u8> {
         let prefix = self.key_prefix();
-        let Setting { now_ms, protocol, .. } = self.setting;
+        let TargetProfile { now_ms, protocol, .. } = self.profile;
         let rng = &mut self.rng;
         let text = match name {
             // Keys: each letter stands for one type, and `k` for any type.
             "s" | "h" | "l" | "t" | "z" | "x" | "b" | "p" | "k" => {
                 let mut kind = name;
-                if kind == "k" || rng.gen_ratio(1, STRANGER_ONE_IN) {
+                if kind == "k" || rng.gen_ratio(1, WRONG_TYPE_ONE_IN) {
                     kind = ["s", "h", "l", "t", "z", "x", "b", "p"][rng.gen_range(0..8)];
                 }
                 format!("{prefix}{kind}{}", rng.gen_range(0..5))
@@ -548,8 +548,8 @@ impl<'g> Generator<'g> {
             // Far enough in the future not to expire during the test, and unlikely to repeat.
             "seconds" => rng.gen_range(1_000..1_000_000).to_string(),
             "millis" => rng.gen_range(1_000_000..1_000_000_000).to_string(),
-            "unix" => given_time(now_ms / 1000 + rng.gen_range(1_000..1_000_000)).to_string(),
-            "unixms" => (given_time(now_ms / 1000 + rng.gen_range(1_000..1_000_000)) * 1000).to_string(),
+            "unix" => explicit_time(now_ms / 1000 + rng.gen_range(1_000..1_000_000)).to_string(),
+            "unixms" => (explicit_time(now_ms / 1000 + rng.gen_range(1_000..1_000_000)) * 1000).to_string(),
             "past" => rng.gen_range(1..1_000_000).to_string(),
             "pattern" => ["*", "m*", "?1", "m[0-4]", "m[^1-5]*", "\\m1", "nothing", "s?", "*1*", "[z-a]?"]
                 [rng.gen_range(0..10)]

@@ -59,9 +59,9 @@ pub struct Grammar {
 #[derive(Clone, Debug)]
 pub enum Node {
     Word(String),
-    Drawn(String),
+    Placeholder(String),
     OneOf(Vec<Vec<Node>>),
-    Some(Vec<Node>),
+    Repeat(Vec<Node>),
 }
 
 impl Grammar {
@@ -139,10 +139,10 @@ fn sequence<'a>(words: &mut std::iter::Peekable<impl Iterator<Item = &'a str>>) 
             "<" => {
                 let repeated = sequence(words);
                 words.next();
-                Node::Some(repeated)
+                Node::Repeat(repeated)
             }
             _ => match (word.strip_prefix('$'), word.strip_prefix('\\')) {
-                (Some(name), _) => Node::Drawn(name.to_owned()),
+                (Some(name), _) => Node::Placeholder(name.to_owned()),
                 (None, literal) => Node::Word(literal.unwrap_or(word).to_owned()),
             },
         });
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_come_as_often_as_they_say() {
+    fn lines_are_picked_according_to_their_weights() {
         let grammar = Grammar::parse("# keys\n1% A $k\n9% @alone ( B | C D )\n", None, false).unwrap();
         assert_eq!(grammar.rules.total(), 10);
         assert!(matches!(&grammar.rules.pick(0)[0], Node::Word(word) if word == "A"));

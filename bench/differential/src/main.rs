@@ -33,7 +33,7 @@ use ringmaster_engine::Protocol;
 
 use cluster::{Cluster, Route};
 use grammar::{Grammar, Templates};
-use sequence::{Against, Sequence};
+use sequence::{Sequence, Subject};
 use tally::Tally;
 use target::Server;
 use valkey::Valkey;
@@ -85,9 +85,9 @@ fn seeds(text: &str) -> Result<Range<u64>, String> {
 fn main() -> anyhow::Result<()> {
     let options = Options::parse();
     let valkey = Valkey::start(options.valkey.as_deref())?;
-    let mut asked = Server::connect(&valkey.place(), Protocol::Resp2)?;
+    let mut reference = Server::connect(&valkey.endpoint(), Protocol::Resp2)?;
     if options.table {
-        let lines = table::differences(&mut asked)?;
+        let lines = table::differences(&mut reference)?;
         lines.iter().for_each(|line| println!("{line}"));
         anyhow::ensure!(lines.is_empty(), "{} differences", lines.len());
         return Ok(());
@@ -97,22 +97,22 @@ fn main() -> anyhow::Result<()> {
     let templates = Templates::parse(grammar::TEMPLATES, in_cluster)?;
     let cluster = options.cluster.map(|route| Cluster::start(options.program.as_deref(), route)).transpose()?;
     let mut tally = Tally::new(options.show, options.about.clone());
-    let began = Instant::now();
+    let started = Instant::now();
     for seed in options.seeds.clone() {
-        let against = match (&cluster, &options.ringmaster) {
-            (Some(cluster), _) => Against::Cluster(cluster),
-            (None, Some(address)) => Against::Address(address),
-            (None, None) => Against::Node,
+        let subject = match (&cluster, &options.ringmaster) {
+            (Some(cluster), _) => Subject::Cluster(cluster),
+            (None, Some(address)) => Subject::Address(address),
+            (None, None) => Subject::Node,
         };
-        Sequence::begin(seed, &valkey.place(), against, options.effects, (&grammar, &templates), &mut tally)?
+        Sequence::new(seed, &valkey.endpoint(), subject, options.effects, (&grammar, &templates), &mut tally)?
             .run(options.steps)?;
     }
-    tally.print(began.elapsed());
+    tally.print(started.elapsed());
     let mut failed = tally.has_differences() || tally.is_empty();
     if let Some(cluster) = cluster {
         failed |= cluster.route == Route::Handovers && !cluster.report();
     } else if !options.effects {
-        let missing = coverage::report(&mut asked, &tally.by_name, &tally.in_scripts)?;
+        let missing = coverage::report(&mut reference, &tally.by_name, &tally.in_scripts)?;
         failed |= !missing.is_empty() && options.only.is_none();
         missing.iter().for_each(|name| println!("{name} was never compared"));
     }

@@ -18,7 +18,7 @@ use ringmaster_ring::{
 };
 use tokio::sync::watch;
 
-use crate::target::Place;
+use crate::target::Endpoint;
 
 const ME: Holder = Holder { member: MemberId(1), boot: BootId(1) };
 
@@ -58,12 +58,12 @@ impl Node {
         Ok(Self { engine, copy, handle: Some(handle), _rings: rings })
     }
 
-    pub fn place(&self) -> Place {
-        Place::Tcp(format!("127.0.0.1:{}", self.handle.as_ref().map_or(0, ServeHandle::port)))
+    pub fn endpoint(&self) -> Endpoint {
+        Endpoint::Tcp(format!("127.0.0.1:{}", self.handle.as_ref().map_or(0, ServeHandle::port)))
     }
 
     /// Deletes expired keys, as a real node does in the background.
-    pub fn keep_house(&self) {
+    pub fn expire_keys(&self) {
         self.engine.expire_cycle(wall_clock(), usize::MAX, &|_| true);
     }
 

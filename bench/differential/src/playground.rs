@@ -65,9 +65,9 @@ impl Playground {
             .spawn()
             .with_context(|| program.display().to_string())?;
         let mut playground = Self { child, program, directory };
-        let began = Instant::now();
+        let started = Instant::now();
         while playground.port("Ready").is_none() {
-            let is_starting = playground.child.try_wait()?.is_none() && began.elapsed() < START_TIMEOUT;
+            let is_starting = playground.child.try_wait()?.is_none() && started.elapsed() < START_TIMEOUT;
             ensure!(is_starting, "the playground did not become ready:\n{}", playground.output());
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -115,7 +115,7 @@ impl Playground {
         struct Digests {
             digests: BTreeMap<u16, String>,
         }
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             let (ring, processes) = (self.ring()?, self.processes());
             let mut copies = Vec::new();
@@ -126,7 +126,7 @@ impl Playground {
             let differs = |slot: &&u16| copies.iter().any(|copy| copy.get(slot) != copies[0].get(slot));
             let diverged: BTreeSet<&u16> = copies.iter().flat_map(BTreeMap::keys).filter(differs).collect();
             // A replica applies a record a moment after it has acknowledged it, and a handover may be in progress.
-            if diverged.is_empty() || began.elapsed() > TIMEOUT {
+            if diverged.is_empty() || started.elapsed() > TIMEOUT {
                 return Ok(diverged.iter().map(ToString::to_string).collect());
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -179,9 +179,9 @@ impl Process {
         let mut stream = TcpStream::connect(("127.0.0.1", self.http_port))?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         let authorization = format!("Bearer {}", fs::read_to_string(&self.token_file)?.trim());
-        let (status, answer) = http(&mut stream, method, path, &authorization, body)?;
-        ensure!(status == 200, "{path} is answered with {status}: {answer}");
-        Ok(answer)
+        let (status, response) = http(&mut stream, method, path, &authorization, body)?;
+        ensure!(status == 200, "{path} is answered with {status}: {response}");
+        Ok(response)
     }
 }
 
@@ -199,9 +199,9 @@ pub fn http(
         body.len()
     );
     stream.write_all(request.as_bytes())?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    let parts = answer.split_once("\r\n\r\n");
-    let response = parts.and_then(|(head, body)| Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned())));
-    response.ok_or(io::ErrorKind::UnexpectedEof.into())
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    let head_and_body = response.split_once("\r\n\r\n");
+    let parsed = head_and_body.and_then(|(head, body)| Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned())));
+    parsed.ok_or(io::ErrorKind::UnexpectedEof.into())
 }

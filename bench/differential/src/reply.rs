@@ -46,12 +46,12 @@ impl Reply {
             b'_' => Self::Null,
             b'$' if text == "-1" => Self::NullBulk,
             b'*' if text == "-1" => Self::NullArray,
-            b'$' => Self::Bulk(bytes(from, length()?)?),
-            b'=' => Self::Verbatim(bytes(from, length()?)?),
-            b'*' => Self::Array(many(from, length()?)?),
-            b'~' => Self::Set(many(from, length()?)?),
-            b'>' => Self::Push(many(from, length()?)?),
-            b'%' => Self::Map(many(from, length()? * 2)?),
+            b'$' => Self::Bulk(read_bytes(from, length()?)?),
+            b'=' => Self::Verbatim(read_bytes(from, length()?)?),
+            b'*' => Self::Array(read_replies(from, length()?)?),
+            b'~' => Self::Set(read_replies(from, length()?)?),
+            b'>' => Self::Push(read_replies(from, length()?)?),
+            b'%' => Self::Map(read_replies(from, length()? * 2)?),
             other => bail!("a reply of unknown kind {}", other.escape_ascii()),
         })
     }
@@ -59,14 +59,14 @@ impl Reply {
     /// The elements of an aggregate. Empty for other replies.
     pub fn elements(&self) -> &[Self] {
         match self {
-            Self::Array(of) | Self::Set(of) | Self::Map(of) | Self::Push(of) => of,
+            Self::Array(items) | Self::Set(items) | Self::Map(items) | Self::Push(items) => items,
             _ => &[],
         }
     }
 
     pub fn elements_mut(&mut self) -> Option<&mut Vec<Self>> {
         match self {
-            Self::Array(of) | Self::Set(of) | Self::Map(of) | Self::Push(of) => Some(of),
+            Self::Array(items) | Self::Set(items) | Self::Map(items) | Self::Push(items) => Some(items),
             _ => None,
         }
     }
@@ -76,21 +76,21 @@ impl Reply {
         if let Some(elements) = self.elements_mut() {
             *elements = std::mem::take(elements).into_iter().map(Self::sorted).collect();
         }
-        let run = match &self {
+        let chunk_len = match &self {
             Self::Set(_) => 1,
             Self::Map(_) => 2,
             _ => return self,
         };
-        self.sort_runs(run);
+        self.sort_chunks(chunk_len);
         self
     }
 
     /// Sorts an aggregate in chunks of `chunk_len` consecutive elements, such as field-value pairs.
-    pub fn sort_runs(&mut self, run: usize) {
+    pub fn sort_chunks(&mut self, chunk_len: usize) {
         if let Some(elements) = self.elements_mut() {
-            let mut runs: Vec<Vec<Self>> = elements.chunks(run).map(<[Self]>::to_vec).collect();
-            runs.sort();
-            *elements = runs.concat();
+            let mut chunks: Vec<Vec<Self>> = elements.chunks(chunk_len).map(<[Self]>::to_vec).collect();
+            chunks.sort();
+            *elements = chunks.concat();
         }
     }
 
@@ -138,22 +138,22 @@ impl Reply {
     }
 }
 
-fn bytes(from: &mut impl BufRead, len: usize) -> anyhow::Result<Vec<u8>> {
+fn read_bytes(from: &mut impl BufRead, len: usize) -> anyhow::Result<Vec<u8>> {
     let mut bytes = vec![0; len + 2];
     from.read_exact(&mut bytes)?;
     bytes.truncate(len);
     Ok(bytes)
 }
 
-fn many(from: &mut impl BufRead, count: usize) -> anyhow::Result<Vec<Reply>> {
+fn read_replies(from: &mut impl BufRead, count: usize) -> anyhow::Result<Vec<Reply>> {
     (0..count).map(|_| Reply::read(from)).collect()
 }
 
 impl fmt::Display for Reply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let aggregate = |f: &mut fmt::Formatter<'_>, open: char, of: &[Self], close: char| {
+        let aggregate = |f: &mut fmt::Formatter<'_>, open: char, items: &[Self], close: char| {
             write!(f, "{open}")?;
-            for (number, element) in of.iter().enumerate() {
+            for (number, element) in items.iter().enumerate() {
                 write!(f, "{}{element}", if number > 0 { " " } else { "" })?;
             }
             write!(f, "{close}")
@@ -170,10 +170,10 @@ impl fmt::Display for Reply {
             Self::Boolean(value) => write!(f, "#{value}"),
             Self::BigNumber(text) => write!(f, "({text}"),
             Self::Verbatim(bytes) => write!(f, "={}", bytes.escape_ascii()),
-            Self::Array(of) => aggregate(f, '[', of, ']'),
-            Self::Set(of) => aggregate(f, '<', of, '>'),
-            Self::Map(of) => aggregate(f, '{', of, '}'),
-            Self::Push(of) => aggregate(f, '!', of, '!'),
+            Self::Array(items) => aggregate(f, '[', items, ']'),
+            Self::Set(items) => aggregate(f, '<', items, '>'),
+            Self::Map(items) => aggregate(f, '{', items, '}'),
+            Self::Push(items) => aggregate(f, '!', items, '!'),
         }
     }
 }
@@ -183,7 +183,7 @@ mod tests {
     use super::Reply;
 
     #[test]
-    fn order_counts_only_where_it_means_something() {
+    fn order_is_ignored_only_in_sets_and_maps() {
         let read = |wire: &str| Reply::read(&mut wire.as_bytes()).unwrap().sorted().to_string();
         assert_eq!(read("~2\r\n:2\r\n:1\r\n"), "<:1 :2>");
         assert_eq!(read("*2\r\n:2\r\n:1\r\n"), "[:2 :1]");

@@ -10,7 +10,7 @@ use crate::target::Command;
 const DEPTH_MAX: usize = 5;
 /// How many scripts the generator remembers for EVALSHA. Valkey caches only 500 of the scripts sent with EVAL.
 const REMEMBERED_MAX: usize = 40;
-const BROUGHT_MAX: usize = 300;
+const SENT_MAX: usize = 300;
 /// One in this many keys of a script is not declared.
 const UNDECLARED_ONE_IN: u32 = 15;
 
@@ -20,7 +20,7 @@ pub struct Scripts {
     /// Script bodies with the keys and arguments that they were generated for, the newest last.
     remembered: Vec<Script>,
     /// How many scripts were generated since the last SCRIPT FLUSH.
-    brought: usize,
+    sent: usize,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -33,7 +33,7 @@ struct Script {
 impl Generator<'_> {
     /// A command that runs or manages scripts.
     pub(crate) fn script_command(&mut self) -> Command {
-        if self.scripts.brought > BROUGHT_MAX || self.one_in(200) {
+        if self.scripts.sent > SENT_MAX || self.one_in(200) {
             self.scripts = Scripts::default();
             return match self.rng.gen_range(0..3) {
                 0 => words(&["SCRIPT", "FLUSH", "ASYNC"]),
@@ -49,14 +49,14 @@ impl Generator<'_> {
             // At the proxy port a script exists only if all shards have it, and EVAL loads it on only one.
             1 if !self.is_at_proxy() => {
                 let ids = (0..self.rng.gen_range(1..4)).map(|_| {
-                    let script = self.remembered();
+                    let script = self.pick_remembered();
                     self.id(script.as_ref())
                 });
                 let ids = ids.collect();
                 [words(&["SCRIPT", "EXISTS"]), ids].concat()
             }
             2 if self.one_in(2) => {
-                let script = self.remembered();
+                let script = self.pick_remembered();
                 [words(&["SCRIPT", "SHOW"]), vec![self.id(script.as_ref())]].concat()
             }
             2 => match self.rng.gen_range(0..6) {
@@ -71,13 +71,13 @@ impl Generator<'_> {
                 let name = if self.one_in(6) { "EVALSHA_RO" } else { "EVALSHA" };
                 // Reuse the script's own arguments. Others could be a TTL that expires at once, or scores for a set
                 // whose scores must be equal.
-                let script = self.remembered();
+                let script = self.pick_remembered();
                 let id = self.id(script.as_ref());
                 let script = script.unwrap_or_default();
                 // Lexicographic ranges are defined only if all scores are equal, so such scripts must keep their
                 // original keys.
-                let by_name = |text: &[u8]| String::from_utf8_lossy(text).to_ascii_uppercase().contains("LEX");
-                let keeps_keys = by_name(script.body.as_bytes()) || script.args.iter().any(|arg| by_name(arg));
+                let uses_lex = |text: &[u8]| String::from_utf8_lossy(text).to_ascii_uppercase().contains("LEX");
+                let keeps_keys = uses_lex(script.body.as_bytes()) || script.args.iter().any(|arg| uses_lex(arg));
                 let keys = script.keys.iter();
                 let keys = keys.map(|key| if keeps_keys || self.one_in(2) { key.clone() } else { self.word("k") });
                 let keys = keys.collect();
@@ -123,7 +123,7 @@ impl Generator<'_> {
         if self.one_in(8) { id.to_ascii_uppercase().into() } else { id.into() }
     }
 
-    fn remembered(&mut self) -> Option<Script> {
+    fn pick_remembered(&mut self) -> Option<Script> {
         let count = self.scripts.remembered.len();
         (count > 0).then(|| self.scripts.remembered[self.rng.gen_range(0..count)].clone())
     }
@@ -132,8 +132,8 @@ impl Generator<'_> {
         let script = self.script();
         // The comparison recognizes unordered results by a marker in the body, which EVALSHA does not send. In a
         // cluster, a `no-writes` script is cached only on the member that ran it.
-        let stays_behind = self.is_in_cluster() && script.body.contains("no-writes");
-        if !script.body.contains("any order") && !stays_behind {
+        let is_member_local = self.is_in_cluster() && script.body.contains("no-writes");
+        if !script.body.contains("any order") && !is_member_local {
             self.scripts.remembered.push(script.clone());
         }
         if self.scripts.remembered.len() > REMEMBERED_MAX {
@@ -143,7 +143,7 @@ impl Generator<'_> {
     }
 
     fn script(&mut self) -> Script {
-        self.scripts.brought += 1;
+        self.scripts.sent += 1;
         loop {
             let mut script = Script::default();
             let body = self.template("body", 0, &mut script).unwrap_or_default();
@@ -171,12 +171,12 @@ impl Generator<'_> {
         while let Some((before, after)) = rest.split_once('$') {
             text.push_str(before);
             let end = after.find(|letter: char| !letter.is_ascii_lowercase()).unwrap_or(after.len());
-            let (name, behind) = after.split_at(end);
+            let (name, tail) = after.split_at(end);
             match self.template(name, depth + 1, script) {
                 Some(part) => text.push_str(&part),
                 None => text.push_str(&self.lua_word(name, script)),
             }
-            rest = behind;
+            rest = tail;
         }
         text.push_str(rest);
         Some(text)
@@ -186,10 +186,10 @@ impl Generator<'_> {
         match name {
             "call" => {
                 let mut command = self.plain_command();
-                while !is_the_same_every_time(&command) || !self.may_be_called(&command) {
+                while !is_deterministic(&command) || !self.is_callable_in_script(&command) {
                     command = self.plain_command();
                 }
-                self.called(&command);
+                self.count_script_call(&command);
                 self.arguments(&command, script)
             }
             "unordered" => {
@@ -197,7 +197,7 @@ impl Generator<'_> {
                 let name = name[self.rng.gen_range(0..name.len())];
                 let kind = if name.starts_with('S') { "t" } else { "h" };
                 let command = vec![name.as_bytes().to_vec(), self.word(kind)];
-                self.called(&command);
+                self.count_script_call(&command);
                 self.arguments(&command, script)
             }
             "key" => {
@@ -274,8 +274,8 @@ impl Generator<'_> {
 
 /// Whether both servers return exactly the same reply to a command: it contains no random choice, unspecified order or
 /// time.
-fn is_the_same_every_time(command: &Command) -> bool {
-    const NOT_THESE: [&str; 42] = [
+fn is_deterministic(command: &Command) -> bool {
+    const EXCLUDED: [&str; 42] = [
         "SRANDMEMBER",
         "HRANDFIELD",
         "ZRANDMEMBER",
@@ -322,12 +322,12 @@ fn is_the_same_every_time(command: &Command) -> bool {
         "ROLE",
     ];
     let name = command[0].to_ascii_uppercase();
-    let is_far = |word: &Vec<u8>| word.len() > 15;
+    let is_huge = |word: &Vec<u8>| word.len() > 15;
     let has_limit = command.iter().any(|word| word.eq_ignore_ascii_case(b"LIMIT"));
-    let is_other = NOT_THESE.iter().any(|other| other.as_bytes() == name)
+    let may_differ = EXCLUDED.iter().any(|other| other.as_bytes() == name)
         // A known difference could not be recognized inside the script's reply.
         || command.iter().any(|word| word.starts_with(b"0x") || word == b"-0")
-        || (matches!(name.as_slice(), b"LSET" | b"LINDEX") && command.get(2).is_some_and(is_far))
+        || (matches!(name.as_slice(), b"LSET" | b"LINDEX") && command.get(2).is_some_and(is_huge))
         || (name.starts_with(b"Z") && has_limit)
         // Elements with equal weights have no defined order.
         || (name.starts_with(b"SORT") && [b"BY".as_slice(), b"ALPHA"].iter().all(|option| command.iter().any(|word| word == option)))
@@ -337,7 +337,7 @@ fn is_the_same_every_time(command: &Command) -> bool {
         // In RESP3 each flag becomes a table, which a script can show only by its address.
         || command.iter().any(|word| word == b"GETKEYSANDFLAGS")
         || command.iter().any(|word| word.eq_ignore_ascii_case(b"HELP"));
-    !is_other
+    !may_differ
 }
 
 /// Formats bytes as a Lua string literal.

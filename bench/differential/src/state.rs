@@ -4,8 +4,8 @@ use crate::reply::Reply;
 use crate::target::{Command, Target, command};
 
 /// The commands that read the whole value and the expiry of a key of the given type.
-fn questions(key: &[u8], kind: &str) -> Vec<Command> {
-    let ask = |words: &str| -> Command {
+fn read_commands(key: &[u8], kind: &str) -> Vec<Command> {
+    let build = |words: &str| -> Command {
         words.split(' ').map(|word| if word == "KEY" { key.to_vec() } else { word.as_bytes().to_vec() }).collect()
     };
     let of_type: &[&str] = match kind {
@@ -17,17 +17,17 @@ fn questions(key: &[u8], kind: &str) -> Vec<Command> {
         "stream" => &["XRANGE KEY - +", "XINFO STREAM KEY FULL COUNT 0"],
         _ => &[],
     };
-    of_type.iter().chain(&["PEXPIRETIME KEY"]).map(|words| ask(words)).collect()
+    of_type.iter().chain(&["PEXPIRETIME KEY"]).map(|words| build(words)).collect()
 }
 
 /// Every key with its type, sorted by name.
 pub fn keys(target: &mut dyn Target) -> anyhow::Result<Vec<(Vec<u8>, String)>> {
-    let replies = target.ask(&[command(&[b"KEYS", b"*"])])?;
+    let replies = target.call_all(&[command(&[b"KEYS", b"*"])])?;
     let mut keys: Vec<Vec<u8>> =
         replies.iter().flat_map(Reply::elements).filter_map(|key| Some(key.bulk()?.to_vec())).collect();
     keys.sort();
     let types: Vec<Command> = keys.iter().map(|key| command(&[b"TYPE", key])).collect();
-    let types = target.ask(&types)?;
+    let types = target.call_all(&types)?;
     Ok(keys
         .into_iter()
         .zip(types)
@@ -36,10 +36,10 @@ pub fn keys(target: &mut dyn Target) -> anyhow::Result<Vec<(Vec<u8>, String)>> {
 }
 
 /// The sorted keys that a complete SCAN with a small COUNT returns.
-pub fn scanned(target: &mut dyn Target) -> anyhow::Result<Vec<Vec<u8>>> {
+pub fn scan_keys(target: &mut dyn Target) -> anyhow::Result<Vec<Vec<u8>>> {
     let (mut cursor, mut keys) = (b"0".to_vec(), Vec::new());
     loop {
-        let replies = target.ask(&[command(&[b"SCAN", &cursor, b"COUNT", b"3"])])?;
+        let replies = target.call_all(&[command(&[b"SCAN", &cursor, b"COUNT", b"3"])])?;
         let [next, found] = replies[0].elements() else { anyhow::bail!("SCAN replies {}", replies[0]) };
         keys.extend(found.elements().iter().map(|key| key.text().to_vec()));
         cursor = next.text().to_vec();
@@ -51,6 +51,6 @@ pub fn scanned(target: &mut dyn Target) -> anyhow::Result<Vec<Vec<u8>>> {
 }
 
 /// The commands that read the values and expiries of `keys`.
-pub fn questions_about(keys: &[(Vec<u8>, String)]) -> Vec<Command> {
-    keys.iter().flat_map(|(key, kind)| questions(key, kind)).collect()
+pub fn read_commands_for(keys: &[(Vec<u8>, String)]) -> Vec<Command> {
+    keys.iter().flat_map(|(key, kind)| read_commands(key, kind)).collect()
 }

@@ -12,9 +12,9 @@ use crate::target::{Command, Target};
 const INTERNAL: [&str; 6] =
     ["no_mandatory_keys", "no_async_loading", "skip_monitor", "skip_slowlog", "skip_commandlog", "may_replicate"];
 /// Flags that Ringmaster's command table does not have yet.
-const NOT_KEPT: [&str; 3] = ["allow_busy", "pubsub", "asking"];
+const UNSUPPORTED: [&str; 3] = ["allow_busy", "pubsub", "asking"];
 /// Flags that these commands have only in Ringmaster. `docs/reference/compatibility.md` lists them.
-const ONLY_HERE: [(&str, &[&str]); 4] = [
+const ONLY_IN_RINGMASTER: [(&str, &[&str]); 4] = [
     ("admin", &["role"]),
     ("loading", &["ping"]),
     ("no_multi", &["auth", "clusterscan", "discard", "exec", "hello", "quit", "reset"]),
@@ -30,8 +30,8 @@ pub fn differences(theirs: &mut dyn Target) -> anyhow::Result<Vec<String>> {
     // Valkey has Bloom filters only with a module, and has no memcached commands.
     let shared = commands().filter(|spec| !matches!(spec.group, Group::Bloom | Group::Memcached));
     let names: Vec<&str> = shared.map(|spec| spec.name).collect();
-    let ask: Command = ["COMMAND", "INFO"].iter().chain(&names).map(|word| word.as_bytes().to_vec()).collect();
-    let theirs = theirs.ask(&[ask])?;
+    let request: Command = ["COMMAND", "INFO"].iter().chain(&names).map(|word| word.as_bytes().to_vec()).collect();
+    let theirs = theirs.call_all(&[request])?;
     let mut ours = ReplyBuf::new(Protocol::Resp2);
     write_command_info(&names.iter().map(|name| name.as_bytes()).collect::<Vec<_>>(), &mut ours);
     let ours = Reply::read(&mut ours.as_bytes())?;
@@ -51,25 +51,27 @@ pub fn differences(theirs: &mut dyn Target) -> anyhow::Result<Vec<String>> {
         }
         // In Ringmaster, a container command has the keys and flags of its subcommands, as documented.
         let is_container = lookup(name.as_bytes()).is_some_and(|spec| spec.flags.has(Flags::CONTAINER));
-        let is_meant = |flag: &str| {
+        let is_intended = |flag: &str| {
             is_container && !flag.starts_with('@')
-                || ONLY_HERE.iter().any(|(other, names)| *other == flag && names.contains(name))
+                || ONLY_IN_RINGMASTER.iter().any(|(other, names)| *other == flag && names.contains(name))
         };
-        for (at, what) in [(1, "arity"), (3, "first key"), (4, "last key"), (5, "step")] {
+        for (at, field) in [(1, "arity"), (3, "first key"), (4, "last key"), (5, "step")] {
             if theirs[at] != ours[at] && (at == 1 || !is_container) {
-                lines.push(format!("{name}: {what} is {} in Valkey, {} here", theirs[at], ours[at]));
+                lines.push(format!("{name}: {field} is {} in Valkey, {} here", theirs[at], ours[at]));
             }
         }
-        for (at, what) in [(2, "flags"), (6, "categories")] {
+        for (at, field) in [(2, "flags"), (6, "categories")] {
             let words = |of: &Reply| -> BTreeSet<String> {
                 let words = of.elements().iter().map(|word| word.to_string().trim_start_matches('+').to_owned());
-                words.filter(|word| !INTERNAL.contains(&word.as_str()) && !NOT_KEPT.contains(&word.as_str())).collect()
+                words
+                    .filter(|word| !INTERNAL.contains(&word.as_str()) && !UNSUPPORTED.contains(&word.as_str()))
+                    .collect()
             };
             let (theirs, ours) = (words(&theirs[at]), words(&ours[at]));
             let missing: Vec<&String> = theirs.difference(&ours).collect();
-            let extra: Vec<&String> = ours.difference(&theirs).filter(|flag| !is_meant(flag)).collect();
+            let extra: Vec<&String> = ours.difference(&theirs).filter(|flag| !is_intended(flag)).collect();
             if !missing.is_empty() || !extra.is_empty() {
-                lines.push(format!("{name}: {what} lack {missing:?} and have {extra:?} beside Valkey's"));
+                lines.push(format!("{name}: {field} lack {missing:?} and have {extra:?} beside Valkey's"));
             }
         }
     }

@@ -13,9 +13,9 @@ use ringmaster_engine::Protocol;
 use crate::reply::Reply;
 
 /// A server that sends nothing for this long has failed.
-const REPLY_MAX: Duration = Duration::from_secs(30);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a blocking command may take to show up as blocked or finished.
-const SEEN_TO_WAIT_MAX: Duration = Duration::from_secs(10);
+const BLOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A command's arguments, its name first.
 pub type Command = Vec<Vec<u8>>;
@@ -29,19 +29,19 @@ pub enum Step {
     /// A transaction after WATCH. A second connection may send `concurrent` between the two.
     Watched {
         keys: Vec<Vec<u8>>,
-        meanwhile: Option<Command>,
+        concurrent: Option<Command>,
         commands: Vec<Command>,
     },
     /// A blocking command, and the command that a second connection sends to wake it.
-    Waiting {
+    Blocking {
         command: Command,
-        then: Command,
+        waker: Command,
     },
     /// One connection subscribes, a second one sends the `concurrent` commands, and the first unsubscribes from
     /// everything.
-    Channels {
+    PubSub {
         subscriptions: Vec<Command>,
-        meanwhile: Vec<Command>,
+        concurrent: Vec<Command>,
     },
 }
 
@@ -50,16 +50,16 @@ impl Step {
         match self {
             Self::One(command) => vec![command],
             Self::Transaction(commands) => commands.iter().collect(),
-            Self::Watched { meanwhile, commands, .. } => meanwhile.iter().chain(commands).collect(),
-            Self::Waiting { command, then } => vec![command, then],
-            Self::Channels { subscriptions, meanwhile } => subscriptions.iter().chain(meanwhile).collect(),
+            Self::Watched { concurrent, commands, .. } => concurrent.iter().chain(commands).collect(),
+            Self::Blocking { command, waker } => vec![command, waker],
+            Self::PubSub { subscriptions, concurrent } => subscriptions.iter().chain(concurrent).collect(),
         }
     }
 }
 
 /// The replies to a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Done {
+pub enum StepResult {
     One(Reply),
     /// The replies other than OK and QUEUED before EXEC, and EXEC's reply.
     Transaction {
@@ -67,17 +67,17 @@ pub enum Done {
         exec: Reply,
     },
     Watched {
-        meanwhile: Option<Reply>,
+        concurrent: Option<Reply>,
         exec: Reply,
     },
-    Waiting {
+    Blocking {
         command: Reply,
-        then: Reply,
+        waker: Reply,
     },
     /// The replies to the subscriptions and to the concurrent commands, the messages, and the replies to unsubscribing.
-    Channels {
+    PubSub {
         subscribed: Vec<Reply>,
-        meanwhile: Vec<Reply>,
+        concurrent: Vec<Reply>,
         messages: Vec<Reply>,
         unsubscribed: Vec<Reply>,
     },
@@ -85,13 +85,13 @@ pub enum Done {
 
 pub trait Target {
     /// Runs the steps, and returns their results in order.
-    fn perform(&mut self, steps: &[Step]) -> anyhow::Result<Vec<Done>>;
+    fn perform(&mut self, steps: &[Step]) -> anyhow::Result<Vec<StepResult>>;
 
     /// Runs single commands, and returns one reply for each.
-    fn ask(&mut self, commands: &[Command]) -> anyhow::Result<Vec<Reply>> {
+    fn call_all(&mut self, commands: &[Command]) -> anyhow::Result<Vec<Reply>> {
         let steps: Vec<Step> = commands.iter().cloned().map(Step::One).collect();
-        let replies = self.perform(&steps)?.into_iter().map(|done| match done {
-            Done::One(reply) => Ok(reply),
+        let replies = self.perform(&steps)?.into_iter().map(|output| match output {
+            StepResult::One(reply) => Ok(reply),
             other => anyhow::bail!("a command became {other:?}"),
         });
         replies.collect()
@@ -100,7 +100,7 @@ pub trait Target {
 
 /// Where a server listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum Endpoint {
     Unix(PathBuf),
     Tcp(String),
 }
@@ -113,24 +113,24 @@ pub struct Connection {
 }
 
 impl Connection {
-    pub fn open(place: &Place, protocol: Protocol) -> anyhow::Result<Self> {
-        let (stream, replies): (Box<dyn Write>, Box<dyn Read>) = match place {
-            Place::Unix(path) => {
+    pub fn open(endpoint: &Endpoint, protocol: Protocol) -> anyhow::Result<Self> {
+        let (stream, replies): (Box<dyn Write>, Box<dyn Read>) = match endpoint {
+            Endpoint::Unix(path) => {
                 let stream = UnixStream::connect(path).with_context(|| format!("no server at {}", path.display()))?;
-                stream.set_read_timeout(Some(REPLY_MAX))?;
+                stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
                 (Box::new(stream.try_clone()?), Box::new(stream))
             }
-            Place::Tcp(address) => {
+            Endpoint::Tcp(address) => {
                 let stream = TcpStream::connect(address).with_context(|| format!("no server at {address}"))?;
-                stream.set_read_timeout(Some(REPLY_MAX))?;
+                stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
                 stream.set_nodelay(true)?;
                 (Box::new(stream.try_clone()?), Box::new(stream))
             }
         };
         let mut connection = Self { stream, replies: BufReader::new(replies), id: Vec::new() };
         let version: &[u8] = if protocol == Protocol::Resp3 { b"3" } else { b"2" };
-        connection.ask(&command(&[b"HELLO", version]))?;
-        let id = connection.ask(&command(&[b"CLIENT", b"ID"]))?;
+        connection.call(&command(&[b"HELLO", version]))?;
+        let id = connection.call(&command(&[b"CLIENT", b"ID"]))?;
         connection.id = id.integer().context("CLIENT ID is no number")?.to_string().into();
         Ok(connection)
     }
@@ -141,13 +141,13 @@ impl Connection {
         Ok(self.stream.write_all(&wire)?)
     }
 
-    pub fn reply(&mut self) -> anyhow::Result<Reply> {
+    pub fn read_reply(&mut self) -> anyhow::Result<Reply> {
         Reply::read(&mut self.replies)
     }
 
-    pub fn ask(&mut self, command: &Command) -> anyhow::Result<Reply> {
+    pub fn call(&mut self, command: &Command) -> anyhow::Result<Reply> {
         self.send(std::slice::from_ref(command))?;
-        self.reply()
+        self.read_reply()
     }
 
     /// Sends MULTI, the commands and EXEC. Returns the replies other than OK and QUEUED before EXEC, and EXEC's reply.
@@ -159,33 +159,33 @@ impl Connection {
     fn end_transaction(&mut self, commands: usize) -> anyhow::Result<(Vec<Reply>, Reply)> {
         let mut refused = Vec::new();
         for at in 0..=commands {
-            let reply = self.reply()?;
-            let wanted = if at == 0 { "OK" } else { "QUEUED" };
-            if reply != Reply::Simple(wanted.to_owned()) {
+            let reply = self.read_reply()?;
+            let expected = if at == 0 { "OK" } else { "QUEUED" };
+            if reply != Reply::Simple(expected.to_owned()) {
                 refused.push(reply);
             }
         }
-        Ok((refused, self.reply()?))
+        Ok((refused, self.read_reply()?))
     }
 
     /// Sends a command, and returns once it has blocked or finished. Polls `CLIENT LIST` on `observer` to find out.
-    pub fn begin_to_wait(&mut self, command: &Command, looking: &mut Self) -> anyhow::Result<()> {
+    pub fn start_blocking(&mut self, command: &Command, observer: &mut Self) -> anyhow::Result<()> {
         // Reset the connection's last command, so that `cmd=` shows when the new one has started.
-        self.ask(&vec![b"PING".to_vec()])?;
+        self.call(&vec![b"PING".to_vec()])?;
         self.send(std::slice::from_ref(command))?;
         let list = crate::target::command(&[b"CLIENT", b"LIST", b"ID", &self.id]);
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
-            let reply = looking.ask(&list)?;
+            let reply = observer.call(&list)?;
             let line = String::from_utf8_lossy(reply.text()).into_owned();
             let word = |name: &str| line.split_whitespace().find_map(|word| word.strip_prefix(name).map(str::to_owned));
             // Return if the command is blocked or has already finished.
-            let waits = word("flags=").is_some_and(|flags| flags.contains('b'));
+            let is_blocked = word("flags=").is_some_and(|flags| flags.contains('b'));
             let name = String::from_utf8_lossy(&command[0]).to_ascii_lowercase();
-            if waits || word("cmd=").is_some_and(|last| last.starts_with(&name)) || line.is_empty() {
+            if is_blocked || word("cmd=").is_some_and(|last| last.starts_with(&name)) || line.is_empty() {
                 return Ok(());
             }
-            anyhow::ensure!(began.elapsed() < SEEN_TO_WAIT_MAX, "{name} neither waits nor ends: {line}");
+            anyhow::ensure!(started.elapsed() < BLOCK_TIMEOUT, "{name} neither waits nor ends: {line}");
         }
     }
 }
@@ -216,47 +216,47 @@ pub struct Server {
 }
 
 impl Server {
-    pub fn connect(place: &Place, protocol: Protocol) -> anyhow::Result<Self> {
-        Ok(Self { first: Connection::open(place, protocol)?, second: Connection::open(place, protocol)? })
+    pub fn connect(endpoint: &Endpoint, protocol: Protocol) -> anyhow::Result<Self> {
+        Ok(Self { first: Connection::open(endpoint, protocol)?, second: Connection::open(endpoint, protocol)? })
     }
 
-    fn pipeline(&mut self, steps: &[Step], done: &mut Vec<Done>) -> anyhow::Result<()> {
+    fn pipeline(&mut self, steps: &[Step], output: &mut Vec<StepResult>) -> anyhow::Result<()> {
         let mut commands = Vec::new();
         for step in steps {
             match step {
                 Step::One(command) => commands.push(command.clone()),
                 Step::Transaction(queued) => commands.extend(transaction(queued)),
-                Step::Watched { .. } | Step::Waiting { .. } | Step::Channels { .. } => {}
+                Step::Watched { .. } | Step::Blocking { .. } | Step::PubSub { .. } => {}
             }
         }
         self.first.send(&commands)?;
         for step in steps {
-            let came = match step {
+            let result = match step {
                 Step::Transaction(commands) => {
-                    let came = self.first.end_transaction(commands.len());
-                    came.map(|(refused, exec)| Done::Transaction { refused, exec })
+                    let result = self.first.end_transaction(commands.len());
+                    result.map(|(refused, exec)| StepResult::Transaction { refused, exec })
                 }
-                _ => self.first.reply().map(Done::One),
+                _ => self.first.read_reply().map(StepResult::One),
             };
-            done.push(came.with_context(|| format!("no reply to {}", show(step)))?);
+            output.push(result.with_context(|| format!("no reply to {}", show(step)))?);
         }
         Ok(())
     }
 
-    fn channels(&mut self, subscriptions: &[Command], meanwhile: &[Command]) -> anyhow::Result<Done> {
+    fn run_pubsub(&mut self, subscriptions: &[Command], concurrent: &[Command]) -> anyhow::Result<StepResult> {
         let Self { first, second } = self;
         let mut subscribed = Vec::new();
         for command in subscriptions {
             second.send(std::slice::from_ref(command))?;
             for _ in 1..command.len() {
-                subscribed.push(second.reply()?);
+                subscribed.push(second.read_reply()?);
             }
         }
-        let meanwhile = meanwhile.iter().map(|command| Ok((command, first.ask(command)?)));
-        let meanwhile: Vec<(&Command, Reply)> = meanwhile.collect::<anyhow::Result<_>>()?;
-        let reached = meanwhile.iter().filter(|(command, _)| command[0].ends_with(b"PUBLISH"));
-        let reached: i64 = reached.filter_map(|(_, reply)| reply.integer()).sum();
-        let messages = (0..reached).map(|_| second.reply()).collect::<anyhow::Result<_>>()?;
+        let concurrent = concurrent.iter().map(|command| Ok((command, first.call(command)?)));
+        let concurrent: Vec<(&Command, Reply)> = concurrent.collect::<anyhow::Result<_>>()?;
+        let receivers = concurrent.iter().filter(|(command, _)| command[0].ends_with(b"PUBLISH"));
+        let receivers: i64 = receivers.filter_map(|(_, reply)| reply.integer()).sum();
+        let messages = (0..receivers).map(|_| second.read_reply()).collect::<anyhow::Result<_>>()?;
         let mut unsubscribed = Vec::new();
         for name in ["UNSUBSCRIBE", "PUNSUBSCRIBE", "SUNSUBSCRIBE"] {
             let kind = name.replacen("UN", "", 1);
@@ -265,54 +265,54 @@ impl Server {
             second.send(&[vec![name.into()]])?;
             // Without a subscription of this kind, the server still sends one reply.
             for _ in 0..channels.len().max(1) {
-                unsubscribed.push(second.reply()?);
+                unsubscribed.push(second.read_reply()?);
             }
         }
-        let meanwhile = meanwhile.into_iter().map(|(_, reply)| reply).collect();
-        Ok(Done::Channels { subscribed, meanwhile, messages, unsubscribed })
+        let concurrent = concurrent.into_iter().map(|(_, reply)| reply).collect();
+        Ok(StepResult::PubSub { subscribed, concurrent, messages, unsubscribed })
     }
 }
 
 impl Target for Server {
-    fn perform(&mut self, steps: &[Step]) -> anyhow::Result<Vec<Done>> {
-        let mut done = Vec::with_capacity(steps.len());
-        let goes_alone = |step: &Step| !matches!(step, Step::One(_) | Step::Transaction(_));
+    fn perform(&mut self, steps: &[Step]) -> anyhow::Result<Vec<StepResult>> {
+        let mut output = Vec::with_capacity(steps.len());
+        let needs_two_connections = |step: &Step| !matches!(step, Step::One(_) | Step::Transaction(_));
         let mut rest = steps;
         while !rest.is_empty() {
-            let end = rest.iter().position(goes_alone).unwrap_or(rest.len());
-            let (together, behind) = rest.split_at(end);
-            self.pipeline(together, &mut done)?;
-            rest = behind;
-            let Some((step, behind)) = rest.split_first() else { break };
-            rest = behind;
-            done.push(self.alone(step).with_context(|| format!("no reply to {}", show(step)))?);
+            let end = rest.iter().position(needs_two_connections).unwrap_or(rest.len());
+            let (batch, tail) = rest.split_at(end);
+            self.pipeline(batch, &mut output)?;
+            rest = tail;
+            let Some((step, tail)) = rest.split_first() else { break };
+            rest = tail;
+            output.push(self.run_unpipelined(step).with_context(|| format!("no reply to {}", show(step)))?);
         }
-        Ok(done)
+        Ok(output)
     }
 }
 
 impl Server {
-    fn alone(&mut self, step: &Step) -> anyhow::Result<Done> {
+    fn run_unpipelined(&mut self, step: &Step) -> anyhow::Result<StepResult> {
         Ok(match step {
-            Step::Watched { keys, meanwhile, commands } => {
+            Step::Watched { keys, concurrent, commands } => {
                 watch(&mut self.first, keys)?;
-                let meanwhile = meanwhile.as_ref().map(|command| self.second.ask(command)).transpose()?;
+                let concurrent = concurrent.as_ref().map(|command| self.second.call(command)).transpose()?;
                 let (_, exec) = self.first.transaction(commands)?;
-                Done::Watched { meanwhile, exec }
+                StepResult::Watched { concurrent, exec }
             }
-            Step::Waiting { command, then } => {
-                self.first.begin_to_wait(command, &mut self.second)?;
-                let then = self.second.ask(then)?;
-                Done::Waiting { command: self.first.reply()?, then }
+            Step::Blocking { command, waker } => {
+                self.first.start_blocking(command, &mut self.second)?;
+                let waker = self.second.call(waker)?;
+                StepResult::Blocking { command: self.first.read_reply()?, waker }
             }
-            Step::Channels { subscriptions, meanwhile } => self.channels(subscriptions, meanwhile)?,
+            Step::PubSub { subscriptions, concurrent } => self.run_pubsub(subscriptions, concurrent)?,
             Step::One(_) | Step::Transaction(_) => anyhow::bail!("it goes with others"),
         })
     }
 }
 
 pub fn watch(connection: &mut Connection, keys: &[Vec<u8>]) -> anyhow::Result<Reply> {
-    connection.ask(&[vec![b"WATCH".to_vec()], keys.to_vec()].concat())
+    connection.call(&[vec![b"WATCH".to_vec()], keys.to_vec()].concat())
 }
 
 /// Formats a step as it would be typed into `valkey-cli`.
@@ -330,11 +330,11 @@ pub fn show(step: &Step) -> String {
     match step {
         Step::One(command) => one(command),
         Step::Transaction(commands) => format!("MULTI; {}; EXEC", all(commands)),
-        Step::Watched { keys, meanwhile, commands } => {
-            let meanwhile = meanwhile.as_ref().map(|command| format!("meanwhile {}; ", one(command)));
-            format!("WATCH {}; {}MULTI; {}; EXEC", one(keys), meanwhile.unwrap_or_default(), all(commands))
+        Step::Watched { keys, concurrent, commands } => {
+            let concurrent = concurrent.as_ref().map(|command| format!("meanwhile {}; ", one(command)));
+            format!("WATCH {}; {}MULTI; {}; EXEC", one(keys), concurrent.unwrap_or_default(), all(commands))
         }
-        Step::Channels { subscriptions, meanwhile } => format!("{}; meanwhile {}", all(subscriptions), all(meanwhile)),
-        Step::Waiting { command, then } => format!("{}; meanwhile {}", one(command), one(then)),
+        Step::PubSub { subscriptions, concurrent } => format!("{}; meanwhile {}", all(subscriptions), all(concurrent)),
+        Step::Blocking { command, waker } => format!("{}; meanwhile {}", one(command), one(waker)),
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use ringmaster_engine::Protocol;
 
-use crate::target::{Place, Server};
+use crate::target::{Endpoint, Server};
 
 /// A Valkey process. Dropping it kills the process and deletes its files.
 pub struct Valkey {
@@ -37,15 +37,15 @@ impl Valkey {
             .spawn()?;
         let valkey = Self { child, directory };
         let deadline = Instant::now() + Duration::from_secs(10);
-        while Server::connect(&valkey.place(), Protocol::Resp2).is_err() {
+        while Server::connect(&valkey.endpoint(), Protocol::Resp2).is_err() {
             anyhow::ensure!(Instant::now() < deadline, "Valkey does not come up");
             std::thread::sleep(Duration::from_millis(20));
         }
         Ok(valkey)
     }
 
-    pub fn place(&self) -> Place {
-        Place::Unix(self.directory.join("valkey.sock"))
+    pub fn endpoint(&self) -> Endpoint {
+        Endpoint::Unix(self.directory.join("valkey.sock"))
     }
 }
 

@@ -3,10 +3,10 @@
 use std::process::Command;
 
 #[test]
-fn a_wrong_flag_is_named() {
+fn the_error_names_the_invalid_flag() {
     let output =
         Command::new(env!("CARGO_BIN_EXE_ringmaster-differential")).args(["--seeds", "some"]).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(2), "{said}");
-    assert!(said.contains("--seeds") && said.contains("FIRST..END"), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(2), "{stderr}");
+    assert!(stderr.contains("--seeds") && stderr.contains("FIRST..END"), "{stderr}");
 }

@@ -10,14 +10,14 @@ use anyhow::Context as _;
 
 use super::Entry;
 use crate::accounts::cpu_ns;
-use crate::load::Dialect;
+use crate::load::Protocol;
 use crate::ports::free_port;
 use crate::servers::{Process, Programs, members_of, port_of};
 
 /// The password of every user.
 pub(super) const PASSWORD: &str = "bench";
 /// HTTP as the bucket's user: `spread:bench` in base64.
-pub(super) const HTTP: Dialect = Dialect::Http { credentials: "c3ByZWFkOmJlbmNo" };
+pub(super) const HTTP: Protocol = Protocol::Http { credentials: "c3ByZWFkOmJlbmNo" };
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -4,8 +4,8 @@ use anyhow::{Context as _, ensure};
 use ringmaster_engine::{BucketLimits, Ctx, Engine, EngineConfig, Eviction, Lookups, ReplyBuf, UnixMs, lookup};
 use ringmaster_ring::{BUCKET_DATABASES, BucketPlacement, Database, FeatureLevel, HitCurve};
 
-use super::{MIXED_MEMORY_BYTES, Sizes, UNIFORM_MEMORY_BYTES, VALUE_BYTES, VALUE_BYTES_MAX, mixed_size};
-use crate::load::{named, scrambled};
+use super::{MIXED_MEMORY_BYTES, UNIFORM_MEMORY_BYTES, VALUE_BYTES, VALUE_BYTES_MAX, ValueSize, mixed_size};
+use crate::load::{numbered_key, scrambled};
 
 const START: UnixMs = UnixMs(1_800_000_000_000);
 static VALUE: [u8; VALUE_BYTES_MAX] = [b'v'; VALUE_BYTES_MAX];
@@ -41,7 +41,7 @@ impl Layout {
         }
     }
 
-    pub(super) fn sizes(self) -> Sizes {
+    pub(super) fn value_size(self) -> ValueSize {
         if self == Self::MixedSizes { mixed_size } else { |_| VALUE_BYTES }
     }
 
@@ -64,11 +64,11 @@ impl Layout {
 
     fn key_name(self, key: u64) -> Vec<u8> {
         let is_tagged = self == Self::OneTag || self == Self::HalfTagged && scrambled(key).is_multiple_of(2);
-        named(if is_tagged { b"{k}:" } else { b"key:" }, key)
+        numbered_key(if is_tagged { b"{k}:" } else { b"key:" }, key)
     }
 
     fn value(self, key: u64) -> &'static [u8] {
-        VALUE.get(..self.sizes()(key)).unwrap_or(&VALUE)
+        VALUE.get(..self.value_size()(key)).unwrap_or(&VALUE)
     }
 
     fn db(self) -> Database {
@@ -102,13 +102,13 @@ impl Replay {
     pub(super) fn full(layout: Layout, eviction: Eviction, bytes_max: u64) -> anyhow::Result<Self> {
         let mut replay = Self::empty(layout, eviction, bytes_max);
         for number in (0..).take_while(|number| number * (VALUE_BYTES as u64) < bytes_max) {
-            replay.set(&named(b"unread:", number), Layout::NoTag.value(number))?;
+            replay.set(&numbered_key(b"unread:", number), Layout::NoTag.value(number))?;
         }
         Ok(replay)
     }
 
     /// Runs the requests, and returns whether each was a hit.
-    pub(super) fn ask(&mut self, requests: &[u64]) -> anyhow::Result<Vec<bool>> {
+    pub(super) fn run(&mut self, requests: &[u64]) -> anyhow::Result<Vec<bool>> {
         let (mut hits, mut totals) = (Vec::with_capacity(requests.len()), Lookups::default());
         for &key in requests {
             if self.now.0.is_multiple_of(1_000) {
@@ -127,7 +127,7 @@ impl Replay {
         Ok(hits)
     }
 
-    pub(super) fn keys(&self) -> u64 {
+    pub(super) fn key_count(&self) -> u64 {
         self.engine.key_count()
     }
 

@@ -40,7 +40,7 @@ impl<'a> Queue<'a> {
     }
 
     /// Removes the first key if the queue holds more than `bytes`. Returns its priority and the key.
-    fn pop_beyond(&mut self, bytes: u64) -> Option<(u64, u64)> {
+    fn pop_if_over(&mut self, bytes: u64) -> Option<(u64, u64)> {
         let first = self.order.first().copied().filter(|_| self.bytes > bytes)?;
         self.remove(first.1).then_some(first)
     }
@@ -48,30 +48,30 @@ impl<'a> Queue<'a> {
 
 pub(super) fn lru(requests: &[u64], sizes: &[u64], capacity: u64) -> Vec<bool> {
     let mut cache = Queue::new(sizes);
-    let ask = |(now, &key)| {
+    let access = |(now, &key)| {
         let is_hit = cache.remove(key);
         cache.push(key, now);
-        while cache.pop_beyond(capacity).is_some() {}
+        while cache.pop_if_over(capacity).is_some() {}
         is_hit
     };
-    (0..).zip(requests).map(ask).collect()
+    (0..).zip(requests).map(access).collect()
 }
 
 /// Greedy-Dual-Size-Frequency (Cherkasova, 1998): a key's priority is the last victim's priority, plus the key's use
 /// count divided by its size.
 fn gdsf(requests: &[u64], sizes: &[u64], capacity: u64) -> Vec<bool> {
     let (mut cache, mut uses, mut floor) = (Queue::new(sizes), HashMap::<u64, u64>::new(), 0);
-    let ask = |&key: &u64| {
+    let access = |&key: &u64| {
         let is_hit = cache.remove(key);
         let uses = uses.entry(key).or_default();
         *uses = if is_hit { *uses + 1 } else { 1 };
-        while let Some((priority, _)) = cache.pop_beyond(capacity.saturating_sub(cache.size(key))) {
+        while let Some((priority, _)) = cache.pop_if_over(capacity.saturating_sub(cache.size(key))) {
             floor = priority;
         }
         cache.push(key, floor + (*uses << 32) / cache.size(key));
         is_hit
     };
-    requests.iter().map(ask).collect()
+    requests.iter().map(access).collect()
 }
 
 /// W-TinyLFU (Einziger et al., 2017) with a fixed window of 1%. A key that leaves the window enters a segmented LRU
@@ -82,23 +82,23 @@ fn tiny_lfu(requests: &[u64], sizes: &[u64], capacity: u64) -> Vec<bool> {
     let halving_period = 10 * capacity * sizes.len() as u64 / sizes.iter().sum::<u64>();
     let [mut window, mut probation, mut protected] = [(); 3].map(|()| Queue::new(sizes));
     let mut counts = HashMap::<u64, u8>::new();
-    let ask = |(now, &key): (u64, &u64)| {
+    let access = |(now, &key): (u64, &u64)| {
         if now.is_multiple_of(halving_period) {
             counts.values_mut().for_each(|count| *count /= 2);
         }
         counts.entry(key).and_modify(|count| *count = COUNT_MAX.min(*count + 1)).or_insert(1);
         if probation.remove(key) || protected.remove(key) {
             protected.push(key, now);
-            while let Some((_, demoted)) = protected.pop_beyond(main_bytes / 5 * 4) {
+            while let Some((_, demoted)) = protected.pop_if_over(main_bytes / 5 * 4) {
                 probation.push(demoted, now);
             }
             return true;
         }
         let is_hit = window.remove(key);
         window.push(key, now);
-        while let Some((_, candidate)) = window.pop_beyond(window_bytes) {
+        while let Some((_, candidate)) = window.pop_if_over(window_bytes) {
             probation.push(candidate, now);
-            while let Some((priority, victim)) = probation.pop_beyond(main_bytes - protected.bytes) {
+            while let Some((priority, victim)) = probation.pop_if_over(main_bytes - protected.bytes) {
                 if counts.get(&victim) >= counts.get(&candidate) && probation.remove(candidate) {
                     probation.push(victim, priority);
                 }
@@ -106,7 +106,7 @@ fn tiny_lfu(requests: &[u64], sizes: &[u64], capacity: u64) -> Vec<bool> {
         }
         is_hit
     };
-    (0..).zip(requests).map(ask).collect()
+    (0..).zip(requests).map(access).collect()
 }
 
 #[cfg(test)]

@@ -32,9 +32,9 @@ impl Blocking<'_> {
             return Ok(());
         }
         let popped = self.worker.receive()?.remove(0);
-        let left = self.producer.retry(&request!("LRANGE jobs:{job} 0 -1"))?;
-        let taken: Option<&Reply> = popped.reply()?.and_then(|reply| reply.elements().last());
-        let jobs = taken.into_iter().chain(left.elements()).map(number).collect::<anyhow::Result<Vec<_>>>()?;
+        let remaining = self.producer.retry(&request!("LRANGE jobs:{job} 0 -1"))?;
+        let received: Option<&Reply> = popped.reply()?.and_then(|reply| reply.elements().last());
+        let jobs = received.into_iter().chain(remaining.elements()).map(number).collect::<anyhow::Result<Vec<_>>>()?;
         let may_be_gone = popped == Outcome::InDoubt || self.may_be_evicted;
         ensure!(jobs == [Some(job)] || jobs.is_empty() && may_be_gone, "job {job} became {jobs:?}");
         Ok(())

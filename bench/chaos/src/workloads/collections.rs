@@ -107,7 +107,7 @@ impl Workload for Collections<'_> {
             self.additions.push(Addition { is_atomic: requests.len() == 1, outcomes });
         }
         if outcomes.contains(&Outcome::InDoubt) {
-            self.client.outwait_requests_in_flight()?;
+            self.client.wait_out_in_flight_requests()?;
         }
         Ok(())
     }
@@ -118,18 +118,19 @@ impl Workload for Collections<'_> {
         ensure!(swapped.is_none(), "{} has {swapped:?} out of order", keys[0]);
         let mut first_seen: Vec<Option<bool>> = vec![None; self.additions.len()];
         for (at, (key, numbers)) in keys.iter().zip(&collections).enumerate() {
-            let held: BTreeSet<usize> = numbers.iter().copied().collect();
-            ensure!(held.len() == numbers.len(), "{key} holds a number twice");
+            let stored: BTreeSet<usize> = numbers.iter().copied().collect();
+            ensure!(stored.len() == numbers.len(), "{key} holds a number twice");
             // An eviction takes the whole collection, so all numbers after the oldest one must be there.
-            let evicted = if self.client.tenant.may_evict_any_key() { held.first().unwrap_or(&usize::MAX) } else { &0 };
+            let evicted =
+                if self.client.tenant.may_evict_any_key() { stored.first().unwrap_or(&usize::MAX) } else { &0 };
             for (number, addition) in self.additions.iter().enumerate().filter(|(number, _)| number >= evicted) {
-                let is_held = held.contains(&number);
+                let is_stored = stored.contains(&number);
                 match addition.outcomes[at] {
-                    Outcome::Executed(_) => ensure!(is_held, "{key} lacks {number}, which was acknowledged"),
-                    Outcome::Refused => ensure!(!is_held, "{key} holds {number}, which was refused"),
+                    Outcome::Executed(_) => ensure!(is_stored, "{key} lacks {number}, which was acknowledged"),
+                    Outcome::Refused => ensure!(!is_stored, "{key} holds {number}, which was refused"),
                     Outcome::InDoubt => {}
                 }
-                let is_uniform = *first_seen[number].get_or_insert(is_held) == is_held;
+                let is_uniform = *first_seen[number].get_or_insert(is_stored) == is_stored;
                 ensure!(is_uniform || !addition.is_atomic, "the atomic addition of {number} took effect in part");
             }
         }

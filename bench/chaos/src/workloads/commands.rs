@@ -12,12 +12,12 @@ use anyhow::{Context, anyhow, ensure};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use ringmaster_differential::compare::{Comparison, compare_within};
-use ringmaster_differential::generate::{Generator, HASH_TAG, Setting, has_one_slot, keys_of};
+use ringmaster_differential::generate::{Generator, HASH_TAG, TargetProfile, has_one_slot, keys_of};
 use ringmaster_differential::grammar::{Grammar, RULES, TEMPLATES, Templates};
 use ringmaster_differential::node::{Node, wall_clock};
 use ringmaster_differential::reply::Reply;
 use ringmaster_differential::state;
-use ringmaster_differential::target::{Command, Done, Server, Step, Target, command};
+use ringmaster_differential::target::{Command, Server, Step, StepResult, Target, command};
 
 use super::{Client, NewWorkload, Workload};
 use crate::cluster::{HANG_TIMEOUT, wait_for};
@@ -57,10 +57,11 @@ pub fn start<'a>(client: &'a Client<'a>, mut rng: StdRng) -> NewWorkload<'a> {
     let session = client.session(&mut rng);
     let (grammar, templates) = GRAMMAR.as_ref().map_err(|error| anyhow!("{error}"))?;
     let protocol = session.protocol;
-    let setting = Setting { in_cluster: true, at_proxy: true, has_replica: true, protocol, now_ms: wall_clock().0 };
-    let generator = Generator::new(grammar, templates, StdRng::seed_from_u64(rng.r#gen()), setting);
+    let profile =
+        TargetProfile { in_cluster: true, at_proxy: true, has_replica: true, protocol, now_ms: wall_clock().0 };
+    let generator = Generator::new(grammar, templates, StdRng::seed_from_u64(rng.r#gen()), profile);
     let node = Node::start(rng.r#gen())?;
-    let reference = Server::connect(&node.place(), protocol)?;
+    let reference = Server::connect(&node.endpoint(), protocol)?;
     Ok(Box::new(Commands { client, session, tags: rng.r#gen(), rng, generator, reference, _node: node }))
 }
 
@@ -69,12 +70,12 @@ impl Workload for Commands<'_> {
         if self.rng.gen_ratio(1, CHECK_ONE_IN) {
             return self.check_data();
         }
-        let cases: Vec<Case> = (0..self.rng.gen_range(1..=PIPELINE_MAX)).map(|_| self.draw_case()).collect();
+        let cases: Vec<Case> = (0..self.rng.gen_range(1..=PIPELINE_MAX)).map(|_| self.random_case()).collect();
         let mut unknown: BTreeSet<Vec<u8>> = BTreeSet::new();
         for (case, outcome) in cases.iter().zip(self.send(&cases)?) {
             match outcome {
                 Outcome::Refused => {}
-                Outcome::Executed(reply) if unknown.is_empty() => self.judge(case, &reply)?,
+                Outcome::Executed(reply) if unknown.is_empty() => self.check_reply(case, &reply)?,
                 _ => unknown.extend(case.commands.iter().flat_map(keys_of).map(Vec::from)),
             }
         }
@@ -82,11 +83,11 @@ impl Workload for Commands<'_> {
             return Ok(());
         }
         // Both sides drop the keys that are in doubt. All other keys must have survived the fault.
-        self.client.outwait_requests_in_flight()?;
+        self.client.wait_out_in_flight_requests()?;
         for key in unknown {
             let delete = command(&[b"DEL", &key]);
             self.session.retry(&Request::Single(delete.clone()))?;
-            self.reference.ask(&[delete])?;
+            self.reference.call_all(&[delete])?;
         }
         self.check_data()
     }
@@ -96,31 +97,31 @@ impl Workload for Commands<'_> {
         for found in self.client.proxy_session().retry(&request!("KEYS *"))?.elements() {
             ensure!(keys.iter().any(|(key, _)| key == found.text()), "the reference has no key {found}");
         }
-        let questions = state::questions_about(&keys).into_iter();
-        let mut open: Vec<Case> = questions.map(|question| self.case(vec![question], false)).collect();
+        let queries = state::read_commands_for(&keys).into_iter();
+        let mut pending: Vec<Case> = queries.map(|query| self.case(vec![query], false)).collect();
         wait_for("the data to be readable", || {
-            let cases = std::mem::take(&mut open);
+            let cases = std::mem::take(&mut pending);
             for (case, outcome) in cases.iter().zip(self.send(&cases)?) {
                 match outcome {
-                    Outcome::Executed(reply) => self.judge(case, &reply)?,
-                    Outcome::Refused | Outcome::InDoubt => open.push(case.clone()),
+                    Outcome::Executed(reply) => self.check_reply(case, &reply)?,
+                    Outcome::Refused | Outcome::InDoubt => pending.push(case.clone()),
                 }
             }
-            Ok(open.is_empty().then_some(()))
+            Ok(pending.is_empty().then_some(()))
         })
     }
 }
 
 impl Commands<'_> {
-    fn draw_case(&mut self) -> Case {
+    fn random_case(&mut self) -> Case {
         let tag = format!("{{tag{}}}", pick(&mut self.rng, &self.tags));
         let count = if self.rng.gen_ratio(1, 8) { self.rng.gen_range(2..5) } else { 1 };
-        let commands = (0..count).map(|_| self.draw_command(&tag)).collect();
+        let commands = (0..count).map(|_| self.random_command(&tag)).collect();
         let is_scripted = self.rng.gen_ratio(1, 6);
         self.case(commands, is_scripted)
     }
 
-    fn draw_command(&mut self, tag: &str) -> Command {
+    fn random_command(&mut self, tag: &str) -> Command {
         loop {
             let command = self.generator.data_command();
             // These replies depend on the eviction policy, and on keys that the command does not name.
@@ -159,7 +160,7 @@ impl Commands<'_> {
     }
 
     /// Executes on the reference a request that the cluster has executed, and compares the two replies.
-    fn judge(&mut self, case: &Case, reply: &Reply) -> anyhow::Result<()> {
+    fn check_reply(&mut self, case: &Case, reply: &Reply) -> anyhow::Result<()> {
         let is_transaction = matches!(case.request, Request::Transaction(_));
         let replies = if is_transaction { reply.elements() } else { std::slice::from_ref(reply) };
         ensure!(replies.len() == case.commands.len(), "{} -> {reply}", case.request);
@@ -172,8 +173,8 @@ impl Commands<'_> {
             }
             let step = if is_transaction { Step::Transaction(vec![sent.clone()]) } else { Step::One(sent.clone()) };
             let expected = match self.reference.perform(&[step])?.remove(0) {
-                Done::Transaction { exec, .. } => exec.elements().first().cloned(),
-                Done::One(reply) => Some(reply),
+                StepResult::Transaction { exec, .. } => exec.elements().first().cloned(),
+                StepResult::One(reply) => Some(reply),
                 _ => None,
             };
             let expected = expected.with_context(|| format!("the reference refuses {}", case.request))?;
@@ -185,7 +186,7 @@ impl Commands<'_> {
 
     /// Deletes a key from the reference that the cluster lacks, provided that the cluster may have evicted it.
     fn evict(&mut self, key: &[u8]) -> anyhow::Result<()> {
-        let replies = self.reference.ask(&[command(&[b"TTL", key]), command(&[b"DEL", key])])?;
+        let replies = self.reference.call_all(&[command(&[b"TTL", key]), command(&[b"DEL", key])])?;
         let (has_ttl, existed) = (replies[0].integer() >= Some(0), replies[1] == Reply::Integer(1));
         ensure!(!existed || self.client.tenant.may_evict(has_ttl), "{} is gone, but had no TTL", short_value(key));
         Ok(())

@@ -48,7 +48,7 @@ impl Workload for Refill<'_> {
             first.pipeline([vec![flush], sets].concat())?
         };
         if !outcomes[0].is_acknowledged()? || outcomes.contains(&Outcome::InDoubt) {
-            return client.outwait_requests_in_flight();
+            return client.wait_out_in_flight_requests();
         }
         let mut expected = [None; KEYS];
         for (key, outcome) in keys.iter().zip(&outcomes[1..]) {

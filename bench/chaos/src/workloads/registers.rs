@@ -51,8 +51,8 @@ impl Workload for RegisterClient<'_> {
         let Self { client, transport, rng } = self;
         let (key, value) = client.registers.next_key_and_value();
         let write = rng.r#gen::<bool>().then_some(value);
-        let began = Instant::now();
-        let note = |result: anyhow::Result<Outcome>| -> anyhow::Result<Outcome> {
+        let started = Instant::now();
+        let record_outcome = |result: anyhow::Result<Outcome>| -> anyhow::Result<Outcome> {
             let outcome = unless_disconnected(result)?.unwrap_or(Outcome::InDoubt);
             client.history.record(format_args!("{key}, writing {write:?} -> {outcome:?}"));
             client.count(&outcome);
@@ -60,25 +60,25 @@ impl Workload for RegisterClient<'_> {
         };
         let outcome = match transport {
             Transport::Resp(session) => session.call(resp_request(rng, &key, write))?,
-            Transport::Memcached(connection) => note(over_memcached(client, connection, &key, write))?,
-            Transport::Http => note(over_http(client, &key, write))?,
+            Transport::Memcached(connection) => record_outcome(over_memcached(client, connection, &key, write))?,
+            Transport::Http => record_outcome(over_http(client, &key, write))?,
         };
-        self.record(key, began, write, &outcome)
+        self.record(key, started, write, &outcome)
     }
 
     fn check_data(&mut self) -> anyhow::Result<()> {
         for key in self.client.registers.keys() {
             let Transport::Resp(session) = &mut self.transport else { break };
-            let began = Instant::now();
+            let started = Instant::now();
             let reply = session.retry(&request!("GET {key}"))?;
-            self.record(key, began, None, &Outcome::Executed(reply))?;
+            self.record(key, started, None, &Outcome::Executed(reply))?;
         }
         Ok(())
     }
 }
 
 impl RegisterClient<'_> {
-    fn record(&self, key: String, began: Instant, write: Option<usize>, outcome: &Outcome) -> anyhow::Result<()> {
+    fn record(&self, key: String, started: Instant, write: Option<usize>, outcome: &Outcome) -> anyhow::Result<()> {
         if *outcome == Outcome::Refused {
             return Ok(());
         }
@@ -88,8 +88,8 @@ impl RegisterClient<'_> {
         let is_unstored = reply.is_some_and(|reply| reply.text() == MEMCACHED_OOM.as_bytes());
         let is_set_in_doubt = matches!(self.transport, Transport::Memcached(_)) && write.is_some() && reply.is_none();
         let may_vanish = is_unstored || is_set_in_doubt && tenant.may_get_oom || tenant.may_evict_any_key();
-        let (write, ended) = (write.filter(|_| !is_unstored), reply.map(|_| Instant::now()));
-        registers.record(key, Operation { client: name.clone(), began, ended, read, write, may_vanish });
+        let (write, finished) = (write.filter(|_| !is_unstored), reply.map(|_| Instant::now()));
+        registers.record(key, Operation { client: name.clone(), started, finished, read, write, may_vanish });
         Ok(())
     }
 }
@@ -106,12 +106,12 @@ fn resp_request(rng: &mut StdRng, key: &str, write: Option<usize>) -> Request {
 /// Keeps the connection only after a success.
 fn over_memcached(
     client: &Client<'_>,
-    open: &mut Option<Connection>,
+    cached: &mut Option<Connection>,
     key: &str,
     write: Option<usize>,
 ) -> anyhow::Result<Outcome> {
     let set = |key: &str, value: String| format!("set {key} 0 0 {}\r\n{value}\r\n", value.len());
-    let mut connection = match open.take() {
+    let mut connection = match cached.take() {
         Some(connection) => connection,
         None => {
             let topology = client.cluster.topology();
@@ -133,7 +133,7 @@ fn over_memcached(
         Some("SERVER_ERROR") if line != MEMCACHED_OOM => return Ok(Outcome::InDoubt),
         _ => bail!("unexpected reply: {line}"),
     };
-    *open = Some(connection);
+    *cached = Some(connection);
     Ok(Outcome::Executed(reply))
 }
 

@@ -22,9 +22,9 @@ pub struct Registers {
 #[derive(Clone, Debug)]
 pub struct Operation {
     pub client: String,
-    pub began: Instant,
+    pub started: Instant,
     /// `None` if the operation is in doubt, so that it may take effect at any later time.
-    pub ended: Option<Instant>,
+    pub finished: Option<Instant>,
     /// `Some(None)` if the client found the key missing.
     pub read: Option<Option<usize>>,
     pub write: Option<usize>,
@@ -49,9 +49,9 @@ impl Registers {
 
     pub fn check(&self) -> anyhow::Result<()> {
         for (key, operations) in self.histories.lock().iter_mut() {
-            operations.sort_by_key(|operation| operation.began);
-            let show = |Operation { client, began, ended, read, write, .. }: &Operation| {
-                let (from, took) = (*began - operations[0].began, ended.map(|ended| ended - *began));
+            operations.sort_by_key(|operation| operation.started);
+            let show = |Operation { client, started, finished, read, write, .. }: &Operation| {
+                let (from, took) = (*started - operations[0].started, finished.map(|finished| finished - *started));
                 format!("\nat {from:?}, for {took:?}: {client} read {read:?}, wrote {write:?}")
             };
             let history = || operations.iter().map(show).collect::<String>();
@@ -67,13 +67,13 @@ fn is_linearizable(operations: &[Operation]) -> bool {
     // would multiply the search space.
     let was_read = |value: usize| operations.iter().any(|other| other.read == Some(Some(value)));
     let mut deletions = 0..DELETIONS_IN_DOUBT_MAX;
-    let relevant = operations.iter().filter(|Operation { ended, write, may_vanish, .. }| {
-        ended.is_some() || write.is_some_and(was_read) || *may_vanish && deletions.next().is_some()
+    let relevant = operations.iter().filter(|Operation { finished, write, may_vanish, .. }| {
+        finished.is_some() || write.is_some_and(was_read) || *may_vanish && deletions.next().is_some()
     });
     let mut actions = Vec::new();
     for (process, operation) in relevant.enumerate() {
-        actions.push((Some(operation.began), (process, Action::Call(operation.clone()))));
-        actions.push((operation.ended, (process, Action::Response(operation.clone()))));
+        actions.push((Some(operation.started), (process, Action::Call(operation.clone()))));
+        actions.push((operation.finished, (process, Action::Response(operation.clone()))));
     }
     actions.sort_by_key(|(time, _)| (time.is_none(), *time));
     let actions: Vec<_> = actions.into_iter().map(|(_, action)| action).collect();
@@ -110,11 +110,11 @@ mod tests {
         let start = Instant::now();
         let operations = history.split(' ').zip(0..).map(|(word, at)| {
             let (kind, value) = (&word[..1], word[1..].parse().ok());
-            let began = start + Duration::from_secs(2 * at);
-            let ended = matches!(kind, "r" | "w").then(|| began + Duration::from_secs(1));
+            let started = start + Duration::from_secs(2 * at);
+            let finished = matches!(kind, "r" | "w").then(|| started + Duration::from_secs(1));
             let may_vanish = may_vanish || kind == "!";
             let (read, write) = if kind == "r" { (Some(value), None) } else { (None, value) };
-            Operation { client: String::new(), began, ended, read, write, may_vanish }
+            Operation { client: String::new(), started, finished, read, write, may_vanish }
         });
         is_linearizable(&Vec::from_iter(operations))
     }
