@@ -13,12 +13,12 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
 use crate::settings::Settings;
-use crate::tools::until;
+use crate::tools::wait_for;
 
 /// No member runs on this node, and no test stops it.
 pub const CONTROL_PLANE: &str = "ringmaster-control-plane";
 /// After this many replies, an application has opened all its connections.
-const WARM: usize = 20;
+const WARMUP_REPLIES: usize = 20;
 
 /// The network in which an application runs.
 #[derive(Clone, Copy, Debug)]
@@ -40,11 +40,11 @@ pub struct Application {
 #[derive(Debug)]
 pub struct Tally {
     pub errors: Vec<String>,
-    answers_ms: Vec<f64>,
+    latencies_ms: Vec<f64>,
     /// How many replies had arrived before the last error.
-    answers_before_error: usize,
-    answered_at: Instant,
-    pub longest_silence: Duration,
+    replies_before_error: usize,
+    last_reply_at: Instant,
+    pub longest_gap: Duration,
 }
 
 impl Application {
@@ -63,10 +63,10 @@ impl Application {
         let mut process = command.spawn().with_context(|| format!("{name} cannot be started"))?;
         let mut lines = BufReader::new(process.stdout.take().context("no output")?).lines();
         let tally = Arc::new(Mutex::new(Tally::new()));
-        let written = Arc::clone(&tally);
+        let shared = Arc::clone(&tally);
         tokio::spawn(async move {
             while let Ok(Some(line)) = lines.next_line().await {
-                lock(&written).note(line);
+                lock(&shared).record(line);
             }
         });
         Ok(Self { name, process, tally })
@@ -74,16 +74,16 @@ impl Application {
 
     /// Waits until the application gets `WARMUP_REPLIES` more replies without an error. It cycles through its keys, so
     /// these cover all shards.
-    pub async fn works(&self) -> Result<()> {
-        self.works_within(Duration::from_secs(90)).await
+    pub async fn wait_working(&self) -> Result<()> {
+        self.wait_working_within(Duration::from_secs(90)).await
     }
 
-    pub async fn works_within(&self, patience: Duration) -> Result<()> {
-        let before = lock(&self.tally).answers_ms.len();
-        until(&format!("{} to get answers", self.name), patience, || async {
+    pub async fn wait_working_within(&self, timeout: Duration) -> Result<()> {
+        let before = lock(&self.tally).latencies_ms.len();
+        wait_for(&format!("{} to get answers", self.name), timeout, || async {
             let tally = lock(&self.tally);
-            let wanted = before.max(tally.answers_before_error) + WARM;
-            Ok(if tally.answers_ms.len() >= wanted { Ok(()) } else { Err(tally.to_string()) })
+            let needed = before.max(tally.replies_before_error) + WARMUP_REPLIES;
+            Ok(if tally.latencies_ms.len() >= needed { Ok(()) } else { Err(tally.to_string()) })
         })
         .await
     }
@@ -92,7 +92,7 @@ impl Application {
     pub fn take_tally(&mut self) -> Result<Tally> {
         ensure!(self.process.try_wait()?.is_none(), "{} has ended", self.name);
         let mut tally = std::mem::replace(&mut *lock(&self.tally), Tally::new());
-        tally.end_silence();
+        tally.end_gap();
         Ok(tally)
     }
 }
@@ -101,39 +101,39 @@ impl Tally {
     fn new() -> Self {
         Self {
             errors: Vec::new(),
-            answers_ms: Vec::new(),
-            answers_before_error: 0,
-            answered_at: Instant::now(),
-            longest_silence: Duration::ZERO,
+            latencies_ms: Vec::new(),
+            replies_before_error: 0,
+            last_reply_at: Instant::now(),
+            longest_gap: Duration::ZERO,
         }
     }
 
-    fn note(&mut self, line: String) {
+    fn record(&mut self, line: String) {
         match line.parse() {
             Ok(took_ms) => {
-                self.answers_ms.push(took_ms);
-                self.end_silence();
+                self.latencies_ms.push(took_ms);
+                self.end_gap();
             }
             Err(_) => {
                 self.errors.push(line);
-                self.answers_before_error = self.answers_ms.len();
+                self.replies_before_error = self.latencies_ms.len();
             }
         }
     }
 
-    fn end_silence(&mut self) {
-        self.longest_silence = self.longest_silence.max(self.answered_at.elapsed());
-        self.answered_at = Instant::now();
+    fn end_gap(&mut self) {
+        self.longest_gap = self.longest_gap.max(self.last_reply_at.elapsed());
+        self.last_reply_at = Instant::now();
     }
 }
 
 impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut answers_ms = self.answers_ms.clone();
-        answers_ms.sort_by(f64::total_cmp);
-        let (answers, median_ms) = (answers_ms.len(), answers_ms.get(answers_ms.len() / 2).unwrap_or(&f64::NAN));
-        let (silence_s, errors) = (self.longest_silence.as_secs_f64(), self.errors.len());
-        write!(f, "{answers} answers, median {median_ms:.2} ms, none for {silence_s:.1} s at most; {errors} errors")?;
+        let mut latencies_ms = self.latencies_ms.clone();
+        latencies_ms.sort_by(f64::total_cmp);
+        let (answers, median_ms) = (latencies_ms.len(), latencies_ms.get(latencies_ms.len() / 2).unwrap_or(&f64::NAN));
+        let (gap_s, errors) = (self.longest_gap.as_secs_f64(), self.errors.len());
+        write!(f, "{answers} answers, median {median_ms:.2} ms, none for {gap_s:.1} s at most; {errors} errors")?;
         self.errors.first().map_or(Ok(()), |first| write!(f, " {first:.160}"))
     }
 }

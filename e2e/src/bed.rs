@@ -12,10 +12,10 @@ use kube::api::ListParams;
 use serde_json::{Value, json};
 
 use crate::cache::Cache;
-use crate::figures::note;
+use crate::figures::record;
 use crate::kubernetes::{Kubernetes, is_ready, node_of};
 use crate::settings::{Chart, NAMESPACE, OPERATOR_NAMESPACE, RELEASE, Settings};
-use crate::tools::{kubectl, node_tool, run, run_with_input, until};
+use crate::tools::{kubectl, node_tool, run, run_with_input, wait_for};
 
 /// Shards and copies of the shared cluster.
 pub const SHARDS: u16 = 3;
@@ -23,21 +23,21 @@ pub const COPIES: usize = 2;
 /// How long retired members redirect. This exceeds the 10 s for which the Go ledger caches the topology.
 pub const LINGER_S: u32 = 15;
 /// How long a rolling update of all members may take on a busy machine.
-pub const ROLLS: Duration = Duration::from_secs(600);
+pub const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// An annotation on the shared cluster, with the number of preloaded keys.
 const PRELOADED: &str = "e2e.ringmaster.dev/preloaded";
 
 /// The environment in which a test runs.
 #[derive(Clone, Debug)]
-pub struct Bed {
+pub struct Fixture {
     pub settings: Settings,
     pub kubernetes: Kubernetes,
     /// The shared cluster.
     pub cache: Cache,
 }
 
-impl Bed {
+impl Fixture {
     /// Connects to Kubernetes without changing anything.
     pub async fn connect() -> Result<Self> {
         let kubernetes = Kubernetes::connect().await?;
@@ -46,18 +46,18 @@ impl Bed {
     }
 
     /// Ensures that the chart is installed and the operator is running.
-    pub async fn with_operator(&self) -> Result<()> {
+    pub async fn ensure_operator(&self) -> Result<()> {
         self.revive_nodes().await?;
-        self.make_namespace().await?;
+        self.create_namespace().await?;
         let releases = run("helm", &["-n", OPERATOR_NAMESPACE, "list", "--short"]).await.unwrap_or_default();
         if !releases.lines().any(|line| line == RELEASE) {
             self.install(&self.settings.chart(), &[]).await?;
         }
-        self.kubernetes.operator_ready().await
+        self.kubernetes.wait_for_operator().await
     }
 
     /// `helm upgrade --install`.
-    pub async fn install(&self, chart: &Chart, more: &[&str]) -> Result<()> {
+    pub async fn install(&self, chart: &Chart, extra_args: &[&str]) -> Result<()> {
         let images = [("operator", &chart.operator_image), ("node", &chart.node_image)].map(|(part, image)| {
             let (repository, tag) = image.rsplit_once(':').unwrap_or((image, "latest"));
             format!("image.{part}.repository={repository},image.{part}.tag={tag}")
@@ -78,7 +78,7 @@ impl Bed {
             "--set",
             &images,
         ];
-        arguments.extend(more);
+        arguments.extend(extra_args);
         run("helm", &arguments).await?;
         Ok(())
     }
@@ -113,47 +113,48 @@ impl Bed {
     }
 
     /// Ensures that the ledger pods are running. Does not install Ringmaster.
-    pub async fn with_ledgers(&self) -> Result<()> {
+    pub async fn ensure_ledgers(&self) -> Result<()> {
         self.revive_nodes().await?;
-        self.make_namespace().await?;
-        self.make_ledger_pods().await
+        self.create_namespace().await?;
+        self.create_ledger_pods().await
     }
 
     /// Ensures that the ledger pods are running, and that the shared cluster is settled and preloaded, with all copies
     /// in sync.
-    pub async fn preloaded(&self) -> Result<()> {
-        self.with_operator().await?;
-        self.make_ledger_pods().await?;
+    pub async fn ensure_preloaded(&self) -> Result<()> {
+        self.ensure_operator().await?;
+        self.create_ledger_pods().await?;
         let mut object = self.cache.object().await?;
-        if !object.is_null() && self.has_another_shape(&object) {
+        if !object.is_null() && self.needs_recreation(&object) {
             self.cache.delete().await?;
             object = Value::Null;
         }
-        if !object.is_null() && self.cache.settled(Duration::from_secs(90)).await.is_err() {
+        if !object.is_null() && self.cache.wait_settled(Duration::from_secs(90)).await.is_err() {
             eprintln!("    {} does not come to rest: making it anew", self.cache.name);
             self.cache.delete().await?;
             object = Value::Null;
         }
         if object.is_null() {
-            let began = Instant::now();
+            let started = Instant::now();
             self.cache.apply(&self.spec()).await?;
-            self.cache.settled(Duration::from_secs(180)).await?;
-            let ready_s = format!("{:.1} s", began.elapsed().as_secs_f64());
-            note(&self.settings, "install", "3 shards x 2 copies, from kubectl apply to Ready", ready_s)?;
+            self.cache.wait_settled(Duration::from_secs(180)).await?;
+            let ready_s = format!("{:.1} s", started.elapsed().as_secs_f64());
+            record(&self.settings, "install", "3 shards x 2 copies, from kubectl apply to Ready", ready_s)?;
         }
         let preloaded = object["metadata"]["annotations"][PRELOADED].as_str().and_then(|keys| keys.parse().ok());
         if preloaded != Some(self.settings.keys) {
             self.preload("load").await?;
-            self.cache.settled(Duration::from_secs(60)).await?;
-            let done = format!("{PRELOADED}={}", self.settings.keys);
-            kubectl(&["-n", NAMESPACE, "annotate", "cachecluster", &self.cache.name, &done, "--overwrite"]).await?;
+            self.cache.wait_settled(Duration::from_secs(60)).await?;
+            let annotation = format!("{PRELOADED}={}", self.settings.keys);
+            kubectl(&["-n", NAMESPACE, "annotate", "cachecluster", &self.cache.name, &annotation, "--overwrite"])
+                .await?;
         }
         Ok(())
     }
 
     /// Whether the shared cluster was left with another number of shards, or was created with another sync rate, which
     /// a member cannot change. Recreating the cluster is faster than migrating its slots back.
-    fn has_another_shape(&self, object: &Value) -> bool {
+    fn needs_recreation(&self, object: &Value) -> bool {
         let (spec, status) = (&object["spec"], &object["status"]);
         let speed = &spec["maintenance"]["syncBytesPerSecond"];
         let is_limited = speed.as_str().is_some_and(|speed| !speed.is_empty());
@@ -165,8 +166,8 @@ impl Bed {
 
     /// Ensures that the operator is running, and deletes all test clusters except `kept`. Clusters left by other tests
     /// would use CPU and carry old state.
-    pub async fn with_no_clusters_but(&self, kept: &[&str]) -> Result<()> {
-        self.with_operator().await?;
+    pub async fn delete_clusters_except(&self, kept: &[&str]) -> Result<()> {
+        self.ensure_operator().await?;
         let names =
             kubectl(&["-n", NAMESPACE, "get", "cacheclusters", "-o", "jsonpath={.items[*].metadata.name}"]).await?;
         for name in names.split_whitespace().filter(|name| !kept.contains(name)) {
@@ -192,17 +193,17 @@ impl Bed {
     }
 
     /// With the action "load", fills the shared cluster. With "check", verifies every preloaded key.
-    pub async fn preload(&self, what: &str) -> Result<()> {
-        self.preload_other(&self.cache, self.settings.keys, what).await
+    pub async fn preload(&self, action: &str) -> Result<()> {
+        self.preload_other(&self.cache, self.settings.keys, action).await
     }
 
     /// Like [`Self::preload`], for another cluster and number of keys.
-    pub async fn preload_other(&self, cache: &Cache, keys: u64, what: &str) -> Result<()> {
-        self.preload_host(&cache.name, keys, what).await
+    pub async fn preload_other(&self, cache: &Cache, keys: u64, action: &str) -> Result<()> {
+        self.preload_host(&cache.name, keys, action).await
     }
 
     /// Like [`Self::preload`], for any Redis-compatible cluster behind the Service `host`.
-    pub async fn preload_host(&self, host: &str, keys: u64, what: &str) -> Result<()> {
+    pub async fn preload_host(&self, host: &str, keys: u64, action: &str) -> Result<()> {
         let (keys, bytes) = (keys.to_string(), self.settings.value_bytes.to_string());
         let pod = self.ledger_pod(&[]).await?;
         let output = run(
@@ -214,7 +215,7 @@ impl Bed {
                 &pod,
                 "--",
                 "/clients/bin/preload",
-                what,
+                action,
                 "--host",
                 host,
                 "--keys",
@@ -224,24 +225,28 @@ impl Bed {
             ],
         )
         .await
-        .with_context(|| format!("preload {what}"))?;
-        note(&self.settings, "preload", what, output.trim())
+        .with_context(|| format!("preload {action}"))?;
+        record(&self.settings, "preload", action, output.trim())
     }
 
     /// Returns a ready ledger pod that is not on one of `avoided_nodes`.
     pub async fn ledger_pod(&self, avoided_nodes: &[&str]) -> Result<String> {
-        self.ledger_pods_but_on(avoided_nodes).await?.into_iter().next().context("no ledger pod runs on any other node")
+        self.ledger_pods_avoiding(avoided_nodes)
+            .await?
+            .into_iter()
+            .next()
+            .context("no ledger pod runs on any other node")
     }
 
     /// Returns all ready ledger pods that are not on one of `avoided_nodes`.
-    pub(crate) async fn ledger_pods_but_on(&self, avoided_nodes: &[&str]) -> Result<Vec<String>> {
+    pub(crate) async fn ledger_pods_avoiding(&self, avoided_nodes: &[&str]) -> Result<Vec<String>> {
         let is_usable = |pod: &Pod| is_ready(pod) && node_of(pod).is_some_and(|node| !avoided_nodes.contains(&node));
         Ok(self.ledger_pods().await?.into_iter().filter(is_usable).filter_map(|pod| pod.metadata.name).collect())
     }
 
     /// Starts and deletes an unrelated pod on each of two nodes, one after the other. This measures how much starting a
     /// pod alone slows down requests on this machine.
-    pub async fn start_and_end_other_pods(&self) -> Result<()> {
+    pub async fn churn_unrelated_pods(&self) -> Result<()> {
         for node in self.kubernetes.workers().await?.iter().take(2) {
             let name = format!("other-on-{node}");
             let mut spec = self.restricted_pod("other");
@@ -281,7 +286,7 @@ impl Bed {
         Ok(())
     }
 
-    async fn make_namespace(&self) -> Result<()> {
+    async fn create_namespace(&self) -> Result<()> {
         let manifest = json!({
             "apiVersion": "v1", "kind": "Namespace",
             "metadata": { "name": NAMESPACE, "labels": { "pod-security.kubernetes.io/enforce": "restricted" } },
@@ -291,7 +296,7 @@ impl Bed {
     }
 
     /// Runs one ledger pod per worker. They belong to a DaemonSet, so a drain does not evict them.
-    async fn make_ledger_pods(&self) -> Result<()> {
+    async fn create_ledger_pods(&self) -> Result<()> {
         let manifest = json!({
             "apiVersion": "apps/v1", "kind": "DaemonSet",
             "metadata": { "name": "ledger", "namespace": NAMESPACE },
@@ -305,7 +310,7 @@ impl Bed {
         });
         run_with_input("kubectl", &["apply", "-f", "-"], &manifest.to_string()).await?;
         let workers = self.kubernetes.workers().await?.len();
-        until("the ledger pods", Duration::from_secs(90), || async {
+        wait_for("the ledger pods", Duration::from_secs(90), || async {
             let ready = self.ledger_pods().await?.iter().filter(|pod| is_ready(pod)).count();
             Ok(if ready == workers { Ok(()) } else { Err(format!("{ready} of {workers} are Ready")) })
         })
@@ -333,7 +338,7 @@ impl Bed {
     }
 
     /// Writes diagnostics for a failed test to a file, and prints their first lines.
-    pub async fn describe_failure(&self, claim: &str) -> Result<()> {
+    pub async fn describe_failure(&self, test: &str) -> Result<()> {
         let mut report = String::new();
         let namespaced: [&[&str]; 6] = [
             &["-n", NAMESPACE, "get", "pods", "-o", "wide"],
@@ -344,8 +349,8 @@ impl Bed {
             &["-n", OPERATOR_NAMESPACE, "logs", "-l", "app.kubernetes.io/component=operator", "--tail=60"],
         ];
         for arguments in namespaced {
-            let shown = kubectl(arguments).await.unwrap_or_else(|error| format!("{error:#}"));
-            report += &format!("--- kubectl {}\n{shown}\n", arguments.join(" "));
+            let output = kubectl(arguments).await.unwrap_or_else(|error| format!("{error:#}"));
+            report += &format!("--- kubectl {}\n{output}\n", arguments.join(" "));
         }
         match self.cache.ring().await {
             Ok(ring) => report += &format!("--- ring\n{}\n", serde_json::to_string_pretty(&ring)?),
@@ -356,7 +361,7 @@ impl Bed {
             report += &format!("--- logs of {pod}\n{}\n", logs.unwrap_or_else(|error| format!("{error:#}")));
         }
         std::fs::create_dir_all(&self.settings.out)?;
-        let path = self.settings.out.join(format!("failed-{claim}.txt"));
+        let path = self.settings.out.join(format!("failed-{test}.txt"));
         std::fs::write(&path, &report)?;
         let head: Vec<&str> = report.lines().take(25).collect();
         eprintln!("{}\n... the whole report: {}", head.join("\n"), path.display());
@@ -365,7 +370,7 @@ impl Bed {
 
     /// Skips the test unless `e2e/cluster` created the Kubernetes cluster, which gives access to the nodes and the
     /// audit log.
-    pub fn needs_nodes_at_hand(&self) -> Result<()> {
+    pub fn require_node_access(&self) -> Result<()> {
         if self.settings.audit_log.is_none() {
             bail!("{SKIPPED}: only on a cluster that e2e/cluster made");
         }

@@ -17,10 +17,10 @@ use tokio::time::timeout;
 
 use crate::kubernetes::{Kubernetes, is_ready};
 use crate::settings::NAMESPACE;
-use crate::tools::{kubectl, plugin, run, run_with_input, try_run, until};
+use crate::tools::{kubectl, plugin, run, run_with_input, try_run, wait_for};
 
 /// A frozen member never replies. After this timeout, the next member is asked.
-const MEMBER_PATIENCE: Duration = Duration::from_secs(2);
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A handle to the CacheCluster with this name.
 #[derive(Clone, Debug)]
@@ -68,8 +68,8 @@ impl Cache {
 
     /// Waits until the slots are spread evenly over `shards` shards, no slot migration is in progress, and the cluster
     /// has settled.
-    pub async fn resized(&self, shards: u16, patience: Duration) -> Result<()> {
-        until(&format!("{shards} shards of {}", self.name), patience, || async {
+    pub async fn wait_resized(&self, shards: u16, timeout: Duration) -> Result<()> {
+        wait_for(&format!("{shards} shards of {}", self.name), timeout, || async {
             let ring = self.ring().await?;
             let counts: Vec<usize> =
                 ring.shards.values().map(|shard| shard.slots.iter().map(SlotRange::count).sum()).collect();
@@ -84,7 +84,7 @@ impl Cache {
             })
         })
         .await?;
-        self.settled(patience).await
+        self.wait_settled(timeout).await
     }
 
     /// Fails unless `kubectl ringmaster check` finds all copies equal.
@@ -96,16 +96,16 @@ impl Cache {
     pub async fn promote(&self, member: MemberId) -> Result<()> {
         let program = plugin()?;
         let name = format!("{}-{member}", self.name);
-        until(&format!("{name} to take over"), Duration::from_secs(30), || async {
-            let (code, _, said) = try_run(&program, &["promote", "-n", NAMESPACE, &name], "").await?;
-            Ok(if code == 0 || self.ring().await?.is_primary(member) { Ok(()) } else { Err(said) })
+        wait_for(&format!("{name} to take over"), Duration::from_secs(30), || async {
+            let (code, _, stderr) = try_run(&program, &["promote", "-n", NAMESPACE, &name], "").await?;
+            Ok(if code == 0 || self.ring().await?.is_primary(member) { Ok(()) } else { Err(stderr) })
         })
         .await
     }
 
     pub async fn delete(&self) -> Result<()> {
         kubectl(&["-n", NAMESPACE, "delete", "cachecluster", &self.name, "--ignore-not-found", "--wait"]).await?;
-        until(&format!("the pods of {} to end", self.name), Duration::from_secs(60), || async {
+        wait_for(&format!("the pods of {} to end", self.name), Duration::from_secs(60), || async {
             let pods = self.pods().await?;
             Ok(if pods.is_empty() { Ok(()) } else { Err(format!("{:?} are left", pods.keys())) })
         })
@@ -118,7 +118,7 @@ impl Cache {
             Request::new(format!("/apis/cache.ringmaster.dev/v1alpha1/namespaces/{NAMESPACE}/cacheclusters"));
         match self.kubernetes.client.request(clusters.get(&self.name, &GetParams::default())?).await {
             Err(kube::Error::Api(status)) if status.code == 404 => Ok(Value::Null),
-            answer => answer.with_context(|| format!("cachecluster {}", self.name)),
+            response => response.with_context(|| format!("cachecluster {}", self.name)),
         }
     }
 
@@ -128,11 +128,11 @@ impl Cache {
 
     /// Waits until the cluster matches its spec: the spec is observed, every shard has all its copies, no member is
     /// being replaced, and every pod is a ready member.
-    pub async fn settled(&self, patience: Duration) -> Result<()> {
-        until(&format!("{} to settle", self.name), patience, || async {
+    pub async fn wait_settled(&self, timeout: Duration) -> Result<()> {
+        wait_for(&format!("{} to settle", self.name), timeout, || async {
             let object = self.object().await?;
-            if let Some(why) = unsettled(&object) {
-                return Ok(Err(why));
+            if let Some(reason) = unsettled_reason(&object) {
+                return Ok(Err(reason));
             }
             let pods = self.pods().await?;
             let members = object["status"]["members"].as_array().map_or(0, Vec::len);
@@ -146,8 +146,8 @@ impl Cache {
     }
 
     /// Waits until a condition has the given status, and returns its reason and message.
-    pub async fn condition(&self, kind: &str, status: &str, patience: Duration) -> Result<(String, String)> {
-        until(&format!("condition {kind}={status} of {}", self.name), patience, || async {
+    pub async fn wait_for_condition(&self, kind: &str, status: &str, timeout: Duration) -> Result<(String, String)> {
+        wait_for(&format!("condition {kind}={status} of {}", self.name), timeout, || async {
             let object = self.object().await?;
             Ok(match condition(&object, kind) {
                 Some(found) if found["status"] == status => {
@@ -163,7 +163,7 @@ impl Cache {
     pub async fn ring(&self) -> Result<Ring> {
         let mut last = anyhow::anyhow!("{} has no pods", self.name);
         for pod in self.pods().await?.keys() {
-            match self.ask(pod, "v1/ring").await {
+            match self.http_get(pod, "v1/ring").await {
                 Ok(body) => return serde_json::from_str(&body).context("the ring cannot be read"),
                 Err(error) => last = error,
             }
@@ -172,24 +172,24 @@ impl Cache {
     }
 
     /// Waits until the ring advertises stable addresses for `shards` shards.
-    pub async fn names_addresses_of(&self, shards: usize) -> Result<()> {
-        until("the ring to name the addresses", Duration::from_secs(60), || async {
-            let named = self.ring().await?.places.addresses.hosts.len();
-            Ok(if named == shards { Ok(()) } else { Err(format!("those of {named} shards are named")) })
+    pub async fn wait_for_stable_addresses(&self, shards: usize) -> Result<()> {
+        wait_for("the ring to name the addresses", Duration::from_secs(60), || async {
+            let advertised = self.ring().await?.places.addresses.hosts.len();
+            Ok(if advertised == shards { Ok(()) } else { Err(format!("those of {advertised} shards are named")) })
         })
         .await
     }
 
     pub async fn status_of(&self, pod: &str) -> Result<MemberStatus> {
-        serde_json::from_str(&self.ask(pod, "v1/status").await?).context("a status cannot be read")
+        serde_json::from_str(&self.http_get(pod, "v1/status").await?).context("a status cannot be read")
     }
 
     /// Sends a GET request to a member's HTTP port, without the ring's token, and returns the body.
-    pub async fn ask(&self, pod: &str, path: &str) -> Result<String> {
+    pub async fn http_get(&self, pod: &str, path: &str) -> Result<String> {
         let proxy = Request::new(format!("/api/v1/namespaces/{NAMESPACE}/pods/{pod}:8379/proxy"));
-        let answer = self.kubernetes.client.request_text(proxy.get(path, &GetParams::default())?);
-        let answer = timeout(MEMBER_PATIENCE, answer).await.with_context(|| format!("{pod} does not answer"))?;
-        answer.with_context(|| format!("/{path} of {pod}"))
+        let response = self.kubernetes.client.request_text(proxy.get(path, &GetParams::default())?);
+        let response = timeout(MEMBER_TIMEOUT, response).await.with_context(|| format!("{pod} does not answer"))?;
+        response.with_context(|| format!("/{path} of {pod}"))
     }
 
     /// The image of each pod, by the pod's name.
@@ -233,7 +233,7 @@ impl Cache {
 }
 
 /// Why the cluster has not settled, judging by its status alone. `None` if it has.
-fn unsettled(object: &Value) -> Option<String> {
+fn unsettled_reason(object: &Value) -> Option<String> {
     let status = &object["status"];
     if status["observedGeneration"] != object["metadata"]["generation"] {
         return Some(format!("its status is of generation {}", status["observedGeneration"]));
@@ -249,13 +249,13 @@ fn unsettled(object: &Value) -> Option<String> {
     {
         return Some(format!("replacing {}", status["replacing"]));
     }
-    let count = |of: &str, what: &str| status[of][what].as_i64().unwrap_or(-1);
+    let count = |section: &str, field: &str| status[section][field].as_i64().unwrap_or(-1);
     if count("copies", "fewest") < object["spec"]["copies"].as_i64().unwrap_or(i64::MAX) {
         return Some(format!("copies: {}", status["copies"]));
     }
     let members = status["members"].as_array();
-    let odd = members.into_iter().flatten().find(|member| member["state"] != "InSync");
-    odd.map(|member| format!("member {member}"))
+    let out_of_sync = members.into_iter().flatten().find(|member| member["state"] != "InSync");
+    out_of_sync.map(|member| format!("member {member}"))
 }
 
 #[must_use]

@@ -12,24 +12,24 @@ use serde_json::json;
 use crate::settings::Settings;
 
 /// Prints a measurement and appends it to `figures.jsonl`.
-pub fn note(settings: &Settings, test: &str, what: &str, value: impl fmt::Display) -> Result<()> {
+pub fn record(settings: &Settings, test: &str, metric: &str, value: impl fmt::Display) -> Result<()> {
     let value = value.to_string();
-    eprintln!("    {test}: {what}: {value}");
+    eprintln!("    {test}: {metric}: {value}");
     fs::create_dir_all(&settings.out)?;
     let mut file = OpenOptions::new().create(true).append(true).open(settings.out.join("figures.jsonl"))?;
-    writeln!(file, "{}", json!({ "test": test, "what": what, "value": value }))?;
+    writeln!(file, "{}", json!({ "test": test, "what": metric, "value": value }))?;
     Ok(())
 }
 
 /// The median and the worst of several measurements.
 #[derive(Clone, Copy, Debug)]
-pub struct Spread {
+pub struct Distribution {
     count: usize,
     median_ms: f64,
     worst_ms: f64,
 }
 
-impl Spread {
+impl Distribution {
     /// `None` if there are no measurements.
     pub fn of(measured_ms: impl IntoIterator<Item = f64>) -> Option<Self> {
         let mut sorted: Vec<f64> = measured_ms.into_iter().collect();
@@ -38,7 +38,7 @@ impl Spread {
     }
 }
 
-impl fmt::Display for Spread {
+impl fmt::Display for Distribution {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { count, median_ms, worst_ms } = self;
         write!(f, "median {median_ms:.0} ms, worst {worst_ms:.0} ms of {count}")

@@ -9,7 +9,7 @@ use kube::api::{EvictParams, ListParams};
 use kube::{Api, Client, Config};
 
 use crate::settings::{NAMESPACE, OPERATOR_NAMESPACE, Settings};
-use crate::tools::{kubectl, node_tool, until};
+use crate::tools::{kubectl, node_tool, wait_for};
 
 const WORKERS: &str = "!node-role.kubernetes.io/control-plane";
 
@@ -84,8 +84,8 @@ impl Kubernetes {
     }
 
     /// Waits until an operator pod is Ready.
-    pub async fn operator_ready(&self) -> Result<()> {
-        until("the operator", Duration::from_secs(120), || async {
+    pub async fn wait_for_operator(&self) -> Result<()> {
+        wait_for("the operator", Duration::from_secs(120), || async {
             let pods = self.operator_pods().await?;
             let ready = pods.iter().any(|pod| pod.metadata.deletion_timestamp.is_none() && is_ready(pod));
             Ok(if ready { Ok(()) } else { Err(format!("none of its {} pods is Ready", pods.len())) })

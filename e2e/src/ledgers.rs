@@ -19,10 +19,10 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::task::JoinHandle;
 
-use crate::bed::Bed;
-use crate::figures::note;
+use crate::bed::Fixture;
+use crate::figures::record;
 use crate::settings::{NAMESPACE, Settings};
-use crate::tools::until;
+use crate::tools::wait_for;
 
 /// A ledger's name, command, percentage of the write rate, and number of workers.
 pub(crate) type Writer<'a> = (&'static str, &'a [&'a str], u64, &'static str);
@@ -46,7 +46,7 @@ pub(crate) const PLAIN_WRITERS: [Writer<'static>; 1] =
     [("python", &["python3", "/clients/python/ledger.py", "--plain"], 5, "4")];
 
 /// The client of the proxy port, whose Service gives all shards one address.
-pub(crate) const OUTSIDE_WRITERS: [Writer<'static>; 1] =
+pub(crate) const PROXY_WRITERS: [Writer<'static>; 1] =
     [("python", &["python3", "/clients/python/ledger.py", "--plain", "--port", "6378"], 5, "4")];
 
 /// All ledgers of a run.
@@ -63,7 +63,7 @@ impl Ledgers {
 
     /// Adds go-redis's share to `SMALL_WRITERS`: a ledger that writes to all slots in the first pod, and one that
     /// writes only to `slot` in the second.
-    pub(crate) fn add_bulk(
+    pub(crate) fn add_go_writers(
         &mut self,
         slot: Slot,
         settings: &Settings,
@@ -82,23 +82,23 @@ impl Ledgers {
 
     pub(crate) async fn phase(&mut self, name: &str) -> Result<()> {
         for program in self.0.values_mut() {
-            program.say(&format!("phase {name}\n")).await?;
+            program.send(&format!("phase {name}\n")).await?;
         }
         Ok(())
     }
 
     /// Waits until every writer has a new write acknowledged.
-    pub(crate) async fn writing(&self) -> Result<()> {
+    pub(crate) async fn wait_writing(&self) -> Result<()> {
         let seconds = |writer: &Program| writer.lines_of("second").len();
         let before: Vec<usize> = self.0.values().map(seconds).collect();
-        until("all ledgers to write", Duration::from_secs(60), || async {
+        wait_for("all ledgers to write", Duration::from_secs(60), || async {
             for ((name, writer), before) in self.0.iter().zip(&before) {
                 if let Some(failure) = writer.failure() {
                     return Ok(Ok(Err(anyhow::anyhow!("the ledger {name} ended: {failure}"))));
                 }
-                let news = writer.lines_of("second");
+                let reports = writer.lines_of("second");
                 // Skip the first new report, whose second started before this call.
-                if !news.iter().skip(*before + 1).any(|second| second["writes"].as_u64() > Some(0)) {
+                if !reports.iter().skip(*before + 1).any(|second| second["writes"].as_u64() > Some(0)) {
                     return Ok(Err(format!("{name} does not")));
                 }
             }
@@ -110,13 +110,13 @@ impl Ledgers {
     /// Stops the load and reads everything back.
     pub(crate) async fn finish(self) -> Result<BTreeMap<String, WriterSummary>> {
         let mut summaries = BTreeMap::new();
-        let mut ending = Vec::new();
+        let mut finishing = Vec::new();
         for (writer, program) in self.0 {
             let lines = Arc::clone(&program.lines);
-            ending.push((writer, lines, tokio::spawn(program.finish())));
+            finishing.push((writer, lines, tokio::spawn(program.finish())));
         }
-        for (writer, lines, end) in ending {
-            let summary = end.await?.with_context(|| format!("the ledger {writer}"))?;
+        for (writer, lines, task) in finishing {
+            let summary = task.await?.with_context(|| format!("the ledger {writer}"))?;
             let mut summary: WriterSummary = serde_json::from_value(summary)?;
             summary.writes_lost = writes_lost(&lines.lock().unwrap_or_else(PoisonError::into_inner));
             summaries.insert(writer.to_owned(), summary);
@@ -140,7 +140,7 @@ fn start_writer(
     let rate = (settings.writes_per_s * share / 100).to_string();
     let mut words = command.to_vec();
     words.extend(["--host", host, "--rate", &rate, "--keys-prefix", prefix, "--workers", workers]);
-    words.extend(settings.is_patient.then_some("--patient"));
+    words.extend(settings.has_long_retries.then_some("--patient"));
     Program::start(settings, run, name, pod, &words)
 }
 
@@ -154,23 +154,23 @@ pub struct UnsampledLedgers {
 
 impl UnsampledLedgers {
     /// Starts one ledger per language with these flags, and waits until they write.
-    pub async fn start(bed: &Bed, name: &'static str, host: &str, flags: &[&str]) -> Result<Self> {
+    pub async fn start(fixture: &Fixture, name: &'static str, host: &str, flags: &[&str]) -> Result<Self> {
         let commands = WRITERS.map(|(_, command, ..)| [command, flags].concat());
         let writers = WRITERS.iter().zip(&commands);
         let writers = writers.map(|(&(name, _, share, workers), command)| (name, command.as_slice(), share, workers));
-        Self::start_writers(bed, name, host, &writers.collect::<Vec<_>>()).await
+        Self::start_writers(fixture, name, host, &writers.collect::<Vec<_>>()).await
     }
 
     /// Starts one ledger that writes to the shared cluster over TLS, and trusts the PEM `certificates`.
-    pub async fn over_tls(bed: &Bed, certificates: &str) -> Result<Self> {
+    pub async fn over_tls(fixture: &Fixture, certificates: &str) -> Result<Self> {
         let command = ["python3", "/clients/python/ledger.py", &format!("--trust={certificates}")];
-        Self::start_writers(bed, "over-tls", &bed.cache.name, &[("python", &command[..], 15, "4")]).await
+        Self::start_writers(fixture, "over-tls", &fixture.cache.name, &[("python", &command[..], 15, "4")]).await
     }
 
-    async fn start_writers(bed: &Bed, name: &'static str, host: &str, writers: &[Writer<'_>]) -> Result<Self> {
-        let ledgers = Ledgers::start(&bed.settings, name, &bed.ledger_pod(&[]).await?, host, writers)?;
-        ledgers.writing().await?;
-        Ok(Self { name, ledgers, settings: bed.settings.clone() })
+    async fn start_writers(fixture: &Fixture, name: &'static str, host: &str, writers: &[Writer<'_>]) -> Result<Self> {
+        let ledgers = Ledgers::start(&fixture.settings, name, &fixture.ledger_pod(&[]).await?, host, writers)?;
+        ledgers.wait_writing().await?;
+        Ok(Self { name, ledgers, settings: fixture.settings.clone() })
     }
 
     /// Moves the ledgers to another address, one at a time. Meanwhile they write to both addresses, and read each
@@ -179,8 +179,8 @@ impl UnsampledLedgers {
         for name in self.ledgers.0.keys().copied().collect::<Vec<_>>() {
             let ledger = self.ledgers.0.get_mut(name).context("no such ledger")?;
             let before = ledger.lines_of("moved").len();
-            ledger.say(&format!("move {host} {port}\n")).await?;
-            until(&format!("the ledger {name} to move"), Duration::from_secs(90), || async {
+            ledger.send(&format!("move {host} {port}\n")).await?;
+            wait_for(&format!("the ledger {name} to move"), Duration::from_secs(90), || async {
                 let has_moved = ledger.lines_of("moved").len() > before;
                 Ok(if has_moved {
                     Ok(())
@@ -189,7 +189,7 @@ impl UnsampledLedgers {
                 })
             })
             .await?;
-            self.ledgers.writing().await?;
+            self.ledgers.wait_writing().await?;
         }
         Ok(())
     }
@@ -200,14 +200,14 @@ impl UnsampledLedgers {
     }
 
     /// Stops the load and reads everything back. Fails if a write was lost or duplicated, or if a client saw an error.
-    pub async fn finish_flawless(self) -> Result<()> {
-        self.ledgers.writing().await?;
+    pub async fn finish_and_check(self) -> Result<()> {
+        self.ledgers.wait_writing().await?;
         for (writer, summary) in self.ledgers.finish().await? {
             let WriterSummary { acknowledged, lost, doubled, errors, .. } = summary;
             let line = format!("{acknowledged} acknowledged, {lost} lost, {doubled} doubled, {errors} errors");
-            note(&self.settings, self.name, &format!("ledger {writer}"), line)?;
-            summary.must_have_kept_all(&writer)?;
-            summary.must_have_noticed_nothing(&writer)?;
+            record(&self.settings, self.name, &format!("ledger {writer}"), line)?;
+            summary.check_no_loss(&writer)?;
+            summary.check_no_errors(&writer)?;
         }
         Ok(())
     }
@@ -235,7 +235,7 @@ pub struct WriterSummary {
 }
 
 impl WriterSummary {
-    pub(crate) fn must_have_kept_all(&self, writer: &str) -> Result<()> {
+    pub(crate) fn check_no_loss(&self, writer: &str) -> Result<()> {
         ensure!(self.lost == 0, "{writer}: {} acknowledged writes lost", self.lost);
         ensure!(self.unverified == 0, "{writer}: {} could not be read back", self.unverified);
         ensure!(self.doubled == 0, "{writer}: {} doubled effects", self.doubled);
@@ -243,7 +243,7 @@ impl WriterSummary {
         Ok(())
     }
 
-    pub(crate) fn must_have_noticed_nothing(&self, writer: &str) -> Result<()> {
+    pub(crate) fn check_no_errors(&self, writer: &str) -> Result<()> {
         let Self { repeated, sent_again, errors, error_texts, .. } = self;
         ensure!(
             *repeated == 0,
@@ -277,8 +277,8 @@ fn writes_lost(lines: &[Value]) -> usize {
     let writes: BTreeSet<(String, String)> =
         reads.iter().map(|line| (text(&line["key"]), text(&line["expected"]))).collect();
     let keys: BTreeSet<&str> = writes.iter().map(|(key, _)| key.as_str()).collect();
-    let untold = deletions.iter().filter(|line| !keys.contains(text(&line["key"]).as_str()));
-    writes.len() + untold.count()
+    let unreported = deletions.iter().filter(|line| !keys.contains(text(&line["key"]).as_str()));
+    writes.len() + unreported.count()
 }
 
 /// A program that runs in a ledger pod, with its standard input and the JSON lines that it has printed. The output is
@@ -290,14 +290,14 @@ pub(crate) struct Program {
     lines: Arc<Mutex<Vec<Value>>>,
     /// The file with the program's standard error.
     errors: PathBuf,
-    reading: JoinHandle<()>,
+    reader_task: JoinHandle<()>,
 }
 
 impl Program {
     pub(crate) fn start(settings: &Settings, run: &str, name: &str, pod: &str, command: &[&str]) -> Result<Self> {
         std::fs::create_dir_all(&settings.out)?;
         let errors = settings.out.join(format!("{run}-{name}.err"));
-        let mut kept = File::create(settings.out.join(format!("{run}-{name}.jsonl")))?;
+        let mut output_file = File::create(settings.out.join(format!("{run}-{name}.jsonl")))?;
         let mut child = Command::new("kubectl")
             // With WebSockets, kubectl closes a stream after a minute without a pong, which can happen on an overloaded
             // machine.
@@ -313,22 +313,22 @@ impl Program {
         let stdin = child.stdin.take();
         let stdout = child.stdout.take().context("no output")?;
         let lines = Arc::new(Mutex::new(Vec::new()));
-        let reading = tokio::spawn({
+        let reader_task = tokio::spawn({
             let lines = Arc::clone(&lines);
             async move {
                 let mut reader = BufReader::new(stdout).lines();
                 while let Ok(Some(line)) = reader.next_line().await {
-                    writeln!(kept, "{line}").ok();
+                    writeln!(output_file, "{line}").ok();
                     if let Ok(value) = serde_json::from_str::<Value>(&line) {
                         lines.lock().unwrap_or_else(PoisonError::into_inner).push(value);
                     }
                 }
             }
         });
-        Ok(Self { child, stdin, lines, errors, reading })
+        Ok(Self { child, stdin, lines, errors, reader_task })
     }
 
-    pub(crate) async fn say(&mut self, line: &str) -> Result<()> {
+    pub(crate) async fn send(&mut self, line: &str) -> Result<()> {
         let stdin = self.stdin.as_mut().context("it was stopped")?;
         stdin.write_all(line.as_bytes()).await?;
         Ok(stdin.flush().await?)
@@ -343,15 +343,15 @@ impl Program {
     fn failure(&self) -> Option<String> {
         let last = || self.lines.lock().unwrap_or_else(PoisonError::into_inner).last().map(ToString::to_string);
         let errors = || std::fs::read_to_string(&self.errors).ok().filter(|text| !text.is_empty());
-        self.reading.is_finished().then(|| errors().or_else(last).unwrap_or_else(|| "it said nothing".to_owned()))
+        self.reader_task.is_finished().then(|| errors().or_else(last).unwrap_or_else(|| "it said nothing".to_owned()))
     }
 
     /// Closes the program's input, waits for it to exit, and returns its summary.
     pub(crate) async fn finish(mut self) -> Result<Value> {
         drop(self.stdin.take());
-        let ended = tokio::time::timeout(Duration::from_secs(180), self.child.wait()).await;
-        ended.context("it does not end")??;
-        self.reading.await.ok();
+        let exited = tokio::time::timeout(Duration::from_secs(180), self.child.wait()).await;
+        exited.context("it does not end")??;
+        self.reader_task.await.ok();
         let lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
         let summary = lines.iter().rev().find(|line| line["kind"] == "summary");
         summary.cloned().with_context(|| format!("it gave no summary; its last line: {:?}", lines.last()))

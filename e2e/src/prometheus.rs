@@ -16,17 +16,17 @@ use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
 
 use crate::settings::{NAMESPACE, Settings};
-use crate::tools::{run, until};
+use crate::tools::{run, wait_for};
 
 /// Metrics that have no series until something goes wrong.
-const ONLY_IN_TROUBLE: [&str; 2] = ["ringmaster_connections_refused_total", "ringmaster_command_failures_total"];
+const ERROR_METRICS: [&str; 2] = ["ringmaster_connections_refused_total", "ringmaster_command_failures_total"];
 
 /// The components whose pods export metrics.
 const COMPONENTS: [&str; 2] = ["operator", "cache"];
 
 /// How long alerts stay pending before they fire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Times {
+pub enum AlertDelay {
     /// The chart's own `for` durations.
     Real,
     /// 15 s for every alert, which tests its condition but not its duration.
@@ -42,16 +42,16 @@ pub struct Prometheus {
 }
 
 impl Prometheus {
-    pub async fn start(settings: &Settings, times: Times) -> Result<Self> {
+    pub async fn start(settings: &Settings, delay: AlertDelay) -> Result<Self> {
         let folder = settings.out.join("prometheus");
         drop(std::fs::remove_dir_all(&folder));
         std::fs::create_dir_all(&folder)?;
-        let (proxy, api) = proxy().await?;
-        std::fs::write(folder.join("rules.yaml"), rules(&settings.root, times)?)?;
+        let (proxy, api) = start_proxy().await?;
+        std::fs::write(folder.join("rules.yaml"), rules(&settings.root, delay)?)?;
         // JSON is valid YAML.
         std::fs::write(folder.join("prometheus.yml"), configuration().to_string())?;
         let mut discovery = JoinSet::new();
-        discovery.spawn(tell_of_pods(api, folder.clone()));
+        discovery.spawn(discover_pods(api, folder.clone()));
         // Use a new port, because the previous Prometheus may still be shutting down.
         let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
         let server = Command::new("prometheus")
@@ -62,7 +62,7 @@ impl Prometheus {
             .spawn()
             .context("prometheus cannot be started: Debian's package of this name has it")?;
         let prometheus = Self { address, _proxy: proxy, _server: server, _discovery: discovery };
-        until("Prometheus to read the operator", Duration::from_secs(60), || async {
+        wait_for("Prometheus to read the operator", Duration::from_secs(60), || async {
             let found = prometheus.query("ringmaster_operator_leads == 1").await?;
             Ok(if found.is_empty() { Err("it leads nobody".to_owned()) } else { Ok(()) })
         })
@@ -73,10 +73,10 @@ impl Prometheus {
     /// Returns the labels of each series in the query's result.
     pub async fn query(&self, expression: &str) -> Result<Vec<Value>> {
         let (url, query) = (format!("http://{}/api/v1/query", self.address), format!("query={expression}"));
-        let answer = run("curl", &["-sS", "--max-time", "10", "--data-urlencode", &query, &url]).await?;
-        let answer: Value = serde_json::from_str(&answer)?;
-        ensure!(answer["status"] == "success", "{expression}: {answer}");
-        Ok(answer["data"]["result"].as_array().into_iter().flatten().map(|found| found["metric"].clone()).collect())
+        let response = run("curl", &["-sS", "--max-time", "10", "--data-urlencode", &query, &url]).await?;
+        let response: Value = serde_json::from_str(&response)?;
+        ensure!(response["status"] == "success", "{expression}: {response}");
+        Ok(response["data"]["result"].as_array().into_iter().flatten().map(|found| found["metric"].clone()).collect())
     }
 
     /// The dashboard's queries that return nothing for a cluster, by panel and legend.
@@ -89,7 +89,7 @@ impl Prometheus {
                 let (query, legend) = (target["expr"].as_str().unwrap_or_default(), &target["legendFormat"]);
                 let query = query.replace("$namespace", NAMESPACE).replace("$cachecluster", cluster);
                 let found = self.query(&query.replace("$__rate_interval", "1m")).await?;
-                if found.is_empty() && !ONLY_IN_TROUBLE.iter().any(|metric| query.contains(metric)) {
+                if found.is_empty() && !ERROR_METRICS.iter().any(|metric| query.contains(metric)) {
                     empty.push(format!("{}: {legend}", panel["title"]));
                 }
             }
@@ -105,12 +105,12 @@ impl Prometheus {
     }
 
     /// Waits until a cluster's members have been scraped, and no alert for it is firing or pending.
-    pub async fn is_quiet(&self, cluster: &str) -> Result<()> {
+    pub async fn wait_for_no_alerts(&self, cluster: &str) -> Result<()> {
         // Wait for two scrapes, because the rules are evaluated between them.
-        let read = format!(r#"sum_over_time(up{{cachecluster="{cluster}"}}[1m]) >= 2"#);
+        let scraped = format!(r#"sum_over_time(up{{cachecluster="{cluster}"}}[1m]) >= 2"#);
         let alerts = format!(r#"ALERTS{{cachecluster=~"|{cluster}"}}"#);
-        until(&format!("no alert for {cluster}"), Duration::from_secs(60), || async {
-            if self.query(&read).await?.is_empty() {
+        wait_for(&format!("no alert for {cluster}"), Duration::from_secs(60), || async {
+            if self.query(&scraped).await?.is_empty() {
                 return Ok(Err("its members were not read".to_owned()));
             }
             let alerts = self.query(&alerts).await?;
@@ -120,8 +120,8 @@ impl Prometheus {
     }
 
     /// Waits until an alert fires.
-    pub async fn fires(&self, alert: &str, cluster: &str, patience: Duration) -> Result<()> {
-        until(&format!("{alert} to fire for {cluster}"), patience, || async {
+    pub async fn wait_for_alert(&self, alert: &str, cluster: &str, timeout: Duration) -> Result<()> {
+        wait_for(&format!("{alert} to fire for {cluster}"), timeout, || async {
             let firing = self.firing(cluster).await?;
             Ok(if firing.contains(alert) { Ok(()) } else { Err(format!("only {firing:?} do")) })
         })
@@ -130,7 +130,7 @@ impl Prometheus {
 }
 
 /// Starts `kubectl proxy`, which serves the API without authentication. Returns the process and its address.
-async fn proxy() -> Result<(Child, String)> {
+async fn start_proxy() -> Result<(Child, String)> {
     let mut proxy = Command::new("kubectl")
         .args(["proxy", "--port=0"])
         .stdin(Stdio::null())
@@ -146,11 +146,11 @@ async fn proxy() -> Result<(Child, String)> {
     Ok((proxy, address.to_owned()))
 }
 
-fn rules(root: &Path, times: Times) -> Result<String> {
+fn rules(root: &Path, delay: AlertDelay) -> Result<String> {
     let rules = std::fs::read_to_string(root.join("charts/ringmaster/files/alerts.yaml"))?;
     let rules = rules.replace("{OPERATOR}", r#"{job="operator"}"#);
     let shorter = |line: &str| match line.split_once("for: ") {
-        Some((begin, _)) if times == Times::Short && begin.trim().is_empty() => format!("{begin}for: 15s\n"),
+        Some((indent, _)) if delay == AlertDelay::Short && indent.trim().is_empty() => format!("{indent}for: 15s\n"),
         Some(_) | None => format!("{line}\n"),
     };
     Ok(rules.lines().map(shorter).collect())
@@ -174,11 +174,11 @@ fn targets_of(component: &str) -> String {
 }
 
 /// Keeps the target files up to date with the current pods.
-async fn tell_of_pods(api: String, folder: PathBuf) {
+async fn discover_pods(api: String, folder: PathBuf) {
     loop {
         for component in COMPONENTS {
             // The API server may be briefly unavailable.
-            if let Err(error) = tell_of(component, &api, &folder).await {
+            if let Err(error) = write_targets(component, &api, &folder).await {
                 eprintln!("    Prometheus is not told of pods: {error:#}");
             }
         }
@@ -186,7 +186,7 @@ async fn tell_of_pods(api: String, folder: PathBuf) {
     }
 }
 
-async fn tell_of(component: &str, api: &str, folder: &Path) -> Result<()> {
+async fn write_targets(component: &str, api: &str, folder: &Path) -> Result<()> {
     let selector = format!("labelSelector=app.kubernetes.io/component={component}");
     let url = format!("http://{api}/api/v1/pods");
     let pods = run("curl", &["-sSf", "--max-time", "5", "--get", "--data-urlencode", &selector, &url]).await?;
@@ -195,9 +195,9 @@ async fn tell_of(component: &str, api: &str, folder: &Path) -> Result<()> {
         pods["items"].as_array().into_iter().flatten().filter_map(|pod| target(pod, api)).collect();
     let file = folder.join(targets_of(component));
     // Write and rename, so that Prometheus never reads a partial file.
-    let written = file.with_extension("new");
-    std::fs::write(&written, json!(targets).to_string())?;
-    Ok(std::fs::rename(written, file)?)
+    let temporary = file.with_extension("new");
+    std::fs::write(&temporary, json!(targets).to_string())?;
+    Ok(std::fs::rename(temporary, file)?)
 }
 
 /// A pod's scrape target, with the labels that the chart's monitors would add.

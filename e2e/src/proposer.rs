@@ -15,10 +15,10 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Child;
 use tokio::time::timeout;
 
-use crate::bed::Bed;
+use crate::bed::Fixture;
 use crate::settings::NAMESPACE;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A connection to one member of the shared cluster.
 pub struct Proposer {
@@ -34,18 +34,18 @@ impl std::fmt::Debug for Proposer {
 }
 
 impl Proposer {
-    pub async fn at(bed: &Bed, member: MemberId) -> Result<Self> {
+    pub async fn connect(fixture: &Fixture, member: MemberId) -> Result<Self> {
         let mut kubectl = tokio::process::Command::new("kubectl");
-        kubectl.args(["-n", NAMESPACE, "port-forward", &bed.cache.pod_name(member), ":8379"]);
+        kubectl.args(["-n", NAMESPACE, "port-forward", &fixture.cache.pod_name(member), ":8379"]);
         let mut forward = kubectl.stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
         let mut lines = BufReader::new(forward.stdout.as_mut().context("kubectl has no output")?).lines();
         // kubectl prints: `Forwarding from 127.0.0.1:41031 -> 8379`
-        let first = timeout(PATIENCE, lines.next_line()).await??.context("kubectl forwards nothing")?;
+        let first = timeout(TIMEOUT, lines.next_line()).await??.context("kubectl forwards nothing")?;
         let address = first.split(' ').nth(2).with_context(|| format!("no address in `{first}`"))?;
         let mut config = Config::new(format!("http://{address}").parse()?);
-        config.auth_info.token = Some(token(bed).await?.into());
+        config.auth_info.token = Some(token(fixture).await?.into());
         config.default_retry = false;
-        config.read_timeout = Some(PATIENCE);
+        config.read_timeout = Some(TIMEOUT);
         Ok(Self { client: Client::try_from(config)?, forward })
     }
 
@@ -62,11 +62,11 @@ impl Proposer {
 }
 
 /// The token of the ring's newest generation.
-async fn token(bed: &Bed) -> Result<String> {
-    let secrets = Api::<Secret>::namespaced(bed.kubernetes.client.clone(), NAMESPACE);
-    let (all, prefix) = (secrets.list(&ListParams::default()).await?, format!("{}-ring-", bed.cache.name));
-    let of_rings = all.into_iter().filter(|secret| secret.name_any().starts_with(&prefix));
-    let tokens = of_rings.filter_map(|secret| Some((secret.creation_timestamp(), secret.data?.remove("token")?.0)));
+async fn token(fixture: &Fixture) -> Result<String> {
+    let secrets = Api::<Secret>::namespaced(fixture.kubernetes.client.clone(), NAMESPACE);
+    let (all, prefix) = (secrets.list(&ListParams::default()).await?, format!("{}-ring-", fixture.cache.name));
+    let ring_secrets = all.into_iter().filter(|secret| secret.name_any().starts_with(&prefix));
+    let tokens = ring_secrets.filter_map(|secret| Some((secret.creation_timestamp(), secret.data?.remove("token")?.0)));
     let (_, token) = tokens.max().context("no Secret has the ring's token")?;
     Ok(String::from_utf8(token)?)
 }

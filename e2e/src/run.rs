@@ -10,11 +10,11 @@ use anyhow::{Context, Result, bail, ensure};
 use ringmaster_ring::ShardId;
 use serde_json::Value;
 
-use crate::bed::Bed;
+use crate::bed::Fixture;
 use crate::cache::Cache;
-use crate::figures::note;
+use crate::figures::record;
 use crate::ledgers::{
-    LIGHT_WRITERS, Ledgers, OUTSIDE_WRITERS, PLAIN_WRITERS, PhaseFigures, Program, SMALL_WRITERS, WRITERS, Writer,
+    LIGHT_WRITERS, Ledgers, PLAIN_WRITERS, PROXY_WRITERS, PhaseFigures, Program, SMALL_WRITERS, WRITERS, Writer,
     WriterSummary,
 };
 use crate::sampler;
@@ -46,56 +46,56 @@ pub struct RunOutcome {
 impl Run {
     /// Starts all writers and the sampler on a node outside `avoided_nodes`, and waits until every writer has a write
     /// acknowledged.
-    pub async fn start(bed: &Bed, cache: &Cache, name: &str, avoided_nodes: &[&str]) -> Result<Self> {
-        Self::start_writers(bed, (cache, &cache.name), name, avoided_nodes, &WRITERS).await
+    pub async fn start(fixture: &Fixture, cache: &Cache, name: &str, avoided_nodes: &[&str]) -> Result<Self> {
+        Self::start_writers(fixture, (cache, &cache.name), name, avoided_nodes, &WRITERS).await
     }
 
     /// Like [`Self::start`], but half of the writes go to slots that migrate when three shards become five. Those are
     /// two fifths of all slots, and an extra ledger writes to just one of them.
-    pub async fn start_on_moving_slots(bed: &Bed, cache: &Cache, name: &str) -> Result<Self> {
+    pub async fn start_on_moving_slots(fixture: &Fixture, cache: &Cache, name: &str) -> Result<Self> {
         let ring = cache.ring().await?;
-        let slot = ring.shards.values().find_map(sampler::first_to_move).context("no shard has slots")?;
-        let mut run = Self::start_writers(bed, (cache, &cache.name), name, &[], &SMALL_WRITERS).await?;
+        let slot = ring.shards.values().find_map(sampler::first_slot_to_migrate).context("no shard has slots")?;
+        let mut run = Self::start_writers(fixture, (cache, &cache.name), name, &[], &SMALL_WRITERS).await?;
         // kind's nodes get equal shares of a busy machine's CPU, and one share is too little for all ledgers.
-        let pods = bed.ledger_pods_but_on(&[]).await?;
-        let others = [1, 2].map(|place| pods.get(place).unwrap_or(&run.pod).as_str());
-        run.ledgers.add_bulk(slot, &run.settings, name, &cache.name, others)?;
-        run.writing().await?;
+        let pods = fixture.ledger_pods_avoiding(&[]).await?;
+        let others = [1, 2].map(|index| pods.get(index).unwrap_or(&run.pod).as_str());
+        run.ledgers.add_go_writers(slot, &run.settings, name, &cache.name, others)?;
+        run.wait_writing().await?;
         Ok(run)
     }
 
     /// Like [`Self::start`], with one ledger that uses little CPU, so that measurements reflect the members rather than
     /// the clients.
-    pub async fn start_light(bed: &Bed, cache: &Cache, name: &str) -> Result<Self> {
-        Self::start_writers(bed, (cache, &cache.name), name, &[], &LIGHT_WRITERS).await
+    pub async fn start_light(fixture: &Fixture, cache: &Cache, name: &str) -> Result<Self> {
+        Self::start_writers(fixture, (cache, &cache.name), name, &[], &LIGHT_WRITERS).await
     }
 
     /// Like [`Self::start`], for a cluster with `clusterMode: false`.
-    pub async fn start_plain(bed: &Bed, cache: &Cache, name: &str) -> Result<Self> {
-        Self::start_writers(bed, (cache, &cache.name), name, &[], &PLAIN_WRITERS).await
+    pub async fn start_plain(fixture: &Fixture, cache: &Cache, name: &str) -> Result<Self> {
+        Self::start_writers(fixture, (cache, &cache.name), name, &[], &PLAIN_WRITERS).await
     }
 
     /// Like [`Self::start`], with a client of the proxy port, through the Service that `expose` creates.
-    pub async fn start_outside(bed: &Bed, cache: &Cache, name: &str) -> Result<Self> {
+    pub async fn start_via_proxy(fixture: &Fixture, cache: &Cache, name: &str) -> Result<Self> {
         let host = format!("{}-outside", cache.name);
-        Self::start_writers(bed, (cache, &host), name, &[], &OUTSIDE_WRITERS).await
+        Self::start_writers(fixture, (cache, &host), name, &[], &PROXY_WRITERS).await
     }
 
     async fn start_writers(
-        bed: &Bed,
+        fixture: &Fixture,
         (cache, host): (&Cache, &str),
         name: &str,
         avoided_nodes: &[&str],
         chosen: &[Writer<'_>],
     ) -> Result<Self> {
-        let pod = bed.ledger_pod(avoided_nodes).await?;
-        let settings = bed.settings.clone();
+        let pod = fixture.ledger_pod(avoided_nodes).await?;
+        let settings = fixture.settings.clone();
         let ledgers = Ledgers::start(&settings, name, &pod, host, chosen)?;
         let seed = format!("{}-members:8379", cache.name);
         let sampler =
             Program::start(&settings, name, "sampler", &pod, &["/clients/bin/sampler", "watch", "--seed", &seed])?;
         let started = Self { name: name.to_owned(), pod, cache: cache.clone(), settings, ledgers, sampler };
-        started.writing().await?;
+        started.wait_writing().await?;
         Ok(started)
     }
 
@@ -103,30 +103,30 @@ impl Run {
     pub async fn phase(&mut self, name: &str) -> Result<()> {
         eprintln!("    {}: {name}", self.name);
         self.ledgers.phase(name).await?;
-        self.sampler.say(&format!("phase {name}\n")).await
+        self.sampler.send(&format!("phase {name}\n")).await
     }
 
     /// Runs a control phase without events, as a baseline for stalls.
-    pub async fn control(&mut self) -> Result<()> {
+    pub async fn control_phase(&mut self) -> Result<()> {
         self.phase("control").await?;
         tokio::time::sleep(Duration::from_secs(self.settings.control_s)).await;
         Ok(())
     }
 
     /// Waits until every writer has a new write acknowledged.
-    pub async fn writing(&self) -> Result<()> {
-        self.ledgers.writing().await
+    pub async fn wait_writing(&self) -> Result<()> {
+        self.ledgers.wait_writing().await
     }
 
     /// Stops the load, reads everything back, and compares the copies.
     pub async fn finish(self) -> Result<RunOutcome> {
-        let outcome = self.finish_briefly().await?;
-        outcome.note_phases()?;
+        let outcome = self.finish_without_phases().await?;
+        outcome.record_phases()?;
         Ok(outcome)
     }
 
     /// Like [`Self::finish`], but does not record measurements for each phase.
-    pub async fn finish_briefly(self) -> Result<RunOutcome> {
+    pub async fn finish_without_phases(self) -> Result<RunOutcome> {
         let writers = self.ledgers.finish().await?;
         let sampled = serde_json::from_value(self.sampler.finish().await.context("the sampler")?)?;
         let seed = format!("{}-members:8379", self.cache.name);
@@ -135,7 +135,7 @@ impl Run {
         let compared: Value = serde_json::from_str(compared.trim())?;
         let equal_pairs = compared["pairs"].as_u64().unwrap_or(0);
         let outcome = RunOutcome { name: self.name, writers, sampled, equal_pairs, settings: self.settings };
-        outcome.note_ledgers()?;
+        outcome.record_ledgers()?;
         Ok(outcome)
     }
 }
@@ -143,10 +143,10 @@ impl Run {
 impl RunOutcome {
     /// Checks [`Self::check_safety`], and also that no client saw an error and that no shard ever had fewer than
     /// `copies` copies.
-    pub fn must_be_flawless(&self, copies: usize) -> Result<()> {
-        self.must_have_kept_all()?;
+    pub fn check_no_disruption(&self, copies: usize) -> Result<()> {
+        self.check_safety()?;
         for (writer, summary) in &self.writers {
-            summary.must_have_noticed_nothing(writer)?;
+            summary.check_no_errors(writer)?;
         }
         // Skip the time before the first named phase, when the sampler may not have polled yet.
         for phase in self.sampled.phases.iter().skip(1) {
@@ -167,16 +167,16 @@ impl RunOutcome {
 
     /// Checks the guarantees that hold under any fault: no acknowledged write is lost, no shard has two primaries, each
     /// slot has one owner, and the copies end up equal.
-    pub fn must_have_kept_all(&self) -> Result<()> {
+    pub fn check_safety(&self) -> Result<()> {
         for (writer, summary) in &self.writers {
-            summary.must_have_kept_all(writer)?;
+            summary.check_no_loss(writer)?;
         }
-        let two: u64 = self.sampled.phases.iter().map(|phase| phase.two_primaries).sum();
-        ensure!(two == 0, "two primaries at a time: {:?}", self.sampled.findings);
-        let astray: u64 = self.sampled.phases.iter().map(|phase| phase.slots_astray).sum();
-        ensure!(astray == 0, "slots without an owner, or with two: {:?}", self.sampled.findings);
-        let falls: u64 = self.sampled.phases.iter().map(|phase| phase.level_falls).sum();
-        ensure!(falls == 0, "the ring's feature level fell: {:?}", self.sampled.findings);
+        let two_primaries: u64 = self.sampled.phases.iter().map(|phase| phase.two_primaries).sum();
+        ensure!(two_primaries == 0, "two primaries at a time: {:?}", self.sampled.findings);
+        let misowned: u64 = self.sampled.phases.iter().map(|phase| phase.slots_astray).sum();
+        ensure!(misowned == 0, "slots without an owner, or with two: {:?}", self.sampled.findings);
+        let downgrades: u64 = self.sampled.phases.iter().map(|phase| phase.level_falls).sum();
+        ensure!(downgrades == 0, "the ring's feature level fell: {:?}", self.sampled.findings);
         ensure!(self.sampled.phases.iter().any(|phase| phase.rings > 0), "the sampler saw nothing");
         ensure!(self.sampled.phases.iter().any(|phase| phase.pulses > 0), "the sampler could not write");
         let unread: u64 = self.sampled.phases.iter().map(|phase| phase.unread).sum();
@@ -210,14 +210,14 @@ impl RunOutcome {
     }
 
     /// The longest time in a phase for which a shard acknowledged no probe write.
-    pub fn longest_pulse_ms(&self, phase: &str, shard: ShardId) -> Result<f64> {
+    pub fn longest_write_gap_ms(&self, phase: &str, shard: ShardId) -> Result<f64> {
         let longest = self.sampled_in(phase)?.longest_pulses_ms.get(&shard);
         longest.copied().with_context(|| format!("phase {phase}: shard {shard} took no write"))
     }
 
     /// How often in a phase one shard accepted no writes while another accepted many.
     #[must_use]
-    pub fn stops(&self, phase: &str) -> u64 {
+    pub fn shard_stalls(&self, phase: &str) -> u64 {
         self.sampled.phases.iter().filter(|sampled| sampled.name == phase).map(|sampled| sampled.stops).sum()
     }
 
@@ -227,7 +227,7 @@ impl RunOutcome {
         })
     }
 
-    fn note_ledgers(&self) -> Result<()> {
+    fn record_ledgers(&self) -> Result<()> {
         let total = |count: fn(&WriterSummary) -> u64| self.writers.values().map(count).sum::<u64>();
         let line = format!(
             "{} acknowledged, {} lost, {} doubled, {} repeated by clients, {} errors, {} unknown, {} read back, {} (slot, copy) pairs equal",
@@ -240,13 +240,14 @@ impl RunOutcome {
             total(|s| s.verified),
             self.equal_pairs,
         );
-        note(&self.settings, &self.name, "ledger", line)
+        record(&self.settings, &self.name, "ledger", line)
     }
 
-    fn note_phases(&self) -> Result<()> {
+    fn record_phases(&self) -> Result<()> {
         let names: Vec<String> = self.sampled.phases.iter().map(|phase| phase.name.clone()).collect();
         for (name, sampled) in names.iter().zip(&self.sampled.phases).skip(1) {
-            let slowest = |of: fn(&PhaseFigures) -> f64| self.phases(name).map(|(_, f)| of(f)).fold(0.0, f64::max);
+            let slowest =
+                |field: fn(&PhaseFigures) -> f64| self.phases(name).map(|(_, f)| field(f)).fold(0.0, f64::max);
             let longest = sampled.longest_pulses_ms.iter().map(|(shard, ms)| format!("shard {shard} {ms:.0} ms"));
             let longest: Vec<String> = longest.collect();
             let line = format!(
@@ -264,7 +265,7 @@ impl RunOutcome {
                 sampled.rings,
                 sampled.epochs_unseen,
             );
-            note(&self.settings, &self.name, name, line)?;
+            record(&self.settings, &self.name, name, line)?;
         }
         Ok(())
     }

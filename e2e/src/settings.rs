@@ -25,7 +25,7 @@ pub struct Settings {
     /// The minimum duration of a full sync of one shard of the shared cluster.
     pub sync_s: u64,
     /// Whether the ledgers' client libraries are configured to retry for long enough to ride out a crash.
-    pub is_patient: bool,
+    pub has_long_retries: bool,
     pub operator_image: String,
     pub node_image: String,
     pub ledger_image: String,
@@ -56,7 +56,7 @@ impl Settings {
             control_s: number("E2E_SECONDS", 20),
             quiet_s: number("E2E_QUIET_SECONDS", 60),
             sync_s: 6,
-            is_patient: false,
+            has_long_retries: false,
             operator_image: text("E2E_OPERATOR_IMAGE", "localhost/ringmaster:e2e"),
             node_image: text("E2E_NODE_IMAGE", "localhost/ringmaster-node:e2e"),
             ledger_image: text("E2E_LEDGER_IMAGE", "localhost/ringmaster-ledger:e2e"),
@@ -122,10 +122,10 @@ impl Release {
     }
 }
 
-fn text(name: &str, otherwise: &str) -> String {
-    env::var(name).unwrap_or_else(|_| otherwise.to_owned())
+fn text(name: &str, default: &str) -> String {
+    env::var(name).unwrap_or_else(|_| default.to_owned())
 }
 
-fn number<T: FromStr>(name: &str, otherwise: T) -> T {
-    env::var(name).ok().and_then(|value| value.parse().ok()).unwrap_or(otherwise)
+fn number<T: FromStr>(name: &str, default: T) -> T {
+    env::var(name).ok().and_then(|value| value.parse().ok()).unwrap_or(default)
 }

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 /// The timeout of every command. The slowest is a client that writes during a whole rolling update, which has a shorter
 /// timeout of its own.
-const COMMAND_LIMIT: Duration = Duration::from_secs(900);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// The path of `kubectl ringmaster`.
 pub fn plugin() -> Result<String> {
@@ -50,8 +50,8 @@ pub async fn try_run(
     if let Some(mut stdin) = child.stdin.take() {
         stdin.write_all(input.as_bytes()).await.ok();
     }
-    let ended = timeout(COMMAND_LIMIT, child.wait_with_output()).await;
-    let output = ended.with_context(|| format!("{name} {} does not end", arguments.join(" ")))??;
+    let exited = timeout(COMMAND_TIMEOUT, child.wait_with_output()).await;
+    let output = exited.with_context(|| format!("{name} {} does not end", arguments.join(" ")))??;
     Ok((
         output.status.code().unwrap_or(-1),
         String::from_utf8_lossy(&output.stdout).into_owned(),
@@ -70,25 +70,25 @@ pub async fn node_tool(root: &Path, arguments: &[&str]) -> Result<String> {
 
 /// Polls until `poll` returns a value. `Ok(Err(reason))` means "not yet", and the timeout error contains the last
 /// reason.
-pub async fn until<T, F>(what: &str, patience: Duration, mut ask: impl FnMut() -> F) -> Result<T>
+pub async fn wait_for<T, F>(what: &str, timeout: Duration, mut poll: impl FnMut() -> F) -> Result<T>
 where
     F: Future<Output = Result<std::result::Result<T, String>>>,
 {
-    let began = Instant::now();
-    let mut shown = Instant::now();
+    let started = Instant::now();
+    let mut last_printed = Instant::now();
     loop {
-        let waiting = match ask().await {
+        let reason = match poll().await {
             Ok(Ok(found)) => return Ok(found),
-            Ok(Err(waiting)) => waiting,
+            Ok(Err(reason)) => reason,
             // The API server may be briefly unavailable, so errors are retried too.
             Err(error) => format!("{error:#}"),
         };
-        if began.elapsed() > patience {
-            bail!("waited {} s for {what}, but: {waiting}", patience.as_secs());
+        if started.elapsed() > timeout {
+            bail!("waited {} s for {what}, but: {reason}", timeout.as_secs());
         }
-        if shown.elapsed() > Duration::from_secs(15) {
-            shown = Instant::now();
-            eprintln!("    waiting for {what} since {} s: {waiting}", began.elapsed().as_secs());
+        if last_printed.elapsed() > Duration::from_secs(15) {
+            last_printed = Instant::now();
+            eprintln!("    waiting for {what} since {} s: {reason}", started.elapsed().as_secs());
         }
         tokio::time::sleep(Duration::from_millis(400)).await;
     }

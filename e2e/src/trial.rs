@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde::Deserialize;
 
-use crate::bed::Bed;
+use crate::bed::Fixture;
 use crate::ledgers::{Ledgers, Program, WRITERS};
 use crate::settings::Settings;
 
@@ -31,7 +31,7 @@ pub struct Score {
     /// Acknowledged writes that could not be read back, so they may or may not be lost.
     pub unverified: u64,
     /// The error, if a writer did not resume writing by the end.
-    pub silence: Option<String>,
+    pub resume_error: Option<String>,
     /// The observations of each phase, in order.
     pub phases: Vec<Observed>,
 }
@@ -48,24 +48,24 @@ pub struct Observed {
 impl Trial {
     /// Starts the ledgers and the observer on a node outside `avoided_nodes`, and waits until every writer has a write
     /// acknowledged.
-    pub async fn start(bed: &Bed, host: &str, name: &str, avoided_nodes: &[&str]) -> Result<Self> {
-        let settings = bed.settings.clone();
-        let pod = bed.ledger_pod(avoided_nodes).await?;
+    pub async fn start(fixture: &Fixture, host: &str, name: &str, avoided_nodes: &[&str]) -> Result<Self> {
+        let settings = fixture.settings.clone();
+        let pod = fixture.ledger_pod(avoided_nodes).await?;
         let ledgers = Ledgers::start(&settings, name, &pod, host, &WRITERS)?;
         let watch = ["python3", "/clients/python/observer.py", "--host", host];
         let observer = Program::start(&settings, name, "observer", &pod, &watch)?;
-        ledgers.writing().await?;
+        ledgers.wait_writing().await?;
         Ok(Self { name: name.to_owned(), settings, ledgers, observer })
     }
 
     pub async fn phase(&mut self, name: &str) -> Result<()> {
         eprintln!("    {}: {name}", self.name);
         self.ledgers.phase(name).await?;
-        self.observer.say(&format!("phase {name}\n")).await
+        self.observer.send(&format!("phase {name}\n")).await
     }
 
     /// Runs a control phase without events, as a baseline for stalls.
-    pub async fn control(&mut self) -> Result<()> {
+    pub async fn control_phase(&mut self) -> Result<()> {
         self.phase("control").await?;
         tokio::time::sleep(Duration::from_secs(self.settings.control_s)).await;
         Ok(())
@@ -73,7 +73,7 @@ impl Trial {
 
     /// Waits until every writer writes again, stops the load and reads everything back.
     pub async fn finish(self) -> Result<Score> {
-        let silence = self.ledgers.writing().await.err().map(|error| format!("{error:#}"));
+        let resume_error = self.ledgers.wait_writing().await.err().map(|error| format!("{error:#}"));
         let writers = self.ledgers.finish().await?;
         let mut summary = self.observer.finish().await.context("the observer")?;
         let phases: Vec<Observed> = serde_json::from_value(summary["phases"].take())?;
@@ -82,7 +82,7 @@ impl Trial {
             lost: writers.values().map(|writer| writer.writes_lost).sum(),
             failed: writers.values().map(|writer| writer.errors).sum(),
             unverified: writers.values().map(|writer| writer.unverified).sum(),
-            silence,
+            resume_error,
             phases,
         })
     }
@@ -101,8 +101,8 @@ impl fmt::Display for Score {
         if self.unverified > 0 {
             write!(f, ", {} writes could not be read back", self.unverified)?;
         }
-        if let Some(silence) = &self.silence {
-            write!(f, "; {silence}")?;
+        if let Some(resume_error) = &self.resume_error {
+            write!(f, "; {resume_error}")?;
         }
         // Skip the time before the first named phase, when the writers were still starting.
         for phase in self.phases.iter().skip(1) {

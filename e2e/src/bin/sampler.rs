@@ -8,21 +8,21 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
-use ringmaster_e2e::sampler::{Judge, compare_digests, lock, watch};
+use ringmaster_e2e::sampler::{Checker, compare_digests, lock, watch};
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 #[derive(Parser)]
 struct Options {
     #[command(subcommand)]
-    what: What,
+    what: Mode,
     /// HOST:PORT of any member's HTTP, or of a name of several.
     #[arg(long, global = true, default_value = "127.0.0.1:8379")]
     seed: String,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Mode {
     Watch {
         #[arg(long, default_value_t = 50)]
         period_ms: u64,
@@ -34,8 +34,8 @@ enum What {
 async fn main() -> ExitCode {
     let options = Options::parse();
     let verdict = match options.what {
-        What::Watch { period_ms } => watch_ring(&options.seed, Duration::from_millis(period_ms)).await,
-        What::Digests => compare(&options.seed).await,
+        Mode::Watch { period_ms } => watch_ring(&options.seed, Duration::from_millis(period_ms)).await,
+        Mode::Digests => compare(&options.seed).await,
     };
     match verdict {
         Ok(()) => ExitCode::SUCCESS,
@@ -47,20 +47,20 @@ async fn main() -> ExitCode {
 }
 
 async fn watch_ring(seed: &str, period: Duration) -> Result<()> {
-    let judge = Arc::new(Mutex::new(Judge::new()));
+    let checker = Arc::new(Mutex::new(Checker::new()));
     println!("{}", json!({ "kind": "started" }));
-    let stopped = follow_phases(Arc::clone(&judge));
-    watch(seed, period, Arc::clone(&judge), stopped).await?;
-    let summary = lock(&judge).summary();
+    let stopped = follow_phases(Arc::clone(&checker));
+    watch(seed, period, Arc::clone(&checker), stopped).await?;
+    let summary = lock(&checker).summary();
     println!("{}", json!({ "kind": "summary", "phases": summary.phases, "findings": summary.findings }));
     Ok(())
 }
 
-async fn follow_phases(judge: Arc<Mutex<Judge>>) {
+async fn follow_phases(checker: Arc<Mutex<Checker>>) {
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
     while let Ok(Some(line)) = lines.next_line().await {
         if let Some(name) = line.strip_prefix("phase ") {
-            lock(&judge).begin_phase(name.trim());
+            lock(&checker).begin_phase(name.trim());
         }
     }
 }

@@ -12,14 +12,14 @@ use tokio::time::Instant;
 use super::{Http, find_ring};
 
 /// Computing the digests of a whole member is slow.
-const PATIENCE: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to retry, since expiry and the last records may still change the data for a while.
-const REST: Duration = Duration::from_secs(60);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Two members hold different data at the same position.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Differs(String);
+struct Mismatch(String);
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -31,7 +31,7 @@ struct Digests {
 
 /// Compares all shards of the ring behind `seed`. Returns how many (slot, copy) pairs were equal.
 pub async fn compare_digests(seed: &str) -> Result<usize> {
-    let deadline = Instant::now() + REST;
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
     let mut differed = false;
     loop {
         let ring = find_ring(seed).await?;
@@ -39,8 +39,8 @@ pub async fn compare_digests(seed: &str) -> Result<usize> {
             Ok(pairs) => return Ok(pairs),
             // At equal positions, no pending record can remove a difference. A record that is being applied can cause a
             // false mismatch, but not twice.
-            Err(error) if Instant::now() > deadline || (differed && error.is::<Differs>()) => return Err(error),
-            Err(error) if error.is::<Differs>() => differed = true,
+            Err(error) if Instant::now() > deadline || (differed && error.is::<Mismatch>()) => return Err(error),
+            Err(error) if error.is::<Mismatch>() => differed = true,
             Err(_) => tokio::time::sleep(Duration::from_millis(500)).await,
         }
     }
@@ -58,21 +58,21 @@ async fn compare_shard(ring: &Ring, shard: &Shard) -> Result<usize> {
     let primary = digests(ring, shard.primary.member).await?;
     let mut pairs = 0;
     for copy in shard.in_sync.keys().filter(|id| **id != shard.primary.member) {
-        let held = digests(ring, *copy).await?;
-        if held.position != primary.position {
-            bail!("member {copy} is at {}, its primary at {}: not at rest", held.position, primary.position);
+        let replica = digests(ring, *copy).await?;
+        if replica.position != primary.position {
+            bail!("member {copy} is at {}, its primary at {}: not at rest", replica.position, primary.position);
         }
-        if held.digests.len() != primary.digests.len() {
-            bail!(Differs(format!(
+        if replica.digests.len() != primary.digests.len() {
+            bail!(Mismatch(format!(
                 "member {copy} has {} slots with keys, its primary {}",
-                held.digests.len(),
+                replica.digests.len(),
                 primary.digests.len()
             )));
         }
         for (slot, digest) in &primary.digests {
-            if held.digests.get(slot) != Some(digest) {
+            if replica.digests.get(slot) != Some(digest) {
                 let at = &primary.position;
-                bail!(Differs(format!("slot {slot} of member {copy} differs from its primary's at {at}")));
+                bail!(Mismatch(format!("slot {slot} of member {copy} differs from its primary's at {at}")));
             }
             pairs += 1;
         }
@@ -83,7 +83,7 @@ async fn compare_shard(ring: &Ring, shard: &Shard) -> Result<usize> {
 async fn digests(ring: &Ring, member: MemberId) -> Result<Digests> {
     let address = ring.members.get(&member).and_then(|member| member.present.as_ref()).map(|present| &present.address);
     let address = address.with_context(|| format!("member {member} is in sync and has no address"))?;
-    let body = Http::new(&address.host, address.http_port).get("/v1/digests", PATIENCE).await;
+    let body = Http::new(&address.host, address.http_port).get("/v1/digests", REQUEST_TIMEOUT).await;
     let body = body.map_err(|missed| anyhow::anyhow!("member {member}: {missed:?}"))?;
     let digests: Digests = serde_json::from_slice(&body).context("digests cannot be read")?;
     if digests.position != digests.position_after {

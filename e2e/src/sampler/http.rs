@@ -23,9 +23,9 @@ pub struct Http {
 /// Why a request failed: the connection could not be opened, or the member sent no successful response, which can have
 /// any cause.
 #[derive(Debug)]
-pub enum Missed {
-    Absent(String),
-    Silent(String),
+pub enum HttpError {
+    Unreachable(String),
+    NoResponse(String),
 }
 
 impl Http {
@@ -35,21 +35,21 @@ impl Http {
     }
 
     /// Returns the body of `path`. A status other than 200 yields `HttpError::NoResponse`.
-    pub async fn get(&mut self, path: &str, patience: Duration) -> Result<Vec<u8>, Missed> {
-        match timeout(patience, self.exchange(path)).await {
+    pub async fn get(&mut self, path: &str, max_wait: Duration) -> Result<Vec<u8>, HttpError> {
+        match timeout(max_wait, self.fetch(path)).await {
             Ok(Ok(body)) => Ok(body),
-            Ok(Err(missed)) => {
+            Ok(Err(error)) => {
                 self.stream = None;
-                Err(missed)
+                Err(error)
             }
             Err(_) => {
                 self.stream = None;
-                Err(Missed::Silent(format!("{path} took longer than {} ms", patience.as_millis())))
+                Err(HttpError::NoResponse(format!("{path} took longer than {} ms", max_wait.as_millis())))
             }
         }
     }
 
-    async fn exchange(&mut self, path: &str) -> Result<Vec<u8>, Missed> {
+    async fn fetch(&mut self, path: &str) -> Result<Vec<u8>, HttpError> {
         // A broken persistent connection proves little. Reconnect to find out whether the member still listens.
         if let Some(stream) = self.stream.take()
             && let Ok((body, stream)) = request(stream, &self.address, path).await
@@ -58,9 +58,9 @@ impl Http {
             return Ok(body);
         }
         let connected = TcpStream::connect(&self.address).await;
-        let stream = BufReader::new(connected.map_err(|error| Missed::Absent(error.to_string()))?);
+        let stream = BufReader::new(connected.map_err(|error| HttpError::Unreachable(error.to_string()))?);
         let (body, stream) =
-            request(stream, &self.address, path).await.map_err(|error| Missed::Silent(format!("{error:#}")))?;
+            request(stream, &self.address, path).await.map_err(|error| HttpError::NoResponse(format!("{error:#}")))?;
         self.stream = Some(stream);
         Ok(body)
     }

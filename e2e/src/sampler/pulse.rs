@@ -14,34 +14,34 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::judge::Judge;
+use super::judge::Checker;
 use super::lock;
 
 /// The pause between a reply and the next write.
 const PAUSE: Duration = Duration::from_millis(5);
 /// How long to wait for a connection or a reply while the ring names no other primary.
-const PATIENCE: Duration = Duration::from_millis(1_000);
+const REPLY_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// How much longer to wait for a reply once the ring names another primary.
-const PATIENCE_WITH_FORMER: Duration = Duration::from_millis(50);
-const AGAIN: Duration = Duration::from_millis(2);
+const FORMER_PRIMARY_TIMEOUT: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// Probes one shard until the future is dropped. If the probed slot migrates to another shard, the probe follows it.
-pub(super) async fn beat(shard: ShardId, mut rings: watch::Receiver<Ring>, judge: Arc<Mutex<Judge>>) {
+pub(super) async fn run(shard: ShardId, mut rings: watch::Receiver<Ring>, checker: Arc<Mutex<Checker>>) {
     let Some((slot, request)) = request_for(&rings.borrow(), shard) else { return };
-    let mut pulse = Pulse { slot, request, connection: None, moved_to: None };
+    let mut probe = Probe { slot, request, connection: None, moved_to: None };
     let mut acknowledged: Option<Instant> = None;
     loop {
-        match pulse.write(&mut rings).await {
+        match probe.write(&mut rings).await {
             Ok(()) => {
                 let now = Instant::now();
                 if let Some(last) = acknowledged.replace(now) {
-                    lock(&judge).felt_pulse(shard, now - last);
+                    lock(&checker).observe_probe(shard, now - last);
                 }
                 sleep(PAUSE).await;
             }
             Err(_) => {
-                pulse.connection = None;
-                sleep(AGAIN).await;
+                probe.connection = None;
+                sleep(RETRY_DELAY).await;
             }
         }
     }
@@ -49,17 +49,17 @@ pub(super) async fn beat(shard: ShardId, mut rings: watch::Receiver<Ring>, judge
 
 /// Returns a slot of the shard, and an encoded SET of a key in that slot.
 fn request_for(ring: &Ring, shard: ShardId) -> Option<(Slot, Vec<u8>)> {
-    let slot = first_to_move(ring.shards.get(&shard)?)?;
+    let slot = first_slot_to_migrate(ring.shards.get(&shard)?)?;
     let key = (0..u32::MAX).map(|n| format!("pulse:{n}")).find(|key| Slot::of_key(key.as_bytes()) == slot)?;
     Some((slot, format!("*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n$1\r\n1\r\n", key.len()).into_bytes()))
 }
 
 /// The slot that a shard would migrate first: the last one of its longest range.
-pub(crate) fn first_to_move(shard: &Shard) -> Option<Slot> {
+pub(crate) fn first_slot_to_migrate(shard: &Shard) -> Option<Slot> {
     shard.slots.iter().max_by_key(|range| range.count()).map(|range| range.last)
 }
 
-struct Pulse {
+struct Probe {
     slot: Slot,
     request: Vec<u8>,
     connection: Option<(Address, TcpStream)>,
@@ -67,15 +67,15 @@ struct Pulse {
     moved_to: Option<Address>,
 }
 
-impl Pulse {
+impl Probe {
     async fn write(&mut self, rings: &mut watch::Receiver<Ring>) -> Result<()> {
-        let named = primary_of(&rings.borrow_and_update(), self.slot).context("no primary has an address")?;
-        let to = self.moved_to.take().unwrap_or_else(|| named.clone());
+        let ring_primary = primary_of(&rings.borrow_and_update(), self.slot).context("no primary has an address")?;
+        let to = self.moved_to.take().unwrap_or_else(|| ring_primary.clone());
         let mut stream = match self.connection.take() {
             Some((address, stream)) if address == to => stream,
             _ => {
                 let target = (to.host.as_str(), to.client_port);
-                let Ok(Ok(stream)) = timeout(PATIENCE, TcpStream::connect(target)).await else {
+                let Ok(Ok(stream)) = timeout(REPLY_TIMEOUT, TcpStream::connect(target)).await else {
                     // Try another copy. Waiting for the sampler's next ring would add a delay that the shard did not
                     // cause.
                     self.moved_to = other_copy(&rings.borrow(), self.slot, &to);
@@ -86,19 +86,19 @@ impl Pulse {
             }
         };
         stream.write_all(&self.request).await?;
-        let answer = tokio::select! {
-            answer = read_line(&mut stream) => answer?,
-            () = sleep(PATIENCE) => bail!("no answer"),
-            () = until_another_is_named(rings, self.slot, &named) => bail!("another is the primary now"),
+        let reply = tokio::select! {
+            reply = read_line(&mut stream) => reply?,
+            () = sleep(REPLY_TIMEOUT) => bail!("no answer"),
+            () = wait_for_new_primary(rings, self.slot, &ring_primary) => bail!("another is the primary now"),
         };
-        if let Some(moved) = answer.strip_prefix("-MOVED ") {
+        if let Some(moved) = reply.strip_prefix("-MOVED ") {
             let (host, port) =
                 moved.rsplit(' ').next().and_then(|to| to.rsplit_once(':')).context("MOVED to nowhere")?;
             self.moved_to = Some(Address { host: host.to_owned(), client_port: port.parse()?, ..to });
             bail!("moved");
         }
-        if answer != "+OK" {
-            bail!("{answer}");
+        if reply != "+OK" {
+            bail!("{reply}");
         }
         self.connection = Some((to, stream));
         Ok(())
@@ -118,10 +118,10 @@ fn other_copy(ring: &Ring, slot: Slot, gone: &Address) -> Option<Address> {
 }
 
 /// Resolves shortly after the ring names another primary. The former primary's reply often still arrives in that time.
-async fn until_another_is_named(rings: &mut watch::Receiver<Ring>, slot: Slot, named: &Address) {
+async fn wait_for_new_primary(rings: &mut watch::Receiver<Ring>, slot: Slot, ring_primary: &Address) {
     while rings.changed().await.is_ok() {
-        if primary_of(&rings.borrow_and_update(), slot).as_ref() != Some(named) {
-            return sleep(PATIENCE_WITH_FORMER).await;
+        if primary_of(&rings.borrow_and_update(), slot).as_ref() != Some(ring_primary) {
+            return sleep(FORMER_PRIMARY_TIMEOUT).await;
         }
     }
     std::future::pending().await
@@ -129,13 +129,13 @@ async fn until_another_is_named(rings: &mut watch::Receiver<Ring>, slot: Slot, n
 
 async fn read_line(stream: &mut TcpStream) -> Result<String> {
     let mut line = Vec::new();
-    let mut room = [0; 256];
+    let mut buffer = [0; 256];
     loop {
-        let count = stream.read(&mut room).await?;
+        let count = stream.read(&mut buffer).await?;
         if count == 0 {
             bail!("the connection ended");
         }
-        line.extend_from_slice(room.get(..count).unwrap_or_default());
+        line.extend_from_slice(buffer.get(..count).unwrap_or_default());
         if let Some(line) = line.strip_suffix(b"\r\n") {
             return Ok(String::from_utf8_lossy(line).into_owned());
         }

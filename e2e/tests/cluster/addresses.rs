@@ -9,104 +9,110 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use ringmaster_e2e::applications::{Application, Network};
-use ringmaster_e2e::bed::{Bed, LINGER_S};
+use ringmaster_e2e::bed::{Fixture, LINGER_S};
 use ringmaster_e2e::cache::Cache;
-use ringmaster_e2e::figures::note;
+use ringmaster_e2e::figures::record;
 use ringmaster_e2e::kubernetes::node_of;
 use ringmaster_e2e::settings::NAMESPACE;
-use ringmaster_e2e::tools::{kubectl, node_tool, until};
+use ringmaster_e2e::tools::{kubectl, node_tool, wait_for};
 use ringmaster_ring::MemberId;
 use serde_json::json;
 
-use crate::claim;
+use crate::run_test;
 
 const LIBRARIES: [&str; 7] = ["redis-py", "ioredis", "node-redis", "go-redis", "Jedis", "Lettuce", "redis-rs"];
 /// redis-rs fails at random with either kind of address: after a redirect it gives up if the first connection that it
 /// tries was closed, such as the one to a replaced replica. The test tolerates this error once, and no other error.
-const GIVES_UP: (&str, &str) = ("redis-rs", "unexpected end of file");
+const TOLERATED_ERROR: (&str, &str) = ("redis-rs", "unexpected end of file");
 const SHARDS: usize = 3;
-const SETTLES: Duration = Duration::from_secs(400);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(400);
 /// A period without events, in which the test measures the latency that a Service adds to a request.
-const AT_REST: Duration = Duration::from_secs(10);
+const BASELINE_TIME: Duration = Duration::from_secs(10);
 /// How long clients keep running after the last member was replaced. They may still have cached addresses that no
 /// longer exist.
-const GOES_ON: Duration = Duration::from_secs(30);
+const AFTER_ROLLOUT_TIME: Duration = Duration::from_secs(30);
 /// How much longer a rolling update may take with `addresses: Pods`. There, Lettuce keeps retired members lingering for
 /// ten minutes, and spares may have to wait for their nodes.
-const ROLLS_LONGER: Duration = Duration::from_secs(60);
+const PODS_EXTRA_TIMEOUT: Duration = Duration::from_secs(60);
 /// This long after a node is killed, every shard has a primary again, and Kubernetes has noticed the loss.
-const LOST: Duration = Duration::from_secs(25);
+const NODE_LOSS_TIME: Duration = Duration::from_secs(25);
 /// How long clients then have to recover. Lettuce times a request out after a minute, and go-redis refreshes the
 /// topology once per minute.
-const COMES_BACK: Duration = Duration::from_secs(75);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(75);
 
 #[test]
-fn no_request_of_a_client_in_its_defaults_fails_in_a_roll_where_addresses_stay() {
-    claim("no_request_of_a_client_in_its_defaults_fails_in_a_roll_where_addresses_stay", |bed| async move {
-        let (mut pods, mut services) = both(&bed).await?;
-        start_applications(&bed, &mut pods, &mut services).await?;
-        tokio::time::sleep(AT_REST).await;
-        pods.report(&bed, "at rest")?;
-        services.report(&bed, "at rest")?;
-        let began = Instant::now();
-        let (of_pods, of_services) = tokio::try_join!(pods.roll(), services.roll())?;
-        let rolled = services.has_replaced(&of_services, SETTLES).await;
-        note(&bed.settings, "addresses", "roll, Services", verdict(&rolled, began))?;
-        note(
-            &bed.settings,
+fn default_clients_see_no_error_in_a_rollout_with_stable_addresses() {
+    run_test("default_clients_see_no_error_in_a_rollout_with_stable_addresses", |fixture| async move {
+        let (mut pods, mut services) = create_both(&fixture).await?;
+        start_applications(&fixture, &mut pods, &mut services).await?;
+        tokio::time::sleep(BASELINE_TIME).await;
+        pods.report(&fixture, "at rest")?;
+        services.report(&fixture, "at rest")?;
+        let started = Instant::now();
+        let (old_pods, old_services) = tokio::try_join!(pods.start_rollout(), services.start_rollout())?;
+        let rollout = services.wait_replaced(&old_services, SETTLE_TIMEOUT).await;
+        record(&fixture.settings, "addresses", "roll, Services", describe_result(&rollout, started))?;
+        record(
+            &fixture.settings,
             "addresses",
             "roll, Pods",
-            verdict(&pods.has_replaced(&of_pods, ROLLS_LONGER).await, began),
+            describe_result(&pods.wait_replaced(&old_pods, PODS_EXTRA_TIMEOUT).await, started),
         )?;
-        tokio::time::sleep(GOES_ON).await;
-        let (_, silent) = tokio::try_join!(pods.silent(&bed, "roll", AT_REST), services.silent(&bed, "roll", AT_REST))?;
-        pods.report(&bed, "roll")?;
-        let errors = services.report(&bed, "roll")?;
-        rolled?;
-        let is_its_own_fault = |(name, error): &(&str, String)| *name == GIVES_UP.0 && error.contains(GIVES_UP.1);
-        let (own, others): (Vec<_>, Vec<_>) = errors.into_iter().partition(is_its_own_fault);
+        tokio::time::sleep(AFTER_ROLLOUT_TIME).await;
+        let (_, stalled) = tokio::try_join!(
+            pods.stalled_clients(&fixture, "roll", BASELINE_TIME),
+            services.stalled_clients(&fixture, "roll", BASELINE_TIME)
+        )?;
+        pods.report(&fixture, "roll")?;
+        let errors = services.report(&fixture, "roll")?;
+        rollout?;
+        let is_tolerated =
+            |(name, error): &(&str, String)| *name == TOLERATED_ERROR.0 && error.contains(TOLERATED_ERROR.1);
+        let (tolerated, others): (Vec<_>, Vec<_>) = errors.into_iter().partition(is_tolerated);
         ensure!(others.is_empty(), "{} requests failed, first {:?}", others.len(), others.first());
-        ensure!(own.len() <= 1, "{} gave up {} times", GIVES_UP.0, own.len());
-        ensure!(silent.is_empty(), "{silent:?} do not go on");
-        tokio::try_join!(pods.end(), services.end()).map(drop)
+        ensure!(tolerated.len() <= 1, "{} gave up {} times", TOLERATED_ERROR.0, tolerated.len());
+        ensure!(stalled.is_empty(), "{stalled:?} do not go on");
+        tokio::try_join!(pods.delete(), services.delete()).map(drop)
     });
 }
 
 #[test]
-fn clients_in_their_defaults_go_on_while_a_node_is_lost_where_addresses_stay() {
-    claim("clients_in_their_defaults_go_on_while_a_node_is_lost_where_addresses_stay", |bed| async move {
-        let (mut pods, mut services) = both(&bed).await?;
-        let node = node_with_primaries(&bed, &pods, &services).await?;
-        start_applications(&bed, &mut pods, &mut services).await?;
-        node_tool(&bed.settings.root, &["kill", &node]).await?;
+fn default_clients_recover_from_a_lost_node_with_stable_addresses() {
+    run_test("default_clients_recover_from_a_lost_node_with_stable_addresses", |fixture| async move {
+        let (mut pods, mut services) = create_both(&fixture).await?;
+        let node = node_with_primaries(&fixture, &pods, &services).await?;
+        start_applications(&fixture, &mut pods, &mut services).await?;
+        node_tool(&fixture.settings.root, &["kill", &node]).await?;
         let while_lost = async {
-            tokio::time::sleep(LOST).await;
+            tokio::time::sleep(NODE_LOSS_TIME).await;
             let event = "lost node";
-            let (_, silent) =
-                tokio::try_join!(pods.silent(&bed, event, COMES_BACK), services.silent(&bed, event, COMES_BACK))?;
-            pods.report(&bed, event)?;
-            services.report(&bed, event)?;
-            Ok::<_, anyhow::Error>(silent)
+            let (_, stalled) = tokio::try_join!(
+                pods.stalled_clients(&fixture, event, RECOVERY_TIMEOUT),
+                services.stalled_clients(&fixture, event, RECOVERY_TIMEOUT)
+            )?;
+            pods.report(&fixture, event)?;
+            services.report(&fixture, event)?;
+            Ok::<_, anyhow::Error>(stalled)
         };
-        let silent = while_lost.await;
-        node_tool(&bed.settings.root, &["start", &node]).await?;
-        let silent = silent?;
-        ensure!(silent.is_empty(), "{silent:?} did not go on while the node was lost");
-        tokio::try_join!(pods.end(), services.end()).map(drop)
+        let stalled = while_lost.await;
+        node_tool(&fixture.settings.root, &["start", &node]).await?;
+        let stalled = stalled?;
+        ensure!(stalled.is_empty(), "{stalled:?} did not go on while the node was lost");
+        tokio::try_join!(pods.delete(), services.delete()).map(drop)
     });
 }
 
-async fn both(bed: &Bed) -> Result<(Side, Side)> {
-    bed.needs_nodes_at_hand()?;
-    bed.with_no_clusters_but(&[]).await?;
-    tokio::try_join!(Side::new(bed, "Pods"), Side::new(bed, "Services"))
+async fn create_both(fixture: &Fixture) -> Result<(Variant, Variant)> {
+    fixture.require_node_access()?;
+    fixture.delete_clusters_except(&[]).await?;
+    tokio::try_join!(Variant::new(fixture, "Pods"), Variant::new(fixture, "Services"))
 }
 
 /// Starts one library at a time. All at once, they would starve the members of CPU and hit their own timeouts. Errors
 /// during startup are discarded.
-async fn start_applications(bed: &Bed, pods: &mut Side, services: &mut Side) -> Result<()> {
+async fn start_applications(fixture: &Fixture, pods: &mut Variant, services: &mut Variant) -> Result<()> {
     for library in LIBRARIES {
-        tokio::try_join!(pods.start(bed, library), services.start(bed, library))?;
+        tokio::try_join!(pods.start(fixture, library), services.start(fixture, library))?;
     }
     for application in pods.applications.iter_mut().chain(&mut services.applications) {
         application.take_tally()?;
@@ -116,9 +122,9 @@ async fn start_applications(bed: &Bed, pods: &mut Side, services: &mut Side) -> 
 
 /// Finds a node without the operator that hosts a member of each cluster, and promotes those members if they are
 /// replicas.
-async fn node_with_primaries(bed: &Bed, pods: &Side, services: &Side) -> Result<String> {
-    let operators = bed.kubernetes.operator_pods().await?;
-    for node in bed.kubernetes.workers().await? {
+async fn node_with_primaries(fixture: &Fixture, pods: &Variant, services: &Variant) -> Result<String> {
+    let operators = fixture.kubernetes.operator_pods().await?;
+    for node in fixture.kubernetes.workers().await? {
         if operators.iter().all(|operator| node_of(operator) != Some(node.as_str()))
             && let (Some(one), Some(other)) = (pods.member_on(&node).await?, services.member_on(&node).await?)
         {
@@ -129,14 +135,14 @@ async fn node_with_primaries(bed: &Bed, pods: &Side, services: &Side) -> Result<
     bail!("no node without the operator has a member of each cluster")
 }
 
-fn verdict(result: &Result<()>, began: Instant) -> String {
+fn describe_result(result: &Result<()>, started: Instant) -> String {
     result
         .as_ref()
-        .map_or_else(|error| format!("{error:#}"), |()| format!("done within {} s", began.elapsed().as_secs()))
+        .map_or_else(|error| format!("{error:#}"), |()| format!("done within {} s", started.elapsed().as_secs()))
 }
 
 /// A cluster with one value of `addresses`, and its clients.
-struct Side {
+struct Variant {
     addresses: &'static str,
     cache: Cache,
     /// The IP address of the cluster's Service.
@@ -144,9 +150,9 @@ struct Side {
     applications: Vec<Application>,
 }
 
-impl Side {
-    async fn new(bed: &Bed, addresses: &'static str) -> Result<Self> {
-        let cache = Cache::new(&bed.kubernetes, &format!("told-{}", addresses.to_lowercase()));
+impl Variant {
+    async fn new(fixture: &Fixture, addresses: &'static str) -> Result<Self> {
+        let cache = Cache::new(&fixture.kubernetes, &format!("told-{}", addresses.to_lowercase()));
         let maintenance = if addresses == "Pods" { json!({ "lingerSeconds": LINGER_S }) } else { json!({}) };
         cache
             .apply(&json!({
@@ -155,37 +161,42 @@ impl Side {
                 "maintenance": maintenance,
             }))
             .await?;
-        cache.settled(SETTLES).await?;
-        cache.names_addresses_of(if addresses == "Services" { SHARDS } else { 0 }).await?;
+        cache.wait_settled(SETTLE_TIMEOUT).await?;
+        cache.wait_for_stable_addresses(if addresses == "Services" { SHARDS } else { 0 }).await?;
         let host =
             kubectl(&["-n", NAMESPACE, "get", "service", &cache.name, "-o", "jsonpath={.spec.clusterIP}"]).await?;
         Ok(Self { addresses, cache, host, applications: Vec::new() })
     }
 
-    async fn start(&mut self, bed: &Bed, library: &'static str) -> Result<()> {
-        let application = Application::start(&bed.settings, library, Network::Cluster, &self.host, 6379)?;
-        application.works().await?;
+    async fn start(&mut self, fixture: &Fixture, library: &'static str) -> Result<()> {
+        let application = Application::start(&fixture.settings, library, Network::Cluster, &self.host, 6379)?;
+        application.wait_working().await?;
         self.applications.push(application);
         Ok(())
     }
 
-    async fn end(self) -> Result<()> {
+    async fn delete(self) -> Result<()> {
         drop(self.applications);
         self.cache.delete().await
     }
 
     /// Records and returns the names of the clients that do not get replies from all shards within `timeout`.
-    async fn silent(&self, bed: &Bed, event: &str, patience: Duration) -> Result<Vec<&'static str>> {
-        let work = self.applications.iter().map(|application| application.works_within(patience));
+    async fn stalled_clients(&self, fixture: &Fixture, event: &str, timeout: Duration) -> Result<Vec<&'static str>> {
+        let work = self.applications.iter().map(|application| application.wait_working_within(timeout));
         let verdicts = self.applications.iter().zip(futures::future::join_all(work).await);
-        let silent: Vec<_> =
+        let stalled: Vec<_> =
             verdicts.filter(|(_, works)| works.is_err()).map(|(application, _)| application.name).collect();
-        note(&bed.settings, "addresses", &format!("{event}, {}, do not go on", self.addresses), format!("{silent:?}"))?;
-        Ok(silent)
+        record(
+            &fixture.settings,
+            "addresses",
+            &format!("{event}, {}, do not go on", self.addresses),
+            format!("{stalled:?}"),
+        )?;
+        Ok(stalled)
     }
 
     /// Starts a rolling update. Returns the members that it will replace.
-    async fn roll(&self) -> Result<Vec<MemberId>> {
+    async fn start_rollout(&self) -> Result<Vec<MemberId>> {
         let before = self.cache.ring().await?.members.into_keys().collect();
         self.cache.patch(&json!({ "resources": { "requests": { "cpu": "101m" } } })).await?;
         Ok(before)
@@ -193,8 +204,8 @@ impl Side {
 
     /// Waits until these members are retired. Some linger for ten more minutes, because Lettuce keeps sending them
     /// requests.
-    async fn has_replaced(&self, former: &[MemberId], patience: Duration) -> Result<()> {
-        until("every member to be replaced", patience, || async {
+    async fn wait_replaced(&self, former: &[MemberId], timeout: Duration) -> Result<()> {
+        wait_for("every member to be replaced", timeout, || async {
             // Poll slowly, because each poll takes CPU time from the clients being measured.
             tokio::time::sleep(Duration::from_secs(2)).await;
             let members = self.cache.ring().await?.members;
@@ -207,23 +218,23 @@ impl Side {
     /// A member on this node, preferably a primary.
     async fn member_on(&self, node: &str) -> Result<Option<MemberId>> {
         let (ring, pods) = (self.cache.ring().await?, self.cache.pods().await?);
-        let is_there = |id: &MemberId| pods.get(&self.cache.pod_name(*id)).and_then(node_of) == Some(node);
+        let is_on_node = |id: &MemberId| pods.get(&self.cache.pod_name(*id)).and_then(node_of) == Some(node);
         let copies = ring.shards.values().flat_map(|shard| shard.in_sync.keys().copied());
-        Ok(copies.filter(is_there).max_by_key(|id| ring.is_primary(*id)))
+        Ok(copies.filter(is_on_node).max_by_key(|id| ring.is_primary(*id)))
     }
 
     /// Records each client's statistics. Returns their errors, each with the library's name.
-    fn report(&mut self, bed: &Bed, event: &str) -> Result<Vec<(&'static str, String)>> {
+    fn report(&mut self, fixture: &Fixture, event: &str) -> Result<Vec<(&'static str, String)>> {
         let mut errors = Vec::new();
         for application in &mut self.applications {
             // An application that has exited counts as a result, not as a test failure.
-            let (seen, own) = match application.take_tally() {
+            let (summary, own_errors) = match application.take_tally() {
                 Ok(tally) => (tally.to_string(), tally.errors),
                 Err(error) => (format!("{error:#}"), vec![format!("{error:#}")]),
             };
-            errors.extend(own.into_iter().map(|error| (application.name, error)));
-            let what = format!("{event}, {}, {}", self.addresses, application.name);
-            note(&bed.settings, "addresses", &what, seen)?;
+            errors.extend(own_errors.into_iter().map(|error| (application.name, error)));
+            let metric = format!("{event}, {}, {}", self.addresses, application.name);
+            record(&fixture.settings, "addresses", &metric, summary)?;
         }
         Ok(errors)
     }

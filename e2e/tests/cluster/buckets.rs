@@ -5,42 +5,42 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::core::v1::Secret;
-use ringmaster_e2e::bed::Bed;
+use ringmaster_e2e::bed::Fixture;
 use ringmaster_e2e::cache::Cache;
-use ringmaster_e2e::figures::note;
+use ringmaster_e2e::figures::record;
 use ringmaster_e2e::kubernetes::processes;
 use ringmaster_e2e::settings::NAMESPACE;
-use ringmaster_e2e::tools::{kubectl, run_with_input, until};
+use ringmaster_e2e::tools::{kubectl, run_with_input, wait_for};
 use serde_json::{Value, json};
 
-use crate::claim;
 use crate::resources::Resources;
+use crate::run_test;
 
 const CLUSTER: &str = "customers";
 const BUCKETS: Resources = Resources { kind: "CacheBucket", cluster: CLUSTER };
 const CLIENT: &str = include_str!("buckets/client.py");
-const PATIENCE: Duration = Duration::from_secs(45);
+const TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Host, user and password, from a bucket's Secret.
 pub(crate) type Credential = [String; 3];
 
 #[test]
 fn buckets_have_their_own_keys_credentials_and_limits() {
-    claim("buckets_have_their_own_keys_credentials_and_limits", |bed| async move {
-        bed.with_operator().await?;
-        bed.with_ledgers().await?;
-        let cache = Cache::new(&bed.kubernetes, CLUSTER);
+    run_test("buckets_have_their_own_keys_credentials_and_limits", |fixture| async move {
+        fixture.ensure_operator().await?;
+        fixture.ensure_ledgers().await?;
+        let cache = Cache::new(&fixture.kubernetes, CLUSTER);
         clear(&cache).await?;
         let auth = admin_password().await?;
         // Apply the bucket before its cluster, as can happen with a folder of manifests.
         BUCKETS.apply("blog", json!({ "memory": "1Mi", "requestsPerSecond": 100, "memcached": "Open" })).await?;
-        state("blog", "ClusterMissing").await?;
+        wait_for_state("blog", "ClusterMissing").await?;
         cache.apply(&json!({ "shards": 2, "copies": 2, "memory": { "max": "64Mi" }, "auth": auth })).await?;
-        refuses_what_cannot_be().await?;
-        cache.settled(Duration::from_secs(120)).await?;
-        state("blog", "Served").await?;
+        check_validation().await?;
+        cache.wait_settled(Duration::from_secs(120)).await?;
+        wait_for_state("blog", "Served").await?;
         let before = processes(&cache.pods().await?);
-        life_of_a_bucket(&bed, &cache).await?;
+        check_lifecycle(&fixture, &cache).await?;
         ensure!(processes(&cache.pods().await?) == before, "a bucket has replaced or restarted a member");
         clear(&cache).await
     });
@@ -57,28 +57,33 @@ pub(crate) async fn admin_password() -> Result<Value> {
     Ok(json!({ "passwordSecret": { "name": "customers-admin" } }))
 }
 
-async fn life_of_a_bucket(bed: &Bed, cache: &Cache) -> Result<()> {
-    let pod = bed.ledger_pod(&[]).await?;
+async fn check_lifecycle(fixture: &Fixture, cache: &Cache) -> Result<()> {
+    let pod = fixture.ledger_pod(&[]).await?;
     let spec = json!({ "memory": "32Mi", "ttl": { "default": "1h", "max": "24h" } });
-    let began = Instant::now();
+    let started = Instant::now();
     BUCKETS.apply("shop", spec.clone()).await?;
-    state("shop", "Served").await?;
-    let served = began.elapsed();
+    wait_for_state("shop", "Served").await?;
+    let served = started.elapsed();
     let shop = credential("shop").await?;
     client(&pod, "reach", &[&shop]).await?;
     let took = format!(
         "Ready after {:.1} s, answered in another pod after {:.1} s",
         served.as_secs_f64(),
-        began.elapsed().as_secs_f64()
+        started.elapsed().as_secs_f64()
     );
-    note(&bed.settings, "buckets", "from kubectl apply", took)?;
+    record(&fixture.settings, "buckets", "from kubectl apply", took)?;
 
     let blog = credential("blog").await?;
     client(&pod, "reach", &[&blog]).await?;
     client(&pod, "use", &[&shop, &blog]).await?;
-    note(&bed.settings, "buckets", "median of a GET over HTTP", client(&pod, "limits", &[&shop, &blog]).await?.trim())?;
+    record(
+        &fixture.settings,
+        "buckets",
+        "median of a GET over HTTP",
+        client(&pod, "limits", &[&shop, &blog]).await?.trim(),
+    )?;
     BUCKETS.apply("greedy", json!({ "memory": "1Gi" })).await?;
-    state("greedy", "NoRoom").await?;
+    wait_for_state("greedy", "NoRoom").await?;
 
     // The operator reads Secrets and counts keys every 30 s, and immediately after the resource changes.
     kubectl(&["-n", NAMESPACE, "delete", "secret", "shop"]).await?;
@@ -86,14 +91,14 @@ async fn life_of_a_bucket(bed: &Bed, cache: &Cache) -> Result<()> {
     let renewed = credential("shop").await?;
     ensure!(renewed != shop, "the new Secret has the old password");
     client(&pod, "exchanged", &[&shop, &renewed]).await?;
-    until("the status to count the keys", PATIENCE, || async {
+    wait_for("the status to count the keys", TIMEOUT, || async {
         let status = object("shop").await?["status"].clone();
         Ok(if status["keys"].as_i64() >= Some(20) { Ok(()) } else { Err(format!("it is {status}")) })
     })
     .await?;
 
     delete("shop").await?;
-    until("all members to be rid of its keys", PATIENCE, || async {
+    wait_for("all members to be rid of its keys", TIMEOUT, || async {
         for pod in cache.pods().await?.keys() {
             let buckets = cache.status_of(pod).await?.buckets;
             if buckets.len() > 1 {
@@ -104,12 +109,12 @@ async fn life_of_a_bucket(bed: &Bed, cache: &Cache) -> Result<()> {
     })
     .await?;
     BUCKETS.apply("shop", spec).await?;
-    state("shop", "Served").await?;
+    wait_for_state("shop", "Served").await?;
     client(&pod, "replaced", &[&renewed, &credential("shop").await?]).await.map(drop)
 }
 
 /// Checks that the API server refuses invalid buckets with the right messages.
-async fn refuses_what_cannot_be() -> Result<()> {
+async fn check_validation() -> Result<()> {
     let wrong = [
         ("tiny", json!({ "memory": "1Ki" }), "at least 1Mi"),
         ("daily", json!({ "ttl": { "max": "1d" } }), "such as 90s"),
@@ -117,8 +122,8 @@ async fn refuses_what_cannot_be() -> Result<()> {
         (CLUSTER, json!({}), "must differ from spec.cluster"),
         ("blog", json!({ "cluster": "sessions" }), "cannot be changed"),
     ];
-    for (name, spec, why) in wrong {
-        BUCKETS.ensure_refused(name, spec, why).await?;
+    for (name, spec, message) in wrong {
+        BUCKETS.ensure_refused(name, spec, message).await?;
     }
     Ok(())
 }
@@ -127,16 +132,16 @@ async fn object(name: &str) -> Result<Value> {
     Ok(serde_json::from_str(&kubectl(&["-n", NAMESPACE, "get", "cachebucket", name, "-o", "json"]).await?)?)
 }
 
-pub(crate) async fn state(name: &str, wanted: &str) -> Result<()> {
-    until(&format!("the bucket {name} to be {wanted}"), PATIENCE, || async {
+pub(crate) async fn wait_for_state(name: &str, expected: &str) -> Result<()> {
+    wait_for(&format!("the bucket {name} to be {expected}"), TIMEOUT, || async {
         let status = object(name).await?["status"].clone();
-        Ok(if status["state"] == wanted { Ok(()) } else { Err(format!("its status is {status}")) })
+        Ok(if status["state"] == expected { Ok(()) } else { Err(format!("its status is {status}")) })
     })
     .await
 }
 
 pub(crate) async fn credential(name: &str) -> Result<Credential> {
-    let text = until(&format!("the Secret {name}"), PATIENCE, || async {
+    let text = wait_for(&format!("the Secret {name}"), TIMEOUT, || async {
         Ok(Ok(kubectl(&["-n", NAMESPACE, "get", "secret", name, "-o", "json"]).await?))
     })
     .await?;
@@ -158,7 +163,7 @@ pub(crate) async fn client(pod: &str, step: &str, buckets: &[&Credential]) -> Re
 pub(crate) async fn delete(name: &str) -> Result<()> {
     kubectl(&["-n", NAMESPACE, "delete", "cachebucket", name, "--ignore-not-found"]).await?;
     let (service, secret) = (format!("service/{name}"), format!("secret/{name}"));
-    until(&format!("the objects of the bucket {name} to go"), PATIENCE, || async {
+    wait_for(&format!("the objects of the bucket {name} to go"), TIMEOUT, || async {
         let left = kubectl(&["-n", NAMESPACE, "get", &service, &secret, "--ignore-not-found", "-o", "name"]).await?;
         Ok(if left.trim().is_empty() { Ok(()) } else { Err(format!("there is {left}")) })
     })

@@ -4,43 +4,46 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use ringmaster_e2e::bed::{Bed, COPIES, LINGER_S};
+use ringmaster_e2e::bed::{COPIES, Fixture, LINGER_S};
 use ringmaster_e2e::cache::Cache;
-use ringmaster_e2e::figures::note;
+use ringmaster_e2e::figures::record;
 use ringmaster_e2e::kubernetes::processes;
-use ringmaster_e2e::prometheus::{Prometheus, Times};
+use ringmaster_e2e::prometheus::{AlertDelay, Prometheus};
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::settings::NAMESPACE;
-use ringmaster_e2e::tools::{kubectl, until};
+use ringmaster_e2e::tools::{kubectl, wait_for};
 use serde_json::json;
 
-use crate::claim;
+use crate::run_test;
 
 /// The time allowed from the image change until the canary has lost its role, with the default `canarySeconds`.
-const TAKEN_BACK_WITHIN: Duration = Duration::from_secs(180);
-const SETTLES: Duration = Duration::from_secs(120);
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(180);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The epoch of a shard that was just formed.
 const FIRST_EPOCH: u64 = 1;
 
 /// Each image gets its own cluster, so that the long waits overlap.
 #[test]
-fn bad_images_are_taken_back_unnoticed_and_a_sound_one_passes() {
-    claim("bad_images_are_taken_back_unnoticed_and_a_sound_one_passes", |mut bed| async move {
-        let prometheus = prepare(&mut bed).await?;
-        let caches = ["broken", "crashing", "slow"].map(|tag| Cache::new(&bed.kubernetes, &format!("canary-{tag}")));
+fn bad_images_are_rolled_back_unnoticed_and_a_good_one_passes() {
+    run_test("bad_images_are_rolled_back_unnoticed_and_a_good_one_passes", |mut fixture| async move {
+        let prometheus = prepare(&mut fixture).await?;
+        let caches =
+            ["broken", "crashing", "slow"].map(|tag| Cache::new(&fixture.kubernetes, &format!("canary-{tag}")));
         let [broken, crashing, slow] = &caches;
-        let verdicts = futures::join!(
+        let results = futures::join!(
             async {
-                let mut run = is_taken_back(&bed, &prometheus, broken, ("broken", "DoesNotStart")).await?;
-                passes(&bed, &prometheus, broken, &mut run).await?;
-                was_not_noticed(run).await
+                let mut run = check_rollback(&fixture, &prometheus, broken, ("broken", "DoesNotStart")).await?;
+                check_good_image(&fixture, &prometheus, broken, &mut run).await?;
+                finish_and_check(run).await
             },
-            async { was_not_noticed(is_taken_back(&bed, &prometheus, crashing, ("crashing", "Ended")).await?).await },
-            async { was_not_noticed(is_taken_back(&bed, &prometheus, slow, ("slow", "Slow")).await?).await },
+            async {
+                finish_and_check(check_rollback(&fixture, &prometheus, crashing, ("crashing", "Ended")).await?).await
+            },
+            async { finish_and_check(check_rollback(&fixture, &prometheus, slow, ("slow", "Slow")).await?).await },
         );
-        let verdicts = caches.iter().zip(<[Result<()>; 3]>::from(verdicts));
+        let results = caches.iter().zip(<[Result<()>; 3]>::from(results));
         let failures: Vec<String> =
-            verdicts.filter_map(|(cache, verdict)| Some(format!("{}: {:#}", cache.name, verdict.err()?))).collect();
+            results.filter_map(|(cache, result)| Some(format!("{}: {:#}", cache.name, result.err()?))).collect();
         ensure!(failures.is_empty(), "{}", failures.join("\n"));
         futures::future::try_join_all(caches.iter().map(Cache::delete)).await.map(drop)
     });
@@ -49,24 +52,24 @@ fn bad_images_are_taken_back_unnoticed_and_a_sound_one_passes() {
 /// An image that crashes after a minute is still a replica then. This image runs long enough to become primary.
 #[test]
 fn a_canary_that_crashes_as_primary_loses_no_write() {
-    claim("a_canary_that_crashes_as_primary_loses_no_write", |mut bed| async move {
-        let prometheus = prepare(&mut bed).await?;
-        let cache = Cache::new(&bed.kubernetes, "canary-crashing-later");
-        let run = is_taken_back(&bed, &prometheus, &cache, ("crashing-later", "Ended")).await?;
-        crashed_as_primary(&cache).await?;
-        run.writing().await?;
+    run_test("a_canary_that_crashes_as_primary_loses_no_write", |mut fixture| async move {
+        let prometheus = prepare(&mut fixture).await?;
+        let cache = Cache::new(&fixture.kubernetes, "canary-crashing-later");
+        let run = check_rollback(&fixture, &prometheus, &cache, ("crashing-later", "Ended")).await?;
+        check_crashed_as_primary(&cache).await?;
+        run.wait_writing().await?;
         // Requests may fail during the failover. The measurements record how many.
-        run.finish().await?.must_have_kept_all()?;
+        run.finish().await?.check_safety()?;
         cache.delete().await
     });
 }
 
-async fn prepare(bed: &mut Bed) -> Result<Prometheus> {
-    bed.needs_nodes_at_hand()?;
-    bed.with_operator().await?;
-    bed.with_ledgers().await?;
-    bed.settings.writes_per_s /= 5;
-    Prometheus::start(&bed.settings, Times::Real).await
+async fn prepare(fixture: &mut Fixture) -> Result<Prometheus> {
+    fixture.require_node_access()?;
+    fixture.ensure_operator().await?;
+    fixture.ensure_ledgers().await?;
+    fixture.settings.writes_per_s /= 5;
+    Prometheus::start(&fixture.settings, AlertDelay::Real).await
 }
 
 fn image(tag: &str) -> String {
@@ -74,23 +77,28 @@ fn image(tag: &str) -> String {
 }
 
 /// Creates the cluster, updates it to a bad image while the ledgers write, and checks the rollback.
-async fn is_taken_back(bed: &Bed, prometheus: &Prometheus, cache: &Cache, (tag, reason): (&str, &str)) -> Result<Run> {
+async fn check_rollback(
+    fixture: &Fixture,
+    prometheus: &Prometheus,
+    cache: &Cache,
+    (tag, reason): (&str, &str),
+) -> Result<Run> {
     let spec = json!({
         "shards": 1, "copies": COPIES, "memory": { "max": "256Mi", "policy": "noeviction" },
         "maintenance": { "lingerSeconds": LINGER_S },
     });
     cache.delete().await?;
     cache.apply(&spec).await?;
-    cache.settled(SETTLES).await?;
+    cache.wait_settled(SETTLE_TIMEOUT).await?;
     let (before, canary) = (processes(&cache.pods().await?), cache.ring().await?.next_serial);
-    let mut run = Run::start(bed, cache, &cache.name, &[]).await?;
+    let mut run = Run::start(fixture, cache, &cache.name, &[]).await?;
     ensure!(!prometheus.firing(&cache.name).await?.contains("RollAborted"), "RollAborted fires before any roll");
 
     run.phase("bad image").await?;
-    let began = Instant::now();
+    let started = Instant::now();
     cache.patch(&json!({ "image": image(tag) })).await?;
-    let asked = cache.object().await?;
-    let report = until("the canary to be taken back", TAKEN_BACK_WITHIN, || async {
+    let patched = cache.object().await?;
+    let report = wait_for("the canary to be taken back", ROLLBACK_TIMEOUT, || async {
         let status = cache.object().await?["status"].take();
         let is_over = status["canary"]["phase"] == "Aborted" && status["replacing"][0].is_null();
         Ok(if is_over {
@@ -100,21 +108,21 @@ async fn is_taken_back(bed: &Bed, prometheus: &Prometheus, cache: &Cache, (tag, 
         })
     })
     .await?;
-    note(
-        &bed.settings,
+    record(
+        &fixture.settings,
         &cache.name,
         "taken back",
-        format!("after {} s: {}", began.elapsed().as_secs(), report["message"]),
+        format!("after {} s: {}", started.elapsed().as_secs(), report["message"]),
     )?;
     ensure!(report["reason"] == reason && report["image"] == image(tag), "{report}");
 
-    cache.settled(SETTLES).await?;
-    let (_, degraded) = cache.condition("Degraded", "True", SETTLES).await?;
+    cache.wait_settled(SETTLE_TIMEOUT).await?;
+    let (_, degraded) = cache.wait_for_condition("Degraded", "True", SETTLE_TIMEOUT).await?;
     ensure!(degraded.contains(&format!("the rolling update to {} was aborted", image(tag))), "{degraded}");
-    event(cache, "RollAborted").await?;
-    prometheus.fires("RollAborted", &cache.name, SETTLES).await?;
+    wait_for_event(cache, "RollAborted").await?;
+    prometheus.wait_for_alert("RollAborted", &cache.name, SETTLE_TIMEOUT).await?;
     let (now, after) = (cache.object().await?, processes(&cache.pods().await?));
-    ensure!(now["spec"] == asked["spec"], "the specification was changed to {}", now["spec"]);
+    ensure!(now["spec"] == patched["spec"], "the specification was changed to {}", now["spec"]);
     ensure!(before == after, "members were touched: {before:?} -> {after:?}");
     ensure!(cache.ring().await?.next_serial == canary.next(), "more than one member was made");
     Ok(run)
@@ -122,13 +130,13 @@ async fn is_taken_back(bed: &Bed, prometheus: &Prometheus, cache: &Cache, (tag, 
 
 /// Updates to the same program under another tag. The canary must pass its comparison although the other clusters keep
 /// the machine busy, and the image must replace every member.
-async fn passes(bed: &Bed, prometheus: &Prometheus, cache: &Cache, run: &mut Run) -> Result<()> {
+async fn check_good_image(fixture: &Fixture, prometheus: &Prometheus, cache: &Cache, run: &mut Run) -> Result<()> {
     run.phase("sound image").await?;
     cache.patch(&json!({ "image": image("sound"), "maintenance": { "canarySeconds": 15 } })).await?;
-    let said = event(cache, "CanaryPassed").await?;
-    note(&bed.settings, &cache.name, "sound image", &said)?;
-    ensure!(said.contains("times as long"), "{said}");
-    cache.settled(2 * SETTLES).await?;
+    let message = wait_for_event(cache, "CanaryPassed").await?;
+    record(&fixture.settings, &cache.name, "sound image", &message)?;
+    ensure!(message.contains("times as long"), "{message}");
+    cache.wait_settled(2 * SETTLE_TIMEOUT).await?;
     let images = cache.images().await?;
     ensure!(images.values().all(|found| *found == image("sound")), "{images:?}");
     ensure!(!prometheus.firing(&cache.name).await?.contains("RollAborted"), "RollAborted goes on firing");
@@ -137,7 +145,7 @@ async fn passes(bed: &Bed, prometheus: &Prometheus, cache: &Cache, run: &mut Run
 
 /// Checks that the canary became primary and crashed before handing its shard back. A crash as replica would not
 /// exercise a failover.
-async fn crashed_as_primary(cache: &Cache) -> Result<()> {
+async fn check_crashed_as_primary(cache: &Cache) -> Result<()> {
     let (report, ring) = (cache.object().await?["status"]["canary"].take(), cache.ring().await?);
     let changes = ring.shards.values().map(|shard| shard.epoch.0.saturating_sub(FIRST_EPOCH)).sum::<u64>();
     let doubts = report["doubts"].as_u64().unwrap_or(0);
@@ -148,20 +156,20 @@ async fn crashed_as_primary(cache: &Cache) -> Result<()> {
     Ok(())
 }
 
-async fn was_not_noticed(run: Run) -> Result<()> {
-    run.writing().await?;
-    run.finish().await?.must_be_flawless(COPIES)
+async fn finish_and_check(run: Run) -> Result<()> {
+    run.wait_writing().await?;
+    run.finish().await?.check_no_disruption(COPIES)
 }
 
 /// Waits for a Kubernetes event of the cluster, and returns its message.
-async fn event(cache: &Cache, reason: &str) -> Result<String> {
+async fn wait_for_event(cache: &Cache, reason: &str) -> Result<String> {
     let object = cache.object().await?;
     let uid = object["metadata"]["uid"].as_str().unwrap_or_default();
     let selector = format!("--field-selector=involvedObject.uid={uid},reason={reason}");
-    until(&format!("the event {reason}"), SETTLES, || async {
-        let said =
+    wait_for(&format!("the event {reason}"), SETTLE_TIMEOUT, || async {
+        let message =
             kubectl(&["-n", NAMESPACE, "get", "events", &selector, "-o", "jsonpath={.items[*].message}"]).await?;
-        Ok(if said.trim().is_empty() { Err("there is none".to_owned()) } else { Ok(said) })
+        Ok(if message.trim().is_empty() { Err("there is none".to_owned()) } else { Ok(message) })
     })
     .await
 }

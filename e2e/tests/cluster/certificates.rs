@@ -7,11 +7,11 @@ use anyhow::{Result, ensure};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use ringmaster_e2e::cache::Cache;
 use ringmaster_e2e::settings::NAMESPACE;
-use ringmaster_e2e::tools::{kubectl, plugin, run, run_with_input, until};
+use ringmaster_e2e::tools::{kubectl, plugin, run, run_with_input, wait_for};
 use serde_json::json;
 
-use crate::claim;
-use crate::tls::put_secret;
+use crate::run_test;
+use crate::tls::apply_tls_secret;
 
 const NAME: &str = "mutual";
 const CA_SECRET: &str = "mutual-ca";
@@ -40,11 +40,11 @@ for host in hosts:
 
 #[test]
 fn only_clients_with_a_certificate_get_in() {
-    claim("only_clients_with_a_certificate_get_in", |bed| async move {
-        bed.with_operator().await?;
-        bed.with_ledgers().await?;
-        let (server, own) = put_secrets().await?;
-        let cache = Cache::new(&bed.kubernetes, NAME);
+    run_test("only_clients_with_a_certificate_get_in", |fixture| async move {
+        fixture.ensure_operator().await?;
+        fixture.ensure_ledgers().await?;
+        let (server, client_pem) = create_secrets().await?;
+        let cache = Cache::new(&fixture.kubernetes, NAME);
         let users = json!([
             { "name": "default", "rules": "nopass ~* +@read +@connection" },
             { "name": "shop", "rules": "resetpass ~shop:* +@all" },
@@ -54,35 +54,55 @@ fn only_clients_with_a_certificate_get_in() {
             "tls": { "secretName": "mutual-tls", "clientCertificates": { "caSecretName": CA_SECRET, "userFrom": "CN" } },
         });
         cache.apply(&spec).await?;
-        cache.settled(TIMEOUT).await?;
+        cache.wait_settled(TIMEOUT).await?;
         let (_, replica) = cache.primary_and_replica(0).await?;
         let replica = cache.pod(replica).await?.status.and_then(|status| status.pod_ip).unwrap_or_default();
-        let pod = bed.ledger_pod(&[]).await?;
-        for (own, expected) in [(own.as_str(), "shop"), ("none", "certificate required")] {
-            let words =
-                ["-n", NAMESPACE, "exec", &pod, "--", "/usr/bin/python3", "-c", CLIENT, &server, own, NAME, &replica];
-            let is_expected = |line: &&str| if own == "none" { line.contains(expected) } else { *line == expected };
-            until(&format!("the Service and the replica to answer: {expected}"), Duration::from_secs(45), || async {
-                let said = kubectl(&words).await?;
-                ensure!(own != "none" || said.lines().all(|line| line.starts_with("Error")), "it got in: {said}");
-                Ok(if said.lines().filter(is_expected).count() == 2 { Ok(()) } else { Err(said) })
-            })
+        let pod = fixture.ledger_pod(&[]).await?;
+        for (client_pem, expected) in [(client_pem.as_str(), "shop"), ("none", "certificate required")] {
+            let words = [
+                "-n",
+                NAMESPACE,
+                "exec",
+                &pod,
+                "--",
+                "/usr/bin/python3",
+                "-c",
+                CLIENT,
+                &server,
+                client_pem,
+                NAME,
+                &replica,
+            ];
+            let is_expected =
+                |line: &&str| if client_pem == "none" { line.contains(expected) } else { *line == expected };
+            wait_for(
+                &format!("the Service and the replica to answer: {expected}"),
+                Duration::from_secs(45),
+                || async {
+                    let output = kubectl(&words).await?;
+                    ensure!(
+                        client_pem != "none" || output.lines().all(|line| line.starts_with("Error")),
+                        "it got in: {output}"
+                    );
+                    Ok(if output.lines().filter(is_expected).count() == 2 { Ok(()) } else { Err(output) })
+                },
+            )
             .await?;
         }
         let read = run(plugin()?, &["cli", NAME, "-n", NAMESPACE, "--", "GET", "shop:greeting"]).await?;
         ensure!(read.trim() == "hello", "the plugin read {read}");
         let refusal =
             cache.patch(&json!({ "tls": { "mode": "Optional" } })).await.err().map(|error| format!("{error:#}"));
-        ensure!(refusal.as_ref().is_some_and(|why| why.contains("plaintext clients")), "{refusal:?}");
+        ensure!(refusal.as_ref().is_some_and(|message| message.contains("plaintext clients")), "{refusal:?}");
         cache.delete().await
     });
 }
 
 /// Creates the TLS Secrets. Returns the server's certificate, and the client's certificate with its key.
-async fn put_secrets() -> Result<(String, String)> {
+async fn create_secrets() -> Result<(String, String)> {
     let names = [NAME.to_owned(), format!("{NAME}.{NAMESPACE}.svc"), format!("*.{NAME}-members.{NAMESPACE}.svc")];
     let server = rcgen::generate_simple_self_signed(names)?;
-    put_secret("mutual-tls", &server.cert.pem(), &server.signing_key.serialize_pem()).await?;
+    apply_tls_secret("mutual-tls", &server.cert.pem(), &server.signing_key.serialize_pem()).await?;
     let (mut ca, mut client) = (CertificateParams::default(), CertificateParams::default());
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     client.is_ca = IsCa::ExplicitNoCa;

@@ -9,52 +9,52 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::core::v1::Pod;
-use ringmaster_e2e::bed::{Bed, COPIES};
-use ringmaster_e2e::figures::note;
+use ringmaster_e2e::bed::{COPIES, Fixture};
+use ringmaster_e2e::figures::record;
 use ringmaster_e2e::kubernetes::{node_of, restarts_of};
 use ringmaster_e2e::settings::NAMESPACE;
-use ringmaster_e2e::tools::{kubectl, until};
+use ringmaster_e2e::tools::{kubectl, wait_for};
 use ringmaster_e2e::trial::{Score, Trial};
 
-use crate::claim;
+use crate::run_test;
 use ringmaster::Ringmaster;
 use valkey::Valkey;
 
 /// How long a cluster may take to get all its copies back.
-const RECOVERS: Duration = Duration::from_secs(600);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// An event, performed as each system's administrators would perform it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Event {
     Drain,
-    Roll,
+    Rollout,
     DeletePod,
     Kill,
 }
 
 /// A cluster of three shards with two copies each.
-trait Contestant {
+trait System {
     /// The name of the cluster's Service.
     const HOST: &str;
     /// Creates and preloads the cluster.
-    async fn make(bed: &Bed) -> Result<Self>
+    async fn create(fixture: &Fixture) -> Result<Self>
     where
         Self: Sized;
     /// Waits until every shard has all copies, and every pod is ready.
-    async fn whole(&self) -> Result<()>;
+    async fn wait_healthy(&self) -> Result<()>;
     /// The pod of some shard's primary.
     async fn primary(&self) -> Result<Pod>;
     /// Triggers a rolling update of all pods.
-    async fn roll(&self) -> Result<()>;
+    async fn rollout(&self) -> Result<()>;
     async fn delete(self) -> Result<()>;
 }
 
 #[test]
 fn ringmaster_loses_nothing_and_fails_no_request_in_maintenance() {
-    claim("ringmaster_loses_nothing_and_fails_no_request_in_maintenance", |bed| async move {
-        for (event, score) in scores::<Ringmaster>(&bed).await? {
+    run_test("ringmaster_loses_nothing_and_fails_no_request_in_maintenance", |fixture| async move {
+        for (event, score) in measure_all::<Ringmaster>(&fixture).await? {
             let score = score.with_context(|| format!("{event:?}"))?;
-            ensure!(score.lost == 0 && score.unverified == 0 && score.silence.is_none(), "{event:?}: {score}");
+            ensure!(score.lost == 0 && score.unverified == 0 && score.resume_error.is_none(), "{event:?}: {score}");
             if event != Event::Kill {
                 let fewest = score.phase(event.name()).fewest_copies;
                 ensure!(score.failed == 0 && fewest >= Some(COPIES), "{event:?}: {score}");
@@ -66,9 +66,9 @@ fn ringmaster_loses_nothing_and_fails_no_request_in_maintenance() {
 
 #[test]
 fn valkey_in_a_stateful_set_is_measured() {
-    claim("valkey_in_a_stateful_set_is_measured", |bed| async move {
+    run_test("valkey_in_a_stateful_set_is_measured", |fixture| async move {
         // If Valkey does not recover from an event, that is recorded as the result, and does not fail the test.
-        let scores = scores::<Valkey>(&bed).await?;
+        let scores = measure_all::<Valkey>(&fixture).await?;
         let scores: Vec<_> = scores.into_iter().filter_map(|(event, score)| Some((event, score.ok()?))).collect();
         ensure!(!scores.is_empty(), "no event was measured");
         for (event, score) in scores {
@@ -79,74 +79,75 @@ fn valkey_in_a_stateful_set_is_measured() {
 }
 
 /// Measures every event. If one fails, the failure is recorded, and the next event gets a new cluster.
-async fn scores<C: Contestant>(bed: &Bed) -> Result<Vec<(Event, Result<Score>)>> {
-    bed.needs_nodes_at_hand()?;
-    let mut sound: Option<C> = None;
+async fn measure_all<C: System>(fixture: &Fixture) -> Result<Vec<(Event, Result<Score>)>> {
+    fixture.require_node_access()?;
+    let mut healthy: Option<C> = None;
     let mut scores = Vec::new();
-    for event in [Event::Drain, Event::Roll, Event::DeletePod, Event::Kill] {
-        let contestant = match sound.take() {
-            Some(contestant) => contestant,
-            None => alone(bed).await?,
+    for event in [Event::Drain, Event::Rollout, Event::DeletePod, Event::Kill] {
+        let system = match healthy.take() {
+            Some(system) => system,
+            None => create_alone(fixture).await?,
         };
-        let score = score(bed, &contestant, event).await;
+        let score = measure(fixture, &system, event).await;
         match &score {
-            Ok(_) => sound = Some(contestant),
-            Err(error) => note(&bed.settings, C::HOST, event.name(), format!("failed: {error:#}"))?,
+            Ok(_) => healthy = Some(system),
+            Err(error) => record(&fixture.settings, C::HOST, event.name(), format!("failed: {error:#}"))?,
         }
         scores.push((event, score));
     }
-    if let Some(contestant) = sound {
-        contestant.delete().await?;
+    if let Some(system) = healthy {
+        system.delete().await?;
     }
     Ok(scores)
 }
 
 /// Deletes all other clusters, and creates this one.
-async fn alone<C: Contestant>(bed: &Bed) -> Result<C> {
-    bed.with_no_clusters_but(&[]).await?;
-    Valkey::clear_away(bed).await?;
-    bed.with_ledgers().await?;
-    C::make(bed).await
+async fn create_alone<C: System>(fixture: &Fixture) -> Result<C> {
+    fixture.delete_clusters_except(&[]).await?;
+    Valkey::clean_up(fixture).await?;
+    fixture.ensure_ledgers().await?;
+    C::create(fixture).await
 }
 
-async fn score<C: Contestant>(bed: &Bed, contestant: &C, event: Event) -> Result<Score> {
-    contestant.whole().await?;
-    let primary = contestant.primary().await?;
+async fn measure<C: System>(fixture: &Fixture, system: &C, event: Event) -> Result<Score> {
+    system.wait_healthy().await?;
+    let primary = system.primary().await?;
     let node = node_of(&primary).unwrap_or_default();
     let name = event.name();
-    let mut trial = Trial::start(bed, C::HOST, &format!("{}-{name}", C::HOST), &[node]).await?;
-    trial.control().await?;
+    let mut trial = Trial::start(fixture, C::HOST, &format!("{}-{name}", C::HOST), &[node]).await?;
+    trial.control_phase().await?;
     trial.phase(name).await?;
-    let began = Instant::now();
-    let recovered = match happen(bed, contestant, event, &primary).await {
-        Ok(()) => contestant.whole().await,
+    let started = Instant::now();
+    let recovered = match trigger(fixture, system, event, &primary).await {
+        Ok(()) => system.wait_healthy().await,
         failed => failed,
     };
-    let took_s = began.elapsed().as_secs();
+    let took_s = started.elapsed().as_secs();
     let score = trial.finish().await?;
-    let end = if recovered.is_ok() { "whole again" } else { "not whole" };
-    note(&bed.settings, C::HOST, name, format!("{score}; {end} after {took_s} s"))?;
+    let state = if recovered.is_ok() { "whole again" } else { "not whole" };
+    record(&fixture.settings, C::HOST, name, format!("{score}; {state} after {took_s} s"))?;
     recovered.map(|()| score)
 }
 
-async fn happen(bed: &Bed, contestant: &impl Contestant, event: Event, primary: &Pod) -> Result<()> {
+async fn trigger(fixture: &Fixture, system: &impl System, event: Event, primary: &Pod) -> Result<()> {
     match event {
         Event::Drain => {
-            let drained = bed.kubernetes.drain(node_of(primary).unwrap_or_default(), RECOVERS.as_secs()).await;
+            let drained =
+                fixture.kubernetes.drain(node_of(primary).unwrap_or_default(), RECOVERY_TIMEOUT.as_secs()).await;
             // Administrators uncordon the node after their maintenance.
-            bed.kubernetes.uncordon_all().await?;
+            fixture.kubernetes.uncordon_all().await?;
             drained
         }
-        Event::Roll => contestant.roll().await,
+        Event::Rollout => system.rollout().await,
         Event::DeletePod => {
             let name = primary.metadata.name.as_deref().unwrap_or_default();
             kubectl(&["-n", NAMESPACE, "delete", "pod", name]).await.map(drop)
         }
         Event::Kill => {
-            bed.kubernetes.signal(&bed.settings, primary, "KILL").await?;
+            fixture.kubernetes.signal(&fixture.settings, primary, "KILL").await?;
             // The restart is the first visible sign of the kill.
-            until("the kubelet to start it again", Duration::from_secs(60), || async {
-                let now = bed.kubernetes.pods().get(primary.metadata.name.as_deref().unwrap_or_default()).await?;
+            wait_for("the kubelet to start it again", Duration::from_secs(60), || async {
+                let now = fixture.kubernetes.pods().get(primary.metadata.name.as_deref().unwrap_or_default()).await?;
                 Ok(if restarts_of(&now) > restarts_of(primary) { Ok(()) } else { Err("it has not".to_owned()) })
             })
             .await
@@ -158,7 +159,7 @@ impl Event {
     const fn name(self) -> &'static str {
         match self {
             Self::Drain => "drain",
-            Self::Roll => "roll",
+            Self::Rollout => "roll",
             Self::DeletePod => "delete-pod",
             Self::Kill => "kill-9",
         }

@@ -3,19 +3,20 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use ringmaster_e2e::tools::{kubectl, until};
+use ringmaster_e2e::tools::{kubectl, wait_for};
 use serde_json::Value;
 
-use crate::claim;
+use crate::run_test;
 
 /// The examples get their own namespace, because one has the name of the cluster that other tests share.
 const NAMESPACE: &str = "ringmaster-examples";
 
 #[test]
 fn every_example_is_accepted_and_can_be_deleted() {
-    claim("every_example_is_accepted_and_can_be_deleted", |bed| async move {
-        bed.with_operator().await?;
-        let files: Vec<_> = std::fs::read_dir(bed.settings.root.join("docs/examples"))?.collect::<Result<_, _>>()?;
+    run_test("every_example_is_accepted_and_can_be_deleted", |fixture| async move {
+        fixture.ensure_operator().await?;
+        let files: Vec<_> =
+            std::fs::read_dir(fixture.settings.root.join("docs/examples"))?.collect::<Result<_, _>>()?;
         ensure!(!files.is_empty(), "there are no examples");
         kubectl(&["create", "namespace", NAMESPACE]).await?;
         let outcome = async {
@@ -36,7 +37,7 @@ fn every_example_is_accepted_and_can_be_deleted() {
 async fn create_and_delete(path: &str) -> Result<()> {
     kubectl(&["-n", NAMESPACE, "apply", "--validate=strict", "-f", path]).await?;
     // The operator validates the spec again, and creates members only if it is valid.
-    until("the operator to create members", Duration::from_secs(60), || async {
+    wait_for("the operator to create members", Duration::from_secs(60), || async {
         let list = kubectl(&["-n", NAMESPACE, "get", "cacheclusters", "-o", "json"]).await?;
         let list: Value = serde_json::from_str(&list)?;
         let status = &list["items"][0]["status"];

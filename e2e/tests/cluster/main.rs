@@ -45,30 +45,30 @@ mod zones;
 use std::io::Write;
 
 use anyhow::Result;
-use ringmaster_e2e::bed::{Bed, SKIPPED};
+use ringmaster_e2e::bed::{Fixture, SKIPPED};
 
 /// Runs one test with a fixture, and prints diagnostics if it fails.
-fn claim<F>(name: &str, body: impl FnOnce(Bed) -> F)
+fn run_test<F>(name: &str, body: impl FnOnce(Fixture) -> F)
 where
     F: Future<Output = Result<()>>,
 {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.unwrap_or_else(|error| panic!("no runtime: {error}"));
-    let began = std::time::Instant::now();
-    let verdict = runtime.block_on(async {
-        let bed = Bed::connect().await?;
+    let started = std::time::Instant::now();
+    let result = runtime.block_on(async {
+        let fixture = Fixture::connect().await?;
         eprintln!("--> {name}");
-        let verdict = body(bed.clone()).await;
-        if let Err(error) = &verdict
+        let result = body(fixture.clone()).await;
+        if let Err(error) = &result
             && !error.to_string().starts_with(SKIPPED)
         {
             eprintln!("    {name} failed: {error:#}");
-            bed.describe_failure(name).await.ok();
+            fixture.describe_failure(name).await.ok();
         }
-        verdict
+        result
     });
-    match verdict {
-        Ok(()) => eprintln!("    {name} holds ({} s)", began.elapsed().as_secs()),
+    match result {
+        Ok(()) => eprintln!("    {name} holds ({} s)", started.elapsed().as_secs()),
         Err(error) if error.to_string().starts_with(SKIPPED) => {
             eprintln!("    {error}");
             // `e2e/run` counts these lines, because the test harness cannot skip a test at run time.

@@ -4,117 +4,119 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use ringmaster_e2e::bed::Bed;
+use ringmaster_e2e::bed::Fixture;
 use ringmaster_e2e::cache::Cache;
-use ringmaster_e2e::figures::note;
+use ringmaster_e2e::figures::record;
 use ringmaster_e2e::kubernetes::processes;
 use ringmaster_e2e::settings::{NAMESPACE, OPERATOR_NAMESPACE};
-use ringmaster_e2e::tools::{kubectl, run_with_input, try_run, until};
+use ringmaster_e2e::tools::{kubectl, run_with_input, try_run, wait_for};
 use ringmaster_e2e::trial::Trial;
 use serde_json::{Value, json};
 
-use crate::claim;
-use crate::volumes::of;
+use crate::run_test;
+use crate::volumes::selector_of;
 
 const NAME: &str = "careless";
-const PATIENCE: Duration = Duration::from_secs(240);
+const TIMEOUT: Duration = Duration::from_secs(240);
 const KEYS: u64 = 5_000;
 /// The label on the quotas, LimitRanges and PriorityClasses that these tests create.
 const LABEL: &str = "e2e.ringmaster.dev/mistake";
 
 #[test]
 fn scaled_orphaned_edited_and_deleted_objects_are_restored() {
-    claim("scaled_orphaned_edited_and_deleted_objects_are_restored", |bed| async move {
-        let (cache, trial) = under_ledger(&bed, json!({})).await?;
-        cache.names_addresses_of(1).await?;
+    run_test("scaled_orphaned_edited_and_deleted_objects_are_restored", |fixture| async move {
+        let (cache, trial) = start_trial(&fixture, json!({})).await?;
+        cache.wait_for_stable_addresses(1).await?;
         let before = processes(&cache.pods().await?);
         let address = ["get", "service", "careless-shard-0-0", "-o", "jsonpath={.spec.clusterIP}"];
         let ip = in_namespace(&address).await?;
-        in_namespace(&["scale", "statefulset", "-l", &of(&cache), "--replicas=2"]).await?;
-        has_event("change shards or copies").await?;
+        in_namespace(&["scale", "statefulset", "-l", &selector_of(&cache), "--replicas=2"]).await?;
+        wait_for_event("change shards or copies").await?;
         in_namespace(&["delete", "statefulset", "careless-2", "--cascade=orphan"]).await?;
-        has_event("orphaned pod").await?;
+        wait_for_event("orphaned pod").await?;
         let looser = r#"{"spec": {"minAvailable": null, "maxUnavailable": 2}}"#;
         in_namespace(&["patch", "pdb", "careless-shard-0", "--type=merge", "-p", looser]).await?;
-        has_event("Restored the PodDisruptionBudget careless-shard-0").await?;
+        wait_for_event("Restored the PodDisruptionBudget careless-shard-0").await?;
         in_namespace(&["delete", "service", "careless-shard-0-0"]).await?;
-        has_event("Restored the Service careless-shard-0-0").await?;
+        wait_for_event("Restored the Service careless-shard-0-0").await?;
         ensure!(in_namespace(&address).await? == ip, "the stable address has changed");
-        let budget = in_namespace(&["get", "pdb", "careless-shard-0", "-o", "jsonpath={.spec.minAvailable}"]).await?;
-        ensure!(budget == "2", "the budget keeps {budget} pods");
-        in_namespace(&["delete", "secret", "-l", &of(&cache)]).await?;
-        has_event("Restored the deleted Secret").await?;
-        cache.settled(PATIENCE).await?;
+        let min_available =
+            in_namespace(&["get", "pdb", "careless-shard-0", "-o", "jsonpath={.spec.minAvailable}"]).await?;
+        ensure!(min_available == "2", "the budget keeps {min_available} pods");
+        in_namespace(&["delete", "secret", "-l", &selector_of(&cache)]).await?;
+        wait_for_event("Restored the deleted Secret").await?;
+        cache.wait_settled(TIMEOUT).await?;
         ensure!(before == processes(&cache.pods().await?), "members were restarted or replaced");
         // A spare needs the Secret. The annotation is what `kubectl rollout restart` writes.
         cache
             .patch(&json!({ "pod": { "annotations": { "kubectl.kubernetes.io/restartedAt": "2027-01-01" } } }))
             .await?;
-        cache.settled(PATIENCE).await?;
+        cache.wait_settled(TIMEOUT).await?;
         ensure!(before.is_disjoint(&processes(&cache.pods().await?)), "a member was not replaced");
-        ends_whole(&bed, &cache, trial, "restored").await
+        finish_and_check(&fixture, &cache, trial, "restored").await
     });
 }
 
 #[test]
 fn all_pods_deleted_under_a_full_quota_keep_the_data() {
-    claim("all_pods_deleted_under_a_full_quota_keep_the_data", |bed| async move {
-        let (cache, trial) = under_ledger(&bed, json!({})).await?;
+    run_test("all_pods_deleted_under_a_full_quota_keep_the_data", |fixture| async move {
+        let (cache, trial) = start_trial(&fixture, json!({})).await?;
         fill_quota().await?;
         // The default grace period of ten minutes would only make the test slower.
-        in_namespace(&["delete", "pods", "-l", &of(&cache), "--grace-period=150", "--wait=false"]).await?;
-        says(&cache, "even if no spare has room").await?;
-        has_event("the other members would be killed together with it").await?;
-        cache.settled(PATIENCE + PATIENCE).await?;
-        ends_whole(&bed, &cache, trial, "full-quota").await
+        in_namespace(&["delete", "pods", "-l", &selector_of(&cache), "--grace-period=150", "--wait=false"]).await?;
+        wait_for_status(&cache, "even if no spare has room").await?;
+        wait_for_event("the other members would be killed together with it").await?;
+        cache.wait_settled(TIMEOUT + TIMEOUT).await?;
+        finish_and_check(&fixture, &cache, trial, "full-quota").await
     });
 }
 
 #[test]
 fn a_rolling_update_under_a_full_quota_and_a_limit_range_finishes_in_place() {
-    claim("a_rolling_update_under_a_full_quota_and_a_limit_range_finishes_in_place", |bed| async move {
-        let (cache, trial) = under_ledger(&bed, json!({})).await?;
+    run_test("a_rolling_update_under_a_full_quota_and_a_limit_range_finishes_in_place", |fixture| async move {
+        let (cache, trial) = start_trial(&fixture, json!({})).await?;
         let before = processes(&cache.pods().await?);
         let limits = json!([{ "type": "Container", "min": { "cpu": "120m" } }]);
         create("v1", "LimitRange", json!({ "spec": { "limits": limits } })).await?;
         fill_quota().await?;
         cache.patch(&json!({ "pod": { "labels": { "version": "2" } } })).await?;
-        says(&cache, "maintenance.onNoRoom: ReplaceInPlace").await?;
+        wait_for_status(&cache, "maintenance.onNoRoom: ReplaceInPlace").await?;
         cache.patch(&json!({ "maintenance": { "onNoRoom": "ReplaceInPlace" } })).await?;
-        cache.settled(PATIENCE + PATIENCE).await?;
+        cache.wait_settled(TIMEOUT + TIMEOUT).await?;
         ensure!(before.is_disjoint(&processes(&cache.pods().await?)), "a member was not replaced");
-        ends_whole(&bed, &cache, trial, "in-place").await
+        finish_and_check(&fixture, &cache, trial, "in-place").await
     });
 }
 
 #[test]
 fn a_new_priority_class_on_a_full_node_preempts_no_member() {
-    claim("a_new_priority_class_on_a_full_node_preempts_no_member", |bed| async move {
-        let node = bed.kubernetes.workers().await?.remove(0);
+    run_test("a_new_priority_class_on_a_full_node_preempts_no_member", |fixture| async move {
+        let node = fixture.kubernetes.workers().await?.remove(0);
         let cores: f64 = kubectl(&["get", "node", &node, "-o", "jsonpath={.status.allocatable.cpu}"]).await?.parse()?;
         let resources = json!({ "requests": { "cpu": format!("{:.0}m", cores * 550.0) } });
         let placement = json!({ "nodeSelector": { "kubernetes.io/hostname": node } });
         let spec = json!({ "copies": 1, "threads": 1, "resources": resources, "placement": placement });
-        let (cache, trial) = under_ledger(&bed, spec).await?;
+        let (cache, trial) = start_trial(&fixture, spec).await?;
         let before = processes(&cache.pods().await?);
         create("scheduling.k8s.io/v1", "PriorityClass", json!({ "value": 1_000 })).await?;
         cache.patch(&json!({ "pod": { "priorityClassName": NAME } })).await?;
-        says(&cache, "it could preempt another member").await?;
+        wait_for_status(&cache, "it could preempt another member").await?;
         let pods = cache.pods().await?;
         let is_preempted = pods.values().any(|pod| pod.metadata.deletion_timestamp.is_some());
         ensure!(before == processes(&pods) && !is_preempted, "the member was preempted");
         cache.patch(&json!({ "placement": null })).await?;
-        cache.settled(PATIENCE).await?;
-        let priorities = in_namespace(&["get", "pods", "-l", &of(&cache), "-o", "jsonpath={..spec.priority}"]).await?;
+        cache.wait_settled(TIMEOUT).await?;
+        let priorities =
+            in_namespace(&["get", "pods", "-l", &selector_of(&cache), "-o", "jsonpath={..spec.priority}"]).await?;
         ensure!(priorities == "1000", "the members have the priorities {priorities}");
-        ends_whole(&bed, &cache, trial, "priority").await
+        finish_and_check(&fixture, &cache, trial, "priority").await
     });
 }
 
 #[test]
-fn a_protected_cluster_outlives_every_kind_of_deletion() {
-    claim("a_protected_cluster_outlives_every_kind_of_deletion", |bed| async move {
-        let (cache, trial) = under_ledger(&bed, json!({ "deletionProtection": true })).await?;
+fn a_protected_cluster_survives_every_kind_of_deletion() {
+    run_test("a_protected_cluster_survives_every_kind_of_deletion", |fixture| async move {
+        let (cache, trial) = start_trial(&fixture, json!({ "deletionProtection": true })).await?;
         let mut refused = json!({ "apiVersion": "cache.ringmaster.dev/v1alpha1", "kind": "CacheCluster" });
         (refused["metadata"], refused["spec"]) = (json!({ "name": NAME }), spec(&json!({ "clusterMode": false })));
         for (arguments, input) in [
@@ -127,25 +129,27 @@ fn a_protected_cluster_outlives_every_kind_of_deletion() {
             ensure!(code != 0 && error.contains("deletionProtection"), "{arguments:?}: {error}");
         }
         // Delete everything that `kubectl delete all --all` would, except for the CacheCluster.
-        in_namespace(&["delete", "all", "-l", &of(&cache), "--wait=false"]).await?;
-        has_event("has replaced it").await?;
-        cache.settled(PATIENCE).await?;
+        in_namespace(&["delete", "all", "-l", &selector_of(&cache), "--wait=false"]).await?;
+        wait_for_event("has replaced it").await?;
+        cache.wait_settled(TIMEOUT).await?;
         cache.patch(&json!({ "deletionProtection": false })).await?;
-        ends_whole(&bed, &cache, trial, "protected").await
+        finish_and_check(&fixture, &cache, trial, "protected").await
     });
 }
 
 #[test]
 fn a_deleted_namespace_and_outdated_crds_do_not_stop_the_operator() {
-    claim("a_deleted_namespace_and_outdated_crds_do_not_stop_the_operator", |bed| async move {
-        let (cache, trial) = under_ledger(&bed, json!({})).await?;
+    run_test("a_deleted_namespace_and_outdated_crds_do_not_stop_the_operator", |fixture| async move {
+        let (cache, trial) = start_trial(&fixture, json!({})).await?;
         kubectl(&["create", "namespace", "doomed"]).await?;
-        bed.install(&bed.settings.chart(), &["--set", &format!("watchNamespaces={{doomed,{NAMESPACE}}}")]).await?;
+        fixture
+            .install(&fixture.settings.chart(), &["--set", &format!("watchNamespaces={{doomed,{NAMESPACE}}}")])
+            .await?;
         kubectl(&["delete", "namespace", "doomed"]).await?;
         kubectl(&["-n", OPERATOR_NAMESPACE, "delete", "pods", "--all"]).await?;
         cache.patch(&json!({ "copies": 3 })).await?;
-        let settled = cache.settled(PATIENCE).await;
-        bed.install(&bed.settings.chart(), &["--set-json", "watchNamespaces=[]"]).await?;
+        let settled = cache.wait_settled(TIMEOUT).await;
+        fixture.install(&fixture.settings.chart(), &["--set-json", "watchNamespaces=[]"]).await?;
         settled?;
 
         let field = "/spec/versions/0/schema/openAPIV3Schema/properties/status/properties";
@@ -156,24 +160,24 @@ fn a_deleted_namespace_and_outdated_crds_do_not_stop_the_operator() {
         };
         rename("binding", "former").await?;
         cache.patch(&json!({ "maintenance": { "lingerSeconds": 2 } })).await?;
-        let reported = says(&cache, "the CRDs are older than the operator").await;
+        let reported = wait_for_status(&cache, "the CRDs are older than the operator").await;
         rename("former", "binding").await?;
         reported?;
-        cache.settled(PATIENCE).await?;
-        ends_whole(&bed, &cache, trial, "namespace").await
+        cache.wait_settled(TIMEOUT).await?;
+        finish_and_check(&fixture, &cache, trial, "namespace").await
     });
 }
 
 #[test]
 fn a_pair_whose_data_pods_are_killed_together_serves_again() {
-    claim("a_pair_whose_data_pods_are_killed_together_serves_again", |bed| async move {
-        let cache = filled(&bed, json!({ "clusterMode": false })).await?;
-        let (began, data) = (Instant::now(), format!("{},ringmaster.dev/holds=data", of(&cache)));
+    run_test("a_pair_whose_data_pods_are_killed_together_serves_again", |fixture| async move {
+        let cache = create_cluster(&fixture, json!({ "clusterMode": false })).await?;
+        let (started, data) = (Instant::now(), format!("{},ringmaster.dev/holds=data", selector_of(&cache)));
         in_namespace(&["delete", "pods", "-l", &data, "--force", "--grace-period=0"]).await?;
-        cache.condition("DataLost", "True", PATIENCE).await?;
-        cache.settled(PATIENCE + ringmaster_ring::LONG_LEASE).await?;
-        note(&bed.settings, "both-killed", "serves again after", format!("{} s", began.elapsed().as_secs()))?;
-        cache.condition("DataLost", "True", Duration::ZERO).await?;
+        cache.wait_for_condition("DataLost", "True", TIMEOUT).await?;
+        cache.wait_settled(TIMEOUT + ringmaster_ring::LONG_LEASE).await?;
+        record(&fixture.settings, "both-killed", "serves again after", format!("{} s", started.elapsed().as_secs()))?;
+        cache.wait_for_condition("DataLost", "True", Duration::ZERO).await?;
         cache.delete().await
     });
 }
@@ -186,33 +190,33 @@ fn spec(fields: &Value) -> Value {
     spec
 }
 
-async fn filled(bed: &Bed, fields: Value) -> Result<Cache> {
-    bed.with_operator().await?;
-    bed.with_ledgers().await?;
-    let cache = Cache::new(&bed.kubernetes, NAME);
+async fn create_cluster(fixture: &Fixture, fields: Value) -> Result<Cache> {
+    fixture.ensure_operator().await?;
+    fixture.ensure_ledgers().await?;
+    let cache = Cache::new(&fixture.kubernetes, NAME);
     // An earlier test may have failed with the protection on.
     drop(cache.patch(&json!({ "deletionProtection": false })).await);
     clear(&cache).await?;
     in_namespace(&["delete", "events", "--field-selector", &format!("involvedObject.name={NAME}")]).await?;
     cache.apply(&spec(&fields)).await?;
-    cache.settled(PATIENCE).await?;
+    cache.wait_settled(TIMEOUT).await?;
     Ok(cache)
 }
 
-async fn under_ledger(bed: &Bed, fields: Value) -> Result<(Cache, Trial)> {
-    let cache = filled(bed, fields).await?;
-    bed.preload_other(&cache, KEYS, "load").await?;
-    let mut trial = Trial::start(bed, NAME, NAME, &[]).await?;
+async fn start_trial(fixture: &Fixture, fields: Value) -> Result<(Cache, Trial)> {
+    let cache = create_cluster(fixture, fields).await?;
+    fixture.preload_other(&cache, KEYS, "load").await?;
+    let mut trial = Trial::start(fixture, NAME, NAME, &[]).await?;
     trial.phase("mistake").await?;
     Ok((cache, trial))
 }
 
-async fn ends_whole(bed: &Bed, cache: &Cache, trial: Trial, name: &str) -> Result<()> {
+async fn finish_and_check(fixture: &Fixture, cache: &Cache, trial: Trial, name: &str) -> Result<()> {
     let score = trial.finish().await?;
-    note(&bed.settings, name, "ledger", &score)?;
+    record(&fixture.settings, name, "ledger", &score)?;
     ensure!(score.acknowledged > 0 && score.lost == 0 && score.unverified == 0, "{score}");
-    bed.preload_other(cache, KEYS, "check").await?;
-    cache.condition("DataLost", "False", Duration::ZERO).await?;
+    fixture.preload_other(cache, KEYS, "check").await?;
+    cache.wait_for_condition("DataLost", "False", Duration::ZERO).await?;
     clear(cache).await
 }
 
@@ -239,16 +243,16 @@ async fn fill_quota() -> Result<()> {
     in_namespace(&["wait", "resourcequota", NAME, &counted]).await.map(drop)
 }
 
-async fn says(cache: &Cache, words: &str) -> Result<()> {
-    until(&format!("the status to say {words:?}"), PATIENCE, || async {
+async fn wait_for_status(cache: &Cache, words: &str) -> Result<()> {
+    wait_for(&format!("the status to say {words:?}"), TIMEOUT, || async {
         let conditions = cache.object().await?["status"]["conditions"].to_string();
         Ok(if conditions.contains(words) { Ok(()) } else { Err(conditions) })
     })
     .await
 }
 
-async fn has_event(words: &str) -> Result<()> {
-    until(&format!("an event that says {words:?}"), PATIENCE, || async {
+async fn wait_for_event(words: &str) -> Result<()> {
+    wait_for(&format!("an event that says {words:?}"), TIMEOUT, || async {
         let events = in_namespace(&["events", "--for", &format!("cachecluster/{NAME}")]).await?;
         Ok(if events.contains(words) { Ok(()) } else { Err(events) })
     })

@@ -8,30 +8,30 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use ringmaster_e2e::bed::{COPIES, LINGER_S};
 use ringmaster_e2e::cache::Cache;
-use ringmaster_e2e::figures::note;
+use ringmaster_e2e::figures::record;
 use ringmaster_e2e::kubernetes::processes;
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::settings::{NAMESPACE, OPERATOR_NAMESPACE};
-use ringmaster_e2e::tools::{kubectl, until};
+use ringmaster_e2e::tools::{kubectl, wait_for};
 use serde_json::{Value, json};
 
-use crate::claim;
+use crate::run_test;
 
 #[test]
-fn a_quiet_cluster_costs_no_writing_request() {
-    claim("a_quiet_cluster_costs_no_writing_request", |bed| async move {
-        bed.needs_nodes_at_hand()?;
-        let log = bed.settings.audit_log.clone().context("no audit log")?;
-        bed.preloaded().await?;
-        bed.cache.settled(Duration::from_secs(60)).await?;
+fn an_idle_cluster_causes_no_api_writes() {
+    run_test("an_idle_cluster_causes_no_api_writes", |fixture| async move {
+        fixture.require_node_access()?;
+        let log = fixture.settings.audit_log.clone().context("no audit log")?;
+        fixture.ensure_preloaded().await?;
+        fixture.cache.wait_settled(Duration::from_secs(60)).await?;
         let from = std::fs::metadata(&log)?.len();
         // This sleep is the observation period, not a wait for a condition.
-        tokio::time::sleep(Duration::from_secs(bed.settings.quiet_s)).await;
-        let (renewals, others) = writing_requests(&log, from)?;
-        note(
-            &bed.settings,
+        tokio::time::sleep(Duration::from_secs(fixture.settings.quiet_s)).await;
+        let (renewals, others) = operator_writes(&log, from)?;
+        record(
+            &fixture.settings,
             "quiet",
-            &format!("writing requests of the operator in {} s", bed.settings.quiet_s),
+            &format!("writing requests of the operator in {} s", fixture.settings.quiet_s),
             format!("{} and {renewals} renewals of its Lease", others.len()),
         )?;
         ensure!(others.is_empty(), "the operator wrote: {others:#?}");
@@ -42,20 +42,20 @@ fn a_quiet_cluster_costs_no_writing_request() {
 
 #[test]
 fn a_restart_of_the_operator_restarts_no_member() {
-    claim("a_restart_of_the_operator_restarts_no_member", |bed| async move {
-        bed.preloaded().await?;
-        let before = processes(&bed.cache.pods().await?);
-        let old = bed.kubernetes.operator_pods().await?;
+    run_test("a_restart_of_the_operator_restarts_no_member", |fixture| async move {
+        fixture.ensure_preloaded().await?;
+        let before = processes(&fixture.cache.pods().await?);
+        let old = fixture.kubernetes.operator_pods().await?;
         kubectl(&["-n", OPERATOR_NAMESPACE, "rollout", "restart", "deployment"]).await?;
         kubectl(&["-n", OPERATOR_NAMESPACE, "rollout", "status", "deployment", "--timeout=120s"]).await?;
-        let new = bed.kubernetes.operator_pods().await?;
+        let new = fixture.kubernetes.operator_pods().await?;
         ensure!(new.iter().any(|pod| !old.iter().any(|o| o.metadata.uid == pod.metadata.uid)), "nothing restarted");
         // Prove that the new operator leads and has reconciled: no other process would observe this harmless spec
         // change.
         let linger = LINGER_S + 1 + std::process::id() % 3;
-        bed.cache.patch(&json!({ "maintenance": { "lingerSeconds": linger } })).await?;
-        bed.cache.settled(Duration::from_secs(90)).await?;
-        let after = processes(&bed.cache.pods().await?);
+        fixture.cache.patch(&json!({ "maintenance": { "lingerSeconds": linger } })).await?;
+        fixture.cache.wait_settled(Duration::from_secs(90)).await?;
+        let after = processes(&fixture.cache.pods().await?);
         ensure!(before == after, "members were touched: {before:?} -> {after:?}");
         Ok(())
     });
@@ -63,15 +63,15 @@ fn a_restart_of_the_operator_restarts_no_member() {
 
 #[test]
 fn a_cluster_that_cannot_be_read_does_not_stop_the_operator_for_others() {
-    claim("a_cluster_that_cannot_be_read_does_not_stop_the_operator_for_others", |bed| async move {
-        bed.with_operator().await?;
-        let [deep, other] = ["deep", "other"].map(|name| Cache::new(&bed.kubernetes, name));
+    run_test("a_cluster_that_cannot_be_read_does_not_stop_the_operator_for_others", |fixture| async move {
+        fixture.ensure_operator().await?;
+        let [deep, other] = ["deep", "other"].map(|name| Cache::new(&fixture.kubernetes, name));
         let cpu = (0..140).fold(json!(1), |inner, _| json!({ "a": inner }));
         deep.apply(&json!({ "shards": 1, "copies": 1, "resources": { "requests": { "cpu": cpu } } })).await?;
         // An operator lists all clusters when it starts.
         kubectl(&["-n", OPERATOR_NAMESPACE, "delete", "pods", "--all"]).await?;
         other.apply(&json!({ "shards": 1, "copies": 1, "memory": { "max": "64Mi" } })).await?;
-        let settled = other.settled(Duration::from_secs(90)).await;
+        let settled = other.wait_settled(Duration::from_secs(90)).await;
         deep.delete().await?;
         other.delete().await?;
         settled
@@ -79,21 +79,21 @@ fn a_cluster_that_cannot_be_read_does_not_stop_the_operator_for_others() {
 }
 
 #[test]
-fn a_deleted_cluster_leaves_at_once_and_a_namesake_forms() {
-    claim("a_deleted_cluster_leaves_at_once_and_a_namesake_forms", |bed| async move {
-        bed.with_operator().await?;
-        let cache = Cache::new(&bed.kubernetes, "namesake");
+fn a_deleted_cluster_can_be_recreated_at_once_under_the_same_name() {
+    run_test("a_deleted_cluster_can_be_recreated_at_once_under_the_same_name", |fixture| async move {
+        fixture.ensure_operator().await?;
+        let cache = Cache::new(&fixture.kubernetes, "namesake");
         let spec = json!({ "shards": 1, "copies": 2, "memory": { "max": "64Mi" } });
         cache.apply(&spec).await?;
-        cache.settled(Duration::from_secs(120)).await?;
+        cache.wait_settled(Duration::from_secs(120)).await?;
         let first = cache.ring().await?.cluster;
         // Recreate the cluster immediately, while the pods of the first one are still terminating.
-        let began = Instant::now();
+        let started = Instant::now();
         kubectl(&["-n", NAMESPACE, "delete", "cachecluster", &cache.name, "--wait"]).await?;
         cache.apply(&spec).await?;
-        cache.settled(Duration::from_secs(90)).await?;
-        let after = format!("{:.1} s", began.elapsed().as_secs_f64());
-        note(&bed.settings, "namesake", "deleted, made again, Ready after", after)?;
+        cache.wait_settled(Duration::from_secs(90)).await?;
+        let after = format!("{:.1} s", started.elapsed().as_secs_f64());
+        record(&fixture.settings, "namesake", "deleted, made again, Ready after", after)?;
         ensure!(cache.ring().await?.cluster != first, "the namesake has its predecessor's ring");
         cache.delete().await
     });
@@ -101,48 +101,48 @@ fn a_deleted_cluster_leaves_at_once_and_a_namesake_forms() {
 
 #[test]
 fn a_restarted_stateful_set_gets_its_spare_first() {
-    claim("a_restarted_stateful_set_gets_its_spare_first", |bed| async move {
-        bed.preloaded().await?;
-        let (_, copy) = bed.cache.primary_and_replica(0).await?;
-        let set = format!("statefulset/{}-{copy}", bed.cache.name);
-        let mut run = Run::start(&bed, &bed.cache, "restart", &[]).await?;
-        run.control().await?;
+    run_test("a_restarted_stateful_set_gets_its_spare_first", |fixture| async move {
+        fixture.ensure_preloaded().await?;
+        let (_, copy) = fixture.cache.primary_and_replica(0).await?;
+        let stateful_set = format!("statefulset/{}-{copy}", fixture.cache.name);
+        let mut run = Run::start(&fixture, &fixture.cache, "restart", &[]).await?;
+        run.control_phase().await?;
         run.phase("rollout restart").await?;
-        kubectl(&["-n", NAMESPACE, "rollout", "restart", &set]).await?;
-        until(&format!("{set} to be replaced"), Duration::from_secs(120), || async {
-            let is_there = bed.cache.pods().await?.contains_key(&bed.cache.pod_name(copy));
-            Ok(if is_there { Err("its pod is there".to_owned()) } else { Ok(()) })
+        kubectl(&["-n", NAMESPACE, "rollout", "restart", &stateful_set]).await?;
+        wait_for(&format!("{stateful_set} to be replaced"), Duration::from_secs(120), || async {
+            let exists = fixture.cache.pods().await?.contains_key(&fixture.cache.pod_name(copy));
+            Ok(if exists { Err("its pod is there".to_owned()) } else { Ok(()) })
         })
         .await?;
-        bed.cache.settled(Duration::from_secs(60)).await?;
-        run.finish().await?.must_be_flawless(COPIES)
+        fixture.cache.wait_settled(Duration::from_secs(60)).await?;
+        run.finish().await?.check_no_disruption(COPIES)
     });
 }
 
 #[test]
-fn members_of_a_deleted_cluster_end_without_an_operator() {
-    claim("members_of_a_deleted_cluster_end_without_an_operator", |bed| async move {
-        bed.with_operator().await?;
-        let cache = Cache::new(&bed.kubernetes, "orphans");
+fn members_of_a_deleted_cluster_exit_without_an_operator() {
+    run_test("members_of_a_deleted_cluster_exit_without_an_operator", |fixture| async move {
+        fixture.ensure_operator().await?;
+        let cache = Cache::new(&fixture.kubernetes, "orphans");
         cache.apply(&json!({ "shards": 1, "copies": 2, "memory": { "max": "64Mi" } })).await?;
-        cache.settled(Duration::from_secs(120)).await?;
+        cache.wait_settled(Duration::from_secs(120)).await?;
         let scale = async |replicas: &str| {
             kubectl(&["-n", OPERATOR_NAMESPACE, "scale", "deployment", "--all", replicas]).await.map(drop)
         };
         scale("--replicas=0").await?;
-        let began = Instant::now();
+        let started = Instant::now();
         // The pods must not spend their ten-minute grace period waiting for spares that no operator creates.
         let deleted = cache.delete().await;
         scale("--replicas=1").await?;
         deleted?;
-        let after = format!("{:.1} s", began.elapsed().as_secs_f64());
-        note(&bed.settings, "orphans", "deleted without an operator, last pod gone after", after)?;
-        bed.kubernetes.operator_ready().await
+        let after = format!("{:.1} s", started.elapsed().as_secs_f64());
+        record(&fixture.settings, "orphans", "deleted without an operator, last pod gone after", after)?;
+        fixture.kubernetes.wait_for_operator().await
     });
 }
 
 /// The operator's writes in the audit log after offset `from`: the number of Lease renewals, and all other writes.
-fn writing_requests(log: &Path, from: u64) -> Result<(usize, Vec<String>)> {
+fn operator_writes(log: &Path, from: u64) -> Result<(usize, Vec<String>)> {
     let user = format!("system:serviceaccount:{OPERATOR_NAMESPACE}:");
     let mut file = File::open(log)?;
     file.seek(SeekFrom::Start(from))?;

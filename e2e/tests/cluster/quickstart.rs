@@ -1,28 +1,28 @@
 //! Runs the commands of `docs/quickstart.md`, and compares their output with the page.
 
 use anyhow::{Context, Result, ensure};
-use ringmaster_e2e::bed::Bed;
+use ringmaster_e2e::bed::Fixture;
 use ringmaster_e2e::tools::{kubectl, run};
 
-use crate::claim;
+use crate::run_test;
 
 /// Names on the page, and their equivalents in the cluster of `e2e/run`.
 const REPLACEMENTS: [(&str, &str); 2] =
     [("ringmaster-quickstart", "ringmaster"), ("valkey/valkey:8", "localhost/valkey:e2e")];
 
 #[test]
-fn the_commands_of_the_page_print_what_it_shows() {
-    claim("the_commands_of_the_page_print_what_it_shows", |bed| async move {
-        bed.needs_nodes_at_hand()?;
-        bed.uninstall().await?;
-        let outcome = follow_the_page(&bed).await;
+fn the_quickstart_commands_print_the_documented_output() {
+    run_test("the_quickstart_commands_print_the_documented_output", |fixture| async move {
+        fixture.require_node_access()?;
+        fixture.uninstall().await?;
+        let outcome = follow_the_page(&fixture).await;
         let cleanup = clean_up().await;
         outcome.and(cleanup)
     });
 }
 
-async fn follow_the_page(bed: &Bed) -> Result<()> {
-    let settings = &bed.settings;
+async fn follow_the_page(fixture: &Fixture) -> Result<()> {
+    let settings = &fixture.settings;
     let root = settings.root.to_string_lossy();
     let page = std::fs::read_to_string(settings.root.join("docs/quickstart.md"))?;
     let page = REPLACEMENTS.iter().fold(page, |page, (from, to)| page.replace(from, to));

@@ -5,31 +5,31 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail, ensure};
 use ringmaster_e2e::bed::{COPIES, SKIPPED};
 use ringmaster_e2e::cache::Cache;
-use ringmaster_e2e::figures::note;
+use ringmaster_e2e::figures::record;
 use ringmaster_e2e::kubernetes::processes;
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::settings::NAMESPACE;
-use ringmaster_e2e::tools::{kubectl, until};
+use ringmaster_e2e::tools::{kubectl, wait_for};
 use serde_json::json;
 
-use crate::claim;
+use crate::run_test;
 
-const SETTLES: Duration = Duration::from_secs(120);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 const BEFORE: u64 = 48 << 20;
 const AFTER: u64 = 256 << 20;
 
 #[test]
 fn memory_is_raised_under_load_without_a_new_pod() {
-    claim("memory_is_raised_under_load_without_a_new_pod", |bed| async move {
+    run_test("memory_is_raised_under_load_without_a_new_pod", |fixture| async move {
         if !kubectl(&["get", "--raw", "/api/v1"]).await?.contains("pods/resize") {
             bail!("{SKIPPED}: this Kubernetes resizes no pods");
         }
-        bed.with_operator().await?;
-        bed.with_ledgers().await?;
-        let cache = Cache::new(&bed.kubernetes, "resized");
+        fixture.ensure_operator().await?;
+        fixture.ensure_ledgers().await?;
+        let cache = Cache::new(&fixture.kubernetes, "resized");
         cache.delete().await?;
         cache.apply(&json!({ "shards": 1, "copies": COPIES, "memory": { "max": BEFORE.to_string(), "policy": "noeviction" } })).await?;
-        cache.settled(SETTLES).await?;
+        cache.wait_settled(SETTLE_TIMEOUT).await?;
         let before = processes(&cache.pods().await?);
         let (primary, copy) = cache.primary_and_replica(0).await?;
         let (primary, copy) = (cache.pod_name(primary), cache.pod_name(copy));
@@ -37,31 +37,35 @@ fn memory_is_raised_under_load_without_a_new_pod() {
             cache.status_of(&primary).await?.room_bytes == Some(BEFORE),
             "{primary} does not know its container's limit"
         );
-        let mut run = Run::start(&bed, &cache, "resize", &[]).await?;
+        let mut run = Run::start(&fixture, &cache, "resize", &[]).await?;
 
         run.phase("more memory").await?;
-        let began = Instant::now();
+        let started = Instant::now();
         cache.patch(&json!({ "memory": { "max": AFTER.to_string() } })).await?;
-        has_grown(&primary).await?;
-        has_grown(&copy).await?;
-        note(&bed.settings, "resize", "48Mi to 256Mi", format!("took {:.1} s", began.elapsed().as_secs_f64()))?;
+        wait_for_resize(&primary).await?;
+        wait_for_resize(&copy).await?;
+        record(&fixture.settings, "resize", "48Mi to 256Mi", format!("took {:.1} s", started.elapsed().as_secs_f64()))?;
         run.phase("more data than there was room for").await?;
-        bed.preload_other(&cache, BEFORE / bed.settings.value_bytes, "load").await?;
+        fixture.preload_other(&cache, BEFORE / fixture.settings.value_bytes, "load").await?;
         ensure!(cache.status_of(&primary).await?.used_bytes > BEFORE, "the data would have fitted before");
-        cache.settled(SETTLES).await?;
+        cache.wait_settled(SETTLE_TIMEOUT).await?;
         let after = processes(&cache.pods().await?);
         ensure!(before == after, "members were touched: {before:?} -> {after:?}");
-        run.finish().await?.must_be_flawless(COPIES)?;
+        run.finish().await?.check_no_disruption(COPIES)?;
 
-        let set = kubectl(&["-n", NAMESPACE, "get", "statefulset", copy.trim_end_matches("-0"), "-o", "json"]).await?;
-        ensure!(set.contains(&format!("--memory-max={AFTER}")), "the next pod would be small again: {set}");
+        let stateful_set =
+            kubectl(&["-n", NAMESPACE, "get", "statefulset", copy.trim_end_matches("-0"), "-o", "json"]).await?;
+        ensure!(
+            stateful_set.contains(&format!("--memory-max={AFTER}")),
+            "the next pod would be small again: {stateful_set}"
+        );
         cache.delete().await
     });
 }
 
-async fn has_grown(pod: &str) -> Result<()> {
+async fn wait_for_resize(pod: &str) -> Result<()> {
     let url = format!("/api/v1/namespaces/{NAMESPACE}/pods/{pod}:8379/proxy/metrics");
-    until(&format!("{pod} to take more data"), SETTLES, || async {
+    wait_for(&format!("{pod} to take more data"), SETTLE_TIMEOUT, || async {
         let metrics = kubectl(&["get", "--raw", &url]).await?;
         let max = metrics.lines().find_map(|line| line.strip_prefix("ringmaster_max_bytes ")?.parse::<f64>().ok());
         Ok(if max == Some(AFTER as f64) { Ok(()) } else { Err(format!("it takes {max:?} bytes")) })

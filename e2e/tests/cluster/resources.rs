@@ -17,10 +17,14 @@ impl Resources {
     }
 
     /// Fails unless the API server refuses the resource with an error that contains `message`.
-    pub(crate) async fn ensure_refused(&self, name: &str, spec: Value, why: &str) -> Result<()> {
-        let (code, _, said) =
+    pub(crate) async fn ensure_refused(&self, name: &str, spec: Value, message: &str) -> Result<()> {
+        let (code, _, stderr) =
             try_run("kubectl", &["apply", "--dry-run=server", "-f", "-"], &self.manifest(name, spec)).await?;
-        ensure!(code != 0 && said.contains(why), "the {} {name} is not refused for '{why}': {said}", self.kind);
+        ensure!(
+            code != 0 && stderr.contains(message),
+            "the {} {name} is not refused for '{message}': {stderr}",
+            self.kind
+        );
         Ok(())
     }
 

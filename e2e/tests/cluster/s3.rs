@@ -1,14 +1,14 @@
 //! Runs a real S3 server in a pod, defined in `s3/server.yaml`.
 
 use anyhow::Result;
-use ringmaster_e2e::bed::Bed;
+use ringmaster_e2e::bed::Fixture;
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, run_with_input};
 use serde_json::json;
 
 /// Starts the server with the empty bucket `backups`. The Secret `s3` holds its credentials.
-pub(crate) async fn start(bed: &Bed) -> Result<()> {
-    let server = include_str!("s3/server.yaml").replace("IMAGE", &bed.settings.s3_image);
+pub(crate) async fn start(fixture: &Fixture) -> Result<()> {
+    let server = include_str!("s3/server.yaml").replace("IMAGE", &fixture.settings.s3_image);
     run_with_input("kubectl", &["-n", NAMESPACE, "apply", "-f", "-"], &server).await?;
     apply_secret("s3", "secret").await?;
     kubectl(&["-n", NAMESPACE, "wait", "--for=condition=Ready", "--timeout=120s", "pod/s3"]).await?;

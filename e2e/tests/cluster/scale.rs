@@ -7,21 +7,21 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::ListParams;
-use ringmaster_e2e::bed::{Bed, COPIES, SHARDS};
-use ringmaster_e2e::figures::note;
+use ringmaster_e2e::bed::{COPIES, Fixture, SHARDS};
+use ringmaster_e2e::figures::record;
 use ringmaster_e2e::kubernetes::node_of;
 use ringmaster_e2e::run::{Run, RunOutcome};
 use ringmaster_e2e::settings::NAMESPACE;
-use ringmaster_e2e::tools::{kubectl, run_with_input, until};
+use ringmaster_e2e::tools::{kubectl, run_with_input, wait_for};
 use ringmaster_ring::SlotMove;
 use serde_json::{Value, json};
 
-use crate::claim;
+use crate::run_test;
 
 /// Scaling from three shards to this number and back migrates two fifths of all slots each way.
-const MORE: u16 = 5;
+const MORE_SHARDS: u16 = 5;
 /// New members have to start and sync, and removed members redirect clients for a while.
-const PATIENCE: Duration = Duration::from_secs(240);
+const TIMEOUT: Duration = Duration::from_secs(240);
 /// With this sync time per shard, the first slot migration takes 11 s. That is enough to detect it and act, even on a
 /// busy machine.
 const SLOW_SYNC_S: u64 = 14;
@@ -30,99 +30,103 @@ const WRITES_PER_S_GOAL: u64 = 2_000;
 
 #[test]
 fn shards_are_added_and_removed_unnoticed() {
-    claim("shards_are_added_and_removed_unnoticed", |bed| async move {
-        bed.preloaded().await?;
-        let mut run = Run::start_on_moving_slots(&bed, &bed.cache, "scale").await?;
-        run.control().await?;
-        for shards in [MORE, SHARDS] {
-            resize(&bed, &mut run, shards).await?;
+    run_test("shards_are_added_and_removed_unnoticed", |fixture| async move {
+        fixture.ensure_preloaded().await?;
+        let mut run = Run::start_on_moving_slots(&fixture, &fixture.cache, "scale").await?;
+        run.control_phase().await?;
+        for shards in [MORE_SHARDS, SHARDS] {
+            resize(&fixture, &mut run, shards).await?;
         }
-        finish(&bed, run).await?.must_be_flawless(COPIES)?;
-        bed.preload("check").await
+        finish(&fixture, run).await?.check_no_disruption(COPIES)?;
+        fixture.preload("check").await
     });
 }
 
 #[test]
 fn an_autoscaler_adds_and_removes_shards_unnoticed() {
-    claim("an_autoscaler_adds_and_removes_shards_unnoticed", |bed| async move {
-        bed.preloaded().await?;
-        let mut run = Run::start_on_moving_slots(&bed, &bed.cache, "scale-hpa").await?;
-        run.control().await?;
+    run_test("an_autoscaler_adds_and_removes_shards_unnoticed", |fixture| async move {
+        fixture.ensure_preloaded().await?;
+        let mut run = Run::start_on_moving_slots(&fixture, &fixture.cache, "scale-hpa").await?;
+        run.control_phase().await?;
         let scaled = async {
-            for shards in [MORE, SHARDS] {
+            for shards in [MORE_SHARDS, SHARDS] {
                 run.phase(&format!("{shards} shards")).await?;
-                bound_autoscaler(&bed, shards).await?;
-                bed.cache.resized(shards, PATIENCE).await?;
-                autoscalers_find_the_primaries(&bed).await?;
+                pin_autoscaler(&fixture, shards).await?;
+                fixture.cache.wait_resized(shards, TIMEOUT).await?;
+                check_scale_selector(&fixture).await?;
             }
             Ok::<_, anyhow::Error>(())
         };
         let scaled = scaled.await;
-        kubectl(&["-n", NAMESPACE, "delete", "hpa", &bed.cache.name, "--ignore-not-found"]).await?;
+        kubectl(&["-n", NAMESPACE, "delete", "hpa", &fixture.cache.name, "--ignore-not-found"]).await?;
         scaled?;
-        finish(&bed, run).await?.must_be_flawless(COPIES)?;
-        bed.preload("check").await
+        finish(&fixture, run).await?.check_no_disruption(COPIES)?;
+        fixture.preload("check").await
     });
 }
 
 #[test]
-fn a_number_of_shards_that_is_changed_back_while_slots_move_is_not_noticed() {
-    claim("a_number_of_shards_that_is_changed_back_while_slots_move_is_not_noticed", |mut bed| async move {
-        let mut run = with_slow_moves(&mut bed, "scale-back").await?;
+fn scaling_back_while_slots_migrate_is_not_noticed() {
+    run_test("scaling_back_while_slots_migrate_is_not_noticed", |mut fixture| async move {
+        let mut run = start_slow_run(&mut fixture, "scale-back").await?;
         run.phase("changed back").await?;
-        bed.cache.scale(MORE).await?;
-        let moved = a_move_is_under_way(&bed).await?;
-        bed.cache.scale(SHARDS).await?;
-        was_in_the_middle(&bed, &moved).await?;
-        bed.cache.resized(SHARDS, PATIENCE).await?;
-        finish(&bed, run).await?.must_be_flawless(COPIES)?;
-        bed.preload("check").await
+        fixture.cache.scale(MORE_SHARDS).await?;
+        let migration = wait_for_migration(&fixture).await?;
+        fixture.cache.scale(SHARDS).await?;
+        check_still_migrating(&fixture, &migration).await?;
+        fixture.cache.wait_resized(SHARDS, TIMEOUT).await?;
+        finish(&fixture, run).await?.check_no_disruption(COPIES)?;
+        fixture.preload("check").await
     });
 }
 
 #[test]
-fn a_node_is_drained_while_slots_move() {
-    claim("a_node_is_drained_while_slots_move", |mut bed| async move {
-        let mut run = with_slow_moves(&mut bed, "scale-drain").await?;
-        for shards in [MORE, SHARDS] {
+fn a_node_is_drained_while_slots_migrate() {
+    run_test("a_node_is_drained_while_slots_migrate", |mut fixture| async move {
+        let mut run = start_slow_run(&mut fixture, "scale-drain").await?;
+        for shards in [MORE_SHARDS, SHARDS] {
             run.phase(&format!("{shards} shards and a drain")).await?;
-            let began = Instant::now();
-            bed.cache.scale(shards).await?;
-            let moved = a_move_is_under_way(&bed).await?;
-            let source = Victim::Source.pod(&bed, &moved).await?;
+            let started = Instant::now();
+            fixture.cache.scale(shards).await?;
+            let migration = wait_for_migration(&fixture).await?;
+            let source = Victim::Source.pod(&fixture, &migration).await?;
             let node = node_of(&source).context("a member without a node")?;
             // A drain starts with a cordon, and the operator already reacts to that.
             kubectl(&["cordon", node]).await?;
-            was_in_the_middle(&bed, &moved).await?;
-            bed.kubernetes.drain(node, PATIENCE.as_secs()).await?;
-            bed.kubernetes.uncordon_all().await?;
-            bed.cache.resized(shards, PATIENCE).await?;
-            let took = format!("took {} s", began.elapsed().as_secs());
-            note(&bed.settings, "scale-drain", &format!("{shards} shards and a drain"), took)?;
+            check_still_migrating(&fixture, &migration).await?;
+            fixture.kubernetes.drain(node, TIMEOUT.as_secs()).await?;
+            fixture.kubernetes.uncordon_all().await?;
+            fixture.cache.wait_resized(shards, TIMEOUT).await?;
+            let took = format!("took {} s", started.elapsed().as_secs());
+            record(&fixture.settings, "scale-drain", &format!("{shards} shards and a drain"), took)?;
         }
-        finish(&bed, run).await?.must_be_flawless(COPIES)?;
-        bed.preload("check").await
+        finish(&fixture, run).await?.check_no_disruption(COPIES)?;
+        fixture.preload("check").await
     });
 }
 
 #[test]
-fn an_operator_that_is_killed_while_slots_move_is_not_noticed() {
-    claim("an_operator_that_is_killed_while_slots_move_is_not_noticed", |mut bed| async move {
-        let kills = [(Victim::Operator, MORE), (Victim::Operator, SHARDS)];
-        kill_in_moves(&mut bed, "scale-operator", &kills).await?.must_be_flawless(COPIES)?;
-        bed.preload("check").await
+fn killing_the_operator_while_slots_migrate_is_not_noticed() {
+    run_test("killing_the_operator_while_slots_migrate_is_not_noticed", |mut fixture| async move {
+        let kills = [(Victim::Operator, MORE_SHARDS), (Victim::Operator, SHARDS)];
+        kill_in_migrations(&mut fixture, "scale-operator", &kills).await?.check_no_disruption(COPIES)?;
+        fixture.preload("check").await
     });
 }
 
 /// The crash breaks connections, so clients resend requests, which may then take effect twice.
 #[test]
-fn a_member_that_is_killed_while_slots_move_loses_nothing_and_reaches_no_application() {
-    claim("a_member_that_is_killed_while_slots_move_loses_nothing_and_reaches_no_application", |mut bed| async move {
-        bed.settings.is_patient = true;
-        let kills =
-            [(Victim::Target, MORE), (Victim::Source, SHARDS), (Victim::RingLeader, MORE), (Victim::Target, SHARDS)];
-        let outcome = kill_in_moves(&mut bed, "scale-kill", &kills).await?;
-        outcome.must_have_kept_all()?;
+fn a_member_killed_while_slots_migrate_causes_no_loss_and_no_application_error() {
+    run_test("a_member_killed_while_slots_migrate_causes_no_loss_and_no_application_error", |mut fixture| async move {
+        fixture.settings.has_long_retries = true;
+        let kills = [
+            (Victim::Target, MORE_SHARDS),
+            (Victim::Source, SHARDS),
+            (Victim::RingLeader, MORE_SHARDS),
+            (Victim::Target, SHARDS),
+        ];
+        let outcome = kill_in_migrations(&mut fixture, "scale-kill", &kills).await?;
+        outcome.check_safety()?;
         for (writer, summary) in &outcome.writers {
             ensure!(summary.errors == 0, "{writer}: errors reached the application: {:?}", summary.error_texts);
         }
@@ -130,26 +134,26 @@ fn a_member_that_is_killed_while_slots_move_loses_nothing_and_reaches_no_applica
             let phase = victim.phase(shards);
             ensure!(outcome.sampled_in(&phase)?.takeovers_in_moves > 0, "{phase}: no takeover in mid move");
         }
-        bed.preload("check").await
+        fixture.preload("check").await
     });
 }
 
 /// Scales to each number of shards in turn, and kills the victim during the slot migration.
-async fn kill_in_moves(bed: &mut Bed, name: &str, kills: &[(Victim, u16)]) -> Result<RunOutcome> {
-    bed.needs_nodes_at_hand()?;
-    let mut run = with_slow_moves(bed, name).await?;
+async fn kill_in_migrations(fixture: &mut Fixture, name: &str, kills: &[(Victim, u16)]) -> Result<RunOutcome> {
+    fixture.require_node_access()?;
+    let mut run = start_slow_run(fixture, name).await?;
     for &(victim, shards) in kills {
         run.phase(&victim.phase(shards)).await?;
-        bed.cache.scale(shards).await?;
-        let moved = a_move_is_under_way(bed).await?;
-        let pod = victim.pod(bed, &moved).await?;
-        some_has_arrived(bed, &moved).await?;
-        bed.kubernetes.signal(&bed.settings, &pod, "KILL").await?;
-        was_in_the_middle(bed, &moved).await?;
-        run.writing().await?;
-        bed.cache.resized(shards, PATIENCE).await?;
+        fixture.cache.scale(shards).await?;
+        let migration = wait_for_migration(fixture).await?;
+        let pod = victim.pod(fixture, &migration).await?;
+        wait_for_progress(fixture, &migration).await?;
+        fixture.kubernetes.signal(&fixture.settings, &pod, "KILL").await?;
+        check_still_migrating(fixture, &migration).await?;
+        run.wait_writing().await?;
+        fixture.cache.wait_resized(shards, TIMEOUT).await?;
     }
-    finish(bed, run).await
+    finish(fixture, run).await
 }
 
 /// The process that is killed during a slot migration.
@@ -166,54 +170,61 @@ impl Victim {
         format!("{shards} shards, {self:?} killed")
     }
 
-    async fn pod(self, bed: &Bed, moved: &SlotMove) -> Result<Pod> {
+    async fn pod(self, fixture: &Fixture, migration: &SlotMove) -> Result<Pod> {
         let shard = match self {
-            Self::Source => moved.from,
-            Self::Target => moved.to,
-            Self::RingLeader => return bed.cache.pod(bed.cache.ring_leader().await?).await,
-            Self::Operator => return bed.kubernetes.operator_pods().await?.into_iter().next().context("no operator"),
+            Self::Source => migration.from,
+            Self::Target => migration.to,
+            Self::RingLeader => return fixture.cache.pod(fixture.cache.ring_leader().await?).await,
+            Self::Operator => {
+                return fixture.kubernetes.operator_pods().await?.into_iter().next().context("no operator");
+            }
         };
-        let ring = bed.cache.ring().await?;
-        bed.cache.pod(ring.shards.get(&shard).context("no such shard")?.primary.member).await
+        let ring = fixture.cache.ring().await?;
+        fixture.cache.pod(ring.shards.get(&shard).context("no such shard")?.primary.member).await
     }
 }
 
 /// Changes the number of shards, waits until it is reached, and records how long that took.
-async fn resize(bed: &Bed, run: &mut Run, shards: u16) -> Result<()> {
+async fn resize(fixture: &Fixture, run: &mut Run, shards: u16) -> Result<()> {
     run.phase(&format!("{shards} shards")).await?;
-    let began = Instant::now();
-    bed.cache.scale(shards).await?;
-    bed.cache.resized(shards, PATIENCE).await?;
-    note(&bed.settings, "scale", &format!("to {shards} shards"), format!("took {} s", began.elapsed().as_secs()))?;
-    let serving = bed.cache.object().await?["status"]["shards"]["serving"].clone();
+    let started = Instant::now();
+    fixture.cache.scale(shards).await?;
+    fixture.cache.wait_resized(shards, TIMEOUT).await?;
+    record(
+        &fixture.settings,
+        "scale",
+        &format!("to {shards} shards"),
+        format!("took {} s", started.elapsed().as_secs()),
+    )?;
+    let serving = fixture.cache.object().await?["status"]["shards"]["serving"].clone();
     ensure!(serving == shards, "the status says {serving} shards");
     Ok(())
 }
 
 /// Starts a run on a cluster with slow slot migrations, and completes its control phase.
-async fn with_slow_moves(bed: &mut Bed, name: &str) -> Result<Run> {
-    bed.settings.sync_s = SLOW_SYNC_S;
-    bed.preloaded().await?;
-    let mut run = Run::start_on_moving_slots(bed, &bed.cache, name).await?;
-    run.control().await?;
+async fn start_slow_run(fixture: &mut Fixture, name: &str) -> Result<Run> {
+    fixture.settings.sync_s = SLOW_SYNC_S;
+    fixture.ensure_preloaded().await?;
+    let mut run = Run::start_on_moving_slots(fixture, &fixture.cache, name).await?;
+    run.control_phase().await?;
     Ok(run)
 }
 
 /// Waits for slot migrations to start. Returns the largest, which lasts longest.
-async fn a_move_is_under_way(bed: &Bed) -> Result<SlotMove> {
-    until("slots to move", Duration::from_secs(120), || async {
-        let moves = bed.cache.ring().await?.moves;
-        Ok(moves.into_iter().max_by_key(|moved| moved.slots.count()).ok_or_else(|| "none do".to_owned()))
+async fn wait_for_migration(fixture: &Fixture) -> Result<SlotMove> {
+    wait_for("slots to move", Duration::from_secs(120), || async {
+        let moves = fixture.cache.ring().await?.moves;
+        Ok(moves.into_iter().max_by_key(|migration| migration.slots.count()).ok_or_else(|| "none do".to_owned()))
     })
     .await
 }
 
 /// Waits until some data has arrived, so that the successor of a killed process has partial progress to resume from.
-async fn some_has_arrived(bed: &Bed, moved: &SlotMove) -> Result<()> {
-    until("a part of the slots to arrive", Duration::from_secs(60), || async {
-        let moves = bed.cache.object().await?["status"]["moves"].clone();
+async fn wait_for_progress(fixture: &Fixture, migration: &SlotMove) -> Result<()> {
+    wait_for("a part of the slots to arrive", Duration::from_secs(60), || async {
+        let moves = fixture.cache.object().await?["status"]["moves"].clone();
         let has_some =
-            |report: &Value| report["slots"] == moved.slots.to_string() && report["percent"].as_u64() > Some(0);
+            |report: &Value| report["slots"] == migration.slots.to_string() && report["percent"].as_u64() > Some(0);
         Ok(if moves.as_array().is_some_and(|moves| moves.iter().any(has_some)) {
             Ok(())
         } else {
@@ -224,15 +235,15 @@ async fn some_has_arrived(bed: &Bed, moved: &SlotMove) -> Result<()> {
 }
 
 /// Fails if the migration has finished, because the preceding action might then have come too late to overlap it.
-async fn was_in_the_middle(bed: &Bed, moved: &SlotMove) -> Result<()> {
-    let ring = until("a ring", Duration::from_secs(10), || async { Ok(Ok(bed.cache.ring().await?)) }).await?;
-    let owner = ring.shard_of_slot(moved.slots.first).map(|(shard, _)| shard);
-    ensure!(owner == Some(moved.from), "the claim came too late: the slots {} have moved already", moved.slots);
+async fn check_still_migrating(fixture: &Fixture, migration: &SlotMove) -> Result<()> {
+    let ring = wait_for("a ring", Duration::from_secs(10), || async { Ok(Ok(fixture.cache.ring().await?)) }).await?;
+    let owner = ring.shard_of_slot(migration.slots.first).map(|(shard, _)| shard);
+    ensure!(owner == Some(migration.from), "the claim came too late: the slots {} have moved already", migration.slots);
     Ok(())
 }
 
 /// Finishes a run, and records the load, errors and primary changes of each phase.
-async fn finish(bed: &Bed, run: Run) -> Result<RunOutcome> {
+async fn finish(fixture: &Fixture, run: Run) -> Result<RunOutcome> {
     let outcome = run.finish().await?;
     for phase in outcome.sampled.phases.iter().skip(1) {
         let (name, takeovers) = (&phase.name, phase.takeovers_in_moves);
@@ -240,15 +251,15 @@ async fn finish(bed: &Bed, run: Run) -> Result<RunOutcome> {
         let line = format!(
             "{rate:.0} writes/s (goal: {WRITES_PER_S_GOAL}), {errors} errors, {takeovers} takeovers in mid move"
         );
-        note(&bed.settings, &outcome.name, name, line)?;
+        record(&fixture.settings, &outcome.name, name, line)?;
     }
     Ok(outcome)
 }
 
 /// Sets both bounds of an HPA to `shards`. An HPA enforces its bounds before it reads any metric, so this needs no
 /// metrics server.
-async fn bound_autoscaler(bed: &Bed, shards: u16) -> Result<()> {
-    let name = &bed.cache.name;
+async fn pin_autoscaler(fixture: &Fixture, shards: u16) -> Result<()> {
+    let name = &fixture.cache.name;
     let manifest = json!({
         "apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler",
         "metadata": { "name": name, "namespace": NAMESPACE },
@@ -265,17 +276,19 @@ async fn bound_autoscaler(bed: &Bed, shards: u16) -> Result<()> {
 }
 
 /// Checks that the `scale` subresource selects exactly the primaries, because an HPA averages over the selected pods.
-async fn autoscalers_find_the_primaries(bed: &Bed) -> Result<()> {
-    let path =
-        format!("/apis/cache.ringmaster.dev/v1alpha1/namespaces/{NAMESPACE}/cacheclusters/{}/scale", bed.cache.name);
-    until("the selector to find the primaries", Duration::from_secs(30), || async {
+async fn check_scale_selector(fixture: &Fixture) -> Result<()> {
+    let path = format!(
+        "/apis/cache.ringmaster.dev/v1alpha1/namespaces/{NAMESPACE}/cacheclusters/{}/scale",
+        fixture.cache.name
+    );
+    wait_for("the selector to find the primaries", Duration::from_secs(30), || async {
         let scale: Value = serde_json::from_str(&kubectl(&["get", "--raw", &path]).await?)?;
         let selector = scale["status"]["selector"].as_str().context("there is no selector")?;
-        let pods = bed.kubernetes.pods().list(&ListParams::default().labels(selector)).await?;
+        let pods = fixture.kubernetes.pods().list(&ListParams::default().labels(selector)).await?;
         let found: BTreeSet<String> = pods.into_iter().filter_map(|pod| pod.metadata.name).collect();
-        let ring = bed.cache.ring().await?;
+        let ring = fixture.cache.ring().await?;
         let primaries: BTreeSet<String> =
-            ring.shards.values().map(|shard| bed.cache.pod_name(shard.primary.member)).collect();
+            ring.shards.values().map(|shard| fixture.cache.pod_name(shard.primary.member)).collect();
         Ok(if found == primaries { Ok(()) } else { Err(format!("it finds {found:?}, and not {primaries:?}")) })
     })
     .await

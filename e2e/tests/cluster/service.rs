@@ -5,14 +5,14 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use ringmaster_e2e::bed::Bed;
+use ringmaster_e2e::bed::Fixture;
 use ringmaster_e2e::cache::Cache;
 use ringmaster_e2e::kubernetes::restarts_of;
 use ringmaster_e2e::settings::{NAMESPACE, OPERATOR_NAMESPACE};
-use ringmaster_e2e::tools::{kubectl, until};
+use ringmaster_e2e::tools::{kubectl, wait_for};
 use serde_json::{Value, json};
 
-use crate::claim;
+use crate::run_test;
 
 const NAME: &str = "one-server";
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -32,22 +32,22 @@ print(int(reply[1:]))
 
 #[test]
 fn new_connections_survive_a_handover_and_a_failover_without_the_operator() {
-    claim("new_connections_survive_a_handover_and_a_failover_without_the_operator", |bed| async move {
-        bed.needs_nodes_at_hand()?;
-        bed.with_operator().await?;
-        bed.with_ledgers().await?;
-        let cache = Cache::new(&bed.kubernetes, NAME);
+    run_test("new_connections_survive_a_handover_and_a_failover_without_the_operator", |fixture| async move {
+        fixture.require_node_access()?;
+        fixture.ensure_operator().await?;
+        fixture.ensure_ledgers().await?;
+        let cache = Cache::new(&fixture.kubernetes, NAME);
         cache.apply(&json!({ "shards": 1, "copies": 2, "clusterMode": false, "memory": { "max": "64Mi" } })).await?;
-        cache.settled(TIMEOUT).await?;
-        let count = hand_over(&bed, &cache).await?;
-        cache.settled(TIMEOUT).await?;
+        cache.wait_settled(TIMEOUT).await?;
+        let count = hand_over(&fixture, &cache).await?;
+        cache.wait_settled(TIMEOUT).await?;
         let scale = async |replicas: &str| {
             kubectl(&["-n", OPERATOR_NAMESPACE, "scale", "deployment", "--all", replicas]).await.map(drop)
         };
         scale("--replicas=0").await?;
-        let after_failover = fail_over(&bed, &cache).await;
+        let after_failover = fail_over(&fixture, &cache).await;
         scale("--replicas=1").await?;
-        bed.kubernetes.operator_ready().await?;
+        fixture.kubernetes.wait_for_operator().await?;
         ensure!(after_failover? >= count + CONNECTIONS, "the failover lost acknowledged writes");
         cache.delete().await
     });
@@ -55,19 +55,19 @@ fn new_connections_survive_a_handover_and_a_failover_without_the_operator() {
 
 #[test]
 fn the_documented_linger_time_outlasts_a_kube_proxy_that_syncs_every_ten_seconds() {
-    claim("the_documented_linger_time_outlasts_a_kube_proxy_that_syncs_every_ten_seconds", |bed| async move {
-        bed.needs_nodes_at_hand()?;
-        bed.with_operator().await?;
-        bed.with_ledgers().await?;
-        let cache = Cache::new(&bed.kubernetes, NAME);
+    run_test("the_documented_linger_time_outlasts_a_kube_proxy_that_syncs_every_ten_seconds", |fixture| async move {
+        fixture.require_node_access()?;
+        fixture.ensure_operator().await?;
+        fixture.ensure_ledgers().await?;
+        let cache = Cache::new(&fixture.kubernetes, NAME);
         let maintenance = json!({ "lingerSeconds": 15, "canarySeconds": 0 });
         let memory = json!({ "max": "64Mi" });
         let spec =
             json!({ "shards": 1, "copies": 2, "clusterMode": false, "memory": memory, "maintenance": maintenance });
         cache.apply(&spec).await?;
-        cache.settled(TIMEOUT).await?;
+        cache.wait_settled(TIMEOUT).await?;
         set_min_sync_period("10s").await?;
-        let result = roll_under_new_connections(&bed, &cache).await;
+        let result = roll_out_while_connecting(&fixture, &cache).await;
         set_min_sync_period("1s").await?;
         result?;
         cache.delete().await
@@ -87,32 +87,32 @@ async fn set_min_sync_period(period: &str) -> Result<()> {
     in_system(&["rollout", "status", "daemonset/kube-proxy", "--timeout=120s"]).await.map(drop)
 }
 
-async fn roll_under_new_connections(bed: &Bed, cache: &Cache) -> Result<()> {
-    increment_once_usable(bed).await?;
+async fn roll_out_while_connecting(fixture: &Fixture, cache: &Cache) -> Result<()> {
+    increment_once_usable(fixture).await?;
     let is_done = Cell::new(false);
-    let roll = async {
+    let rollout = async {
         cache.patch(&json!({ "pod": { "annotations": { "rolled": "once" } } })).await?;
-        cache.settled(3 * TIMEOUT).await?;
+        cache.wait_settled(3 * TIMEOUT).await?;
         is_done.set(true);
         Ok(())
     };
     let connect = async {
         while !is_done.get() {
-            increment(bed).await?;
+            increment(fixture).await?;
         }
         anyhow::Ok(())
     };
-    tokio::try_join!(roll, connect).map(drop)
+    tokio::try_join!(rollout, connect).map(drop)
 }
 
-async fn hand_over(bed: &Bed, cache: &Cache) -> Result<u64> {
+async fn hand_over(fixture: &Fixture, cache: &Cache) -> Result<u64> {
     let (_, replica) = cache.primary_and_replica(0).await?;
-    let (mut count, is_promoted) = (increment_once_usable(bed).await?, Cell::new(false));
+    let (mut count, is_promoted) = (increment_once_usable(fixture).await?, Cell::new(false));
     let clients = async {
         loop {
             let is_last = is_promoted.get();
             count += CONNECTIONS;
-            ensure!(increment(bed).await? == count, "a write was lost or repeated");
+            ensure!(increment(fixture).await? == count, "a write was lost or repeated");
             if is_last {
                 return Ok(count);
             }
@@ -127,29 +127,29 @@ async fn hand_over(bed: &Bed, cache: &Cache) -> Result<u64> {
 }
 
 /// Freezes the primary until the Service works without it. Returns the counter.
-async fn fail_over(bed: &Bed, cache: &Cache) -> Result<u64> {
-    until("the operator to stop", TIMEOUT, || async {
-        let pods = bed.kubernetes.operator_pods().await?.len();
+async fn fail_over(fixture: &Fixture, cache: &Cache) -> Result<u64> {
+    wait_for("the operator to stop", TIMEOUT, || async {
+        let pods = fixture.kubernetes.operator_pods().await?.len();
         Ok(if pods == 0 { Ok(()) } else { Err(format!("it has {pods} pods")) })
     })
     .await?;
     let (primary, _) = cache.primary_and_replica(0).await?;
     let pod = cache.pod(primary).await?;
-    bed.kubernetes.signal(&bed.settings, &pod, "STOP").await?;
-    let count = increment_once_usable(bed).await;
+    fixture.kubernetes.signal(&fixture.settings, &pod, "STOP").await?;
+    let count = increment_once_usable(fixture).await;
     let has_restarted = restarts_of(&cache.pod(primary).await?) > restarts_of(&pod);
     ensure!(!has_restarted, "the Service did not work before the old primary restarted");
-    bed.kubernetes.signal(&bed.settings, &pod, "CONT").await?;
+    fixture.kubernetes.signal(&fixture.settings, &pod, "CONT").await?;
     count
 }
 
-async fn increment_once_usable(bed: &Bed) -> Result<u64> {
-    let attempt = || async { Ok(increment(bed).await.map_err(|error| format!("{error:#}"))) };
-    until("the Service to serve every connection", TIMEOUT, attempt).await
+async fn increment_once_usable(fixture: &Fixture) -> Result<u64> {
+    let attempt = || async { Ok(increment(fixture).await.map_err(|error| format!("{error:#}"))) };
+    wait_for("the Service to serve every connection", TIMEOUT, attempt).await
 }
 
-async fn increment(bed: &Bed) -> Result<u64> {
-    let (pod, connections) = (bed.ledger_pod(&[]).await?, CONNECTIONS.to_string());
+async fn increment(fixture: &Fixture) -> Result<u64> {
+    let (pod, connections) = (fixture.ledger_pod(&[]).await?, CONNECTIONS.to_string());
     let command = ["-n", NAMESPACE, "exec", &pod, "--", "/usr/bin/python3", "-c", CLIENT, NAME, &connections];
     Ok(kubectl(&command).await?.trim().parse()?)
 }

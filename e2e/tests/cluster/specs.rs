@@ -5,21 +5,21 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use ringmaster_e2e::bed::COPIES;
 use ringmaster_e2e::cache::Cache;
-use ringmaster_e2e::figures::note;
+use ringmaster_e2e::figures::record;
 use ringmaster_e2e::kubernetes::processes;
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::settings::NAMESPACE;
-use ringmaster_e2e::tools::{kubectl, run_with_input, try_run, until};
+use ringmaster_e2e::tools::{kubectl, run_with_input, try_run, wait_for};
 use serde_json::{Value, json};
 
-use crate::claim;
+use crate::run_test;
 
 #[test]
-fn a_wrong_spec_is_refused_with_a_message_that_says_what_to_write() {
-    claim("a_wrong_spec_is_refused_with_a_message_that_says_what_to_write", |bed| async move {
-        bed.preloaded().await?;
+fn a_wrong_spec_is_refused_with_a_message_that_explains_the_fix() {
+    run_test("a_wrong_spec_is_refused_with_a_message_that_explains_the_fix", |fixture| async move {
+        fixture.ensure_preloaded().await?;
         let secret = json!({ "name": "shop-cache" });
-        let nobody_else = json!({ "name": "default", "rules": "off" });
+        let default_off = json!({ "name": "default", "rules": "off" });
         let with_users = |users: Value| json!({ "shards": 3, "copies": 2, "auth": { "users": users } });
         let wrong: [(&str, Value, &str); 17] = [
             ("w", json!({ "shards": 0, "copies": 2 }), "shards must be between 1 and 200"),
@@ -47,12 +47,12 @@ fn a_wrong_spec_is_refused_with_a_message_that_says_what_to_write() {
             ),
             (
                 "w",
-                with_users(json!([nobody_else, { "name": "shop", "rules": "~* +@all" }])),
+                with_users(json!([default_off, { "name": "shop", "rules": "~* +@all" }])),
                 "needs passwordSecret, or nopass",
             ),
             (
                 "w",
-                with_users(json!([nobody_else, { "name": "shop", "rules": "~*\t>one", "passwordSecret": secret }])),
+                with_users(json!([default_off, { "name": "shop", "rules": "~*\t>one", "passwordSecret": secret }])),
                 "put passwords into a Secret",
             ),
             (
@@ -77,9 +77,9 @@ fn a_wrong_spec_is_refused_with_a_message_that_says_what_to_write() {
             ),
         ];
         for (name, spec, message) in &wrong {
-            refused(&Cache::new(&bed.kubernetes, name), spec, message).await?;
+            ensure_refused(&Cache::new(&fixture.kubernetes, name), spec, message).await?;
         }
-        let typed = json!({
+        let valid = json!({
             "apiVersion": "cache.ringmaster.dev/v1alpha1",
             "kind": "CacheCluster",
             "metadata": { "name": "w" },
@@ -92,105 +92,110 @@ fn a_wrong_spec_is_refused_with_a_message_that_says_what_to_write() {
                 "pod": { "labels": { "team": "shop" }, "priorityClassName": "high", "serviceAccountName": "cache" },
                 "maintenance": { "paused": true, "window": { "days": ["Sat"], "from": "02:00", "hours": 4 } },
                 "auth": {
-                    "users": [nobody_else, { "name": "shop", "rules": "~shop:* +@all -@dangerous", "passwordSecret": secret }],
+                    "users": [default_off, { "name": "shop", "rules": "~shop:* +@all -@dangerous", "passwordSecret": secret }],
                 },
                 "config": { "notify-keyspace-events": "Ex", "timeout": 300 },
             },
         });
-        run_with_input("kubectl", &["apply", "--dry-run=server", "-f", "-"], &typed.to_string()).await?;
-        let mut another_mode = bed.spec();
+        run_with_input("kubectl", &["apply", "--dry-run=server", "-f", "-"], &valid.to_string()).await?;
+        let mut another_mode = fixture.spec();
         (another_mode["clusterMode"], another_mode["shards"]) = (json!(false), json!(1));
-        refused(&bed.cache, &another_mode, "clusterMode cannot be changed").await?;
-        let mut with_tls = bed.spec();
+        ensure_refused(&fixture.cache, &another_mode, "clusterMode cannot be changed").await?;
+        let mut with_tls = fixture.spec();
         with_tls["tls"] = json!({ "secretName": "sessions-tls" });
-        refused(&bed.cache, &with_tls, "tls can be added or removed only with mode: Optional").await?;
-        let mut less_memory = bed.spec();
+        ensure_refused(&fixture.cache, &with_tls, "tls can be added or removed only with mode: Optional").await?;
+        let mut less_memory = fixture.spec();
         less_memory["memory"]["max"] = json!("128Mi");
-        refused(&bed.cache, &less_memory, "memory.max cannot be reduced by more than half in one change").await?;
-        note(&bed.settings, "specs", "wrong specs refused with their message", wrong.len() + 3)
+        ensure_refused(&fixture.cache, &less_memory, "memory.max cannot be reduced by more than half in one change")
+            .await?;
+        record(&fixture.settings, "specs", "wrong specs refused with their message", wrong.len() + 3)
     });
 }
 
-async fn refused(cache: &Cache, spec: &Value, message: &str) -> Result<()> {
+async fn ensure_refused(cache: &Cache, spec: &Value, message: &str) -> Result<()> {
     let Err(error) = cache.apply(spec).await else { anyhow::bail!("{spec} was accepted") };
-    let said = format!("{error:#}");
-    ensure!(said.contains(message), "{spec} was refused without '{message}':\n{said}");
+    let text = format!("{error:#}");
+    ensure!(text.contains(message), "{spec} was refused without '{message}':\n{text}");
     Ok(())
 }
 
 #[test]
-fn an_image_that_cannot_be_pulled_harms_nothing_and_can_be_taken_back() {
-    claim("an_image_that_cannot_be_pulled_harms_nothing_and_can_be_taken_back", |bed| async move {
-        bed.preloaded().await?;
-        let before = processes(&bed.cache.pods().await?);
-        let mut run = Run::start(&bed, &bed.cache, "bad-image", &[]).await?;
-        run.control().await?;
+fn an_image_that_cannot_be_pulled_does_no_harm_and_can_be_rolled_back() {
+    run_test("an_image_that_cannot_be_pulled_does_no_harm_and_can_be_rolled_back", |fixture| async move {
+        fixture.ensure_preloaded().await?;
+        let before = processes(&fixture.cache.pods().await?);
+        let mut run = Run::start(&fixture, &fixture.cache, "bad-image", &[]).await?;
+        run.control_phase().await?;
         run.phase("bad image").await?;
         // Also raise the memory. Cutting it by more than half is normally refused, but reverting to what the members
         // still have must be allowed.
         let missing = json!({ "image": "localhost/nowhere/ringmaster-node:missing", "memory": { "max": "4Gi" } });
-        bed.cache.patch(&missing).await?;
-        let said = until("a condition that names the image", Duration::from_secs(90), || async {
-            let object = bed.cache.object().await?;
+        fixture.cache.patch(&missing).await?;
+        let reported = wait_for("a condition that names the image", Duration::from_secs(90), || async {
+            let object = fixture.cache.object().await?;
             let conditions = object["status"]["conditions"].as_array().cloned().unwrap_or_default();
-            let said = conditions.iter().find(|condition| {
+            let found = conditions.iter().find(|condition| {
                 ["reason", "message"]
                     .iter()
                     .any(|field| condition[field].as_str().is_some_and(|text| text.contains("Image")))
             });
-            Ok(said
+            Ok(found
                 .map(|c| format!("{}={} {}: {}", c["type"], c["status"], c["reason"], c["message"]))
                 .ok_or_else(|| format!("conditions: {conditions:?}")))
         })
         .await?;
-        note(&bed.settings, "bad-image", "condition", said)?;
-        run.writing().await?;
+        record(&fixture.settings, "bad-image", "condition", reported)?;
+        run.wait_writing().await?;
         run.phase("reverted").await?;
-        bed.cache.patch(&json!({ "image": null, "memory": bed.spec()["memory"] })).await?;
-        bed.cache.settled(Duration::from_secs(120)).await?;
-        let after = processes(&bed.cache.pods().await?);
+        fixture.cache.patch(&json!({ "image": null, "memory": fixture.spec()["memory"] })).await?;
+        fixture.cache.wait_settled(Duration::from_secs(120)).await?;
+        let after = processes(&fixture.cache.pods().await?);
         ensure!(before == after, "members were touched: {before:?} -> {after:?}");
-        run.finish().await?.must_be_flawless(COPIES)
+        run.finish().await?.check_no_disruption(COPIES)
     });
 }
 
 #[test]
-fn what_keeps_the_first_members_from_starting_is_named_with_what_helps() {
-    claim("what_keeps_the_first_members_from_starting_is_named_with_what_helps", |bed| async move {
-        bed.with_operator().await?;
-        let cache = Cache::new(&bed.kubernetes, "first-day");
-        let patience = Duration::from_secs(60);
-        run_with_input("kubectl", &["apply", "-f", "-"], &policy_that_demands_a_team(&cache.name).to_string()).await?;
+fn the_status_explains_why_the_first_members_cannot_start_and_how_to_fix_it() {
+    run_test("the_status_explains_why_the_first_members_cannot_start_and_how_to_fix_it", |fixture| async move {
+        fixture.ensure_operator().await?;
+        let cache = Cache::new(&fixture.kubernetes, "first-day");
+        let timeout = Duration::from_secs(60);
+        run_with_input("kubectl", &["apply", "-f", "-"], &team_label_policy(&cache.name).to_string()).await?;
         // The API server takes some time to enforce a new policy.
         let labels = json!({ "app.kubernetes.io/instance": cache.name });
         let metadata = json!({ "name": "without-a-team", "namespace": NAMESPACE, "labels": labels });
-        let spec = bed.restricted_pod("any");
+        let spec = fixture.restricted_pod("any");
         let pod = json!({ "apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec }).to_string();
-        until("the policy to hold", patience, || async {
-            let (_, _, said) = try_run("kubectl", &["create", "--dry-run=server", "-f", "-"], &pod).await?;
-            Ok(if said.contains("pods need the label team") { Ok(()) } else { Err(format!("a pod is taken: {said}")) })
+        wait_for("the policy to hold", timeout, || async {
+            let (_, _, stderr) = try_run("kubectl", &["create", "--dry-run=server", "-f", "-"], &pod).await?;
+            Ok(if stderr.contains("pods need the label team") {
+                Ok(())
+            } else {
+                Err(format!("a pod is taken: {stderr}"))
+            })
         })
         .await?;
         let auth = json!({ "passwordSecret": { "name": "first-day-password" } });
         cache.apply(&json!({ "shards": 1, "copies": 2, "memory": { "max": "64Mi" }, "auth": auth })).await?;
-        let said = |wanted: &'static str| {
+        let wait_for_message = |expected: &'static str| {
             let cache = &cache;
-            until(wanted, patience, move || async move {
+            wait_for(expected, timeout, move || async move {
                 let status = &cache.object().await?["status"];
                 let message = status["message"].as_str().unwrap_or_default().to_owned();
-                Ok(if message.contains(wanted) { Ok(()) } else { Err(format!("{}: {message}", status["state"])) })
+                Ok(if message.contains(expected) { Ok(()) } else { Err(format!("{}: {message}", status["state"])) })
             })
         };
-        said("pods need the label team").await?;
-        said("spec.pod.labels").await?;
+        wait_for_message("pods need the label team").await?;
+        wait_for_message("spec.pod.labels").await?;
         cache.patch(&json!({ "pod": { "labels": { "team": "shop" } } })).await?;
-        said("kubectl create secret generic first-day-password").await?;
+        wait_for_message("kubectl create secret generic first-day-password").await?;
         let events =
             kubectl(&["-n", NAMESPACE, "events", "--for", "cachecluster/first-day", "--types=Warning"]).await?;
         ensure!(events.contains("PodNotCreated") && events.contains("PasswordMissing"), "{events}");
         let password = "--from-literal=password=secret";
         kubectl(&["-n", NAMESPACE, "create", "secret", "generic", "first-day-password", password]).await?;
-        cache.settled(Duration::from_secs(180)).await?;
+        cache.wait_settled(Duration::from_secs(180)).await?;
         cache.delete().await?;
         kubectl(&["-n", NAMESPACE, "delete", "secret", "first-day-password"]).await?;
         let kinds = "validatingadmissionpolicybinding,validatingadmissionpolicy";
@@ -199,15 +204,15 @@ fn what_keeps_the_first_members_from_starting_is_named_with_what_helps() {
 }
 
 /// An admission policy that requires the label `team` on the pods of one cluster only.
-fn policy_that_demands_a_team(cluster: &str) -> Value {
+fn team_label_policy(cluster: &str) -> Value {
     let pods = json!({ "apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods"] });
-    let of_cluster = json!({ "matchLabels": { "app.kubernetes.io/instance": cluster } });
+    let selector = json!({ "matchLabels": { "app.kubernetes.io/instance": cluster } });
     let rule = json!({ "expression": "'team' in object.metadata.labels", "message": "pods need the label team" });
     let object = |kind: &str, spec: Value| {
         let metadata = json!({ "name": "demands-a-team" });
         json!({ "apiVersion": "admissionregistration.k8s.io/v1", "kind": kind, "metadata": metadata, "spec": spec })
     };
-    let matched = json!({ "resourceRules": [pods], "objectSelector": of_cluster });
+    let matched = json!({ "resourceRules": [pods], "objectSelector": selector });
     let policy = json!({ "matchConstraints": matched, "validations": [rule] });
     let binding = json!({ "policyName": "demands-a-team", "validationActions": ["Deny"] });
     let items = [object("ValidatingAdmissionPolicy", policy), object("ValidatingAdmissionPolicyBinding", binding)];

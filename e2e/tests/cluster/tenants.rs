@@ -4,13 +4,13 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use ringmaster_e2e::bed::{Bed, LINGER_S};
+use ringmaster_e2e::bed::{Fixture, LINGER_S};
 use ringmaster_e2e::cache::{Cache, condition};
 use ringmaster_e2e::settings::OPERATOR_NAMESPACE;
-use ringmaster_e2e::tools::{kubectl, run, run_with_input, try_run, until};
+use ringmaster_e2e::tools::{kubectl, run, run_with_input, try_run, wait_for};
 use serde_json::{Value, json};
 
-use crate::claim;
+use crate::run_test;
 
 const TEAM: &str = "ringmaster-e2e-team";
 const RULES: &str = include_str!("tenants/namespace.yaml");
@@ -18,55 +18,55 @@ const MONITORING: &str = include_str!("tenants/monitoring.yaml");
 
 #[test]
 fn a_team_runs_a_cluster_under_a_policy_and_a_quota() {
-    claim("a_team_runs_a_cluster_under_a_policy_and_a_quota", |bed| async move {
-        bed.with_operator().await?;
-        let verdict = under_rules(&bed).await;
+    run_test("a_team_runs_a_cluster_under_a_policy_and_a_quota", |fixture| async move {
+        fixture.ensure_operator().await?;
+        let result = run_as_team(&fixture).await;
         // Restore the default installation, because the other tests need the operator to watch their namespace.
         kubectl(&["-n", TEAM, "delete", "cacheclusters", "--all", "--wait"]).await?;
         run_with_input("kubectl", &["delete", "--ignore-not-found", "-f", "-"], RULES).await?;
-        bed.install(&bed.settings.chart(), &[]).await?;
+        fixture.install(&fixture.settings.chart(), &[]).await?;
         run_with_input("kubectl", &["delete", "--ignore-not-found", "-f", "-"], MONITORING).await?;
-        bed.kubernetes.operator_ready().await?;
-        verdict
+        fixture.kubernetes.wait_for_operator().await?;
+        result
     });
 }
 
-async fn under_rules(bed: &Bed) -> Result<()> {
+async fn run_as_team(fixture: &Fixture) -> Result<()> {
     for manifest in [RULES, MONITORING] {
         run_with_input("kubectl", &["apply", "-f", "-"], manifest).await?;
     }
     let watched = format!("watchNamespaces={{{TEAM}}}");
     let values = ["--set", &watched, "--set", "monitoring.enabled=true"];
-    all_objects_are_accepted(bed, &values).await?;
-    bed.install(&bed.settings.chart(), &values).await?;
+    validate_chart(fixture, &values).await?;
+    fixture.install(&fixture.settings.chart(), &values).await?;
     let monitors = ["servicemonitors", "podmonitors", "prometheusrules"];
     for kind in monitors {
         let found = kubectl(&["-n", OPERATOR_NAMESPACE, "get", kind, "-o", "name"]).await?;
         ensure!(found.lines().count() == 1, "{kind}: {found}");
     }
     // A cluster in a namespace in which this operator has no rights.
-    let elsewhere = Cache::new(&bed.kubernetes, "elsewhere");
+    let elsewhere = Cache::new(&fixture.kubernetes, "elsewhere");
     elsewhere.apply(&json!({ "shards": 1, "copies": 2 })).await?;
 
     let maintenance = json!({ "lingerSeconds": LINGER_S });
     let mut spec = json!({ "shards": 1, "copies": 2, "memory": { "max": "64Mi" }, "maintenance": maintenance });
     apply(&spec).await?;
     // The condition must quote the policy's demand, and name the field that fixes it.
-    let told = wait_for("Degraded", "True").await?;
-    ensure!(told.contains("every pod needs the label team") && told.contains("spec.pod.labels"), "{told}");
+    let message = wait_for_condition("Degraded", "True").await?;
+    ensure!(message.contains("every pod needs the label team") && message.contains("spec.pod.labels"), "{message}");
     spec["pod"] = json!({ "labels": { "team": "shop" } });
     apply(&spec).await?;
-    settled().await?;
-    use_it(bed, "made").await?;
+    wait_settled().await?;
+    run_client(fixture, "made").await?;
     spec["pod"]["annotations"] = json!({ "e2e.ringmaster.dev/rolled": "true" });
     apply(&spec).await?;
-    settled().await?;
-    use_it(bed, "rolled").await?;
+    wait_settled().await?;
+    run_client(fixture, "rolled").await?;
 
-    let unseen = elsewhere.object().await?;
+    let ignored = elsewhere.object().await?;
     ensure!(
-        unseen["status"]["observedGeneration"] == 0,
-        "the operator looks after a namespace that it was not given: {unseen:#}"
+        ignored["status"]["observedGeneration"] == 0,
+        "the operator looks after a namespace that it was not given: {ignored:#}"
     );
     kubectl(&["-n", ringmaster_e2e::settings::NAMESPACE, "delete", "cacheclusters", "elsewhere"]).await?;
     let (code, ..) = try_run("kubectl", &["--as=dev", "get", "cacheclusters", "--all-namespaces"], "").await?;
@@ -78,14 +78,14 @@ async fn under_rules(bed: &Bed) -> Result<()> {
 }
 
 /// Validates the chart's objects strictly, because `helm install` ignores unknown fields.
-async fn all_objects_are_accepted(bed: &Bed, values: &[&str]) -> Result<()> {
-    let folder = bed.settings.chart().folder;
+async fn validate_chart(fixture: &Fixture, values: &[&str]) -> Result<()> {
+    let folder = fixture.settings.chart().folder;
     let folder = folder.to_string_lossy();
     let render = ["template", "ringmaster", &folder, "-n", OPERATOR_NAMESPACE, "--set", "crds.install=false"];
     let rendered = run("helm", &[&render, values].concat()).await?;
     // Pass no namespace, or kubectl would refuse the roles in other namespaces.
-    let strictly = ["create", "--dry-run=server", "--validate=strict", "-f", "-"];
-    let (_, _, errors) = try_run("kubectl", &strictly, &rendered).await?;
+    let create = ["create", "--dry-run=server", "--validate=strict", "-f", "-"];
+    let (_, _, errors) = try_run("kubectl", &create, &rendered).await?;
     // The objects of the installed release already exist.
     let refused: Vec<&str> = errors.lines().filter(|line| !line.contains("already exists")).collect();
     ensure!(refused.is_empty(), "{refused:#?}");
@@ -108,8 +108,8 @@ async fn object() -> Result<Value> {
 }
 
 /// Waits until a condition has the given status, and returns its message.
-async fn wait_for(kind: &str, status: &str) -> Result<String> {
-    until(&format!("{kind}={status} of the team's cluster"), Duration::from_secs(120), || async {
+async fn wait_for_condition(kind: &str, status: &str) -> Result<String> {
+    wait_for(&format!("{kind}={status} of the team's cluster"), Duration::from_secs(120), || async {
         let object = object().await?;
         let found = condition(&object, kind).filter(|found| found["status"] == status);
         Ok(found.map(|found| found["message"].to_string()).ok_or_else(|| format!("{}", object["status"]["conditions"])))
@@ -117,8 +117,8 @@ async fn wait_for(kind: &str, status: &str) -> Result<String> {
     .await
 }
 
-async fn settled() -> Result<()> {
-    until("the team's cluster to settle", Duration::from_secs(240), || async {
+async fn wait_settled() -> Result<()> {
+    wait_for("the team's cluster to settle", Duration::from_secs(240), || async {
         let object = object().await?;
         let is = |kind: &str, status: &str| condition(&object, kind).is_some_and(|found| found["status"] == status);
         let is_observed = object["status"]["observedGeneration"] == object["metadata"]["generation"];
@@ -129,12 +129,12 @@ async fn settled() -> Result<()> {
 }
 
 /// Runs a client in the team's namespace, which writes for some seconds and reads everything back.
-async fn use_it(bed: &Bed, when: &str) -> Result<()> {
-    let mut pod = bed.restricted_pod("client");
+async fn run_client(fixture: &Fixture, prefix: &str) -> Result<()> {
+    let mut pod = fixture.restricted_pod("client");
     pod["restartPolicy"] = json!("Never");
     let container = &mut pod["containers"][0];
     // Use a new prefix, or the ledger would mistake the keys of an earlier run for its own.
-    let keys = format!("--keys-prefix={when}");
+    let keys = format!("--keys-prefix={prefix}");
     container["command"] =
         json!(["python3", "/clients/python/ledger.py", "--host=sessions", "--seconds=3", "--rate=100", keys]);
     container["resources"] = json!({ "requests": { "memory": "64Mi" }, "limits": { "memory": "64Mi" } });
@@ -142,9 +142,9 @@ async fn use_it(bed: &Bed, when: &str) -> Result<()> {
     let manifest = json!({ "apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": pod });
     as_dev(&["create", "-f", "-"], &manifest.to_string()).await?;
     as_dev(&["wait", "pod/client", "--for=jsonpath={.status.phase}=Succeeded", "--timeout=60s"], "").await?;
-    let said = as_dev(&["logs", "client"], "").await?;
+    let logs = as_dev(&["logs", "client"], "").await?;
     as_dev(&["delete", "pod", "client", "--wait"], "").await?;
-    let summary: Value = serde_json::from_str(said.lines().last().context("the client said nothing")?)?;
+    let summary: Value = serde_json::from_str(logs.lines().last().context("the client said nothing")?)?;
     let is_good = summary["errors"] == 0 && summary["lost"] == 0 && summary["verified"].as_u64() > Some(0);
     ensure!(is_good, "{summary}");
     Ok(())

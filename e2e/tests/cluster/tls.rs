@@ -4,16 +4,16 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use ringmaster_e2e::bed::{Bed, COPIES, ROLLS};
+use ringmaster_e2e::bed::{COPIES, Fixture, ROLLOUT_TIMEOUT};
 use ringmaster_e2e::kubernetes::node_of;
 use ringmaster_e2e::ledgers::UnsampledLedgers;
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::settings::NAMESPACE;
-use ringmaster_e2e::tools::{kubectl, run, run_with_input, until};
+use ringmaster_e2e::tools::{kubectl, run, run_with_input, wait_for};
 use ringmaster_ring::TlsUse;
 use serde_json::{Value, json};
 
-use crate::claim;
+use crate::run_test;
 
 const SECRET: &str = "sessions-tls";
 /// Writes to every shard, with a client that verifies the members' host names against the certificate.
@@ -29,85 +29,89 @@ for at in range(100):
 ";
 
 #[test]
-fn tls_comes_and_goes_while_clients_write() {
-    claim("tls_comes_and_goes_while_clients_write", |bed| async move {
-        bed.preloaded().await?;
-        let (first, second) = (Certificate::new(&bed, 30).await?, Certificate::new(&bed, 60).await?);
-        first.put().await?;
-        let mut run = Run::start(&bed, &bed.cache, "tls-comes", &[]).await?;
-        run.control().await?;
+fn tls_is_enabled_and_disabled_while_clients_write() {
+    run_test("tls_is_enabled_and_disabled_while_clients_write", |fixture| async move {
+        fixture.ensure_preloaded().await?;
+        let (first, second) = (Certificate::new(&fixture, 30).await?, Certificate::new(&fixture, 60).await?);
+        first.apply().await?;
+        let mut run = Run::start(&fixture, &fixture.cache, "tls-comes", &[]).await?;
+        run.control_phase().await?;
         run.phase("TLS comes").await?;
-        bed.cache.patch(&json!({ "tls": { "secretName": SECRET, "mode": "Optional" } })).await?;
-        in_ring(&bed, TlsUse::Optional).await?;
-        bed.cache.settled(ROLLS).await?;
-        use_tls(&bed, &first.pem).await?;
-        members_use_tls(&bed).await?;
-        run.finish().await?.must_be_flawless(COPIES)?;
+        fixture.cache.patch(&json!({ "tls": { "secretName": SECRET, "mode": "Optional" } })).await?;
+        wait_for_mode(&fixture, TlsUse::Optional).await?;
+        fixture.cache.wait_settled(ROLLOUT_TIMEOUT).await?;
+        write_over_tls(&fixture, &first.pem).await?;
+        check_peer_tls(&fixture).await?;
+        run.finish().await?.check_no_disruption(COPIES)?;
 
-        let ledger = require_renew_and_drain(&bed, &first, &second).await;
+        let ledger = require_renew_and_drain(&fixture, &first, &second).await;
         // Do this even after a failure, because later tests use clients without TLS.
-        set_mode(&bed, TlsUse::Optional).await?;
-        let over_tls = ledger?.finish_flawless().await;
+        set_mode(&fixture, TlsUse::Optional).await?;
+        let over_tls = ledger?.finish_and_check().await;
 
-        let mut run = Run::start(&bed, &bed.cache, "tls-goes", &[]).await?;
+        let mut run = Run::start(&fixture, &fixture.cache, "tls-goes", &[]).await?;
         run.phase("TLS goes").await?;
-        let with_certificate = bed.cache.pods().await?;
-        bed.cache.patch(&json!({ "tls": Value::Null })).await?;
-        in_ring(&bed, TlsUse::Off).await?;
+        let with_certificate = fixture.cache.pods().await?;
+        fixture.cache.patch(&json!({ "tls": Value::Null })).await?;
+        wait_for_mode(&fixture, TlsUse::Off).await?;
         // The ring changes first, and the status may not show the rolling update yet.
-        until("the members with a certificate to go", ROLLS, || async {
-            let left = bed.cache.pods().await?.into_keys().filter(|pod| with_certificate.contains_key(pod)).count();
+        wait_for("the members with a certificate to go", ROLLOUT_TIMEOUT, || async {
+            let left = fixture.cache.pods().await?.into_keys().filter(|pod| with_certificate.contains_key(pod)).count();
             Ok(if left == 0 { Ok(()) } else { Err(format!("{left} are left")) })
         })
         .await?;
-        bed.cache.settled(ROLLS).await?;
-        ensure!(use_tls(&bed, &second.pem).await.is_err(), "there is TLS without a certificate");
-        run.finish().await?.must_be_flawless(COPIES).and(over_tls)
+        fixture.cache.wait_settled(ROLLOUT_TIMEOUT).await?;
+        ensure!(write_over_tls(&fixture, &second.pem).await.is_err(), "there is TLS without a certificate");
+        run.finish().await?.check_no_disruption(COPIES).and(over_tls)
     });
 }
 
 /// Requires TLS, renews the certificate and drains a node. Returns the ledger that wrote throughout. The drain uses the
 /// time that Kubernetes needs to deliver the renewed Secret to the pods.
-async fn require_renew_and_drain(bed: &Bed, first: &Certificate, second: &Certificate) -> Result<UnsampledLedgers> {
-    let mut ledger = UnsampledLedgers::over_tls(bed, &format!("{}{}", first.pem, second.pem)).await?;
+async fn require_renew_and_drain(
+    fixture: &Fixture,
+    first: &Certificate,
+    second: &Certificate,
+) -> Result<UnsampledLedgers> {
+    let mut ledger = UnsampledLedgers::over_tls(fixture, &format!("{}{}", first.pem, second.pem)).await?;
     ledger.phase("TLS is required").await?;
-    set_mode(bed, TlsUse::Required).await?;
+    set_mode(fixture, TlsUse::Required).await?;
     ledger.phase("renewal and drain").await?;
-    second.put().await?;
-    let (primary, _) = bed.cache.primary_and_replica(0).await?;
-    let pod = bed.cache.pod(primary).await?;
-    let drained = bed.kubernetes.drain(node_of(&pod).context("the primary has no node")?, 300).await;
-    bed.kubernetes.uncordon_all().await?;
+    second.apply().await?;
+    let (primary, _) = fixture.cache.primary_and_replica(0).await?;
+    let pod = fixture.cache.pod(primary).await?;
+    let drained = fixture.kubernetes.drain(node_of(&pod).context("the primary has no node")?, 300).await;
+    fixture.kubernetes.uncordon_all().await?;
     drained?;
-    bed.cache.settled(ROLLS).await?;
-    until("the renewed certificate to be shown", Duration::from_secs(180), || async {
-        Ok(use_tls(bed, &second.pem).await.map_err(|error| format!("{error:#}")))
+    fixture.cache.wait_settled(ROLLOUT_TIMEOUT).await?;
+    wait_for("the renewed certificate to be shown", Duration::from_secs(180), || async {
+        Ok(write_over_tls(fixture, &second.pem).await.map_err(|error| format!("{error:#}")))
     })
     .await?;
     Ok(ledger)
 }
 
-async fn set_mode(bed: &Bed, mode: TlsUse) -> Result<()> {
-    bed.cache.patch(&json!({ "tls": { "mode": format!("{mode:?}") } })).await?;
-    in_ring(bed, mode).await
+async fn set_mode(fixture: &Fixture, mode: TlsUse) -> Result<()> {
+    fixture.cache.patch(&json!({ "tls": { "mode": format!("{mode:?}") } })).await?;
+    wait_for_mode(fixture, mode).await
 }
 
-async fn in_ring(bed: &Bed, wanted: TlsUse) -> Result<()> {
-    until(&format!("TLS to be {wanted:?} by the ring"), ROLLS, || async {
-        let tls = bed.cache.ring().await?.settings.tls;
-        Ok(if tls == wanted { Ok(()) } else { Err(format!("it is {tls:?}")) })
+async fn wait_for_mode(fixture: &Fixture, expected: TlsUse) -> Result<()> {
+    wait_for(&format!("TLS to be {expected:?} by the ring"), ROLLOUT_TIMEOUT, || async {
+        let tls = fixture.cache.ring().await?.settings.tls;
+        Ok(if tls == expected { Ok(()) } else { Err(format!("it is {tls:?}")) })
     })
     .await
 }
 
 /// Checks that every member has used only TLS for peer connections, including to the members that it replaced, and
 /// still serves metrics without TLS.
-async fn members_use_tls(bed: &Bed) -> Result<()> {
-    let ring = bed.cache.ring().await?;
+async fn check_peer_tls(fixture: &Fixture) -> Result<()> {
+    let ring = fixture.cache.ring().await?;
     for (id, _) in ring.members.iter().filter(|(_, member)| member.is_active()) {
-        let pod = bed.cache.pod_name(*id);
-        let metrics = until("a member's metrics", Duration::from_secs(30), || async {
-            Ok(bed.cache.ask(&pod, "metrics").await.map_err(|error| format!("{error:#}")))
+        let pod = fixture.cache.pod_name(*id);
+        let metrics = wait_for("a member's metrics", Duration::from_secs(30), || async {
+            Ok(fixture.cache.http_get(&pod, "metrics").await.map_err(|error| format!("{error:#}")))
         })
         .await?;
         let [encrypted, plain] = ["tls", "plain"].map(|kind| {
@@ -129,8 +133,8 @@ struct Certificate {
 
 impl Certificate {
     /// Creates a self-signed certificate, as the guide does.
-    async fn new(bed: &Bed, days: u32) -> Result<Self> {
-        let cluster = &bed.cache.name;
+    async fn new(fixture: &Fixture, days: u32) -> Result<Self> {
+        let cluster = &fixture.cache.name;
         let names = format!("subjectAltName=DNS:{cluster},DNS:*.{cluster}-members.{NAMESPACE}.svc");
         let days = days.to_string();
         let arguments = [
@@ -152,18 +156,18 @@ impl Certificate {
             "-out",
             "-",
         ];
-        let made = run("openssl", &arguments).await?;
-        let at = made.find("-----BEGIN CERTIFICATE-----").unwrap_or(made.len());
-        let (key, pem) = made.split_at(at);
+        let output = run("openssl", &arguments).await?;
+        let at = output.find("-----BEGIN CERTIFICATE-----").unwrap_or(output.len());
+        let (key, pem) = output.split_at(at);
         Ok(Self { pem: pem.to_owned(), key: key.to_owned() })
     }
 
-    async fn put(&self) -> Result<()> {
-        put_secret(SECRET, &self.pem, &self.key).await
+    async fn apply(&self) -> Result<()> {
+        apply_tls_secret(SECRET, &self.pem, &self.key).await
     }
 }
 
-pub(crate) async fn put_secret(name: &str, certificate: &str, key: &str) -> Result<()> {
+pub(crate) async fn apply_tls_secret(name: &str, certificate: &str, key: &str) -> Result<()> {
     let secret = json!({
         "apiVersion": "v1",
         "kind": "Secret",
@@ -174,9 +178,9 @@ pub(crate) async fn put_secret(name: &str, certificate: &str, key: &str) -> Resu
     Ok(())
 }
 
-async fn use_tls(bed: &Bed, authority: &str) -> Result<()> {
-    let pod = bed.ledger_pod(&[]).await?;
-    let client = ["/usr/bin/python3", "-c", CLIENT, &bed.cache.name, authority];
+async fn write_over_tls(fixture: &Fixture, authority: &str) -> Result<()> {
+    let pod = fixture.ledger_pod(&[]).await?;
+    let client = ["/usr/bin/python3", "-c", CLIENT, &fixture.cache.name, authority];
     kubectl(&[&["-n", NAMESPACE, "exec", &pod, "--"], &client[..]].concat()).await?;
     Ok(())
 }

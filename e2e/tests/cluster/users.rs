@@ -2,22 +2,22 @@
 //! change must apply to all members at once, and no other client may notice.
 
 use anyhow::{Context, Result, ensure};
-use ringmaster_e2e::bed::{Bed, COPIES, ROLLS};
-use ringmaster_e2e::figures::note;
+use ringmaster_e2e::bed::{COPIES, Fixture, ROLLOUT_TIMEOUT};
+use ringmaster_e2e::figures::record;
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, run_with_input};
 use serde_json::{Value, json};
 
-use crate::claim;
+use crate::run_test;
 
 const SECRET: &str = "shop-cache";
 /// Once one member has applied a change of a user, the others must apply it within this time.
-const EVERYWHERE_WITHIN_MS: u64 = 2_000;
+const PROPAGATION_TIMEOUT_MS: u64 = 2_000;
 
 /// Tries a user's password at all members until all give the expected result, and prints for how many ms they
 /// disagreed. The first argument after the host is an optional command to run first.
-const AGREE: &str = "
+const AWAIT_AGREEMENT: &str = "
 import signal, sys, time
 signal.alarm(120)
 sys.path.insert(0, '/clients/python')
@@ -82,75 +82,76 @@ redis.RedisCluster(host=host).set(f'shop:stop:{password}', 1, ex=30)
 ";
 
 #[test]
-fn users_hold_everywhere_at_once_while_members_are_replaced() {
-    claim("users_hold_everywhere_at_once_while_members_are_replaced", |bed| async move {
-        bed.preloaded().await?;
-        let pod = bed.ledger_pod(&[]).await?;
-        let users = Users { bed: &bed, pod: &pod };
-        put_passwords("first").await?;
-        let mut run = Run::start(&bed, &bed.cache, "users", &[]).await?;
-        run.control().await?;
+fn user_changes_apply_everywhere_at_once_while_members_are_replaced() {
+    run_test("user_changes_apply_everywhere_at_once_while_members_are_replaced", |fixture| async move {
+        fixture.ensure_preloaded().await?;
+        let pod = fixture.ledger_pod(&[]).await?;
+        let users = Users { fixture: &fixture, pod: &pod };
+        apply_passwords("first").await?;
+        let mut run = Run::start(&fixture, &fixture.cache, "users", &[]).await?;
+        run.control_phase().await?;
         run.phase("a user comes").await?;
         // The ledgers do not log in, so the default user must keep working without a password.
-        let everybody = json!({ "name": "default", "rules": "nopass ~* &* +@all" });
+        let default_user = json!({ "name": "default", "rules": "nopass ~* &* +@all" });
         let shop = json!({ "name": "shop", "rules": "~shop:* &* +@all", "passwordSecret": { "name": SECRET } });
-        bed.cache.patch(&json!({ "auth": { "users": [everybody, shop] } })).await?;
-        users.agree("from the resource", "", "first", "yes").await?;
+        fixture.cache.patch(&json!({ "auth": { "users": [default_user, shop] } })).await?;
+        users.check_shop_login("from the resource", "", "first", "yes").await?;
 
         run.phase("exchange in a roll").await?;
         let cpu = format!("{}m", 341 + std::process::id() % 40);
-        bed.cache.patch(&json!({ "resources": { "requests": { "cpu": cpu } } })).await?;
-        let (written, exchanged) = tokio::join!(users.write("first"), async {
-            put_passwords("first\nsecond").await?;
-            users.look_again().await?;
-            let agreed = users.agree("second password", "", "second", "yes").await;
+        fixture.cache.patch(&json!({ "resources": { "requests": { "cpu": cpu } } })).await?;
+        let (written, rotated) = tokio::join!(users.write("first"), async {
+            apply_passwords("first\nsecond").await?;
+            users.trigger_reconcile().await?;
+            let agreed = users.check_shop_login("second password", "", "second", "yes").await;
             users.stop("first").await.and(agreed)
         });
-        exchanged?;
+        rotated?;
         written.context("who had the old password noticed the exchange")?;
-        let (written, exchanged) = tokio::join!(users.write("second"), async {
-            put_passwords("second").await?;
-            users.look_again().await?;
-            let agreed = users.agree("first password withdrawn", "", "first", "no").await;
-            let settled = bed.cache.settled(ROLLS).await;
+        let (written, rotated) = tokio::join!(users.write("second"), async {
+            apply_passwords("second").await?;
+            users.trigger_reconcile().await?;
+            let agreed = users.check_shop_login("first password withdrawn", "", "first", "no").await;
+            let settled = fixture.cache.wait_settled(ROLLOUT_TIMEOUT).await;
             users.stop("second").await.and(agreed).and(settled)
         });
-        exchanged?;
+        rotated?;
         written.context("who has the new password noticed the end of the old one")?;
 
         run.phase("clients change users").await?;
-        users.agree_on("job", "added", "ACL SETUSER job on >one +@all", "one", "yes").await?;
-        users.agree_on("job", "changed", "ACL SETUSER job <one >two", "two", "yes").await?;
-        users.agree_on("job", "removed", "ACL DELUSER job", "two", "no").await?;
+        users.check_login("job", "added", "ACL SETUSER job on >one +@all", "one", "yes").await?;
+        users.check_login("job", "changed", "ACL SETUSER job <one >two", "two", "yes").await?;
+        users.check_login("job", "removed", "ACL DELUSER job", "two", "no").await?;
         run.phase("the users go").await?;
-        bed.cache.patch(&json!({ "auth": Value::Null })).await?;
-        users.agree("withdrawn by the resource", "", "second", "no").await?;
-        run.finish().await?.must_be_flawless(COPIES)
+        fixture.cache.patch(&json!({ "auth": Value::Null })).await?;
+        users.check_shop_login("withdrawn by the resource", "", "second", "no").await?;
+        run.finish().await?.check_no_disruption(COPIES)
     });
 }
 
 struct Users<'a> {
-    bed: &'a Bed,
+    fixture: &'a Fixture,
     /// The pod in which clients run.
     pod: &'a str,
 }
 
 impl Users<'_> {
     async fn python(&self, program: &str, arguments: &[&str]) -> Result<String> {
-        let exec = ["-n", NAMESPACE, "exec", self.pod, "--", "/usr/bin/python3", "-c", program, &self.bed.cache.name];
+        let exec =
+            ["-n", NAMESPACE, "exec", self.pod, "--", "/usr/bin/python3", "-c", program, &self.fixture.cache.name];
         kubectl(&[&exec[..], arguments].concat()).await
     }
 
-    async fn agree(&self, what: &str, command: &str, password: &str, wanted: &str) -> Result<()> {
-        self.agree_on("shop", what, command, password, wanted).await
+    async fn check_shop_login(&self, change: &str, command: &str, password: &str, expected: &str) -> Result<()> {
+        self.check_login("shop", change, command, password, expected).await
     }
 
     /// Checks that all members reach the expected login result in time.
-    async fn agree_on(&self, user: &str, what: &str, command: &str, password: &str, wanted: &str) -> Result<()> {
-        let took = self.python(AGREE, &[command, user, password, wanted]).await?;
+    async fn check_login(&self, user: &str, change: &str, command: &str, password: &str, expected: &str) -> Result<()> {
+        let took = self.python(AWAIT_AGREEMENT, &[command, user, password, expected]).await?;
         let took_ms: u64 = took.trim().parse().with_context(|| took.clone())?;
-        note(&self.bed.settings, "users", what, format!("everywhere after {took_ms} ms"))?;
-        ensure!(took_ms <= EVERYWHERE_WITHIN_MS, "{user}, {what}: members did not agree for {took_ms} ms");
+        record(&self.fixture.settings, "users", change, format!("everywhere after {took_ms} ms"))?;
+        ensure!(took_ms <= PROPAGATION_TIMEOUT_MS, "{user}, {change}: members did not agree for {took_ms} ms");
         Ok(())
     }
 
@@ -164,15 +165,15 @@ impl Users<'_> {
     }
 
     /// Makes the operator reread Secrets. It does so every 30 s, and immediately after the resource changes.
-    async fn look_again(&self) -> Result<()> {
+    async fn trigger_reconcile(&self) -> Result<()> {
         let now = format!("exchanged={}", std::time::UNIX_EPOCH.elapsed()?.as_millis());
-        kubectl(&["-n", NAMESPACE, "annotate", "--overwrite", "cachecluster", &self.bed.cache.name, &now])
+        kubectl(&["-n", NAMESPACE, "annotate", "--overwrite", "cachecluster", &self.fixture.cache.name, &now])
             .await
             .map(drop)
     }
 }
 
-async fn put_passwords(lines: &str) -> Result<()> {
+async fn apply_passwords(lines: &str) -> Result<()> {
     let secret = json!({
         "apiVersion": "v1",
         "kind": "Secret",

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Result;
-use ringmaster_e2e::bed::Bed;
+use ringmaster_e2e::bed::Fixture;
 use ringmaster_e2e::cache::Cache;
 use ringmaster_e2e::settings::NAMESPACE;
-use ringmaster_e2e::tools::{kubectl, node_tool, run_with_input, until};
+use ringmaster_e2e::tools::{kubectl, node_tool, run_with_input, wait_for};
 use serde_json::json;
 
 pub(crate) const CLASSES: [&str; 2] = ["e2e-first", "e2e-second"];
@@ -24,14 +24,14 @@ pub(crate) enum Medium {
     /// Folders on the node's disk, which survive a restart of the node. Their nominal size of 1Gi is not enforced.
     Folders,
     /// tmpfs mounts of exactly this many MiB.
-    Limited(u32),
+    Tmpfs(u32),
 }
 
 /// Creates `count` volumes of each of these classes on each worker. No volume is reused.
-pub(crate) async fn make_volumes(bed: &Bed, classes: &[&str], medium: Medium, count: usize) -> Result<()> {
-    let (size, make_one) = match medium {
+pub(crate) async fn create_volumes(fixture: &Fixture, classes: &[&str], medium: Medium, count: usize) -> Result<()> {
+    let (size, mount) = match medium {
         Medium::Folders => ("1Gi".to_owned(), "true".to_owned()),
-        Medium::Limited(mib) => (format!("{mib}Mi"), format!("mount -t tmpfs -o size={mib}m,mode=755 volume $path")),
+        Medium::Tmpfs(mib) => (format!("{mib}Mi"), format!("mount -t tmpfs -o size={mib}m,mode=755 volume $path")),
     };
     let metadata = |name: &str| json!({ "name": name, "labels": { LABEL: "true" } });
     let class = |name: &str| {
@@ -42,7 +42,7 @@ pub(crate) async fn make_volumes(bed: &Bed, classes: &[&str], medium: Medium, co
         })
     };
     let mut items: Vec<_> = classes.iter().copied().map(class).collect();
-    for node in bed.kubernetes.workers().await? {
+    for node in fixture.kubernetes.workers().await? {
         let mut paths = Vec::new();
         for (class, number) in classes.iter().flat_map(|class| (0..count).map(move |number| (class, number))) {
             let name = format!("{class}-{node}-{number}");
@@ -59,11 +59,11 @@ pub(crate) async fn make_volumes(bed: &Bed, classes: &[&str], medium: Medium, co
             paths.push(path);
         }
         // Root owns the folders, as on a new disk, so members can write to them only through their fsGroup.
-        let make = format!(
-            "umount {FOLDER}/* 2>/dev/null; rm -rf {FOLDER} && for path in {}; do mkdir -p -m 755 $path && {make_one} || exit; done",
+        let script = format!(
+            "umount {FOLDER}/* 2>/dev/null; rm -rf {FOLDER} && for path in {}; do mkdir -p -m 755 $path && {mount} || exit; done",
             paths.join(" ")
         );
-        node_tool(&bed.settings.root, &["sh", &node, &make]).await?;
+        node_tool(&fixture.settings.root, &["sh", &node, &script]).await?;
     }
     let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
     run_with_input("kubectl", &["apply", "-f", "-"], &list.to_string()).await.map(drop)
@@ -72,29 +72,29 @@ pub(crate) async fn make_volumes(bed: &Bed, classes: &[&str], medium: Medium, co
 /// Deletes the cluster, its PVCs, and the Kubernetes objects that `create_volumes` created.
 pub(crate) async fn clear(cache: &Cache) -> Result<()> {
     cache.delete().await?;
-    kubectl(&["-n", NAMESPACE, "delete", "pvc", "-l", &of(cache), "--timeout=60s"]).await?;
+    kubectl(&["-n", NAMESPACE, "delete", "pvc", "-l", &selector_of(cache), "--timeout=60s"]).await?;
     kubectl(&["delete", "pv,storageclass", "-l", LABEL, "--timeout=60s"]).await.map(drop)
 }
 
 /// The label selector for the objects of a cluster, including those of earlier clusters with its name.
-pub(crate) fn of(cache: &Cache) -> String {
+pub(crate) fn selector_of(cache: &Cache) -> String {
     format!("app.kubernetes.io/component=cache,app.kubernetes.io/instance={}", cache.name)
 }
 
 /// The storage class of each PVC, by the PVC's UID.
-pub(crate) async fn claims_of(cache: &Cache) -> Result<BTreeMap<String, String>> {
+pub(crate) async fn pvcs_of(cache: &Cache) -> Result<BTreeMap<String, String>> {
     let each = r#"jsonpath={range .items[*]}{.metadata.uid} {.spec.storageClassName}{"\n"}{end}"#;
-    let listed = kubectl(&["-n", NAMESPACE, "get", "pvc", "-l", &of(cache), "-o", each]).await?;
-    let claims = listed.lines().filter_map(|line| line.split_once(' '));
-    Ok(claims.map(|(uid, class)| (uid.to_owned(), class.to_owned())).collect())
+    let listed = kubectl(&["-n", NAMESPACE, "get", "pvc", "-l", &selector_of(cache), "-o", each]).await?;
+    let pvcs = listed.lines().filter_map(|line| line.split_once(' '));
+    Ok(pvcs.map(|(uid, class)| (uid.to_owned(), class.to_owned())).collect())
 }
 
 /// Waits until there is exactly one PVC for each entry of `classes`.
-pub(crate) async fn has_claims(cache: &Cache, classes: &[&str]) -> Result<()> {
-    until(&format!("claims of {classes:?}"), Duration::from_secs(60), || async {
-        let claims = claims_of(cache).await?;
-        let are_these = claims.values().map(String::as_str).eq(classes.iter().copied());
-        Ok(if are_these { Ok(()) } else { Err(format!("there are {claims:?}")) })
+pub(crate) async fn wait_for_pvcs(cache: &Cache, classes: &[&str]) -> Result<()> {
+    wait_for(&format!("claims of {classes:?}"), Duration::from_secs(60), || async {
+        let pvcs = pvcs_of(cache).await?;
+        let is_expected = pvcs.values().map(String::as_str).eq(classes.iter().copied());
+        Ok(if is_expected { Ok(()) } else { Err(format!("there are {pvcs:?}")) })
     })
     .await
 }

@@ -7,10 +7,10 @@ use anyhow::{Context, Result, ensure};
 use ringmaster_e2e::cache::Cache;
 use ringmaster_e2e::kubernetes::node_of;
 use ringmaster_e2e::settings::NAMESPACE;
-use ringmaster_e2e::tools::{kubectl, plugin, run, until};
+use ringmaster_e2e::tools::{kubectl, plugin, run, wait_for};
 use serde_json::json;
 
-use crate::claim;
+use crate::run_test;
 
 const NAME: &str = "zones";
 /// How many keys one run of the client reads. All reads are misses.
@@ -18,18 +18,18 @@ const READS: u64 = 100;
 
 #[test]
 fn a_zone_aware_client_reads_in_its_own_zone() {
-    claim("a_zone_aware_client_reads_in_its_own_zone", |bed| async move {
-        bed.with_operator().await?;
-        bed.with_ledgers().await?;
-        let cache = Cache::new(&bed.kubernetes, NAME);
+    run_test("a_zone_aware_client_reads_in_its_own_zone", |fixture| async move {
+        fixture.ensure_operator().await?;
+        fixture.ensure_ledgers().await?;
+        let cache = Cache::new(&fixture.kubernetes, NAME);
         cache.apply(&json!({ "shards": 1, "copies": 3, "memory": { "max": "64Mi" } })).await?;
-        cache.settled(Duration::from_secs(120)).await?;
-        let (client, zones) = (bed.ledger_pod(&[]).await?, misses_by_zone(&cache).await?);
+        cache.wait_settled(Duration::from_secs(120)).await?;
+        let (client, zones) = (fixture.ledger_pod(&[]).await?, misses_by_zone(&cache).await?);
         ensure!(zones.len() > 1, "all copies are in one zone: {zones:?}");
         for zone in zones.keys() {
             // kube-proxy may take a moment to point each address at its replica.
             let attempt = || async { Ok(read_in(&cache, &client, zone).await.map_err(|error| format!("{error:#}"))) };
-            until(&format!("all reads to stay in {zone}"), Duration::from_secs(30), attempt).await?;
+            wait_for(&format!("all reads to stay in {zone}"), Duration::from_secs(30), attempt).await?;
         }
 
         let set = format!("import redis; redis.RedisCluster('{NAME}').set('large', 'x' * 100000)");
@@ -58,7 +58,7 @@ async fn misses_by_zone(cache: &Cache) -> Result<BTreeMap<String, u64>> {
     let mut misses = BTreeMap::new();
     for (name, pod) in cache.pods().await? {
         let zone = kubectl(&["get", "node", node_of(&pod).context("a pod has no node")?, "-o", ZONE]).await?;
-        let metrics = cache.ask(&name, "metrics").await?;
+        let metrics = cache.http_get(&name, "metrics").await?;
         let count = metrics.lines().find_map(|line| line.strip_prefix("ringmaster_keyspace_misses_total "));
         *misses.entry(zone.trim().to_owned()).or_default() += count.context("no count of misses")?.parse::<u64>()?;
     }

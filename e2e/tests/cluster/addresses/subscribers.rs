@@ -2,10 +2,10 @@
 //! stable addresses.
 
 use anyhow::ensure;
-use ringmaster_e2e::figures::note;
+use ringmaster_e2e::figures::record;
 
-use super::{GOES_ON, SETTLES, Side};
-use crate::claim;
+use super::{AFTER_ROLLOUT_TIME, SETTLE_TIMEOUT, Variant};
+use crate::run_test;
 
 const SUBSCRIBERS: [&str; 9] = [
     "ioredis-subscriber",
@@ -20,25 +20,25 @@ const SUBSCRIBERS: [&str; 9] = [
 ];
 
 #[test]
-fn subscribers_in_their_defaults_hear_on_after_every_member_was_replaced() {
-    claim("subscribers_in_their_defaults_hear_on_after_every_member_was_replaced", |bed| async move {
-        bed.needs_nodes_at_hand()?;
-        bed.with_no_clusters_but(&[]).await?;
-        let mut side = Side::new(&bed, "Services").await?;
-        side.start(&bed, "publisher").await?;
+fn default_subscribers_still_receive_after_every_member_is_replaced() {
+    run_test("default_subscribers_still_receive_after_every_member_is_replaced", |fixture| async move {
+        fixture.require_node_access()?;
+        fixture.delete_clusters_except(&[]).await?;
+        let mut variant = Variant::new(&fixture, "Services").await?;
+        variant.start(&fixture, "publisher").await?;
         for subscriber in SUBSCRIBERS {
-            side.start(&bed, subscriber).await?;
+            variant.start(&fixture, subscriber).await?;
         }
-        let former = side.roll().await?;
-        side.has_replaced(&former, SETTLES).await?;
+        let former = variant.start_rollout().await?;
+        variant.wait_replaced(&former, SETTLE_TIMEOUT).await?;
         // Wait until the old pods are gone, because a retired member forwards messages until then.
-        side.cache.settled(SETTLES).await?;
-        let deaf = side.silent(&bed, "subscribers", GOES_ON).await?;
-        for application in &mut side.applications {
-            let silence_s = application.take_tally()?.longest_silence.as_secs_f64();
-            note(&bed.settings, "subscribers", application.name, format!("nothing for {silence_s:.1} s at most"))?;
+        variant.cache.wait_settled(SETTLE_TIMEOUT).await?;
+        let stalled = variant.stalled_clients(&fixture, "subscribers", AFTER_ROLLOUT_TIME).await?;
+        for application in &mut variant.applications {
+            let gap_s = application.take_tally()?.longest_gap.as_secs_f64();
+            record(&fixture.settings, "subscribers", application.name, format!("nothing for {gap_s:.1} s at most"))?;
         }
-        ensure!(deaf.is_empty(), "{deaf:?} hear nothing");
-        side.end().await
+        ensure!(stalled.is_empty(), "{stalled:?} hear nothing");
+        variant.delete().await
     });
 }

@@ -8,21 +8,21 @@ use k8s_openapi::api::core::v1::Service;
 use kube::api::{Api, Patch, PatchParams};
 use ringmaster_e2e::applications::CONTROL_PLANE;
 use ringmaster_e2e::cache::Cache;
-use ringmaster_e2e::figures::{Spread, note};
+use ringmaster_e2e::figures::{Distribution, record};
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, node_tool};
 use serde_json::json;
 
-use super::SETTLES;
-use crate::claim;
+use super::SETTLE_TIMEOUT;
+use crate::run_test;
 
 const SERVICE: &str = "swapped";
 const SWAPS: u32 = 8;
 /// The time between swaps. It exceeds the one second that kube-proxy waits between updates, and is not a multiple of
 /// it.
-const APART: Duration = Duration::from_millis(2_300);
+const SWAP_INTERVAL: Duration = Duration::from_millis(2_300);
 /// Time for the client to start and for the Service to get an endpoint.
-const STARTS: Duration = Duration::from_secs(6);
+const STARTUP_TIME: Duration = Duration::from_secs(6);
 
 /// Reconnects in a loop for some seconds, and prints the time whenever a different member replies.
 const CLIENT: &str = r"
@@ -43,15 +43,15 @@ while time.time() < end:
 
 #[test]
 fn an_address_follows_its_selector_to_another_member() {
-    claim("an_address_follows_its_selector_to_another_member", |bed| async move {
-        bed.needs_nodes_at_hand()?;
-        bed.with_no_clusters_but(&[]).await?;
-        let cache = Cache::new(&bed.kubernetes, "swap");
+    run_test("an_address_follows_its_selector_to_another_member", |fixture| async move {
+        fixture.require_node_access()?;
+        fixture.delete_clusters_except(&[]).await?;
+        let cache = Cache::new(&fixture.kubernetes, "swap");
         cache.apply(&json!({ "shards": 1, "copies": 2, "memory": { "max": "64Mi" } })).await?;
-        cache.settled(SETTLES).await?;
+        cache.wait_settled(SETTLE_TIMEOUT).await?;
         let (primary, replica) = cache.primary_and_replica(0).await?;
-        let services = Api::<Service>::namespaced(bed.kubernetes.client.clone(), NAMESPACE);
-        let lead_to = async |member| {
+        let services = Api::<Service>::namespaced(fixture.kubernetes.client.clone(), NAMESPACE);
+        let route_to = async |member| {
             let manifest = json!({
                 "apiVersion": "v1", "kind": "Service", "metadata": { "name": SERVICE },
                 "spec": {
@@ -61,24 +61,31 @@ fn an_address_follows_its_selector_to_another_member() {
             });
             services.patch(SERVICE, &PatchParams::apply("e2e").force(), &Patch::Apply(manifest)).await
         };
-        let host = lead_to(primary).await?.spec.and_then(|spec| spec.cluster_ip).context("it has no address")?;
-        let seconds = (STARTS + APART * (SWAPS + 1)).as_secs().to_string();
+        let host = route_to(primary).await?.spec.and_then(|spec| spec.cluster_ip).context("it has no address")?;
+        let seconds = (STARTUP_TIME + SWAP_INTERVAL * (SWAPS + 1)).as_secs().to_string();
         let client = ["beside", CONTROL_PLANE, "python3", "-c", CLIENT, &host, &seconds];
         let swap = async {
-            tokio::time::sleep(STARTS).await;
-            let mut asked_s = Vec::new();
+            tokio::time::sleep(STARTUP_TIME).await;
+            let mut patched_s = Vec::new();
             for (_, member) in (0..SWAPS).zip([replica, primary].into_iter().cycle()) {
-                asked_s.push(UNIX_EPOCH.elapsed()?.as_secs_f64());
-                lead_to(member).await?;
-                tokio::time::sleep(APART).await;
+                patched_s.push(UNIX_EPOCH.elapsed()?.as_secs_f64());
+                route_to(member).await?;
+                tokio::time::sleep(SWAP_INTERVAL).await;
             }
-            Ok::<_, anyhow::Error>(asked_s)
+            Ok::<_, anyhow::Error>(patched_s)
         };
-        let (printed, asked_s) = tokio::try_join!(node_tool(&bed.settings.root, &client), swap)?;
-        let followed_s = printed.lines().map(str::parse).collect::<Result<Vec<f64>, _>>()?;
-        let delay_ms = |asked_s: &f64| Some((followed_s.iter().find(|at_s| *at_s > asked_s)? - asked_s) * 1_000.0);
-        let delays_ms = Spread::of(asked_s.iter().filter_map(delay_ms)).context("the address never followed")?;
-        note(&bed.settings, "addresses", "from a changed selector to the first connection that follows it", delays_ms)?;
+        let (printed, patched_s) = tokio::try_join!(node_tool(&fixture.settings.root, &client), swap)?;
+        let switched_s = printed.lines().map(str::parse).collect::<Result<Vec<f64>, _>>()?;
+        let delay_ms =
+            |patched_s: &f64| Some((switched_s.iter().find(|at_s| *at_s > patched_s)? - patched_s) * 1_000.0);
+        let delays_ms =
+            Distribution::of(patched_s.iter().filter_map(delay_ms)).context("the address never followed")?;
+        record(
+            &fixture.settings,
+            "addresses",
+            "from a changed selector to the first connection that follows it",
+            delays_ms,
+        )?;
         kubectl(&["-n", NAMESPACE, "delete", "service", SERVICE]).await?;
         cache.delete().await
     });

@@ -2,28 +2,28 @@
 
 use anyhow::Result;
 use k8s_openapi::api::core::v1::Pod;
-use ringmaster_e2e::bed::{Bed, COPIES, SHARDS};
+use ringmaster_e2e::bed::{COPIES, Fixture, SHARDS};
 use ringmaster_e2e::cache::Cache;
 use serde_json::json;
 
-use super::{Contestant, RECOVERS};
+use super::{RECOVERY_TIMEOUT, System};
 
 pub(super) struct Ringmaster(Cache);
 
-impl Contestant for Ringmaster {
+impl System for Ringmaster {
     const HOST: &str = "ringmaster";
 
-    async fn make(bed: &Bed) -> Result<Self> {
-        let cache = Cache::new(&bed.kubernetes, Self::HOST);
+    async fn create(fixture: &Fixture) -> Result<Self> {
+        let cache = Cache::new(&fixture.kubernetes, Self::HOST);
         let requests = json!({ "requests": { "cpu": "200m" } });
         cache.apply(&json!({ "shards": SHARDS, "copies": COPIES, "resources": requests })).await?;
-        cache.settled(RECOVERS).await?;
-        bed.preload_host(Self::HOST, bed.settings.keys, "load").await?;
+        cache.wait_settled(RECOVERY_TIMEOUT).await?;
+        fixture.preload_host(Self::HOST, fixture.settings.keys, "load").await?;
         Ok(Self(cache))
     }
 
-    async fn whole(&self) -> Result<()> {
-        self.0.settled(RECOVERS).await
+    async fn wait_healthy(&self) -> Result<()> {
+        self.0.wait_settled(RECOVERY_TIMEOUT).await
     }
 
     async fn primary(&self) -> Result<Pod> {
@@ -31,7 +31,7 @@ impl Contestant for Ringmaster {
         self.0.pod(primary).await
     }
 
-    async fn roll(&self) -> Result<()> {
+    async fn rollout(&self) -> Result<()> {
         self.0.patch(&json!({ "resources": { "requests": { "cpu": "201m" } } })).await
     }
 

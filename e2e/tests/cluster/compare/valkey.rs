@@ -6,42 +6,42 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::ListParams;
-use ringmaster_e2e::bed::Bed;
+use ringmaster_e2e::bed::Fixture;
 use ringmaster_e2e::kubernetes::{Kubernetes, is_ready, node_of};
 use ringmaster_e2e::settings::NAMESPACE;
-use ringmaster_e2e::tools::{kubectl, node_tool, run_with_input, until};
+use ringmaster_e2e::tools::{kubectl, node_tool, run_with_input, wait_for};
 
-use super::{Contestant, RECOVERS};
+use super::{RECOVERY_TIMEOUT, System};
 
 const MANIFEST: &str = include_str!("valkey.yaml");
 const PRIMARIES: usize = 3;
 
 pub(super) struct Valkey(Kubernetes);
 
-impl Contestant for Valkey {
+impl System for Valkey {
     const HOST: &str = "valkey";
 
-    async fn make(bed: &Bed) -> Result<Self> {
-        let valkey = Self(bed.kubernetes.clone());
+    async fn create(fixture: &Fixture) -> Result<Self> {
+        let valkey = Self(fixture.kubernetes.clone());
         run_with_input("kubectl", &["-n", NAMESPACE, "apply", "-f", "-"], MANIFEST).await?;
         valkey.form().await?;
-        valkey.whole().await?;
-        bed.preload_host(Self::HOST, bed.settings.keys, "load").await?;
+        valkey.wait_healthy().await?;
+        fixture.preload_host(Self::HOST, fixture.settings.keys, "load").await?;
         Ok(valkey)
     }
 
-    async fn whole(&self) -> Result<()> {
-        until("all copies of valkey", RECOVERS, || async {
+    async fn wait_healthy(&self) -> Result<()> {
+        wait_for("all copies of valkey", RECOVERY_TIMEOUT, || async {
             let pods = self.pods().await?;
             let ready = pods.iter().filter(|pod| is_ready(pod) && pod.metadata.deletion_timestamp.is_none()).count();
             if ready < 2 * PRIMARIES {
                 return Ok(Err(format!("{ready} pods are Ready")));
             }
             let nodes = self.nodes().await?;
-            let replicas = nodes.iter().filter(|node| node.is_linked && !node.has_slots()).count();
-            let primaries = nodes.iter().filter(|node| node.is_linked && node.has_slots()).count();
-            let is_whole = (primaries, replicas) == (PRIMARIES, PRIMARIES);
-            Ok(if is_whole { Ok(()) } else { Err(format!("{primaries} primaries, {replicas} replicas")) })
+            let replicas = nodes.iter().filter(|node| node.is_connected && !node.has_slots()).count();
+            let primaries = nodes.iter().filter(|node| node.is_connected && node.has_slots()).count();
+            let is_healthy = (primaries, replicas) == (PRIMARIES, PRIMARIES);
+            Ok(if is_healthy { Ok(()) } else { Err(format!("{primaries} primaries, {replicas} replicas")) })
         })
         .await
     }
@@ -52,10 +52,10 @@ impl Contestant for Valkey {
         self.pods().await?.into_iter().find(is_primary).context("no pod is a primary")
     }
 
-    async fn roll(&self) -> Result<()> {
-        let set = "statefulset/valkey";
-        kubectl(&["-n", NAMESPACE, "set", "resources", set, "--requests=cpu=201m"]).await?;
-        kubectl(&["-n", NAMESPACE, "rollout", "status", set, "--timeout=400s"]).await?;
+    async fn rollout(&self) -> Result<()> {
+        let stateful_set = "statefulset/valkey";
+        kubectl(&["-n", NAMESPACE, "set", "resources", stateful_set, "--requests=cpu=201m"]).await?;
+        kubectl(&["-n", NAMESPACE, "rollout", "status", stateful_set, "--timeout=400s"]).await?;
         Ok(())
     }
 
@@ -67,16 +67,16 @@ impl Contestant for Valkey {
 impl Valkey {
     /// Removes an earlier cluster and its disks. The disks outlive the cluster, and a node that finds an old
     /// `nodes.conf` does not join a new one.
-    pub(super) async fn clear_away(bed: &Bed) -> Result<()> {
+    pub(super) async fn clean_up(fixture: &Fixture) -> Result<()> {
         remove().await?;
-        let worker = bed.kubernetes.workers().await?.into_iter().next().context("no worker")?;
-        node_tool(&bed.settings.root, &["sh", &worker, "rm -rf /disks/valkey-[0-9]"]).await.map(drop)
+        let worker = fixture.kubernetes.workers().await?.into_iter().next().context("no worker")?;
+        node_tool(&fixture.settings.root, &["sh", &worker, "rm -rf /disks/valkey-[0-9]"]).await.map(drop)
     }
 
     /// Forms the cluster as Valkey's guide describes: first the primaries, on separate nodes, then a replica for each
     /// on a different node.
     async fn form(&self) -> Result<()> {
-        let pods = until("the pods of valkey", Duration::from_secs(120), || async {
+        let pods = wait_for("the pods of valkey", Duration::from_secs(120), || async {
             let pods = self.pods().await?;
             let placed = pods.iter().filter(|pod| address_of(pod).is_some() && has_started(pod)).count();
             Ok(if placed == 2 * PRIMARIES { Ok(pods) } else { Err(format!("{placed} run")) })
@@ -98,12 +98,12 @@ impl Valkey {
         let ids: BTreeMap<String, String> = self.nodes().await?.into_iter().map(|node| (node.host, node.id)).collect();
         let replicas: Vec<&Pod> = pods.iter().filter(|pod| !addresses.contains(&port_of(pod))).collect();
         // Find a rotation of the primaries that puts each replica on a different node than its primary.
-        let stand_apart = |turn: &usize| {
-            let primaries = primaries.iter().cycle().skip(*turn);
+        let are_apart = |rotation: &usize| {
+            let primaries = primaries.iter().cycle().skip(*rotation);
             replicas.iter().zip(primaries).all(|(replica, primary)| node_of(replica) != node_of(primary))
         };
-        let turn = (0..PRIMARIES).find(stand_apart).context("a replica shares its primary's node in every turn")?;
-        for (replica, primary) in replicas.iter().zip(primaries.iter().cycle().skip(turn)) {
+        let rotation = (0..PRIMARIES).find(are_apart).context("a replica shares its primary's node in every turn")?;
+        for (replica, primary) in replicas.iter().zip(primaries.iter().cycle().skip(rotation)) {
             let id = address_of(primary).and_then(|host| ids.get(host)).context("a primary has no id")?;
             let replica = port_of(replica);
             cli(&["--cluster", "add-node", &replica, first, "--cluster-replica", "--cluster-master-id", id]).await?;
@@ -124,7 +124,7 @@ impl Valkey {
 struct Node {
     id: String,
     host: String,
-    is_linked: bool,
+    is_connected: bool,
     slots: Vec<String>,
 }
 
@@ -136,7 +136,7 @@ impl Node {
         Some(Self {
             id: (*id).to_owned(),
             host: address.split_once(':')?.0.to_owned(),
-            is_linked: *link == "connected" && !flags.contains("fail"),
+            is_connected: *link == "connected" && !flags.contains("fail"),
             slots: slots.iter().map(|slot| (*slot).to_owned()).collect(),
         })
     }

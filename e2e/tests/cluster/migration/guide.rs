@@ -11,7 +11,7 @@ use ringmaster_e2e::tools::run;
 use super::PASSWORD;
 
 /// Shorter than the guide's own timeouts, which are meant for large data sets.
-const COMMAND_LIMIT_S: u32 = 180;
+const COMMAND_TIMEOUT_S: u32 = 180;
 
 pub(super) struct Guide {
     page: String,
@@ -45,12 +45,12 @@ impl Guide {
     }
 
     /// Runs the first line of the page that starts with `prefix`, in the tests' namespace.
-    pub(super) async fn run(&self, beginning: &str) -> Result<()> {
-        let command = self.page.lines().map(str::trim).find(|line| line.starts_with(beginning));
-        let command = command.with_context(|| format!("the guide has no `{beginning}`"))?;
+    pub(super) async fn run(&self, prefix: &str) -> Result<()> {
+        let command = self.page.lines().map(str::trim).find(|line| line.starts_with(prefix));
+        let command = command.with_context(|| format!("the guide has no `{prefix}`"))?;
         let script = format!(
             r#"exec 2>&1; cd "$0" || exit; PATH=$PWD:$PATH; REDIS_PASSWORD={PASSWORD}
-            kubectl() {{ timeout {COMMAND_LIMIT_S} kubectl "$@" -n {NAMESPACE}; }}
+            kubectl() {{ timeout {COMMAND_TIMEOUT_S} kubectl "$@" -n {NAMESPACE}; }}
             {command}"#
         );
         eprintln!("$ {command}");

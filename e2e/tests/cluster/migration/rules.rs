@@ -7,12 +7,12 @@ use serde_json::{Value, json};
 
 use super::guide::Guide;
 use super::in_namespace;
-use crate::claim;
+use crate::run_test;
 
 #[test]
-fn a_wrong_source_is_refused_with_its_cause() {
-    claim("a_wrong_source_is_refused_with_its_cause", |bed| async move {
-        bed.with_no_clusters_but(&[]).await?;
+fn an_invalid_source_is_refused_with_a_reason() {
+    run_test("an_invalid_source_is_refused_with_a_reason", |fixture| async move {
+        fixture.delete_clusters_except(&[]).await?;
         let follow = |url| json!({ "follow": { "url": url } });
         let restore = |url| json!({ "restoreFrom": { "url": url } });
         let source = json!({ "url": "redis://old" });
@@ -27,27 +27,27 @@ fn a_wrong_source_is_refused_with_its_cause() {
             (json!({ "follow": source, "restoreFrom": source }), "follow cannot be combined with restoreFrom"),
             (json!({ "sentinel": { "name": "my master" } }), "sentinel.name must be"),
         ] {
-            refused(try_create(&manifest(spec)).await, message)?;
+            ensure_refused(try_create(&manifest(spec)).await, message)?;
         }
         for spec in [follow("valkeys+sentinel://a,[::1]:1/name"), follow("rediss://old/0"), restore("memcached://a,b")]
         {
             try_create(&manifest(spec)).await?;
         }
-        try_create(Guide::open(&bed.settings, "rules")?.manifest("### From a standalone server")?).await?;
+        try_create(Guide::open(&fixture.settings, "rules")?.manifest("### From a standalone server")?).await?;
 
-        bed.cache.apply(&json!({ "shards": 1, "copies": 1 })).await?;
-        let added = refused(try_follow(source).await, "follow can be set only when a cluster is created");
-        added.and(bed.cache.delete().await)
+        fixture.cache.apply(&json!({ "shards": 1, "copies": 1 })).await?;
+        let added = ensure_refused(try_follow(source).await, "follow can be set only when a cluster is created");
+        added.and(fixture.cache.delete().await)
     });
 }
 
-pub(super) async fn hold_before_the_cut_over() -> Result<()> {
+pub(super) async fn check_before_cut_over() -> Result<()> {
     try_follow(json!({ "url": "redis://corrected" })).await?;
-    refused(try_follow(Value::Null).await, "follow can be removed only after the cut-over")
+    ensure_refused(try_follow(Value::Null).await, "follow can be removed only after the cut-over")
 }
 
-pub(super) async fn hold_after_the_cut_over() -> Result<()> {
-    refused(try_follow(json!({ "serve": "Source" })).await, "follow.serve must stay Here")
+pub(super) async fn check_after_cut_over() -> Result<()> {
+    ensure_refused(try_follow(json!({ "serve": "Source" })).await, "follow.serve must stay Here")
 }
 
 fn manifest(mut spec: Value) -> String {
@@ -65,7 +65,7 @@ async fn try_follow(follow: Value) -> Result<String> {
     in_namespace(&["patch", "cachecluster/sessions", "--dry-run=server", "--type=merge", "-p", &patch]).await
 }
 
-fn refused(outcome: Result<String>, message: &str) -> Result<()> {
+fn ensure_refused(outcome: Result<String>, message: &str) -> Result<()> {
     let is_refused = outcome.as_ref().is_err_and(|error| error.to_string().contains(message));
     ensure!(is_refused, "expected a refusal with '{message}', but got {outcome:?}");
     Ok(())
