@@ -27,18 +27,18 @@ use ringmaster_ring::ShardId;
 
 use crate::members::MemberError;
 
-pub(crate) use job::{JobOptions, Verify, job, verify};
-pub(crate) use objects::{RdbObject, holds_rdb, is_aof_folder, is_data_name, plain_name};
-pub(crate) use reach::Reach;
+pub(crate) use job::{JobOptions, VerifyOptions, run_job, verify};
+pub(crate) use objects::{RdbObject, is_aof_folder, is_data_name, is_rdb_url, normalized_name};
+pub(crate) use reach::RingClient;
 pub(crate) use restore::restore;
 pub(crate) use shard_writer::ShardWriter;
 pub(crate) use storage::Credentials;
-pub(crate) use take::{Occasion, take};
+pub(crate) use take::{BackupTrigger, take};
 
-const SHARDS_AT_A_TIME: usize = 2;
+const CONCURRENT_SHARDS: usize = 2;
 /// How often an operation on members is attempted. The delays add up to a minute, which outlasts a failover or the
 /// restart of a member.
-const ATTEMPTS: u32 = 12;
+const ATTEMPTS_MAX: u32 = 12;
 
 /// Why a backup or a restore has failed, as shown in its status.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -81,14 +81,14 @@ impl Failure {
 pub(crate) const MEMBER_FAILED: &str = "MemberFailed";
 
 /// Retries `work` while it fails with `MEMBER_FAILED`. `work` gets the number of the attempt.
-pub(crate) async fn with_attempts<T, F>(work: impl Fn(u32) -> F) -> Result<T, Failure>
+pub(crate) async fn with_retries<T, F>(work: impl Fn(u32) -> F) -> Result<T, Failure>
 where
     F: Future<Output = Result<T, Failure>>,
 {
     let mut attempt = 0;
     loop {
         match work(attempt).await {
-            Err(failure) if failure.reason == MEMBER_FAILED && attempt + 1 < ATTEMPTS => {
+            Err(failure) if failure.reason == MEMBER_FAILED && attempt + 1 < ATTEMPTS_MAX => {
                 tracing::warn!("retrying: {}", failure.message);
             }
             done => return done,

@@ -31,9 +31,9 @@ use ringmaster_source::SourceError;
 pub(crate) use run::run;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::backup::{Credentials, Failure, Reach};
+use crate::backup::{Credentials, Failure, RingClient};
 
-const POLL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The parameters of one run of the bridge.
 pub(crate) struct Task {
@@ -43,7 +43,7 @@ pub(crate) struct Task {
     /// The maximum TTL of a key that is copied from memcached.
     pub(crate) max_ttl_s: u32,
     /// A folder for temporary files.
-    pub(crate) spool: PathBuf,
+    pub(crate) spool_dir: PathBuf,
 }
 
 pub(crate) enum Origin {
@@ -58,7 +58,7 @@ pub(crate) enum Origin {
 
 /// The state that all tasks of one run share.
 struct Bridge {
-    reach: Arc<Reach>,
+    client: Arc<RingClient>,
     task: Task,
     /// This run's value of `Settings::restoring`. Primaries reject data from earlier runs.
     run: u32,
@@ -73,13 +73,13 @@ impl Bridge {
         Arc::clone(&self.ring.borrow())
     }
 
-    async fn fresh_ring(&self) -> Result<Arc<Ring>, Failure> {
-        self.ring.send_replace(self.reach.ring().await?);
+    async fn refresh_ring(&self) -> Result<Arc<Ring>, Failure> {
+        self.ring.send_replace(self.client.ring().await?);
         Ok(self.ring())
     }
 
     /// The user's requests from the CacheCluster. `None` after the cut-over, and for a one-time import.
-    fn wanted(&self) -> Option<FollowRequests> {
+    fn user_requests(&self) -> Option<FollowRequests> {
         let following = self.ring.borrow().settings.following.clone()?;
         (!following.stage.is_serving()).then_some(following.wanted)
     }
@@ -92,12 +92,12 @@ impl Bridge {
         self.report.borrow().lag_ms
     }
 
-    fn report(&self, change: impl FnOnce(&mut BridgeReport)) {
+    fn update_report(&self, change: impl FnOnce(&mut BridgeReport)) {
         self.report.send_modify(change);
     }
 
     fn accepts(&self, loss: Loss) -> bool {
-        self.wanted().is_some_and(|wanted| wanted.accepts(loss.name()))
+        self.user_requests().is_some_and(|wanted| wanted.accepts(loss.name()))
     }
 
     fn copy_request(&self) -> Option<String> {
@@ -121,15 +121,15 @@ struct Barrier {
 
 type BarrierRequests = mpsc::UnboundedReceiver<Barrier>;
 
-struct Barriers(mpsc::UnboundedSender<Barrier>);
+struct BarrierSender(mpsc::UnboundedSender<Barrier>);
 
-impl Barriers {
+impl BarrierSender {
     fn new() -> (Self, BarrierRequests) {
         let (sender, requests) = mpsc::unbounded_channel();
         (Self(sender), requests)
     }
 
-    async fn reach(&self, is_exact: bool) -> Result<(), Failure> {
+    async fn wait(&self, is_exact: bool) -> Result<(), Failure> {
         self.request(is_exact, Vec::new()).await
     }
 

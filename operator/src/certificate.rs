@@ -14,7 +14,7 @@ pub(crate) const CA: &str = "ca.crt";
 
 /// Checks the Secret in a cluster's `tls.secretName`, which may be missing. `host` is the name at which clients reach
 /// members.
-pub(crate) fn of_secret(
+pub(crate) fn check_secret(
     name: &str,
     secret: Option<&BTreeMap<String, ByteString>>,
     host: &str,
@@ -30,42 +30,42 @@ pub(crate) fn of_secret(
     let (Some(chain), Some(key)) = (secret.get(CERTIFICATE), secret.get(KEY)) else {
         return missing(format!("the Secret {name} in tls.secretName lacks {CERTIFICATE} or {KEY}"));
     };
-    judge(&format!("the Secret {name}"), Certificate::parse(&chain.0, &key.0), host, now)
+    validate(&format!("the Secret {name}"), Certificate::parse(&chain.0, &key.0), host, now)
 }
 
 /// Checks the Secret that `tls.clientCertificates.caSecretName` names.
-pub(crate) fn of_client_ca(name: &str, secret: Option<&BTreeMap<String, ByteString>>) -> Option<CertificateProblem> {
-    let (reason, what) = match secret.map(|secret| secret.get(CA)) {
+pub(crate) fn check_client_ca(name: &str, secret: Option<&BTreeMap<String, ByteString>>) -> Option<CertificateProblem> {
+    let (reason, detail) = match secret.map(|secret| secret.get(CA)) {
         None => ("CertificateMissing", " does not exist".to_owned()),
         Some(None) => ("CertificateMissing", format!(" lacks {CA}")),
         Some(Some(bundle)) => {
             Authorities::parse(&bundle.0).err().map(|found| (found.reason(), format!(": {found}")))?
         }
     };
-    let message = format!("the Secret {name} in tls.clientCertificates.caSecretName{what}");
+    let message = format!("the Secret {name} in tls.clientCertificates.caSecretName{detail}");
     Some(CertificateProblem { reason: reason.to_owned(), message, is_tolerable: false })
 }
 
 /// When the certificate in a TLS Secret expires.
-pub(crate) fn end_of(secret: &BTreeMap<String, ByteString>) -> Option<Timestamp> {
+pub(crate) fn expiry_of(secret: &BTreeMap<String, ByteString>) -> Option<Timestamp> {
     let certificate = Certificate::parse(&secret.get(CERTIFICATE)?.0, &secret.get(KEY)?.0).ok()?;
     Timestamp::from_second(i64::try_from(certificate.not_after_s).ok()?).ok()
 }
 
 /// Checks the certificate files of a member that runs on this machine.
-pub(crate) fn of_files(files: &CertificateFiles, host: &str, now: Timestamp) -> Option<CertificateProblem> {
+pub(crate) fn check_files(files: &CertificateFiles, host: &str, now: Timestamp) -> Option<CertificateProblem> {
     let read = files.read().and_then(|(chain, key)| Certificate::parse(&chain, &key));
-    judge(&files.certificate.display().to_string(), read, host, now)
+    validate(&files.certificate.display().to_string(), read, host, now)
 }
 
-fn judge(place: &str, read: Result<Certificate, Found>, host: &str, now: Timestamp) -> Option<CertificateProblem> {
+fn validate(source: &str, read: Result<Certificate, Found>, host: &str, now: Timestamp) -> Option<CertificateProblem> {
     let now_s = u64::try_from(now.as_second()).unwrap_or(0);
     let problem = match read {
         // The certificate must also cover future members, whatever their numbers.
         Ok(certificate) => certificate.problem(&names::with_numbers(host), now_s)?,
         Err(problem) => problem,
     };
-    let what = match &problem {
+    let detail = match &problem {
         Found::LacksName { named, .. } => {
             let wildcard = host.split_once('.').filter(|(first, _)| names::with_numbers(first) != *first);
             let wanted = wildcard.map_or_else(|| host.to_owned(), |(_, domain)| format!("*.{domain}"));
@@ -75,7 +75,7 @@ fn judge(place: &str, read: Result<Certificate, Found>, host: &str, now: Timesta
     };
     Some(CertificateProblem {
         reason: problem.reason().to_owned(),
-        message: format!("{place}: {what}"),
+        message: format!("{source}: {detail}"),
         is_tolerable: matches!(problem, Found::LacksName { .. }),
     })
 }
@@ -86,33 +86,33 @@ mod tests {
 
     const HOST: &str = "sessions-{member}-0.sessions-members.shop.svc";
 
-    fn judged(names: &[&str], lines: &[(&str, &str)]) -> (String, String) {
+    fn problem_for(names: &[&str], lines: &[(&str, &str)]) -> (String, String) {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-        let made = rcgen::generate_simple_self_signed(names).unwrap();
-        let held = [(CERTIFICATE, made.cert.pem()), (KEY, made.signing_key.serialize_pem())];
-        let mut secret = BTreeMap::from(held.map(|(key, text)| (key.to_owned(), ByteString(text.into_bytes()))));
+        let generated = rcgen::generate_simple_self_signed(names).unwrap();
+        let entries = [(CERTIFICATE, generated.cert.pem()), (KEY, generated.signing_key.serialize_pem())];
+        let mut secret = BTreeMap::from(entries.map(|(key, text)| (key.to_owned(), ByteString(text.into_bytes()))));
         for (key, text) in lines {
             secret.insert((*key).to_owned(), ByteString(text.as_bytes().to_vec()));
         }
-        let problem = of_secret("tls", Some(&secret), HOST, Timestamp::now());
+        let problem = check_secret("tls", Some(&secret), HOST, Timestamp::now());
         problem.map(|problem| (problem.reason, problem.message)).unwrap_or_default()
     }
 
     #[test]
     fn a_missing_or_wrong_client_ca_is_named() {
-        let made = rcgen::generate_simple_self_signed(Vec::new()).unwrap();
+        let generated = rcgen::generate_simple_self_signed(Vec::new()).unwrap();
         let checked =
-            |key: &str, text: String| of_client_ca("ca", Some(&[(key.to_owned(), ByteString(text.into()))].into()));
-        assert_eq!(checked(CA, made.cert.pem()), None);
-        assert!(checked(CERTIFICATE, made.cert.pem()).unwrap().message.ends_with("lacks ca.crt"));
-        assert!(checked(CA, made.signing_key.serialize_pem()).unwrap().message.contains("only a key"));
-        assert_eq!(of_client_ca("ca", None).unwrap().reason, "CertificateMissing");
+            |key: &str, text: String| check_client_ca("ca", Some(&[(key.to_owned(), ByteString(text.into()))].into()));
+        assert_eq!(checked(CA, generated.cert.pem()), None);
+        assert!(checked(CERTIFICATE, generated.cert.pem()).unwrap().message.ends_with("lacks ca.crt"));
+        assert!(checked(CA, generated.signing_key.serialize_pem()).unwrap().message.contains("only a key"));
+        assert_eq!(check_client_ca("ca", None).unwrap().reason, "CertificateMissing");
     }
 
     #[test]
-    fn a_certificate_has_to_cover_members_that_are_still_to_come() {
-        assert_eq!(judged(&["sessions", "*.sessions-members.shop.svc"], &[]), Default::default());
-        let (reason, message) = judged(&["sessions", "sessions-1-0.sessions-members.shop.svc"], &[]);
+    fn a_certificate_must_cover_future_members() {
+        assert_eq!(problem_for(&["sessions", "*.sessions-members.shop.svc"], &[]), Default::default());
+        let (reason, message) = problem_for(&["sessions", "sessions-1-0.sessions-members.shop.svc"], &[]);
         assert_eq!(reason, "CertificateLacksName");
         assert_eq!(
             message,
@@ -122,45 +122,48 @@ mod tests {
 
     #[test]
     fn a_certificate_that_has_expired_is_not_tolerated() {
-        let made = rcgen::generate_simple_self_signed(vec!["*.sessions-members.shop.svc".to_owned()]).unwrap();
-        let read = Certificate::parse(made.cert.pem().as_bytes(), made.signing_key.serialize_pem().as_bytes()).unwrap();
+        let generated = rcgen::generate_simple_self_signed(vec!["*.sessions-members.shop.svc".to_owned()]).unwrap();
+        let read =
+            Certificate::parse(generated.cert.pem().as_bytes(), generated.signing_key.serialize_pem().as_bytes())
+                .unwrap();
         let later = Timestamp::from_second(i64::try_from(read.not_after_s).unwrap() + 3 * 86_400).unwrap();
-        let problem = judge("it", Ok(read), HOST, later).unwrap();
+        let problem = validate("it", Ok(read), HOST, later).unwrap();
         assert_eq!((&*problem.reason, problem.is_tolerable), ("CertificateExpired", false));
         assert!(problem.message.contains("expired"), "{}", problem.message);
     }
 
     #[test]
-    fn the_end_of_a_certificate_is_read_from_its_secret() {
-        let (mut wanted, key) = (rcgen::CertificateParams::default(), rcgen::KeyPair::generate().unwrap());
-        wanted.not_after = rcgen::date_time_ymd(2031, 5, 1);
-        let held = [(CERTIFICATE, wanted.self_signed(&key).unwrap().pem()), (KEY, key.serialize_pem())];
-        let secret = BTreeMap::from(held.map(|(key, text)| (key.to_owned(), ByteString(text.into_bytes()))));
-        assert_eq!(end_of(&secret), Some("2031-05-01T00:00:00Z".parse().unwrap()));
-        assert_eq!(end_of(&BTreeMap::new()), None);
+    fn the_expiry_of_a_certificate_is_read_from_its_secret() {
+        let (mut params, key) = (rcgen::CertificateParams::default(), rcgen::KeyPair::generate().unwrap());
+        params.not_after = rcgen::date_time_ymd(2031, 5, 1);
+        let entries = [(CERTIFICATE, params.self_signed(&key).unwrap().pem()), (KEY, key.serialize_pem())];
+        let secret = BTreeMap::from(entries.map(|(key, text)| (key.to_owned(), ByteString(text.into_bytes()))));
+        assert_eq!(expiry_of(&secret), Some("2031-05-01T00:00:00Z".parse().unwrap()));
+        assert_eq!(expiry_of(&BTreeMap::new()), None);
     }
 
     #[test]
     fn one_wildcard_covers_the_addresses_of_all_shards() {
-        let made = rcgen::generate_simple_self_signed(vec!["*.shop.svc".to_owned()]).unwrap();
-        let parsed = || Certificate::parse(made.cert.pem().as_bytes(), made.signing_key.serialize_pem().as_bytes());
-        let judged =
-            |namespace| judge("it", parsed(), &names::host_of_address("sessions", namespace), Timestamp::now());
-        assert_eq!(judged("shop"), None);
+        let generated = rcgen::generate_simple_self_signed(vec!["*.shop.svc".to_owned()]).unwrap();
+        let parsed =
+            || Certificate::parse(generated.cert.pem().as_bytes(), generated.signing_key.serialize_pem().as_bytes());
+        let problem_in =
+            |namespace| validate("it", parsed(), &names::host_of_address("sessions", namespace), Timestamp::now());
+        assert_eq!(problem_in("shop"), None);
         assert_eq!(
-            judged("games").unwrap().message,
+            problem_in("games").unwrap().message,
             "it: the certificate must be valid for *.games.svc, but is valid for *.shop.svc"
         );
     }
 
     #[test]
-    fn what_is_wrong_with_a_secret_is_told_without_what_it_holds() {
-        let (reason, message) = judged(&["sessions"], &[(KEY, "-----BEGIN PRIVATE KEY-----\nhunter2\n")]);
+    fn a_problem_with_a_secret_is_reported_without_its_contents() {
+        let (reason, message) = problem_for(&["sessions"], &[(KEY, "-----BEGIN PRIVATE KEY-----\nhunter2\n")]);
         assert_eq!(reason, "CertificateUnreadable");
         assert!(message.contains("the key cannot be read") && !message.contains("hunter2"), "{message}");
         let other = rcgen::generate_simple_self_signed(Vec::new()).unwrap().signing_key.serialize_pem();
-        assert_eq!(judged(&["sessions"], &[(KEY, &other)]).0, "CertificateMismatched");
-        let missing = |secret| of_secret("tls", secret, HOST, Timestamp::now()).unwrap();
+        assert_eq!(problem_for(&["sessions"], &[(KEY, &other)]).0, "CertificateMismatched");
+        let missing = |secret| check_secret("tls", secret, HOST, Timestamp::now()).unwrap();
         assert_eq!(missing(None).message, "the Secret tls in tls.secretName does not exist");
         assert_eq!(missing(Some(&BTreeMap::new())).reason, "CertificateMissing");
     }

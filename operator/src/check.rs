@@ -76,7 +76,7 @@ async fn check_shard(cluster: &mut impl Cluster, id: ShardId, timeout: Duration)
     let ring = cluster.newest_ring().await?;
     let shard = ring.shards.get(&id).context("the shard was removed")?;
     let (endpoint, members) = (cluster.connect(&ring, shard.primary.member).await?, Members::new());
-    members.note_level(cluster.token(), ring.feature_level);
+    members.record_level(cluster.token(), ring.feature_level);
     let response = members.send(&endpoint, Method::POST, "/v1/check", Some(cluster.token()), Bytes::new(), timeout);
     let results: BTreeMap<MemberId, bool> = match response.await? {
         (StatusCode::OK, body) => serde_json::from_slice(&body)?,

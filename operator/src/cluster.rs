@@ -38,22 +38,22 @@ use ringmaster_plan::crd::CacheCluster;
 use ringmaster_plan::observed::{Defaults, LocalClock};
 use ringmaster_plan::{Observed, Timestamp};
 
-use crate::controller::{Turns, Watched};
+use crate::controller::{MaybeDecoded, Turns};
 use crate::members::Members;
 use crate::metrics::Metrics;
 
-pub(crate) use act::{ActOutcome, kind, new_loss, tell_of_failure};
-pub(crate) use buckets::{KnownBuckets, new_password};
+pub(crate) use act::{ActOutcome, kind, new_loss, report_failure};
+pub(crate) use buckets::{BucketCache, new_password};
 pub(crate) use deletion::{Tokens, disband};
 pub(crate) use identity::token;
-pub(crate) use named::NamedClusters;
+pub(crate) use named::ReferencedClusters;
 pub(crate) use objects::{node, pod};
-pub(crate) use observe::{ask_members, list_nodes, observe, of_cluster};
-pub(crate) use recent::Recent;
+pub(crate) use observe::{cluster_selector, list_nodes, observe, query_members};
+pub(crate) use recent::TtlCache;
 pub(crate) use recovery::KubernetesSite;
-pub(crate) use refusals::said;
+pub(crate) use refusals::describe;
 pub(crate) use restore::bridge_report;
-pub(crate) use users::{Passwords, misfits, passwords};
+pub(crate) use users::{Passwords, passwords, validate_acl_and_config};
 
 /// The state that all reconciliations share.
 #[derive(Clone)]
@@ -69,14 +69,14 @@ pub(crate) struct Context {
     pub(crate) clocks: Clocks,
     pub(crate) passwords: Passwords,
     /// The members' endpoints as of the last reconciliation.
-    pub(crate) endpoints: Recent<observe::Endpoints>,
+    pub(crate) endpoints: TtlCache<observe::Endpoints>,
     /// The clusters whose connection Secret was up to date a moment ago.
-    pub(crate) connection_secrets: Recent<connection::Revision>,
+    pub(crate) connection_secrets: TtlCache<connection::Revision>,
     /// A hash of each cluster's Services and PDBs as of the last time that they were successfully reconciled.
-    pub(crate) rendered: Recent<u64>,
-    pub(crate) buckets: KnownBuckets,
+    pub(crate) rendered: TtlCache<u64>,
+    pub(crate) buckets: BucketCache,
     /// The clusters that have backups.
-    pub(crate) backups: NamedClusters,
+    pub(crate) backups: ReferencedClusters,
     pub(crate) jobs: JobSettings,
     /// Limits how many clusters are reconciled at the same time.
     pub(crate) turns: Arc<Turns>,
@@ -158,19 +158,19 @@ impl ClusterError {
 /// Observes a cluster, computes a plan, and executes the steps that are possible now.
 pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) -> Result<ActOutcome, ClusterError> {
     let found = get(&context.client, namespace, name).await?;
-    if let Some(Watched::Unreadable(object)) = &found {
-        act::tell_of_undecodable(context, object).await;
+    if let Some(MaybeDecoded::Unreadable(object)) = &found {
+        act::report_undecodable(context, object).await;
     }
     let Some(cluster) = found.map(decoded).transpose()? else {
         context.clocks.forget(namespace, name);
         context.metrics.clusters.forget(namespace, name);
         disband(context, namespace, name, None).await?;
-        buckets::tell_of_absence(context, namespace, name).await?;
-        backups::tell_of_absence(context, namespace, name).await?;
+        buckets::report_missing_cluster(context, namespace, name).await?;
+        backups::report_missing_cluster(context, namespace, name).await?;
         return Ok(ActOutcome::default());
     };
     let uid = cluster.metadata.uid.clone().unwrap_or_default();
-    let is_going = cluster.metadata.deletion_timestamp.is_some();
+    let is_deleting = cluster.metadata.deletion_timestamp.is_some();
     let (members, passwords, defaults) = (&context.members, &context.passwords, context.defaults.clone());
     let recent = context.endpoints.get(&uid);
     let (mut observed, handles) = match observe::observe_at(
@@ -186,15 +186,15 @@ pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) ->
     {
         Ok(observed) => observed,
         Err(error) => {
-            act::tell_standstill(context, &cluster, &error).await;
+            act::report_standstill(context, &cluster, &error).await;
             return Err(error);
         }
     };
-    context.endpoints.insert(&uid, handles.endpoints.clone(), ENDPOINTS_LIFETIME);
+    context.endpoints.insert(&uid, handles.endpoints.clone(), ENDPOINTS_TTL);
     if let (Some(identity), Some(token)) = (&observed.identity, &handles.token) {
         context.tokens.remember(&cluster, identity, token);
     }
-    if !is_going {
+    if !is_deleting {
         match identity::restore(context, &observed).await {
             Ok(true) => return Ok(ActOutcome { changed: true, ..ActOutcome::default() }),
             Ok(false) => {}
@@ -202,11 +202,11 @@ pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) ->
             Err(error) => tracing::warn!(cluster = %name, %namespace, %error, "failed to restore the ring's Secret"),
         }
     }
-    if is_going || observed.ring.is_none() {
+    if is_deleting || observed.ring.is_none() {
         // Members of a former cluster with this name may still occupy names that the new cluster's objects need.
         disband(context, namespace, name, None).await?;
     }
-    if !is_going {
+    if !is_deleting {
         observed.environment.connection_secret = connection::reconcile(context, &observed).await;
     }
     let backups = backups::observe(context, &mut observed).await;
@@ -214,13 +214,13 @@ pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) ->
     context.clocks.translate(namespace, name, &mut observed, now);
     let plan = ringmaster_plan::plan(&observed, now);
     let mut outcome = act::act(context, &observed, &handles, &plan, now).await?;
-    if outcome.namespace_ends {
+    if outcome.namespace_terminating {
         // Kubernetes deletes the resource only after the namespace's pods are gone, but those pods would wait for
         // spares.
         disband(context, namespace, name, Some(&uid)).await?;
     }
-    buckets::follow(context, &observed, &handles, &mut outcome).await;
-    backups::follow(context, (&observed, &plan), backups, &mut outcome).await;
+    buckets::reconcile(context, &observed, &handles, &mut outcome).await;
+    backups::reconcile(context, (&observed, &plan), backups, &mut outcome).await;
     Ok(outcome)
 }
 
@@ -229,32 +229,32 @@ pub(crate) async fn read(client: &Client, namespace: &str, name: &str) -> Result
     get(client, namespace, name).await?.map(decoded).transpose()
 }
 
-async fn get(client: &Client, namespace: &str, name: &str) -> Result<Option<Watched<CacheCluster>>, ClusterError> {
-    within("get CacheCluster", Api::namespaced(client.clone(), namespace).get_opt(name)).await
+async fn get(client: &Client, namespace: &str, name: &str) -> Result<Option<MaybeDecoded<CacheCluster>>, ClusterError> {
+    with_timeout("get CacheCluster", Api::namespaced(client.clone(), namespace).get_opt(name)).await
 }
 
-fn decoded(cluster: Watched<CacheCluster>) -> Result<CacheCluster, ClusterError> {
+fn decoded(cluster: MaybeDecoded<CacheCluster>) -> Result<CacheCluster, ClusterError> {
     match cluster {
-        Watched::Readable(cluster) => Ok(cluster),
-        Watched::Unreadable(object) => {
+        MaybeDecoded::Readable(cluster) => Ok(cluster),
+        MaybeDecoded::Unreadable(object) => {
             Err(ClusterError::Undecodable { name: object.metadata.name.unwrap_or_default(), why: object.why })
         }
     }
 }
 
 /// Long enough to reach the next reconciliation of a busy cluster, but short, because other pods may reuse the IPs.
-const ENDPOINTS_LIFETIME: std::time::Duration = std::time::Duration::from_secs(3);
+const ENDPOINTS_TTL: std::time::Duration = std::time::Duration::from_secs(3);
 
 /// How long one request to the API server may take.
 const REQUEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
-pub(crate) async fn within<T>(
-    what: &'static str,
+pub(crate) async fn with_timeout<T>(
+    operation: &'static str,
     request: impl Future<Output = Result<T, kube::Error>>,
 ) -> Result<T, ClusterError> {
     match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
         Ok(answer) => Ok(answer?),
-        Err(_) => Err(ClusterError::Timeout(what)),
+        Err(_) => Err(ClusterError::Timeout(operation)),
     }
 }
 

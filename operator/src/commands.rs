@@ -65,7 +65,7 @@ pub(crate) fn recover(options: Recover) -> anyhow::Result<()> {
         let (client, members) = (client().await?, Members::new());
         let namespace = namespace.unwrap_or_else(|| client.default_namespace().to_owned());
         let mut site = cluster::KubernetesSite::new(client, members.clone(), namespace, name);
-        recovery::carry_out(&mut site, &members, consent, |text| print!("{text}")).await
+        recovery::run(&mut site, &members, consent, |text| print!("{text}")).await
     })
 }
 
@@ -78,8 +78,8 @@ pub(crate) enum ResourceKind {
 
 pub(crate) fn crd(only: Option<ResourceKind>) -> anyhow::Result<()> {
     let kinds = [ResourceKind::Cachecluster, ResourceKind::Cachebucket, ResourceKind::Cachebackup];
-    let asked = kinds.into_iter().zip(definitions()).filter(|(kind, _)| only.is_none_or(|only| only == *kind));
-    print!("{}", asked.map(|(_, crd)| serde_yaml::to_string(&crd)).collect::<Result<Vec<_>, _>>()?.join("---\n"));
+    let selected = kinds.into_iter().zip(definitions()).filter(|(kind, _)| only.is_none_or(|only| only == *kind));
+    print!("{}", selected.map(|(_, crd)| serde_yaml::to_string(&crd)).collect::<Result<Vec<_>, _>>()?.join("---\n"));
     Ok(())
 }
 
@@ -89,7 +89,7 @@ fn is_in_cluster() -> bool {
 }
 
 fn members(client: &Client) -> Members {
-    if is_in_cluster() { Members::new() } else { Members::through(client.clone()) }
+    if is_in_cluster() { Members::new() } else { Members::through_api_server(client.clone()) }
 }
 
 async fn client() -> anyhow::Result<Client> {
@@ -97,10 +97,10 @@ async fn client() -> anyhow::Result<Client> {
     let config = Config::infer().await.map_err(|error| {
         anyhow::anyhow!("this command needs a Kubernetes cluster: check KUBECONFIG and the current context ({error})")
     })?;
-    Ok(Client::try_from(with_patience(config))?)
+    Ok(Client::try_from(with_timeouts(config))?)
 }
 
-fn with_patience(mut config: Config) -> Config {
+fn with_timeouts(mut config: Config) -> Config {
     // A failed reconciliation is repeated within two seconds, and the client's own retries would only delay it.
     config.default_retry = false;
     // Watches end by themselves within five minutes, so a longer silence means a dead connection.
@@ -123,10 +123,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connection_is_given_up_when_it_is_silent_for_longer_than_any_watch() {
-        let config = with_patience(Config::new("https://127.0.0.1".parse().unwrap()));
+    fn a_connection_times_out_when_it_is_silent_for_longer_than_any_watch() {
+        let config = with_timeouts(Config::new("https://127.0.0.1".parse().unwrap()));
         // kube-runtime asks the API server to end each watch after 290 s.
-        let patience = config.read_timeout.unwrap().as_secs();
-        assert!((290..600).contains(&patience), "{patience} s");
+        let timeout = config.read_timeout.unwrap().as_secs();
+        assert!((290..600).contains(&timeout), "{timeout} s");
     }
 }

@@ -31,32 +31,32 @@ use ringmaster_plan::names;
 use ringmaster_plan::observed::Defaults;
 
 use crate::cluster::{
-    self, ActOutcome, Clocks, ClusterError, Context, KnownBuckets, NamedClusters, Passwords, Recent, Tokens,
+    self, ActOutcome, BucketCache, Clocks, ClusterError, Context, Passwords, ReferencedClusters, Tokens, TtlCache,
 };
 use crate::lease::Elector;
 use crate::members::Members;
 use crate::metrics::{self, Metrics};
 pub(crate) use turns::Turns;
-pub(crate) use watched::{Unreadable, Watched};
+pub(crate) use watched::{MaybeDecoded, UnreadableObject};
 
 /// The requeue delay after a change, when the next step may be possible at once.
-const SOON: Duration = Duration::from_millis(200);
+const CHANGED_INTERVAL: Duration = Duration::from_millis(200);
 /// The requeue delay while an operation is in progress.
-const WHILE_BUSY: Duration = Duration::from_secs(1);
+const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 /// The requeue delay of an idle cluster.
-const IN_ANY_CASE: Duration = Duration::from_secs(30);
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 /// With many clusters, the average time between two idle reconciliations across all of them. This keeps a thousand
 /// quiet clusters from loading the operator or the API server: each takes a dozen requests, and 1% of a core allows 5
 /// ms for them.
-const APART: Duration = Duration::from_millis(500);
+const IDLE_SPACING: Duration = Duration::from_millis(500);
 /// The requeue delay after a failure.
-const AFTER_FAILURE: Duration = Duration::from_secs(2);
+const FAILURE_INTERVAL: Duration = Duration::from_secs(2);
 /// Events within this time are merged into one reconciliation.
 const DEBOUNCE: Duration = Duration::from_millis(100);
 /// The requeue delay while the plan is blocked by something that only time or a person can resolve.
-const WHILE_STUCK: Duration = Duration::from_secs(5);
+const STUCK_INTERVAL: Duration = Duration::from_secs(5);
 /// The retry delay at startup while the API server does not respond.
-const ASK_AGAIN: Duration = Duration::from_secs(2);
+const STARTUP_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The operator's settings.
 #[derive(Clone, Debug)]
@@ -76,7 +76,7 @@ pub(crate) struct Options {
     pub(crate) logs_json: bool,
 }
 
-type Metadata<K> = Watched<PartialObjectMeta<K>>;
+type Metadata<K> = MaybeDecoded<PartialObjectMeta<K>>;
 type Trigger = Metadata<CacheCluster>;
 
 /// Runs the operator until the process is told to terminate. Clusters are reconciled only while it holds the Lease.
@@ -85,28 +85,28 @@ pub(crate) async fn run(client: Client, options: Options) -> anyhow::Result<()> 
     let listener = metrics::listen(options.listen).await?;
     let mut serve = tokio::spawn(metrics::serve(listener, metrics.clone()));
     let mut elector = Elector::new(client.clone(), &options.lease_namespace, &options.lease, options.identity.clone());
-    let mut ended = std::pin::pin!(crate::signals::termination()?);
+    let mut terminated = std::pin::pin!(crate::signals::termination()?);
     tokio::select! {
-        checked = check_resource(&client, &options) => checked?,
-        () = &mut ended => return Ok(()),
+        checked = check_crd(&client, &options) => checked?,
+        () = &mut terminated => return Ok(()),
     }
     let tokens = Tokens::default();
     loop {
         tokio::select! {
             () = elector.acquire() => {}
-            () = &mut ended => return Ok(()),
+            () = &mut terminated => return Ok(()),
         }
         tracing::info!(identity = %options.identity, "became the leader");
-        metrics.leads(true);
+        metrics.set_leader(true);
         let result = tokio::select! {
             () = lead(&client, &options, &metrics, &tokens) => Some(Err(anyhow::anyhow!("the watches ended"))),
             // The Lease is lost and another operator may be acting, so all work in progress is dropped. The process
             // does not exit: with the restart back-off, a briefly slow API server would cost minutes.
             () = elector.hold() => None,
-            () = &mut ended => Some(Ok(())),
+            () = &mut terminated => Some(Ok(())),
             served = &mut serve => Some(Err(anyhow::anyhow!("the metrics and health server stopped: {served:?}"))),
         };
-        metrics.leads(false);
+        metrics.set_leader(false);
         metrics.clusters.forget_all();
         if let Some(result) = result {
             elector.release().await;
@@ -129,14 +129,14 @@ async fn lead(client: &Client, options: &Options, metrics: &Arc<Metrics>, tokens
         ),
         metrics: metrics.clone(),
         defaults: options.defaults.clone(),
-        endpoints: Recent::default(),
-        connection_secrets: Recent::default(),
-        rendered: Recent::default(),
+        endpoints: TtlCache::default(),
+        connection_secrets: TtlCache::default(),
+        rendered: TtlCache::default(),
         tokens: tokens.clone(),
         clocks: Clocks::default(),
         passwords: Passwords::default(),
-        buckets: KnownBuckets::default(),
-        backups: NamedClusters::default(),
+        buckets: BucketCache::default(),
+        backups: ReferencedClusters::default(),
         jobs: JobSettings { image: options.own_image.clone(), logs_json: options.logs_json },
         turns: Arc::new(Turns::new()),
     });
@@ -155,22 +155,22 @@ impl Options {
 
 /// Runs a controller for each scope, and reconciles all clusters when a node changes.
 async fn control(client: &Client, options: &Options, context: &Arc<Context>, nodes: Writer<Node>) {
-    let (mut tell, controllers): (Vec<_>, Vec<_>) = options
+    let (mut notify, controllers): (Vec<_>, Vec<_>) = options
         .scopes()
         .into_iter()
         .map(|scope| {
             // One pending notification is as good as several.
-            let (tell, changes) = mpsc::channel(1);
-            (tell, control_scope(client, scope, context, changes))
+            let (notify, changes) = mpsc::channel(1);
+            (notify, control_scope(client, scope, context, changes))
         })
         .unzip();
     let nodes = watcher(Api::<Node>::all(client.clone()), watcher::Config::default())
         .default_backoff()
-        .modify(forget_what_no_plan_asks)
+        .modify(strip_unused_fields)
         .reflect(nodes);
-    let changes = where_it_matters(nodes, what_matters_of_nodes).for_each(|node| {
+    let changes = relevant_changes(nodes, node_fingerprint).for_each(|node| {
         match node {
-            Ok(_) => tell.iter_mut().for_each(|tell| drop(tell.try_send(()))),
+            Ok(_) => notify.iter_mut().for_each(|notify| drop(notify.try_send(()))),
             Err(error) => tracing::warn!(%error, "failed to watch nodes, so cordons are not noticed"),
         }
         std::future::ready(())
@@ -195,18 +195,18 @@ async fn control_scope(
     // Every attempt begins with `Init`, even one that fails.
     let clusters = clusters.inspect(move |event| match event {
         Ok(Event::Init) => {}
-        event => metrics.watches(&scope, event.is_ok()),
+        event => metrics.record_watch(&scope, event.is_ok()),
     });
-    let clusters = where_it_matters(clusters.reflect(writer), what_matters_of_resources);
+    let clusters = relevant_changes(clusters.reflect(writer), resource_fingerprint);
     let sets = watcher(scoped::<Metadata<StatefulSet>>(client, namespace), of_cluster.clone());
     let services = watcher(scoped::<Metadata<Service>>(client, namespace), of_cluster.clone());
     let budgets = watcher(scoped::<Metadata<PodDisruptionBudget>>(client, namespace), of_cluster.clone());
-    let pods = watcher(scoped::<Watched<Pod>>(client, namespace), of_cluster).default_backoff();
-    let pods = where_it_matters(pods, what_matters_of_pods);
+    let pods = watcher(scoped::<MaybeDecoded<Pod>>(client, namespace), of_cluster).default_backoff();
+    let pods = relevant_changes(pods, pod_fingerprint);
     let (buckets, known) =
-        (watch_optional::<Watched<CacheBucket>>(scoped(client, namespace)), context.buckets.named.clone());
+        (watch_optional::<MaybeDecoded<CacheBucket>>(scoped(client, namespace)), context.buckets.named.clone());
     let (backups, known_backups) =
-        (watch_optional::<Watched<CacheBackup>>(scoped(client, namespace)), context.backups.clone());
+        (watch_optional::<MaybeDecoded<CacheBackup>>(scoped(client, namespace)), context.backups.clone());
     Controller::for_stream(clusters, clusters_store)
         .with_config(ControllerConfig::default().debounce(DEBOUNCE).concurrency(0))
         .owns_stream(sets.default_backoff().touched_objects())
@@ -215,12 +215,12 @@ async fn control_scope(
         .watches_stream(pods, |pod| cluster_of(&pod))
         .watches_stream(buckets, move |bucket| {
             let (namespace, bucket) = (bucket.namespace()?, bucket.readable()?);
-            known.note(&namespace, &bucket.spec.cluster);
+            known.record(&namespace, &bucket.spec.cluster);
             Some(ObjectRef::new(&bucket.spec.cluster).within(&namespace))
         })
         .watches_stream(backups, move |backup| {
             let (namespace, backup) = (backup.namespace()?, backup.readable()?);
-            known_backups.note(&namespace, &backup.spec.cluster);
+            known_backups.record(&namespace, &backup.spec.cluster);
             Some(ObjectRef::new(&backup.spec.cluster).within(&namespace))
         })
         .reconcile_all_on(nodes)
@@ -249,17 +249,17 @@ fn watch_optional<K>(api: Api<K>) -> impl Stream<Item = watcher::Result<K>> + Se
 where
     K: Resource<DynamicType = ()> + Clone + std::fmt::Debug + serde::de::DeserializeOwned + Send + 'static,
 {
-    let mut is_said = false;
+    let mut has_warned = false;
     let events = watcher(api, watcher::Config::default()).default_backoff().filter(move |event| {
         if let Err(error) = event
-            && !is_said
+            && !has_warned
         {
             tracing::warn!(%error, "cannot watch {}s: check that their CRD is installed and that the operator may list them", K::kind(&()));
         }
-        is_said = event.is_err() || is_said && matches!(event, Ok(Event::Init));
+        has_warned = event.is_err() || has_warned && matches!(event, Ok(Event::Init));
         std::future::ready(event.is_ok())
     });
-    where_it_matters(events, what_matters_of_resources)
+    relevant_changes(events, resource_fingerprint)
 }
 
 fn scoped<K>(client: &Client, namespace: Option<&str>) -> Api<K>
@@ -281,46 +281,46 @@ async fn reconcile(cluster: Arc<Trigger>, context: Arc<Context>) -> Result<Actio
         Ok(outcome) => outcome,
         Err(error) => {
             // The status may still show a healthy cluster, so an event reports the failure.
-            Box::pin(cluster::tell_of_failure(&context, &cluster.object_ref(&()), &error)).await;
+            Box::pin(cluster::report_failure(&context, &cluster.object_ref(&()), &error)).await;
             return Err(error);
         }
     };
-    context.metrics.reconciled(outcome.failed.unwrap_or("ok"));
+    context.metrics.record_reconciliation(outcome.failed.unwrap_or("ok"));
     let after = match outcome {
-        ActOutcome { changed: true, .. } => SOON,
+        ActOutcome { changed: true, .. } => CHANGED_INTERVAL,
         // Checked before `failed`, so that a step that keeps failing is retried at the slower rate.
-        ActOutcome { stuck: true, .. } => WHILE_STUCK,
-        ActOutcome { failed: Some(_), .. } => AFTER_FAILURE,
-        ActOutcome { busy: true, .. } => WHILE_BUSY,
-        ActOutcome { quiet: true, .. } => in_any_case(context.clocks.clusters()),
-        ActOutcome { .. } => IN_ANY_CASE,
+        ActOutcome { stuck: true, .. } => STUCK_INTERVAL,
+        ActOutcome { failed: Some(_), .. } => FAILURE_INTERVAL,
+        ActOutcome { busy: true, .. } => BUSY_INTERVAL,
+        ActOutcome { quiet: true, .. } => idle_interval(context.clocks.clusters()),
+        ActOutcome { .. } => IDLE_INTERVAL,
     };
     Ok(Action::requeue(outcome.due_in.map_or(after, |due_in| due_in.min(after))))
 }
 
-fn in_any_case(clusters: usize) -> Duration {
-    APART.saturating_mul(u32::try_from(clusters).unwrap_or(u32::MAX)).max(IN_ANY_CASE)
+fn idle_interval(clusters: usize) -> Duration {
+    IDLE_SPACING.saturating_mul(u32::try_from(clusters).unwrap_or(u32::MAX)).max(IDLE_INTERVAL)
 }
 
 fn after_failure(cluster: Arc<Trigger>, error: &ClusterError, context: Arc<Context>) -> Action {
-    context.metrics.reconciled(error.kind());
+    context.metrics.record_reconciliation(error.kind());
     tracing::warn!(cluster = %cluster.name_any(), namespace = ?cluster.namespace(), %error, "reconciliation failed, will retry");
     match error {
         // Only a change of the resource can help, and that triggers a reconciliation.
-        ClusterError::Undecodable { .. } => Action::requeue(IN_ANY_CASE),
+        ClusterError::Undecodable { .. } => Action::requeue(IDLE_INTERVAL),
         ClusterError::Api(_)
         | ClusterError::Timeout(_)
         | ClusterError::NodesUnknown
         | ClusterError::CrdsOutdated
         | ClusterError::Orphaned { .. }
-        | ClusterError::NameTaken { .. } => Action::requeue(AFTER_FAILURE),
+        | ClusterError::NameTaken { .. } => Action::requeue(FAILURE_INTERVAL),
     }
 }
 
 /// Yields the objects that are new, deleted, or whose `fingerprint` has changed.
-fn where_it_matters<K>(
+fn relevant_changes<K>(
     events: impl Stream<Item = watcher::Result<Event<K>>> + Send,
-    what_matters: fn(&K) -> u64,
+    fingerprint: fn(&K) -> u64,
 ) -> impl Stream<Item = watcher::Result<K>> + Send
 where
     K: Resource<DynamicType = ()> + Send,
@@ -329,9 +329,9 @@ where
     events.filter_map(move |event| {
         let object = match event {
             Ok(Event::Apply(object) | Event::InitApply(object)) => {
-                let matters = what_matters(&object);
-                let before = known.insert(ObjectRef::from_obj(&object), matters);
-                (before != Some(matters)).then_some(Ok(object))
+                let hash = fingerprint(&object);
+                let before = known.insert(ObjectRef::from_obj(&object), hash);
+                (before != Some(hash)).then_some(Ok(object))
             }
             // A deletion is always relevant.
             Ok(Event::Delete(object)) => {
@@ -352,7 +352,7 @@ where
 
 /// Ignores the status: the operator writes it, and every progress update would otherwise trigger another reconciliation
 /// at once.
-fn what_matters_of_resources<K: Resource>(resource: &K) -> u64 {
+fn resource_fingerprint<K: Resource>(resource: &K) -> u64 {
     let meta = resource.meta();
     let mut hasher = DefaultHasher::new();
     (&meta.uid, meta.generation, &meta.labels, &meta.annotations).hash(&mut hasher);
@@ -361,27 +361,27 @@ fn what_matters_of_resources<K: Resource>(resource: &K) -> u64 {
 }
 
 /// Drops the fields that the planner never reads. Most of a Node object is the list of its images.
-fn forget_what_no_plan_asks(node: &mut Node) {
+fn strip_unused_fields(node: &mut Node) {
     node.managed_fields_mut().clear();
     if let Some(status) = &mut node.status {
         status.images = None;
     }
 }
 
-fn cluster_of(pod: &Watched<Pod>) -> Option<ObjectRef<Trigger>> {
+fn cluster_of(pod: &MaybeDecoded<Pod>) -> Option<ObjectRef<Trigger>> {
     let name = pod.labels().get("app.kubernetes.io/instance")?;
     Some(ObjectRef::new(name).within(&pod.namespace()?))
 }
 
 /// A kubelet updates its Node every few seconds, but plans depend only on what `cluster::node` reads: cordon, taints,
 /// labels and readiness.
-fn what_matters_of_nodes(node: &Node) -> u64 {
+fn node_fingerprint(node: &Node) -> u64 {
     let mut hasher = DefaultHasher::new();
     format!("{:?}", cluster::node(node)).hash(&mut hasher);
     hasher.finish()
 }
 
-fn what_matters_of_pods(pod: &Watched<Pod>) -> u64 {
+fn pod_fingerprint(pod: &MaybeDecoded<Pod>) -> u64 {
     let Some(pod) = pod.readable() else { return 0 };
     let mut hasher = DefaultHasher::new();
     format!("{:?}", cluster::pod(pod)).hash(&mut hasher);
@@ -392,7 +392,7 @@ fn what_matters_of_pods(pod: &Watched<Pod>) -> u64 {
 /// Checks at startup that the `CacheCluster` CRD is installed, since a failing watch would not explain why. If the API
 /// server does not respond or has not loaded its roles yet, this retries instead of exiting into a restart back-off.
 /// One readable namespace is enough, since another may have been deleted with its Role.
-async fn check_resource(client: &Client, options: &Options) -> anyhow::Result<()> {
+async fn check_crd(client: &Client, options: &Options) -> anyhow::Result<()> {
     loop {
         for scope in options.scopes() {
             match scoped::<Trigger>(client, scope).list(&kube::api::ListParams::default().limit(1)).await {
@@ -403,7 +403,7 @@ async fn check_resource(client: &Client, options: &Options) -> anyhow::Result<()
                 Err(error) => tracing::warn!(%error, namespace = scope, "CacheClusters cannot be listed yet"),
             }
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(STARTUP_RETRY_INTERVAL).await;
     }
 }
 
@@ -422,30 +422,30 @@ mod tests {
     }
 
     /// How many of these events trigger a reconciliation.
-    async fn looks(events: Vec<Event<Trigger>>) -> usize {
-        where_it_matters(futures::stream::iter(events.into_iter().map(Ok)), what_matters_of_resources).count().await
+    async fn reconciliations(events: Vec<Event<Trigger>>) -> usize {
+        relevant_changes(futures::stream::iter(events.into_iter().map(Ok)), resource_fingerprint).count().await
     }
 
     #[test]
-    fn the_more_clusters_are_quiet_the_later_each_is_looked_at() {
-        assert_eq!([1, 60, 1_000].map(in_any_case), [30, 30, 500].map(Duration::from_secs));
+    fn the_idle_interval_grows_with_the_number_of_clusters() {
+        assert_eq!([1, 60, 1_000].map(idle_interval), [30, 30, 500].map(Duration::from_secs));
     }
 
     #[tokio::test]
-    async fn a_written_status_leads_to_no_look() {
-        let made = cluster(|_| {});
+    async fn a_status_update_triggers_no_reconciliation() {
+        let created = cluster(|_| {});
         let written = cluster(|cluster| cluster.meta_mut().resource_version = Some("2".to_owned()));
-        assert_eq!(looks(vec![Event::Apply(made), Event::Apply(written)]).await, 1);
+        assert_eq!(reconciliations(vec![Event::Apply(created), Event::Apply(written)]).await, 1);
     }
 
     #[tokio::test]
-    async fn what_people_change_leads_to_a_look_and_so_does_a_deletion() {
-        let made = || Event::Apply(cluster(|_| {}));
+    async fn user_changes_and_deletions_trigger_a_reconciliation() {
+        let created = || Event::Apply(cluster(|_| {}));
         let specified = cluster(|cluster| cluster.meta_mut().generation = Some(2));
         let labelled = cluster(|cluster| drop(cluster.labels_mut().insert("team".to_owned(), "shop".to_owned())));
         for changed in [Event::Apply(specified), Event::Apply(labelled), Event::Delete(cluster(|_| {}))] {
-            assert_eq!(looks(vec![made(), changed]).await, 2);
+            assert_eq!(reconciliations(vec![created(), changed]).await, 2);
         }
-        assert_eq!(looks(vec![made(), Event::Delete(cluster(|_| {})), made()]).await, 3);
+        assert_eq!(reconciliations(vec![created(), Event::Delete(cluster(|_| {})), created()]).await, 3);
     }
 }

@@ -17,23 +17,23 @@ use crate::loopback::{HOST, listen};
 /// The pause after a failed `accept`, which usually means that file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-pub(crate) struct Entrance {
+pub(crate) struct LocalProxy {
     port: u16,
     /// The port of the member that new connections go to.
     member: watch::Sender<Option<u16>>,
     accepting: JoinHandle<()>,
 }
 
-impl Drop for Entrance {
+impl Drop for LocalProxy {
     fn drop(&mut self) {
         self.accepting.abort();
     }
 }
 
-impl Entrance {
+impl LocalProxy {
     /// Listens on the first free port, starting at `from`.
     pub(crate) fn open(from: u16) -> anyhow::Result<Self> {
-        Self::open_with(from, pass_on)
+        Self::open_with(from, proxy_connection)
     }
 
     /// Like [`open`](Self::open), but for RESP clients: open connections also follow [`route_to`](Self::route_to).
@@ -69,14 +69,14 @@ impl Entrance {
         self.port
     }
 
-    pub(crate) fn lead_to(&self, member: Option<u16>) {
+    pub(crate) fn route_to(&self, member: Option<u16>) {
         self.member.send_replace(member);
     }
 }
 
 /// Proxies a connection until either side closes. If no member is available, the connection is closed and the client
 /// retries.
-async fn pass_on(mut client: TcpStream, newest: watch::Receiver<Option<u16>>) -> io::Result<()> {
+async fn proxy_connection(mut client: TcpStream, newest: watch::Receiver<Option<u16>>) -> io::Result<()> {
     let Some(port) = *newest.borrow() else { return Ok(()) };
     let mut member = connect(port).await?;
     client.set_nodelay(true)?;

@@ -12,9 +12,9 @@ use kube::api::{Api, PostParams};
 use ringmaster_plan::{Timestamp, names};
 use tokio::time::Instant;
 
-const LEASE: Duration = Duration::from_secs(15);
+const LEASE_DURATION: Duration = Duration::from_secs(15);
 const RENEW_DEADLINE: Duration = Duration::from_secs(10);
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) struct Elector {
@@ -22,7 +22,7 @@ pub(crate) struct Elector {
     name: String,
     identity: String,
     /// The Lease's resource version when it was last read, and when that version was first seen.
-    known: Option<(String, Instant)>,
+    last_seen: Option<(String, Instant)>,
     /// The other holder that was last seen, so that each is logged once.
     other: Option<String>,
 }
@@ -37,7 +37,7 @@ enum LeaseError {
 
 impl Elector {
     pub(crate) fn new(client: Client, namespace: &str, name: &str, identity: String) -> Self {
-        Self { api: Api::namespaced(client, namespace), name: name.to_owned(), identity, known: None, other: None }
+        Self { api: Api::namespaced(client, namespace), name: name.to_owned(), identity, last_seen: None, other: None }
     }
 
     /// Returns once this process holds the Lease.
@@ -48,7 +48,7 @@ impl Elector {
                 Ok(false) => {}
                 Err(error) => tracing::warn!(%error, "failed to acquire the Lease"),
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
@@ -57,12 +57,12 @@ impl Elector {
         let mut renewed = Instant::now();
         loop {
             let deadline = renewed + RENEW_DEADLINE;
-            tokio::time::sleep_until((Instant::now() + RETRY).min(deadline)).await;
+            tokio::time::sleep_until((Instant::now() + RETRY_INTERVAL).min(deadline)).await;
             // Count from before the request, which may take effect at any moment until its response arrives.
-            let asked = Instant::now();
+            let sent_at = Instant::now();
             // An attempt takes two requests, and is cancelled at the deadline.
             match tokio::time::timeout_at(deadline, self.try_hold()).await {
-                Ok(Ok(true)) => renewed = asked,
+                Ok(Ok(true)) => renewed = sent_at,
                 Ok(Ok(false)) => {
                     tracing::error!("another operator holds the Lease");
                     return;
@@ -78,31 +78,31 @@ impl Elector {
 
     /// Releases the Lease, so that the next operator does not have to wait until it expires.
     pub(crate) async fn release(&mut self) {
-        let Ok(Some(mut lease)) = within(self.api.get_opt(&self.name)).await else { return };
+        let Ok(Some(mut lease)) = with_timeout(self.api.get_opt(&self.name)).await else { return };
         let spec = lease.spec.get_or_insert_default();
         if spec.holder_identity.as_deref() == Some(&self.identity) {
             spec.holder_identity = None;
-            if let Err(error) = within(self.api.replace(&self.name, &params(), &lease)).await {
+            if let Err(error) = with_timeout(self.api.replace(&self.name, &params(), &lease)).await {
                 tracing::warn!(%error, "failed to release the Lease");
             }
         }
     }
 
     async fn try_hold(&mut self) -> Result<bool, LeaseError> {
-        let Some(present) = within(self.api.get_opt(&self.name)).await? else {
+        let Some(present) = with_timeout(self.api.get_opt(&self.name)).await? else {
             let lease = Lease {
                 metadata: ObjectMeta { name: Some(self.name.clone()), ..ObjectMeta::default() },
                 spec: Some(self.claim(0)),
             };
-            return won(within(self.api.create(&params(), &lease)).await);
+            return won(with_timeout(self.api.create(&params(), &lease)).await);
         };
         let version = present.metadata.resource_version.clone().unwrap_or_default();
-        if self.known.as_ref().is_none_or(|(known, _)| *known != version) {
-            self.known = Some((version, Instant::now()));
+        if self.last_seen.as_ref().is_none_or(|(known, _)| *known != version) {
+            self.last_seen = Some((version, Instant::now()));
         }
         let spec = present.spec.clone().unwrap_or_default();
         let holder = spec.holder_identity.as_deref().filter(|holder| !holder.is_empty());
-        let is_expired = self.known.as_ref().is_some_and(|(_, since)| since.elapsed() >= LEASE);
+        let is_expired = self.last_seen.as_ref().is_some_and(|(_, since)| since.elapsed() >= LEASE_DURATION);
         let transitions = spec.lease_transitions.unwrap_or(0);
         let claim = match holder {
             Some(holder) if holder == self.identity => LeaseSpec { renew_time: Some(now()), ..spec },
@@ -117,13 +117,13 @@ impl Elector {
         };
         // The write is conditional on the version that was read, so only one of two competing processes succeeds.
         let lease = Lease { metadata: present.metadata, spec: Some(claim) };
-        won(within(self.api.replace(&self.name, &params(), &lease)).await)
+        won(with_timeout(self.api.replace(&self.name, &params(), &lease)).await)
     }
 
     fn claim(&self, transitions: i32) -> LeaseSpec {
         LeaseSpec {
             holder_identity: Some(self.identity.clone()),
-            lease_duration_seconds: i32::try_from(LEASE.as_secs()).ok(),
+            lease_duration_seconds: i32::try_from(LEASE_DURATION.as_secs()).ok(),
             acquire_time: Some(now()),
             renew_time: Some(now()),
             lease_transitions: Some(transitions),
@@ -140,7 +140,7 @@ fn won(result: Result<Lease, LeaseError>) -> Result<bool, LeaseError> {
     }
 }
 
-async fn within<T>(request: impl Future<Output = Result<T, kube::Error>>) -> Result<T, LeaseError> {
+async fn with_timeout<T>(request: impl Future<Output = Result<T, kube::Error>>) -> Result<T, LeaseError> {
     match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
         Ok(answer) => Ok(answer?),
         Err(_) => Err(LeaseError::Timeout),

@@ -79,7 +79,7 @@ enum Command {
     Backup(commands::Backup),
     /// Read a whole backup from object storage and check its integrity.
     #[cfg(feature = "node")]
-    VerifyBackup(backup::Verify),
+    VerifyBackup(backup::VerifyOptions),
     /// Compare every key of a cluster with the Redis or Valkey that it follows.
     Verify(commands::Verify),
     /// Make a cluster that follows a Redis or Valkey replace its copy with a new one.
@@ -138,7 +138,7 @@ fn main() -> ExitCode {
         #[cfg(feature = "export")]
         Command::Export(options) => commands::export(options),
         #[cfg(feature = "node")]
-        Command::Job(options) => match backup::job(options) {
+        Command::Job(options) => match backup::run_job(options) {
             Ok(code) => return code,
             Err(error) => Err(error),
         },

@@ -43,7 +43,7 @@ impl Documents {
     /// The password that `auth.passwordSecret` refers to, if the field is set and the file has the Secret.
     pub(crate) fn password(&self) -> Option<Vec<u8>> {
         let SecretKey { name, key } = self.cluster.spec.auth.password_secret.as_ref()?;
-        self.held(name, key)
+        self.secret_value(name, key)
     }
 
     /// The passwords in the Secrets that `auth.users` refers to, by user name.
@@ -53,7 +53,7 @@ impl Documents {
             let SecretKey { name, key } = user.password_secret.as_ref()?;
             let secret = self.secrets.contains_key(name);
             let missing = if secret { PasswordProblem::KeyMissing(Vec::new()) } else { PasswordProblem::SecretMissing };
-            let passwords = self.held(name, key).ok_or(missing);
+            let passwords = self.secret_value(name, key).ok_or(missing);
             let digests = passwords.and_then(|text| PasswordDigests::of(&text).ok_or(PasswordProblem::Empty));
             Some((user.name.clone(), digests))
         });
@@ -63,17 +63,17 @@ impl Documents {
     /// The certificate and key in the Secret that `tls.secretName` refers to.
     pub(crate) fn certificate(&self) -> Option<[Vec<u8>; 2]> {
         let name = &self.cluster.spec.tls.as_ref()?.secret_name;
-        Some([self.held(name, CERTIFICATE)?, self.held(name, KEY)?])
+        Some([self.secret_value(name, CERTIFICATE)?, self.secret_value(name, KEY)?])
     }
 
     /// All keys of a Secret, with their values.
     pub(crate) fn secret_data(&self, name: &str) -> Option<BTreeMap<String, Vec<u8>>> {
         let Secret { string_data, data, .. } = self.secrets.get(name)?;
         let keys = string_data.iter().flat_map(BTreeMap::keys).chain(data.iter().flat_map(BTreeMap::keys));
-        keys.map(|key| Some((key.clone(), self.held(name, key)?))).collect()
+        keys.map(|key| Some((key.clone(), self.secret_value(name, key)?))).collect()
     }
 
-    pub(crate) fn held(&self, secret: &str, key: &str) -> Option<Vec<u8>> {
+    pub(crate) fn secret_value(&self, secret: &str, key: &str) -> Option<Vec<u8>> {
         let Secret { string_data, data, .. } = self.secrets.get(secret)?;
         // `stringData` overrides `data`, as in the API server.
         let text = string_data.as_ref().and_then(|all| all.get(key)).map(|text| text.clone().into_bytes());
@@ -170,7 +170,7 @@ impl Object<'_> {
     /// Rejects unknown fields, as kubectl does: they are usually typos, and the cluster would silently get a default.
     fn read<T: DeserializeOwned>(self) -> anyhow::Result<T> {
         let mut unknown = None;
-        let mut note = |path: serde_ignored::Path<'_>| {
+        let mut on_ignored = |path: serde_ignored::Path<'_>| {
             let path = FieldPath::from(&path);
             // Our types have no `apiVersion` or `kind` field. An object that `kubectl get` printed may have the
             // `status` of a later version.
@@ -178,7 +178,7 @@ impl Object<'_> {
                 unknown = Some(path);
             }
         };
-        let read = serde_path_to_error::deserialize(serde_ignored::Deserializer::new(&self.value, &mut note));
+        let read = serde_path_to_error::deserialize(serde_ignored::Deserializer::new(&self.value, &mut on_ignored));
         let (path, why) = match (unknown, read) {
             (None, Ok(object)) => return Ok(object),
             (Some(path), _) => (path, format!("a {} has no such field", self.kind())),
@@ -265,12 +265,12 @@ mod tests {
 
     #[test]
     fn the_password_is_that_of_the_secret_beside_the_cluster() {
-        let asks = format!("{PLAIN}  auth: {{passwordSecret: {{name: password}}}}\n");
+        let with_auth = format!("{PLAIN}  auth: {{passwordSecret: {{name: password}}}}\n");
         let password = |text: &str| read(text.as_bytes()).unwrap().password();
-        assert_eq!(password(&format!("{SECRET}---\n{asks}")).as_deref(), Some(&b"secret"[..]));
+        assert_eq!(password(&format!("{SECRET}---\n{with_auth}")).as_deref(), Some(&b"secret"[..]));
         let encoded = SECRET.replace("stringData: {password: secret}", "data: {password: c2VjcmV0}");
-        assert_eq!(password(&format!("{encoded}---\n{asks}")).as_deref(), Some(&b"secret"[..]));
-        assert_eq!((password(&asks), password(&format!("{SECRET}---\n{PLAIN}"))), (None, None));
+        assert_eq!(password(&format!("{encoded}---\n{with_auth}")).as_deref(), Some(&b"secret"[..]));
+        assert_eq!((password(&with_auth), password(&format!("{SECRET}---\n{PLAIN}"))), (None, None));
     }
 
     #[test]

@@ -42,10 +42,10 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a proposal may take: its member may have to find the ring's leader.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The extra time allowed for a request through the API server's proxy.
-const THROUGH_API: Duration = Duration::from_secs(4);
+const API_PROXY_EXTRA_TIMEOUT: Duration = Duration::from_secs(4);
 const STATUS_PATH: &str = "/v1/status";
 /// How many members are queried concurrently.
-const ASKED_AT_A_TIME: usize = 32;
+const CONCURRENT_REQUESTS: usize = 32;
 
 /// A member's HTTP endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -79,7 +79,7 @@ pub(crate) enum MemberError {
     #[error("{0} uses a different token")]
     OtherToken(String),
     #[error("the snapshot from {endpoint} was interrupted: {why}")]
-    BrokeOff { endpoint: String, why: String },
+    SnapshotInterrupted { endpoint: String, why: String },
 }
 
 /// Why a proposal is not known to have been applied.
@@ -108,21 +108,21 @@ pub(crate) struct Members {
 ///
 /// The leader is the member that most members report as leader. A leader that has lost its peers still believes that it
 /// leads, and no proposal sent to it would reach the ring.
-pub(crate) fn way_to_ring<'a>(
+pub(crate) fn proposal_endpoint<'a>(
     statuses: &BTreeMap<MemberId, MemberStatus>,
     endpoints: &'a BTreeMap<MemberId, Endpoint>,
 ) -> Option<&'a Endpoint> {
-    let mut voices: BTreeMap<MemberId, (usize, Option<RingEpoch>)> = BTreeMap::new();
+    let mut votes: BTreeMap<MemberId, (usize, Option<RingEpoch>)> = BTreeMap::new();
     for status in statuses.values() {
         if let Some(leader) = status.ring_leader.filter(|id| statuses.contains_key(id)) {
-            let (count, newest) = voices.entry(leader).or_default();
+            let (count, newest) = votes.entry(leader).or_default();
             *count = count.saturating_add(1);
             *newest = status.ring_epoch.max(*newest);
         }
     }
-    let leader = voices.into_iter().max_by_key(|(_, voices)| *voices).map(|(leader, _)| leader);
-    let knowing = statuses.iter().filter(|(_, status)| status.ring_epoch.is_some()).map(|(id, _)| *id);
-    leader.into_iter().chain(knowing).find_map(|member| endpoints.get(&member))
+    let leader = votes.into_iter().max_by_key(|(_, votes)| *votes).map(|(leader, _)| leader);
+    let with_ring = statuses.iter().filter(|(_, status)| status.ring_epoch.is_some()).map(|(id, _)| *id);
+    leader.into_iter().chain(with_ring).find_map(|member| endpoints.get(&member))
 }
 
 impl Members {
@@ -141,12 +141,12 @@ impl Members {
     }
 
     /// Queries members through the API server's proxy, which any user with the edit role in their namespace may use.
-    pub(crate) fn through(api: kube::Client) -> Self {
+    pub(crate) fn through_api_server(api: kube::Client) -> Self {
         Self { api: Some(api), ..Self::new() }
     }
 
     /// Whether requests can carry a token.
-    pub(crate) fn takes_tokens(&self) -> bool {
+    pub(crate) fn can_send_tokens(&self) -> bool {
         self.api.is_none()
     }
 
@@ -166,9 +166,9 @@ impl Members {
     /// Queries all members concurrently. Members that do not respond are missing from the result.
     pub(crate) async fn statuses(&self, endpoints: &BTreeMap<MemberId, Endpoint>) -> BTreeMap<MemberId, MemberStatus> {
         // Each request owns its arguments, because the compiler cannot prove that borrowed ones outlive the stream.
-        let asked: Vec<(MemberId, Endpoint)> = endpoints.iter().map(|(id, at)| (*id, at.clone())).collect();
-        let answers = futures::stream::iter(asked).map(|(id, endpoint)| self.status(id, endpoint));
-        answers.buffer_unordered(ASKED_AT_A_TIME).filter_map(std::future::ready).collect().await
+        let targets: Vec<(MemberId, Endpoint)> = endpoints.iter().map(|(id, at)| (*id, at.clone())).collect();
+        let answers = futures::stream::iter(targets).map(|(id, endpoint)| self.status(id, endpoint));
+        answers.buffer_unordered(CONCURRENT_REQUESTS).filter_map(std::future::ready).collect().await
     }
 
     async fn status(&self, id: MemberId, endpoint: Endpoint) -> Option<(MemberId, MemberStatus)> {
@@ -191,14 +191,14 @@ impl Members {
         statuses: &BTreeMap<MemberId, MemberStatus>,
         token: Option<&str>,
     ) -> Option<Ring> {
-        let mut knowing: Vec<_> = statuses
+        let mut with_ring: Vec<_> = statuses
             .iter()
             .filter_map(|(id, status)| status.ring_epoch.map(|epoch| ((status.generation, epoch), *id)))
             .collect();
-        knowing.sort_unstable();
-        for (_, id) in knowing.into_iter().rev() {
+        with_ring.sort_unstable();
+        for (_, id) in with_ring.into_iter().rev() {
             let Some(endpoint) = endpoints.get(&id) else { continue };
-            match self.ring(endpoint, token.filter(|_| self.takes_tokens())).await {
+            match self.ring(endpoint, token.filter(|_| self.can_send_tokens())).await {
                 Ok(Some(ring)) => return Some(ring),
                 Ok(None) => {}
                 Err(error) => tracing::debug!(member = %id, %error, "failed to read the ring from a member"),
@@ -230,16 +230,16 @@ impl Members {
             read => read?,
         };
         if let (Some(token), Some(ring)) = (token, &ring) {
-            self.note_level(token, ring.feature_level);
+            self.record_level(token, ring.feature_level);
         }
         Ok(ring)
     }
 
     /// Records the feature level of this token's ring. Once all its members support TLS, the token is never sent to one
     /// that has a certificate but answers in plain text.
-    pub(crate) fn note_level(&self, token: &str, level: FeatureLevel) {
+    pub(crate) fn record_level(&self, token: &str, level: FeatureLevel) {
         if level.has(Feature::MemberTls) {
-            self.with_tls.note(token);
+            self.with_tls.record(token);
         }
     }
 
@@ -250,7 +250,7 @@ impl Members {
         token: &str,
         command: &Command,
     ) -> Result<ProposalSuccess, ProposeError> {
-        self.ask_for_change(endpoint, "/v1/propose", token, command).await
+        self.request_change(endpoint, "/v1/propose", token, command).await
     }
 
     /// Asks the founder (the bootstrap member) to form the ring. Idempotent.
@@ -260,7 +260,7 @@ impl Members {
         token: &str,
         formation: &Formation,
     ) -> Result<ProposalSuccess, ProposeError> {
-        self.ask_for_change(endpoint, "/v1/form", token, formation).await
+        self.request_change(endpoint, "/v1/form", token, formation).await
     }
 
     /// Asks the founder to form a generation that succeeds an earlier one. Idempotent.
@@ -270,12 +270,12 @@ impl Members {
         token: &str,
         succession: &Succession,
     ) -> Result<ProposalSuccess, ProposeError> {
-        self.ask_for_change(endpoint, "/v1/succeed", token, succession).await
+        self.request_change(endpoint, "/v1/succeed", token, succession).await
     }
 
     /// Restarts a member, with its data, in a generation that is about to be formed. A member that already belongs to
     /// this generation is unaffected.
-    pub(crate) async fn begin_anew(
+    pub(crate) async fn restart_in_generation(
         &self,
         endpoint: &Endpoint,
         token: &str,
@@ -293,15 +293,15 @@ impl Members {
         if status.is_success() { Ok(()) } else { Err(unexpected(endpoint, status, &body)) }
     }
 
-    async fn ask_for_change(
+    async fn request_change(
         &self,
         endpoint: &Endpoint,
         path: &str,
         token: &str,
-        what: &impl Serialize,
+        change: &impl Serialize,
     ) -> Result<ProposalSuccess, ProposeError> {
         let unknown = |error: &dyn std::fmt::Display| ProposeError::Unknown(error.to_string());
-        let body = serde_json::to_vec(what).map_err(|error| unknown(&error))?;
+        let body = serde_json::to_vec(change).map_err(|error| unknown(&error))?;
         let answer = self.send(endpoint, Method::POST, path, Some(token), body.into(), PROPOSE_TIMEOUT).await;
         let (status, body) = answer.map_err(|error| unknown(&error))?;
         if status.is_success() {
@@ -363,7 +363,7 @@ impl Members {
             request = request.header("authorization", format!("Bearer {token}"));
         }
         let request = request.body(body).map_err(|error| unreachable(error.to_string()))?;
-        let timeout = if self.api.is_some() { timeout.saturating_add(THROUGH_API) } else { timeout };
+        let timeout = if self.api.is_some() { timeout.saturating_add(API_PROXY_EXTRA_TIMEOUT) } else { timeout };
         let bytes_max = if path == STATUS_PATH { STATUS_BYTES_MAX } else { BODY_BYTES_MAX };
         let answer = async {
             let (status, body) = match &self.api {
@@ -422,7 +422,7 @@ mod tests {
     use ringmaster_ring::{BootId, ClusterUuid, Generation, Position, ShardId, VoterId};
     use serde_json::json;
 
-    fn says(member: u32, leader: Option<u32>, epoch: u64) -> (MemberId, MemberStatus) {
+    fn status_of(member: u32, leader: Option<u32>, epoch: u64) -> (MemberId, MemberStatus) {
         let address = json!({"host": "10.0.0.1", "clientPort": 1, "peerPort": 2, "httpPort": 3});
         let status = json!({
             "cluster": ClusterUuid(1), "generation": Generation(1), "member": MemberId(member), "shard": ShardId(0),
@@ -438,12 +438,13 @@ mod tests {
     fn a_leader_that_nobody_else_follows_gets_no_proposal() {
         let endpoints =
             (1..=3).map(|id| (MemberId(id), Endpoint::new("member", u16::try_from(id).unwrap(), false))).collect();
-        let way = |statuses: [(MemberId, MemberStatus); 3]| way_to_ring(&BTreeMap::from(statuses), &endpoints).cloned();
+        let target =
+            |statuses: [(MemberId, MemberStatus); 3]| proposal_endpoint(&BTreeMap::from(statuses), &endpoints).cloned();
         let third = Some(Endpoint::new("member", 3, false));
-        assert_eq!(way([says(1, Some(1), 7), says(2, Some(3), 7), says(3, Some(3), 7)]), third);
+        assert_eq!(target([status_of(1, Some(1), 7), status_of(2, Some(3), 7), status_of(3, Some(3), 7)]), third);
         // Each of the two leaders has one vote. The one with the newer ring was in contact with the others more
         // recently.
-        assert_eq!(way([says(1, Some(1), 7), says(2, None, 8), says(3, Some(3), 8)]), third);
+        assert_eq!(target([status_of(1, Some(1), 7), status_of(2, None, 8), status_of(3, Some(3), 8)]), third);
     }
 
     #[tokio::test]
@@ -451,7 +452,7 @@ mod tests {
         for (padding, is_read) in [(30_000, true), (1 << 20, false)] {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
             let endpoint = Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port(), false);
-            let body = format!("{}{}", json!(says(1, None, 1).1), " ".repeat(padding));
+            let body = format!("{}{}", json!(status_of(1, None, 1).1), " ".repeat(padding));
             tokio::spawn(async move { axum::serve(listener, axum::Router::new().fallback(async move || body)).await });
             assert_eq!(Members::new().status(MemberId(1), endpoint).await.is_some(), is_read);
         }

@@ -78,20 +78,20 @@ impl Metrics {
         encode(&mut text, &self.registry).map(|()| text)
     }
 
-    pub(crate) fn reconciled(&self, outcome: &str) {
+    pub(crate) fn record_reconciliation(&self, outcome: &str) {
         self.reconciliations.get_or_create(&Kind { kind: outcome.to_owned() }).inc();
     }
 
-    pub(crate) fn step(&self, kind: &str) {
+    pub(crate) fn record_step(&self, kind: &str) {
         self.steps.get_or_create(&Kind { kind: kind.to_owned() }).inc();
     }
 
-    pub(crate) fn leads(&self, leads: bool) {
-        self.leads.set(i64::from(leads));
+    pub(crate) fn set_leader(&self, set_leader: bool) {
+        self.leads.set(i64::from(set_leader));
         self.watches.clear();
     }
 
-    pub(crate) fn watches(&self, namespace: &str, works: bool) {
+    pub(crate) fn record_watch(&self, namespace: &str, works: bool) {
         let scope = Scope { watched_namespace: namespace.to_owned() };
         self.watches.get_or_create(&scope).set(i64::from(works));
         if !works {

@@ -16,16 +16,16 @@ use ringmaster_plan::{CAUGHT_UP, Timestamp, counted, names};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) const CLIENTS_AT_SOURCE: &str = "ClientsAtSource";
 pub(crate) const CANNOT_FENCE: &str = "CannotFence";
 /// Cut-over problems that need the user, as does any [`Loss`]. After other problems the bridge retries by itself.
-const NEED_THE_USER: [&str; 4] = [CLIENTS_AT_SOURCE, "VerifyFailed", CANNOT_FENCE, "CopyIncomplete"];
+const NEED_USER_ACTION: [&str; 4] = [CLIENTS_AT_SOURCE, "VerifyFailed", CANNOT_FENCE, "CopyIncomplete"];
 const TOO_LATE: &str = "the cluster has cut over, so its data is no longer a copy of the source";
 /// For this long, the status may still show why an earlier cut-over failed.
-const STALE_FOR: Duration = Duration::from_secs(10);
+const STALE_STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for a problem to clear, for a cut-over to be withdrawn, and for the source to be fenced.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
 struct WaitOptions {
@@ -196,10 +196,10 @@ pub(crate) async fn cut_over(store: &impl ClusterStore, options: &CutOverOptions
         return dry_run(store, &follow, &options.wait).await;
     }
     let unfenced = follow.unfenced || follow.accept.contains(&Loss::SourceLost);
-    before.status.warnings.iter().for_each(|warning| note(&format!("warning: {warning}")));
+    before.status.warnings.iter().for_each(|warning| print_note(&format!("warning: {warning}")));
     if options.source_lost {
-        note("warning: If the source is lost, so are the writes that had not been copied yet.");
-        note(
+        print_note("warning: If the source is lost, so are the writes that had not been copied yet.");
+        print_note(
             "warning: If only one of its shards is lost, the others may not have been copied since, and are not fenced.",
         );
     }
@@ -214,8 +214,8 @@ pub(crate) async fn cut_over(store: &impl ClusterStore, options: &CutOverOptions
         },
     };
     if let Err(error) = outcome {
-        note("withdrawing the cut-over");
-        match timeout(PATIENCE, withdraw(store, &before.follow)).await {
+        print_note("withdrawing the cut-over");
+        match timeout(WAIT_TIMEOUT, withdraw(store, &before.follow)).await {
             // The cut-over won the race, so restore the request. If this edit fails, the status tells the user what to
             // do.
             Ok(Stage::Serving) => drop(store.edit(request).await),
@@ -236,10 +236,11 @@ async fn wait_until_serving(
 ) -> anyhow::Result<()> {
     let began = Instant::now();
     let outcome = |Migration { follow, status, .. }: &Migration| {
-        stale.take_if(|stale| status.cut_over_problem.as_ref() != Some(stale) || began.elapsed() > STALE_FOR);
+        stale
+            .take_if(|stale| status.cut_over_problem.as_ref() != Some(stale) || began.elapsed() > STALE_STATUS_TIMEOUT);
         let problem = status.cut_over_problem.as_ref().filter(|_| stale.is_none());
         match problem
-            .filter(|problem| NEED_THE_USER.contains(&&*problem.reason) || loss_named(&problem.reason).is_some())
+            .filter(|problem| NEED_USER_ACTION.contains(&&*problem.reason) || loss_named(&problem.reason).is_some())
         {
             _ if status.stage == Stage::Serving => Ok(Some(())),
             _ if follow.serve == Serve::Source => {
@@ -265,7 +266,7 @@ async fn withdraw(store: &impl ClusterStore, before: &Follow) -> Stage {
             }
             _ => drop(store.edit(edit.clone()).await),
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -275,10 +276,10 @@ async fn wait_for_fence(store: &impl ClusterStore, unfenced: bool) -> FollowStat
     loop {
         status = Migration::read(store).await.map_or(status, |now| now.status);
         let is_final = status.fenced || status.problem.is_some() || unfenced && status.held_ms.is_some();
-        if is_final || began.elapsed() > PATIENCE {
+        if is_final || began.elapsed() > WAIT_TIMEOUT {
             return status;
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -314,16 +315,16 @@ async fn watch<T>(
         if is_healthy {
             healthy_at = Instant::now();
         }
-        ensure!(healthy_at.elapsed() < PATIENCE, "{activity}");
+        ensure!(healthy_at.elapsed() < WAIT_TIMEOUT, "{activity}");
         ensure!(
             began.elapsed().as_secs() < u64::from(timeout_seconds),
             "timed out after {timeout_seconds} s: {activity}"
         );
         if activity != shown {
-            note(&activity);
+            print_note(&activity);
             shown = activity;
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -393,6 +394,6 @@ pub(crate) fn describe(cluster: &CacheCluster) -> String {
 
 /// Prints to standard error. Unlike `eprintln!`, this does not panic on a closed terminal, which would skip the
 /// withdrawal.
-fn note(text: &str) {
+fn print_note(text: &str) {
     drop(writeln!(std::io::stderr(), "{text}"));
 }

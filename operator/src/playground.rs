@@ -26,7 +26,7 @@ use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use ringmaster_plan::{Step, Timestamp, counted, plan};
 
-use control::Order;
+use control::Request;
 use migration::{ImportOptions, RunningPlayground};
 use restore::RestoreJob;
 use tokio::net::TcpListener;
@@ -53,8 +53,8 @@ spec:
 ";
 
 /// The reconciliation intervals while an operation is in progress, and otherwise.
-const WHILE_BUSY: Duration = Duration::from_millis(100);
-const SETTLED: Duration = Duration::from_millis(500);
+const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 /// Each reconciliation queries every member, so the pause is one interval for every this many members, up to
 /// `PAUSES_MAX`.
 const MEMBERS_PER_PAUSE: usize = 20;
@@ -65,7 +65,7 @@ const PAUSES_MAX: usize = 4;
 const NODE_VARIABLE: &str = "RINGMASTER_PLAYGROUND_NODE";
 
 /// The offset of the live page's port from the playground's port. Members use the ports in between.
-const PAGE_AFTER: u16 = 3_000;
+const PAGE_PORT_OFFSET: u16 = 3_000;
 
 #[derive(Debug, Args)]
 pub(crate) struct Playground {
@@ -139,13 +139,13 @@ enum Command {
 pub(crate) fn run(options: Playground) -> anyhow::Result<()> {
     // Single-threaded, because a member's process is killed when the thread that spawned it exits.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let order = match options.order {
+    let request = match options.order {
         None => return runtime.block_on(play(options)),
-        Some(Command::Cordon { node }) => Order::Cordon(node),
-        Some(Command::Uncordon { node }) => Order::Uncordon(node),
-        Some(Command::Scale { shards }) => Order::Scale(shards),
-        Some(Command::Recover(consent)) => Order::Recover(consent),
-        Some(Command::PowerCut) => Order::PowerCut,
+        Some(Command::Cordon { node }) => Request::Cordon(node),
+        Some(Command::Uncordon { node }) => Request::Uncordon(node),
+        Some(Command::Scale { shards }) => Request::Scale(shards),
+        Some(Command::Recover(consent)) => Request::Recover(consent),
+        Some(Command::PowerCut) => Request::PowerCut,
         Some(Command::Backup(options)) => return runtime.block_on(backups::take(options)),
         Some(Command::Export(options)) => return runtime.block_on(backups::export(&options)),
         Some(Command::Verify(options)) => return runtime.block_on(verify(&RunningPlayground, &options)),
@@ -156,11 +156,11 @@ pub(crate) fn run(options: Playground) -> anyhow::Result<()> {
             return runtime.block_on(backups::top(options)).map(|top| print!("{}", top.tables(KeyNames::Shown)));
         }
         Some(Command::Check(options)) => return runtime.block_on(backups::check(options)),
-        Some(Command::Bridge) => Order::Bridge,
-        Some(Command::Status) => Order::Status,
-        Some(Command::HitRatio) => Order::HitRatio,
+        Some(Command::Bridge) => Request::Bridge,
+        Some(Command::Status) => Request::Status,
+        Some(Command::HitRatio) => Request::HitRatio,
     };
-    print!("{}", runtime.block_on(control::ask(&order))?);
+    print!("{}", runtime.block_on(control::send(&request))?);
     Ok(())
 }
 
@@ -192,12 +192,12 @@ async fn play(Playground { file, import, tls, port, metrics, order: _ }: Playgro
     let manifest = read(file.as_deref(), &import)?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let mut orders = control::listen()?;
-    let mut buckets = buckets::PlayedBuckets::of(&manifest)?;
-    let mut backups = backups::PlayedBackups::of(&manifest);
+    let mut socket = control::listen()?;
+    let mut buckets = buckets::PlaygroundBuckets::of(&manifest)?;
+    let mut backups = backups::PlaygroundBackups::of(&manifest);
     let mut job = RestoreJob::of(&manifest, import.origin.is_some())?;
     let mut world = World::new(manifest, &tls, port)?;
-    let view = loopback::listen(port.saturating_add(PAGE_AFTER))
+    let view = loopback::listen(port.saturating_add(PAGE_PORT_OFFSET))
         .and_then(|listener| Ok(LivePage::serve(listener, Box::new(|| Box::pin(backups::top(TopOptions::DEFAULT))))?));
     let page = match &view {
         Ok(view) => format!("live page: {}", view.url()),
@@ -207,50 +207,51 @@ async fn play(Playground { file, import, tls, port, metrics, order: _ }: Playgro
     let mut outcome = job.mount_secret(&world);
     while outcome.is_ok() {
         let mut observed = world.observe().await;
-        backups.follow(&mut observed);
-        outcome = job.tend(&mut observed, &world, &mut display).await;
+        backups.observe(&mut observed);
+        outcome = job.reconcile(&mut observed, &world, &mut display).await;
         let now = Timestamp::now();
         let plan = plan(&observed, now);
-        metrics.clusters.note_look(&observed, &plan.status, now);
+        metrics.clusters.record_reconciliation(&observed, &plan.status, now);
         if let Some(spec) = plan.spec() {
             for note in &plan.steps {
-                match world.take(&note.step, spec).await {
-                    Ok(()) => display.note(&note.why),
-                    Err(error) => display.note(&format!("{} (failed, will retry: {error:#})", note.why)),
+                match world.execute(&note.step, spec).await {
+                    Ok(()) => display.log(&note.why),
+                    Err(error) => display.log(&format!("{} (failed, will retry: {error:#})", note.why)),
                 }
             }
-            let (change, news) = buckets.follow(&observed, world.outside().zip(world.memcached_port_of_member()), now);
-            news.iter().for_each(|line| display.note(line));
+            let (change, updates) =
+                buckets.reconcile(&observed, world.proxy_port().zip(world.memcached_port_of_member()), now);
+            updates.iter().for_each(|line| display.log(line));
             if let Some(change) = change
-                && let Err(error) = world.take(&Step::Propose(change), spec).await
+                && let Err(error) = world.execute(&Step::Propose(change), spec).await
             {
-                display.note(&format!("Updating the buckets from the file. (failed, will retry: {error:#})"));
+                display.log(&format!("Updating the buckets from the file. (failed, will retry: {error:#})"));
             }
         }
-        world.show_status(plan.status);
+        world.set_status(plan.status);
         display.draw(&world);
         if let Ok(view) = &view {
             view.show(world.picture(display.notes()));
         }
         let pauses = (observed.workloads.len() / MEMBERS_PER_PAUSE).clamp(1, PAUSES_MAX) as u32;
-        let pause = pauses * if plan.busy { WHILE_BUSY } else { SETTLED };
+        let pause = pauses * if plan.busy { BUSY_INTERVAL } else { IDLE_INTERVAL };
         tokio::select! {
-            order = orders.next_change(pause, || table::status(&world)) => {
-                answer(order, &mut world, &mut backups, &job, &mut display).await;
+            request = socket.next_change(pause, || table::status(&world)) => {
+                answer(request, &mut world, &mut backups, &job, &mut display).await;
             }
             _ = interrupt.recv() => break,
             _ = terminate.recv() => break,
         }
     }
     display.end();
-    job.end().await;
-    world.end().await;
+    job.shut_down().await;
+    world.shut_down().await;
     outcome
 }
 
 async fn serve_metrics(address: Option<SocketAddr>) -> anyhow::Result<Arc<Metrics>> {
     let metrics = Arc::new(Metrics::new());
-    metrics.leads(true);
+    metrics.set_leader(true);
     if let Some(address) = address {
         let listener = TcpListener::bind(address).await.with_context(|| format!("--metrics {address}"))?;
         tokio::spawn(metrics::serve(listener, Arc::clone(&metrics)));
@@ -259,48 +260,48 @@ async fn serve_metrics(address: Option<SocketAddr>) -> anyhow::Result<Arc<Metric
 }
 
 async fn answer(
-    asked: Option<control::Asked>,
+    pending: Option<control::PendingRequest>,
     world: &mut World,
-    backups: &mut backups::PlayedBackups,
+    backups: &mut backups::PlaygroundBackups,
     job: &RestoreJob,
     display: &mut table::Display,
 ) {
-    let Some(asked) = asked else { return };
-    let text = match asked.order() {
-        Order::Status => table::status(world),
-        Order::HitRatio => Ok(world.traffic().to_string()),
-        Order::Resource => serde_json::to_string(world.cluster()).map_err(|error| error.to_string()),
-        Order::Edit(edit) => {
+    let Some(pending) = pending else { return };
+    let text = match pending.request() {
+        Request::Status => table::status(world),
+        Request::HitRatio => Ok(world.traffic().to_string()),
+        Request::Resource => serde_json::to_string(world.cluster()).map_err(|error| error.to_string()),
+        Request::Edit(edit) => {
             world.edit(edit.clone());
             Ok(String::new())
         }
-        Order::Bridge => Ok(job.state()),
-        Order::Cordon(node) => cordon(world, display, node, true),
-        Order::Uncordon(node) => cordon(world, display, node, false),
-        Order::Scale(shards) => scale(world, display, *shards),
-        Order::PowerCut => {
-            let said = world.cut_power().await;
-            display.note(said.trim_end());
-            Ok(said)
+        Request::Bridge => Ok(job.state()),
+        Request::Cordon(node) => cordon(world, display, node, true),
+        Request::Uncordon(node) => cordon(world, display, node, false),
+        Request::Scale(shards) => scale(world, display, *shards),
+        Request::PowerCut => {
+            let message = world.cut_power().await;
+            display.log(message.trim_end());
+            Ok(message)
         }
-        Order::Backup { process } => backups.admit(*process, world),
-        Order::Recover(consent) => world.recover(*consent).await,
+        Request::Backup { process } => backups.admit(*process, world),
+        Request::Recover(consent) => world.recover(*consent).await,
     };
-    asked.answer(text).await;
+    pending.answer(text).await;
 }
 
 fn cordon(world: &mut World, display: &mut table::Display, node: &str, cordoned: bool) -> Result<String, String> {
     world.cordon(node, cordoned)?;
-    let said = if cordoned { format!("{node} is cordoned.\n") } else { format!("{node} is uncordoned.\n") };
-    display.note(said.trim_end());
-    Ok(said)
+    let message = if cordoned { format!("{node} is cordoned.\n") } else { format!("{node} is uncordoned.\n") };
+    display.log(message.trim_end());
+    Ok(message)
 }
 
 fn scale(world: &mut World, display: &mut table::Display, shards: i32) -> Result<String, String> {
     world.scale(shards)?;
-    let said = format!("Scaling to {}.\n", counted(shards, "shard"));
-    display.note(said.trim_end());
-    Ok(said)
+    let message = format!("Scaling to {}.\n", counted(shards, "shard"));
+    display.log(message.trim_end());
+    Ok(message)
 }
 
 fn read(file: Option<&Path>, import: &ImportOptions) -> anyhow::Result<Documents> {

@@ -15,8 +15,8 @@ use ringmaster_ring::{Generation, Member, MemberId};
 use crate::members::{Endpoint, MemberError, Members};
 
 /// How long members may take to restart in the new generation.
-const ANEW_WITHIN: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The user's choices for a recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::Args)]
@@ -26,22 +26,22 @@ pub(crate) struct Consent {
     pub(crate) yes: bool,
     /// What to do with a shard whose only surviving copies are out of sync.
     #[arg(long, value_enum)]
-    pub(crate) stale_copies: Option<Stale>,
+    pub(crate) stale_copies: Option<StaleChoice>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Stale {
+pub(crate) enum StaleChoice {
     /// Continue from the stale copy, although acknowledged writes may be missing.
     Keep,
     /// Discard the shard's data.
     Drop,
 }
 
-impl From<Stale> for StaleCopies {
-    fn from(stale: Stale) -> Self {
+impl From<StaleChoice> for StaleCopies {
+    fn from(stale: StaleChoice) -> Self {
         match stale {
-            Stale::Keep => Self::Keep,
-            Stale::Drop => Self::Drop,
+            StaleChoice::Keep => Self::Keep,
+            StaleChoice::Drop => Self::Drop,
         }
     }
 }
@@ -53,49 +53,49 @@ pub(crate) struct Survey {
     /// The token of the ring's generation.
     pub(crate) token: String,
     /// The bootstrap records of the generations after the one in the ring's Secret, in order.
-    pub(crate) births: Vec<BootstrapRecord>,
+    pub(crate) bootstraps: Vec<BootstrapRecord>,
 }
 
 /// The environment in which a cluster runs. Each record is written only once: a second attempt changes nothing.
 pub(crate) trait Site {
-    async fn look(&mut self) -> anyhow::Result<Survey>;
-    async fn record_birth(&mut self, birth: BootstrapRecord) -> anyhow::Result<()>;
+    async fn survey(&mut self) -> anyhow::Result<Survey>;
+    async fn record_bootstrap(&mut self, bootstrap: BootstrapRecord) -> anyhow::Result<()>;
     async fn write_identity(&mut self, identity: Identity, token: &str) -> anyhow::Result<()>;
 }
 
 /// Recovers a cluster or, without consent, predicts the outcome. `report` receives messages for the user as they arise.
-pub(crate) async fn carry_out(
+pub(crate) async fn run(
     site: &mut impl Site,
     members: &Members,
     consent: Consent,
-    mut tell: impl FnMut(&str),
+    mut report: impl FnMut(&str),
 ) -> anyhow::Result<()> {
     let mut begun: Option<Instant> = None;
     // The time since which no survivor has been in the former ring.
-    let mut all_anew: Option<Instant> = None;
+    let mut all_restarted: Option<Instant> = None;
     loop {
-        let mut look = site.look().await?;
-        read_logs(&mut look, members).await?;
+        let mut survey = site.survey().await?;
+        read_logs(&mut survey, members).await?;
         let stale = consent.stale_copies.map(StaleCopies::from);
-        let Recovery { next, outcome } = match recover(&look.observed, &look.births, stale, Timestamp::now()) {
+        let Recovery { next, outcome } = match recover(&survey.observed, &survey.bootstraps, stale, Timestamp::now()) {
             Ok(recovery) => recovery,
             // A pod that was recreated in the meantime needs a moment to respond.
-            Err(_) if begun.is_some_and(|begun| begun.elapsed() < ANEW_WITHIN) => {
-                tokio::time::sleep(LOOK_EVERY * 5).await;
+            Err(_) if begun.is_some_and(|begun| begun.elapsed() < RESTART_TIMEOUT) => {
+                tokio::time::sleep(POLL_INTERVAL * 5).await;
                 continue;
             }
             Err(why) if begun.is_some() => anyhow::bail!("interrupted: repeat the command. {why}"),
             Err(why) => anyhow::bail!("nothing was changed: {why}"),
         };
         if begun.is_none() || matches!(next, RecoveryStep::CreateIdentity(_)) {
-            tell(&outcome);
+            report(&outcome);
         }
         if !consent.yes {
-            tell("Nothing was changed. Repeat the command with --yes to apply this.\n");
+            report("Nothing was changed. Repeat the command with --yes to apply this.\n");
             return Ok(());
         }
         begun.get_or_insert_with(Instant::now);
-        let Survey { observed: _, endpoints, token, births: _ } = look;
+        let Survey { observed: _, endpoints, token, bootstraps: _ } = survey;
         let endpoint = |member: &MemberId| {
             endpoints
                 .get(member)
@@ -103,14 +103,16 @@ pub(crate) async fn carry_out(
         };
         match next {
             RecoveryStep::Restart { generation, members: survivors } => {
-                all_anew = None;
+                all_restarted = None;
                 for member in &survivors {
-                    match members.begin_anew(endpoint(member)?, &token, generation).await {
+                    match members.restart_in_generation(endpoint(member)?, &token, generation).await {
                         // The wait below shows whether the member got the request: it may have closed its connections
                         // before responding.
                         Ok(())
                         | Err(
-                            MemberError::Timeout(_) | MemberError::Unreachable { .. } | MemberError::BrokeOff { .. },
+                            MemberError::Timeout(_)
+                            | MemberError::Unreachable { .. }
+                            | MemberError::SnapshotInterrupted { .. },
                         ) => {}
                         Err(refused @ (MemberError::Unexpected { .. } | MemberError::OtherToken(_))) => {
                             return Err(refused)
@@ -119,12 +121,13 @@ pub(crate) async fn carry_out(
                     }
                 }
                 for member in &survivors {
-                    until_anew(members, *member, endpoint(member)?, generation).await?;
+                    wait_for_restart(members, *member, endpoint(member)?, generation).await?;
                 }
             }
-            RecoveryStep::RecordBootstrap(birth) => site.record_birth(birth).await?,
+            RecoveryStep::RecordBootstrap(bootstrap) => site.record_bootstrap(bootstrap).await?,
             RecoveryStep::Succeed { founder, succession } => {
-                let left = succession.lease_wait().saturating_sub(all_anew.get_or_insert_with(Instant::now).elapsed());
+                let left =
+                    succession.lease_wait().saturating_sub(all_restarted.get_or_insert_with(Instant::now).elapsed());
                 if !left.is_zero() {
                     tokio::time::sleep(left).await;
                     begun = Some(Instant::now());
@@ -134,11 +137,11 @@ pub(crate) async fn carry_out(
             }
             RecoveryStep::CreateIdentity(identity) => {
                 // Confirm that a member accepts this token before writing it to the Secret.
-                let knowing = identity.recovered.iter().find(|member| endpoints.contains_key(member));
-                let knowing = knowing.context("no member of the new generation responds: repeat the command")?;
-                members.begin_anew(endpoint(knowing)?, &token, identity.generation).await?;
+                let member_id = identity.recovered.iter().find(|member| endpoints.contains_key(member));
+                let member_id = member_id.context("no member of the new generation responds: repeat the command")?;
+                members.restart_in_generation(endpoint(member_id)?, &token, identity.generation).await?;
                 site.write_identity(identity, &token).await?;
-                tell(
+                report(
                     "Every shard with a remaining copy is available again. The operator creates the missing members.\n",
                 );
                 return Ok(());
@@ -149,13 +152,13 @@ pub(crate) async fn carry_out(
 
 /// After a power cut, no member learns the ring unless there is a quorum. If members have disks, the ring is read from
 /// the voters' Raft logs instead.
-async fn read_logs(look: &mut Survey, members: &Members) -> anyhow::Result<()> {
-    let Observed { statuses, ring: newest, .. } = &mut look.observed;
+async fn read_logs(survey: &mut Survey, members: &Members) -> anyhow::Result<()> {
+    let Observed { statuses, ring: newest, .. } = &mut survey.observed;
     if statuses.values().all(|status| status.storage.is_none()) {
         return Ok(());
     }
-    for (id, endpoint) in look.endpoints.iter().filter(|(id, _)| statuses.contains_key(id)) {
-        let logged = match members.logged_ring(endpoint, &look.token).await {
+    for (id, endpoint) in survey.endpoints.iter().filter(|(id, _)| statuses.contains_key(id)) {
+        let logged = match members.logged_ring(endpoint, &survey.token).await {
             Ok(logged) => logged,
             // The member belongs to another generation.
             Err(MemberError::OtherToken(_)) => None,
@@ -173,17 +176,17 @@ async fn read_logs(look: &mut Survey, members: &Members) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn until_anew(
+async fn wait_for_restart(
     members: &Members,
     member: MemberId,
     endpoint: &Endpoint,
     generation: Generation,
 ) -> anyhow::Result<()> {
-    let until = Instant::now() + ANEW_WITHIN;
-    let asked = BTreeMap::from([(member, endpoint.clone())]);
-    while members.statuses(&asked).await.get(&member).is_none_or(|status| status.generation < generation) {
+    let until = Instant::now() + RESTART_TIMEOUT;
+    let endpoints = BTreeMap::from([(member, endpoint.clone())]);
+    while members.statuses(&endpoints).await.get(&member).is_none_or(|status| status.generation < generation) {
         anyhow::ensure!(Instant::now() < until, "member {member} did not restart in time: repeat the command");
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

@@ -17,7 +17,7 @@ use crate::members::Cluster;
 use crate::members::{Members, unexpected};
 
 /// Outside Kubernetes, each concurrent request needs a `kubectl port-forward` process.
-const ASKED_AT_A_TIME: usize = 16;
+const CONCURRENT_REQUESTS: usize = 16;
 /// The time that a member may take in addition to the duration of the measurement.
 const GRACE: Duration = Duration::from_secs(10);
 
@@ -59,33 +59,33 @@ pub(crate) async fn measure<C: Cluster>(connect: impl Fn() -> C, options: TopOpt
             let (cluster, ring) = (connect(), Arc::clone(&ring));
             let role = if request.with_sizes { "the primary" } else { "a replica" };
             let name = format!("Member {member}, {role} of shard {id},");
-            requests.push(async move { (name, ask(cluster, &ring, member, request).await) });
+            requests.push(async move { (name, query(cluster, &ring, member, request).await) });
         }
     }
     ensure!(!requests.is_empty(), "there is no such shard: the cluster has {}, numbered from 0", ring.shards.len());
-    let (asked, mut report, mut failures) = (requests.len(), TopReport::default(), Vec::new());
-    let mut answers = futures::stream::iter(requests).buffered(ASKED_AT_A_TIME);
+    let (total, mut report, mut failures) = (requests.len(), TopReport::default(), Vec::new());
+    let mut answers = futures::stream::iter(requests).buffered(CONCURRENT_REQUESTS);
     while let Some((name, answer)) = answers.next().await {
         match answer {
             Ok(part) => report.merge(part),
             Err(error) => failures.push(format!("{name} is missing from all figures: {error:#}")),
         }
     }
-    if let Some(first) = failures.first().filter(|_| failures.len() == asked) {
+    if let Some(first) = failures.first().filter(|_| failures.len() == total) {
         bail!("no member could be measured. {first}");
     }
     report.rank(count.into());
     Ok(Measurement { ring, options, report, failures })
 }
 
-async fn ask(
+async fn query(
     mut cluster: impl Cluster,
     ring: &Ring,
     member: MemberId,
     request: TopRequest,
 ) -> anyhow::Result<TopReport> {
     let (endpoint, members) = (cluster.connect(ring, member).await?, Members::new());
-    members.note_level(cluster.token(), ring.feature_level);
+    members.record_level(cluster.token(), ring.feature_level);
     let (body, timeout) = (serde_json::to_vec(&request)?, Duration::from_secs(request.seconds.into()) + GRACE);
     match members.send(&endpoint, Method::POST, "/v1/top", Some(cluster.token()), body.into(), timeout).await? {
         (StatusCode::OK, body) => Ok(serde_json::from_slice(&body)?),

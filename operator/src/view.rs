@@ -43,7 +43,7 @@ const PAGE: &str = concat!(
 const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; img-src data:; connect-src 'self'; frame-ancestors 'none'";
 
 /// An open page polls twice a second. After this long without a request, there is no viewer.
-const LOOKED_AT_WITHIN: Duration = Duration::from_secs(5);
+const VIEWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a member's longest write is still shown after the member is gone.
 const LONGEST_WRITE_S: i64 = 60;
 
@@ -56,12 +56,12 @@ pub(crate) struct Picture {
     pub(crate) address: String,
     /// How many bytes of data a member may hold, or 0 if unknown.
     pub(crate) memory_max: u64,
-    pub(crate) nodes: Vec<NodeSeen>,
+    pub(crate) nodes: Vec<NodeView>,
     pub(crate) status: CacheClusterStatus,
     pub(crate) slots: Vec<OwnedSlots>,
     /// By the member's name.
-    pub(crate) members: BTreeMap<String, MemberSeen>,
-    pub(crate) buckets: Vec<BucketSeen>,
+    pub(crate) members: BTreeMap<String, MemberView>,
+    pub(crate) buckets: Vec<BucketView>,
     pub(crate) traffic: Traffic,
     /// The longest write of the last minute, by member name.
     pub(crate) longest_writes: BTreeMap<String, LongestWrite>,
@@ -74,7 +74,7 @@ pub(crate) struct Picture {
 /// A bucket and its usage, summed over the primaries.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct BucketSeen {
+pub(crate) struct BucketView {
     pub(crate) name: String,
     pub(crate) keys: u64,
     pub(crate) used_bytes: u64,
@@ -104,7 +104,7 @@ fn to_text<S: serde::Serializer>(at: &Timestamp, serializer: S) -> Result<S::Ok,
 }
 
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct NodeSeen {
+pub(crate) struct NodeView {
     pub(crate) name: String,
     pub(crate) zone: String,
     pub(crate) cordoned: bool,
@@ -120,25 +120,25 @@ pub(crate) struct OwnedSlots {
 /// The parts of a member's status that the page shows.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct MemberSeen {
+pub(crate) struct MemberView {
     in_sync: bool,
     keys: u64,
     used_bytes: u64,
     clients: u64,
     sync: Option<SyncProgress>,
     /// The member's Raft role.
-    part: PartInRing,
+    part: RaftRole,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) enum PartInRing {
+pub(crate) enum RaftRole {
     Leads,
     Votes,
     None,
 }
 
-impl PartInRing {
+impl RaftRole {
     /// The role of the member with these IDs. The leader is the one reported by the member with the newest ring.
     pub(crate) fn of(
         member: MemberId,
@@ -168,10 +168,9 @@ impl Picture {
         self.members = statuses
             .iter()
             .map(|(id, status)| {
-                let part =
-                    ring.map_or(PartInRing::None, |ring| PartInRing::of(*id, status.presence.voter, ring, statuses));
+                let part = ring.map_or(RaftRole::None, |ring| RaftRole::of(*id, status.presence.voter, ring, statuses));
                 let MemberStatus { in_sync, keys, used_bytes, clients, sync, .. } = *status;
-                (names::member(&self.name, *id), MemberSeen { in_sync, keys, used_bytes, clients, sync, part })
+                (names::member(&self.name, *id), MemberView { in_sync, keys, used_bytes, clients, sync, part })
             })
             .collect();
         self.traffic = Traffic::of(statuses);
@@ -181,7 +180,7 @@ impl Picture {
         self.buckets.extend(ring.into_iter().flat_map(|ring| &ring.buckets.buckets).map(|(name, bucket)| {
             let uses = primaries.iter().filter_map(|status| status.buckets.get(&bucket.db));
             let (keys, used_bytes) = (uses.clone().map(|it| it.keys).sum(), uses.map(|it| it.bytes).sum());
-            BucketSeen { name: name.clone(), keys, used_bytes, memory_bytes: bucket.memory_bytes }
+            BucketView { name: name.clone(), keys, used_bytes, memory_bytes: bucket.memory_bytes }
         }));
         let now = Timestamp::now();
         let longest = |(id, status): (&MemberId, &MemberStatus)| {
@@ -195,7 +194,7 @@ impl Picture {
 
     /// Carries over the longest writes of members that are gone. Clients wait longest at a member that hands over, and
     /// that member may exit soon after.
-    fn after(mut self, before: &Self) -> Self {
+    fn carry_over(mut self, before: &Self) -> Self {
         let now = Timestamp::now();
         let is_of_last_minute = |write: &LongestWrite| now.as_second() - write.at.as_second() < LONGEST_WRITE_S;
         for (member, write) in before.longest_writes.iter().filter(|(_, write)| is_of_last_minute(write)) {
@@ -209,14 +208,14 @@ impl Picture {
 pub(crate) struct LivePage {
     address: SocketAddr,
     secret: u128,
-    shown: Arc<Shown>,
+    state: Arc<PageState>,
     serving: tokio::task::JoinHandle<()>,
 }
 
-struct Shown {
+struct PageState {
     newest: watch::Sender<Picture>,
     /// When a browser last requested the picture.
-    asked: watch::Sender<Option<Instant>>,
+    requested_at: watch::Sender<Option<Instant>>,
 }
 
 impl Drop for LivePage {
@@ -228,16 +227,17 @@ impl Drop for LivePage {
 impl LivePage {
     pub(crate) fn serve(listener: TcpListener, measure: Measure) -> std::io::Result<Self> {
         let address = listener.local_addr()?;
-        let shown = Shown { newest: watch::Sender::new(Picture::default()), asked: watch::Sender::new(None) };
-        let shown = Arc::new(shown);
+        let state =
+            PageState { newest: watch::Sender::new(Picture::default()), requested_at: watch::Sender::new(None) };
+        let state = Arc::new(state);
         let secret = rand::random();
-        let router = router(Arc::clone(&shown), TopSource { secret, measure: Mutex::new(measure) });
+        let router = router(Arc::clone(&state), TopSource { secret, measure: Mutex::new(measure) });
         let serving = tokio::spawn(async move {
             if let Err(error) = axum::serve(listener, router).await {
                 eprintln!("The page is no longer served: {error}");
             }
         });
-        Ok(Self { address, secret, shown, serving })
+        Ok(Self { address, secret, state, serving })
     }
 
     /// The page's URL. It contains the secret that reveals key names.
@@ -246,33 +246,33 @@ impl LivePage {
     }
 
     pub(crate) fn show(&self, picture: Picture) {
-        self.shown.newest.send_modify(|shown| *shown = picture.after(shown));
+        self.state.newest.send_modify(|previous| *previous = picture.carry_over(previous));
     }
 
     /// Waits until someone is viewing the page.
-    pub(crate) async fn is_looked_at(&self) {
-        let is_recent = |asked: &Option<Instant>| asked.is_some_and(|at| at.elapsed() < LOOKED_AT_WITHIN);
+    pub(crate) async fn wait_for_viewer(&self) {
+        let is_recent = |requested_at: &Option<Instant>| requested_at.is_some_and(|at| at.elapsed() < VIEWER_TIMEOUT);
         // This fails only once the page has been dropped.
-        drop(self.shown.asked.subscribe().wait_for(is_recent).await);
+        drop(self.state.requested_at.subscribe().wait_for(is_recent).await);
     }
 }
 
-fn router(shown: Arc<Shown>, source: TopSource) -> Router {
+fn router(state: Arc<PageState>, source: TopSource) -> Router {
     Router::new()
         .route("/", get(|| async { ([(header::CONTENT_SECURITY_POLICY, POLICY)], Html(PAGE)) }))
         .route("/picture.json", get(picture))
         .route("/top.json", get(top::top).with_state(Arc::new(source)))
-        .with_state(shown)
+        .with_state(state)
 }
 
-async fn picture(State(shown): State<Arc<Shown>>, headers: HeaderMap) -> impl IntoResponse {
-    if !names_this_machine(&headers) {
+async fn picture(State(state): State<Arc<PageState>>, headers: HeaderMap) -> impl IntoResponse {
+    if !is_local_host(&headers) {
         return (StatusCode::MISDIRECTED_REQUEST, "use the host 127.0.0.1 or localhost").into_response();
     }
-    shown.asked.send_replace(Some(Instant::now()));
+    state.requested_at.send_replace(Some(Instant::now()));
     const HEADERS: [(HeaderName, &str); 2] =
         [(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")];
-    match serde_json::to_string(&*shown.newest.borrow()) {
+    match serde_json::to_string(&*state.newest.borrow()) {
         Ok(text) => (HEADERS, text).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
     }
@@ -280,7 +280,7 @@ async fn picture(State(shown): State<Arc<Shown>>, headers: HeaderMap) -> impl In
 
 /// Guards against DNS rebinding: another site could point its own name at this machine, and would then be allowed to
 /// read the response.
-fn names_this_machine(headers: &HeaderMap) -> bool {
+fn is_local_host(headers: &HeaderMap) -> bool {
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     let name = host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(host, |(name, _)| name);
     name == "localhost" || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
@@ -291,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_those_who_name_this_machine_are_answered() {
+    fn only_requests_with_a_local_host_header_are_answered() {
         for (host, is_answered) in [
             ("127.0.0.1:10000", true),
             ("localhost:10000", true),
@@ -302,7 +302,7 @@ mod tests {
             ("", false),
         ] {
             let headers = HeaderMap::from_iter([(header::HOST, host.parse().unwrap())]);
-            assert_eq!(names_this_machine(&headers), is_answered, "{host}");
+            assert_eq!(is_local_host(&headers), is_answered, "{host}");
         }
     }
 
@@ -313,9 +313,9 @@ mod tests {
             let longest_writes = BTreeMap::from([("a-1".to_owned(), LongestWrite { shard: 0, took_us: 57, at })]);
             Picture { longest_writes, ..Picture::default() }
         };
-        let kept = |ago_s| Picture::default().after(&wrote(ago_s)).longest_writes.len();
+        let kept = |ago_s| Picture::default().carry_over(&wrote(ago_s)).longest_writes.len();
         assert_eq!((kept(10), kept(61)), (1, 0));
         let newer = wrote(1);
-        assert_eq!(newer.clone().after(&wrote(10)).longest_writes, newer.longest_writes);
+        assert_eq!(newer.clone().carry_over(&wrote(10)).longest_writes, newer.longest_writes);
     }
 }

@@ -24,19 +24,19 @@ const MEMORY_KB_MAX: u64 = 60_000;
 const CPU_PERCENT_GOAL: u32 = 1;
 /// The operator reconciles one quiet cluster in this many ms (`IDLE_SPACING` in controller.rs), and each at most every
 /// 30 s.
-const APART_MS: usize = 500;
-const IN_A_NAMESPACE: usize = 10;
+const IDLE_SPACING_MS: usize = 500;
+const CLUSTERS_PER_NAMESPACE: usize = 10;
 /// Clusters are created in batches, since real users do not create them all at once.
-const MADE_AT_A_TIME: usize = 50;
-const PATIENCE: Duration = Duration::from_secs(120);
+const BATCH_SIZE: usize = 50;
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clusters_at_rest_cost_no_write_and_little_memory() {
     let count = number("RINGMASTER_CLUSTERS", 20);
-    let round_s = (count * APART_MS).div_ceil(1_000).max(30);
+    let round_s = (count * IDLE_SPACING_MS).div_ceil(1_000).max(30);
     let quiet_s = number("RINGMASTER_QUIET_S", if count > 20 { round_s } else { 3 });
     let api = FakeApi::default();
-    api.give_addresses();
+    api.assign_ips();
     let ready = json!([{"type": "Ready", "status": "True"}]);
     for node in 1..=3 {
         let name = format!("node{node}");
@@ -48,24 +48,24 @@ async fn clusters_at_rest_cost_no_write_and_little_memory() {
     let mut operator = Operator::start(&format!("http://{}", api.serve().await));
 
     let began = Instant::now();
-    for first in (0..count).step_by(MADE_AT_A_TIME) {
-        let made = (first..count.min(first + MADE_AT_A_TIME)).map(|number| make_cluster(&api, number));
-        let made: Vec<String> = made.collect();
+    for first in (0..count).step_by(BATCH_SIZE) {
+        let created = (first..count.min(first + BATCH_SIZE)).map(|number| create_cluster(&api, number));
+        let created: Vec<String> = created.collect();
         let began = Instant::now();
-        while let Some(waiting) = made.iter().find(|path| !is_settled(&api.object(path))) {
+        while let Some(waiting) = created.iter().find(|path| !is_settled(&api.object(path))) {
             assert!(operator.0.try_wait().unwrap().is_none(), "the operator has ended");
-            assert!(began.elapsed() < PATIENCE, "{waiting}: {:#}", api.object(waiting)["status"]);
+            assert!(began.elapsed() < TIMEOUT, "{waiting}: {:#}", api.object(waiting)["status"]);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
     println!("{count} clusters are made and settled after {} s", began.elapsed().as_secs());
-    let free_place = api.object("/api/v1/namespaces/team0/services/cache0-shard-0-2");
-    assert!(free_place["spec"]["clusterIP"].is_string(), "clusters have the Services of their places");
+    let unassigned = api.object("/api/v1/namespaces/team0/services/cache0-shard-0-2");
+    assert!(unassigned["spec"]["clusterIP"].is_string(), "clusters have the Services of their places");
     // Let any work finish that is still in progress when the last cluster settles.
     let take_writes = || api.take_writes().into_iter().filter(|write| !write.contains("/leases/")).collect::<Vec<_>>();
     let began = Instant::now();
     while !take_writes().is_empty() {
-        assert!(began.elapsed() < PATIENCE, "the operator goes on writing");
+        assert!(began.elapsed() < TIMEOUT, "the operator goes on writing");
         tokio::time::sleep(Duration::from_secs(2)).await;
     }
 
@@ -98,7 +98,7 @@ async fn an_operator_that_loses_its_lease_waits_for_it() {
         let began = Instant::now();
         while !own(&api.object(path)) {
             assert!(operator.0.try_wait().unwrap().is_none(), "the operator has ended");
-            assert!(began.elapsed() < PATIENCE, "{:#}", api.object(path));
+            assert!(began.elapsed() < TIMEOUT, "{:#}", api.object(path));
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         assert!(began.elapsed() >= at_least, "it led again after {} ms", began.elapsed().as_millis());
@@ -115,8 +115,8 @@ fn number(name: &str, otherwise: usize) -> usize {
 }
 
 /// Creates a `CacheCluster`, and returns its path.
-fn make_cluster(api: &FakeApi, number: usize) -> String {
-    let (namespace, name) = (format!("team{}", number / IN_A_NAMESPACE), format!("cache{number}"));
+fn create_cluster(api: &FakeApi, number: usize) -> String {
+    let (namespace, name) = (format!("team{}", number / CLUSTERS_PER_NAMESPACE), format!("cache{number}"));
     let path = format!("/apis/cache.ringmaster.dev/v1alpha1/namespaces/{namespace}/cacheclusters/{name}");
     let uid = format!("6f1e5a4c-0000-4000-8000-{number:012x}");
     let metadata = json!({"name": name, "namespace": namespace, "uid": uid, "generation": 1});

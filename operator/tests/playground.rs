@@ -82,7 +82,7 @@ impl Ledger {
 
     /// Waits for 300 consecutive acknowledged writes. A failure may cause errors that the client cannot hide, but they
     /// must stop.
-    fn goes_on(&self) {
+    fn wait_for_progress(&self) {
         self.in_a_row.store(0, Ordering::Relaxed);
         let begin = Instant::now();
         while self.in_a_row.load(Ordering::Relaxed) < 300 {
@@ -116,7 +116,7 @@ fn members_of_a_cordoned_node_are_replaced_under_writes_without_an_error() {
     playground.wait("the members of node1 to go", |members| members.iter().all(|m| !on_node1.contains(&&m.name)));
     playground.wait_for_every_copy();
     assert!(playground.members().iter().all(|member| member.node != "(cordoned)"));
-    ledger.goes_on();
+    ledger.wait_for_progress();
     // The printed address keeps working for as long as the playground runs, even after members have left.
     let newcomer = ClusterClient::new([format!("redis://127.0.0.1:{}", playground.port)]).unwrap();
     newcomer.get_connection().unwrap().set::<_, _, ()>("newcomer", 1).unwrap();
@@ -132,7 +132,7 @@ fn the_address_serves_while_no_spare_has_room() {
     (1..=4).for_each(|node| drop(playground.order(&["cordon", &format!("node{node}")])));
     let count = |state| playground.order(&["status"]).lines().filter(|line| line.contains(state)).count();
     playground.wait("a spare for each member", |_| count(" Starting ") >= 6 && count(" InSync ") == 6);
-    assert_eq!(answers(playground.port, &["PING"]).as_deref(), Some("+PONG\r\n"));
+    assert_eq!(raw_replies(playground.port, &["PING"]).as_deref(), Some("+PONG\r\n"));
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn a_stopped_primary_is_replaced_and_comes_back_as_a_copy() {
 }
 
 #[test]
-fn a_stopped_copy_holds_nothing_up_for_long() {
+fn a_stopped_copy_does_not_block_writes_for_long() {
     stop(|members| members.iter().find(|member| member.role == "Copy" && !member.leads));
 }
 
@@ -175,7 +175,7 @@ fn kill(victim: impl Fn(&[Member]) -> Option<&Member>) {
     signal(pid, Signal::KILL);
     playground.wait("the process to be gone", |members| members.iter().all(|member| member.pid != pid));
     playground.wait_for_every_copy();
-    ledger.goes_on();
+    ledger.wait_for_progress();
     ledger.verify(&playground);
     playground.ends_without_a_trace();
 }
@@ -211,7 +211,7 @@ fn stop(choose: impl Fn(&[Member]) -> Option<&Member>) {
         members.iter().any(|m| m.pid == victim.pid && m.role == "Copy" && m.state == "InSync")
     });
     playground.wait_for_every_copy();
-    ledger.goes_on();
+    ledger.wait_for_progress();
     ledger.verify(&playground);
     playground.ends_without_a_trace();
 }
@@ -242,16 +242,16 @@ spec:
 fn users_and_settings_of_a_file_hold_at_every_member() {
     let playground = Playground::start_from(USERS);
     playground.wait_for_every_copy();
-    playground.wait_until_all_say("+OK", "AUTH shop old");
+    playground.wait_until_all_reply("+OK", "AUTH shop old");
     for member in playground.members() {
-        let told = answers(member.port, &["AUTH ops new", "CONFIG GET timeout"]).unwrap();
-        assert!(told.ends_with("$7\r\ntimeout\r\n$3\r\n300\r\n"), "{}: {told}", member.name);
+        let reply = raw_replies(member.port, &["AUTH ops new", "CONFIG GET timeout"]).unwrap();
+        assert!(reply.ends_with("$7\r\ntimeout\r\n$3\r\n300\r\n"), "{}: {reply}", member.name);
         for refused in ["PING", "AUTH shop other", "AUTH old"] {
-            let told = answers(member.port, &[refused]).unwrap();
-            assert!(told.starts_with("-NOAUTH") || told.starts_with("-WRONGPASS"), "{refused}: {told}");
+            let reply = raw_replies(member.port, &[refused]).unwrap();
+            assert!(reply.starts_with("-NOAUTH") || reply.starts_with("-WRONGPASS"), "{refused}: {reply}");
         }
-        let told = answers(member.port, &["AUTH ops new", "ACL SETUSER shop +@all"]).unwrap();
-        assert!(told.contains("the CacheCluster sets the user shop"), "{told}");
+        let reply = raw_replies(member.port, &["AUTH ops new", "ACL SETUSER shop +@all"]).unwrap();
+        assert!(reply.contains("the CacheCluster sets the user shop"), "{reply}");
     }
     let mut shop = playground.cluster_for("shop:new@").get_connection().unwrap();
     (0..30).for_each(|number| shop.set(format!("shop:{number}"), number).unwrap());
@@ -260,13 +260,13 @@ fn users_and_settings_of_a_file_hold_at_every_member() {
 }
 
 /// How long a change of users may take to reach every member.
-const KNOWN_WITHIN: Duration = Duration::from_secs(2);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[test]
 fn buckets_of_a_file_have_keys_and_limits_of_their_own_through_a_replacement() {
     let playground = Playground::start_from(include_str!("../../docs/examples/buckets.yaml"));
     for name in ["shop", "blog"] {
-        playground.wait_until_all_say("+OK", &format!("AUTH {name} {name}-password"));
+        playground.wait_until_all_reply("+OK", &format!("AUTH {name} {name}-password"));
     }
     let connect = || {
         ["shop:shop-password@", "blog:blog-password@"]
@@ -316,39 +316,39 @@ fn users_change_at_all_members_at_once_while_members_are_replaced_and_others_wri
     // The members on the other nodes stay until the end of the test.
     let stays = members.iter().find(|member| member.node != "node1").unwrap().port;
     let change = |words: &str| {
-        let told = answers(stays, &[words]).unwrap();
-        assert!(told == "+OK\r\n" || told == ":1\r\n", "{words}: {told}");
+        let reply = raw_replies(stays, &[words]).unwrap();
+        assert!(reply == "+OK\r\n" || reply == ":1\r\n", "{words}: {reply}");
     };
     playground.order(&["cordon", "node1"]);
     let mut slowest = Duration::ZERO;
-    let mut all_say = |answer: &str, question: &str| {
-        slowest = slowest.max(playground.all_say_within(KNOWN_WITHIN, answer, question));
+    let mut all_reply = |expected: &str, request: &str| {
+        slowest = slowest.max(playground.all_reply_within(PROPAGATION_TIMEOUT, expected, request));
     };
     change("ACL SETUSER shop on >old ~shop:* +@all -@dangerous");
-    all_say("+OK", "AUTH shop old");
+    all_reply("+OK", "AUTH shop old");
     let with_old = Ledger::begin_as(&playground.cluster_for("shop:old@"), "shop:old");
     let mut rounds = 0;
     // Keep creating, changing and deleting a user for as long as members are being replaced.
     while rounds == 0 || playground.members().iter().any(|member| on_node1.contains(&&member.name)) {
         rounds += 1;
         change("ACL SETUSER job on >one +@all");
-        all_say("+OK", "AUTH job one");
+        all_reply("+OK", "AUTH job one");
         change("ACL SETUSER job <one >two");
-        all_say("+OK", "AUTH job two");
-        all_say("-WRONGPASS", "AUTH job one");
+        all_reply("+OK", "AUTH job two");
+        all_reply("-WRONGPASS", "AUTH job one");
         change("ACL DELUSER job");
-        all_say("-WRONGPASS", "AUTH job two");
+        all_reply("-WRONGPASS", "AUTH job two");
     }
     change("ACL SETUSER shop >new");
-    all_say("+OK", "AUTH shop new");
-    with_old.goes_on();
+    all_reply("+OK", "AUTH shop new");
+    with_old.wait_for_progress();
     let with_new = Ledger::begin_as(&playground.cluster_for("shop:new@"), "shop:new");
     let (old_count, old_errors) = with_old.verify(&playground);
     change("ACL SETUSER shop <old");
-    all_say("-WRONGPASS", "AUTH shop old");
+    all_reply("-WRONGPASS", "AUTH shop old");
     playground.wait_for_every_copy();
-    with_new.goes_on();
-    everybody.goes_on();
+    with_new.wait_for_progress();
+    everybody.wait_for_progress();
     let (new_count, new_errors) = with_new.verify(&playground);
     let (count, errors) = everybody.verify(&playground);
     let errors = [errors, old_errors, new_errors].concat();
@@ -363,66 +363,66 @@ fn users_change_at_all_members_at_once_while_members_are_replaced_and_others_wri
 
 impl Playground {
     /// Waits until every member's reply to `request` starts with `expected`.
-    fn wait_until_all_say(&self, answer: &str, question: &str) {
-        self.all_say_within(PATIENCE, answer, question);
+    fn wait_until_all_reply(&self, expected: &str, request: &str) {
+        self.all_reply_within(PATIENCE, expected, request);
     }
 
     /// Like `wait_until_all_reply`, but returns how long it took. Fails if a request sent after `limit` gets another
     /// reply. The time that the requests themselves take does not count against a member.
-    fn all_say_within(&self, limit: Duration, answer: &str, question: &str) -> Duration {
+    fn all_reply_within(&self, limit: Duration, expected: &str, request: &str) -> Duration {
         let (begin, mut late_rounds) = (Instant::now(), 0);
         loop {
             late_rounds += usize::from(begin.elapsed() > limit);
             let mut members = self.members();
             members.retain(|member| member.port > 0);
-            let ask = |member: &Member| {
+            let query = |member: &Member| {
                 let after = begin.elapsed();
-                let told = answers_within(Duration::from_secs(1), member.port, &[question]);
-                let is_wrong = told.as_ref().is_some_and(|told| !told.starts_with(answer));
-                assert!(!is_wrong || after <= limit, "{question}: {} says {told:?} after {after:?}", member.name);
-                told
+                let reply = raw_replies_within(Duration::from_secs(1), member.port, &[request]);
+                let is_wrong = reply.as_ref().is_some_and(|reply| !reply.starts_with(expected));
+                assert!(!is_wrong || after <= limit, "{request}: {} says {reply:?} after {after:?}", member.name);
+                reply
             };
-            let told: Vec<Option<String>> = members.iter().map(ask).collect();
+            let all_replies: Vec<Option<String>> = members.iter().map(query).collect();
             // A member that is not in sync may be joining or leaving, so it need not respond.
-            let is_right = |(member, told): (&Member, &Option<String>)| match told {
-                Some(told) => told.starts_with(answer),
+            let is_right = |(member, reply): (&Member, &Option<String>)| match reply {
+                Some(reply) => reply.starts_with(expected),
                 None => member.state != "InSync",
             };
-            if !members.is_empty() && members.iter().zip(&told).all(is_right) {
+            if !members.is_empty() && members.iter().zip(&all_replies).all(is_right) {
                 return begin.elapsed();
             }
             // A member may miss one round because the machine stalls.
-            assert!(late_rounds < 2, "{question} is not answered by {answer}, but {told:?}");
+            assert!(late_rounds < 2, "{request} is not answered by {expected}, but {all_replies:?}");
         }
     }
 }
 
-fn answers(port: u16, lines: &[&str]) -> Option<String> {
-    answers_within(PATIENCE, port, lines)
+fn raw_replies(port: u16, lines: &[&str]) -> Option<String> {
+    raw_replies_within(PATIENCE, port, lines)
 }
 
 /// Sends these lines to a member on one connection, and returns its raw replies.
-fn answers_within(limit: Duration, port: u16, lines: &[&str]) -> Option<String> {
+fn raw_replies_within(limit: Duration, port: u16, lines: &[&str]) -> Option<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
     stream.set_read_timeout(Some(limit)).unwrap();
     write!(stream, "{}\r\nQUIT\r\n", lines.join("\r\n")).ok()?;
-    let mut told = String::new();
-    stream.read_to_string(&mut told).ok()?;
-    told.strip_suffix("+OK\r\n").map(str::to_owned)
+    let mut reply = String::new();
+    stream.read_to_string(&mut reply).ok()?;
+    reply.strip_suffix("+OK\r\n").map(str::to_owned)
 }
 
 #[test]
 fn members_with_tls_form_a_ring_and_move_slots_under_writes_without_an_error() {
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let [certificate, key] = ["tls.crt", "tls.key"].map(|name| format!("{}/{name}", env!("CARGO_TARGET_TMPDIR")));
-    std::fs::write(&certificate, made.cert.pem()).unwrap();
-    std::fs::write(&key, made.signing_key.serialize_pem()).unwrap();
+    std::fs::write(&certificate, generated.cert.pem()).unwrap();
+    std::fs::write(&key, generated.signing_key.serialize_pem()).unwrap();
     let playground = Playground::start_undisturbed(&["--tls", &certificate, &key]);
     playground.wait_for_every_copy();
     let ledger = Ledger::begin(&playground);
     playground.order(&["scale", "4"]);
     playground.wait_for_shards(4);
-    ledger.goes_on();
+    ledger.wait_for_progress();
     let (count, errors) = ledger.verify(&playground);
     assert!(errors.is_empty(), "{errors:?} in {count} writes");
     playground.ends_without_a_trace();

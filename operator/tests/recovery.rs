@@ -58,18 +58,18 @@ impl Playground {
         Self { process, scratch, _reservation: reservation }
     }
 
-    fn order(&self, words: &[&str]) -> Output {
+    fn run(&self, words: &[&str]) -> Output {
         command(&self.scratch).args(words).output().unwrap()
     }
 
     fn refusal(&self, words: &[&str]) -> String {
-        let output = self.order(words);
+        let output = self.run(words);
         assert!(!output.status.success(), "{output:?}");
         String::from_utf8(output.stderr).unwrap()
     }
 
     fn members(&self) -> Vec<Member> {
-        let table = String::from_utf8(self.order(&["status"]).stdout).unwrap();
+        let table = String::from_utf8(self.run(&["status"]).stdout).unwrap();
         let rows = table.lines().skip(1).map(|line| line.split_whitespace().collect::<Vec<_>>());
         let members = rows.filter(|words| words.len() >= 7 && words[0].starts_with("sessions-"));
         members
@@ -97,7 +97,7 @@ impl Playground {
             if holds(&members) {
                 return members;
             }
-            let table = String::from_utf8(self.order(&["status"]).stdout).unwrap();
+            let table = String::from_utf8(self.run(&["status"]).stdout).unwrap();
             assert!(begin.elapsed() < PATIENCE, "waited in vain for {what}:\n{table}");
             thread::sleep(Duration::from_millis(100));
         }
@@ -117,10 +117,10 @@ impl Playground {
 
     /// The output of a `recover` dry run. Retries until the lost members' new processes respond from fresh disks: until
     /// then, the former ones might still be alive.
-    fn outlook(&self) -> String {
+    fn dry_run(&self) -> String {
         let begin = Instant::now();
         loop {
-            let output = self.order(&["recover"]);
+            let output = self.run(&["recover"]);
             if output.status.success() {
                 return String::from_utf8(output.stdout).unwrap();
             }
@@ -160,14 +160,14 @@ fn are_two_in_sync(members: &[Member]) -> bool {
 
 /// Whether both copies are in sync and all three members vote. A new cluster serves before its founder has handed out
 /// the votes, and only voters keep the ring's log.
-fn is_whole(members: &[Member]) -> bool {
+fn is_complete(members: &[Member]) -> bool {
     are_two_in_sync(members) && members.iter().filter(|member| member.votes).count() == 3
 }
 
 #[test]
 fn every_acknowledged_write_outlives_the_primary_the_witness_and_their_disks() {
     let playground = Playground::start(CLUSTER);
-    let members = playground.wait("two copies and a witness that vote", is_whole);
+    let members = playground.wait("two copies and a witness that vote", is_complete);
     let refusal = playground.refusal(&["recover", "--yes"]);
     assert!(refusal.contains("no recovery is needed"), "{refusal}");
 
@@ -177,11 +177,11 @@ fn every_acknowledged_write_outlives_the_primary_the_witness_and_their_disks() {
     for role in ["Primary", "Witness"] {
         playground.lose(members.iter().find(|member| member.role == role).unwrap());
     }
-    let outlook = playground.outlook();
-    assert!(outlook.contains("which was in sync") && outlook.contains("--yes"), "{outlook}");
+    let dry_run = playground.dry_run();
+    assert!(dry_run.contains("which was in sync") && dry_run.contains("--yes"), "{dry_run}");
     assert!(playground.refusal(&["cordon", "node9"]).contains("there is no node node9"), "it still runs");
 
-    let output = playground.order(&["recover", "--yes"]);
+    let output = playground.run(&["recover", "--yes"]);
     assert!(output.status.success(), "{output:?}");
     let members = playground.wait("two copies in sync", are_two_in_sync);
     let mut after = client(&members);
@@ -197,7 +197,7 @@ fn every_acknowledged_write_outlives_the_primary_the_witness_and_their_disks() {
 #[test]
 fn every_acknowledged_write_outlives_all_processes_on_the_one_volume_that_is_left() {
     let playground = Playground::start(&format!("{CLUSTER}  storage: {{type: Volume, sync: always}}\n"));
-    let members = playground.wait("two copies and a witness that vote", is_whole);
+    let members = playground.wait("two copies and a witness that vote", is_complete);
     let mut before = client(&members);
     (0..200).for_each(|number| before.set(format!("key-{number}"), number).unwrap());
     drop(before);
@@ -206,13 +206,13 @@ fn every_acknowledged_write_outlives_all_processes_on_the_one_volume_that_is_lef
     for member in &members {
         if member.role == "Copy" { signal(member, Signal::KILL) } else { playground.lose(member) }
     }
-    let outlook = playground.outlook();
+    let dry_run = playground.dry_run();
     assert!(
-        outlook.contains("resumes from the disk of") && outlook.contains("has every acknowledged write"),
-        "{outlook}"
+        dry_run.contains("resumes from the disk of") && dry_run.contains("has every acknowledged write"),
+        "{dry_run}"
     );
 
-    let output = playground.order(&["recover", "--yes"]);
+    let output = playground.run(&["recover", "--yes"]);
     assert!(output.status.success(), "{output:?}");
     let members = playground.wait("two copies in sync", are_two_in_sync);
     let mut after = client(&members);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use redis::Commands;
 
-use crate::support::playground::{PATIENCE, Playground};
+use crate::support::playground::{Playground, TIMEOUT};
 
 #[test]
 fn the_newest_files_of_a_user_come_first() {
@@ -19,7 +19,7 @@ fn the_newest_files_of_a_user_come_first() {
     let _: () = redis::cmd("ZREMRANGEBYRANK").arg("recent:{ann}").arg(0).arg(-3).query(&mut client).unwrap();
     let newest: Vec<(String, f64)> = client.zrevrange_withscores("recent:{ann}", 0, -1).unwrap();
     assert_eq!(newest, [("a".to_owned(), 4.0), ("c".to_owned(), 3.0)]);
-    playground.ends_without_a_trace();
+    playground.assert_clean_exit();
 }
 
 #[test]
@@ -36,8 +36,8 @@ fn a_session_is_read_extended_and_forgotten() {
     let _: () = client.pexpire("session:1", 1).unwrap();
     let begin = Instant::now();
     while client.exists::<_, bool>("session:1").unwrap() {
-        assert!(begin.elapsed() < PATIENCE, "the session does not expire");
+        assert!(begin.elapsed() < TIMEOUT, "the session does not expire");
         thread::sleep(Duration::from_millis(5));
     }
-    playground.ends_without_a_trace();
+    playground.assert_clean_exit();
 }

@@ -13,7 +13,7 @@ use ringmaster_plan::Timestamp;
 use ringmaster_plan::backups::{EXIT_FAILED, JobReport, JobStats, Location, RestoreOrigin, size};
 use ringmaster_ring::ClusterUuid;
 
-use super::{Credentials, Failure, Occasion, Reach, restore, take};
+use super::{BackupTrigger, Credentials, Failure, RingClient, restore, take};
 use crate::{bridge, playground};
 
 /// Kubernetes keeps 4,096 bytes of a termination message.
@@ -79,7 +79,7 @@ struct RestoreOptions {
     spool_dir: PathBuf,
 }
 
-pub(crate) fn job(options: JobOptions) -> anyhow::Result<ExitCode> {
+pub(crate) fn run_job(options: JobOptions) -> anyhow::Result<ExitCode> {
     let JobOptions { cluster, members, token_file, tls, report_file, log_format, ends_with_parent, task } = options;
     anyhow::ensure!(!ends_with_parent || playground::bind_to_parent(), "the playground has exited");
     ringmaster_node::heap::begin_with_small_pages();
@@ -90,26 +90,27 @@ pub(crate) fn job(options: JobOptions) -> anyhow::Result<ExitCode> {
             .with_ansi(false),
     );
     let token = std::fs::read_to_string(&token_file).with_context(|| token_file.display().to_string())?;
-    let outcome = run(async {
-        let (reach, credentials) = (Reach::new(cluster, &token, members, tls), Credentials::of_environment());
+    let outcome = block_on(async {
+        let (client, credentials) = (RingClient::new(cluster, &token, members, tls), Credentials::from_env());
         match task {
             Task::Backup { url, deadline_seconds, run, keep } => {
-                let occasion = run.map_or(Occasion::Schedule { keep: keep.unwrap_or(usize::MAX) }, Occasion::Once);
-                take(&reach, &credentials, &url, &occasion, Duration::from_secs(deadline_seconds)).await
+                let trigger =
+                    run.map_or(BackupTrigger::Schedule { keep: keep.unwrap_or(usize::MAX) }, BackupTrigger::Manual);
+                take(&client, &credentials, &url, &trigger, Duration::from_secs(deadline_seconds)).await
             }
-            Task::Restore(options) => fill(reach, credentials, options).await,
+            Task::Restore(options) => restore_or_import(client, credentials, options).await,
         }
     })?;
-    let short = |text: &str| text.chars().take(MESSAGE_LENGTH_MAX).collect();
+    let truncate = |text: &str| text.chars().take(MESSAGE_LENGTH_MAX).collect();
     let (report, code) = match outcome {
         Ok(mut figures) => {
             tracing::info!(bytes = figures.bytes, keys = figures.keys, "done {}", figures.warning);
-            figures.warning = short(&figures.warning);
+            figures.warning = truncate(&figures.warning);
             (JobReport::Done(figures), ExitCode::SUCCESS)
         }
         Err(Failure { reason, message }) => {
             tracing::error!(reason, "{message}");
-            (JobReport::Failed { reason: reason.to_owned(), message: short(&message) }, ExitCode::from(EXIT_FAILED))
+            (JobReport::Failed { reason: reason.to_owned(), message: truncate(&message) }, ExitCode::from(EXIT_FAILED))
         }
     };
     std::fs::write(&report_file, serde_json::to_vec(&report)?).with_context(|| report_file.display().to_string())?;
@@ -117,12 +118,16 @@ pub(crate) fn job(options: JobOptions) -> anyhow::Result<ExitCode> {
 }
 
 /// Restores a backup, or runs the bridge if the URL names files or a server.
-async fn fill(reach: Reach, credentials: Credentials, options: RestoreOptions) -> Result<JobStats, Failure> {
+async fn restore_or_import(
+    client: RingClient,
+    credentials: Credentials,
+    options: RestoreOptions,
+) -> Result<JobStats, Failure> {
     let RestoreOptions { url, bucket, skip_keys, max_ttl_seconds: max_ttl_s, secret_dir, spool_dir: spool } = options;
     let origin = match url {
         RestoreOrigin::Local(path) => bridge::Origin::Local(path),
         RestoreOrigin::Server(url) => bridge::Origin::Server(url, secret_dir),
-        RestoreOrigin::Bucket(at) if super::holds_rdb(&at, &credentials).await? => {
+        RestoreOrigin::Bucket(at) if super::is_rdb_url(&at, &credentials).await? => {
             bridge::Origin::Bucket(at, credentials)
         }
         RestoreOrigin::Bucket(at) if !skip_keys.is_empty() => {
@@ -134,27 +139,28 @@ async fn fill(reach: Reach, credentials: Credentials, options: RestoreOptions) -
             let at = at.parse::<Location>().map_err(missing)?;
             let renamed = bucket.iter().filter_map(|pair| pair.split_once('='));
             let renamed = renamed.map(|(old, new)| (old.to_owned(), new.to_owned())).collect();
-            return restore(&reach, &credentials, &at, &renamed).await;
+            return restore(&client, &credentials, &at, &renamed).await;
         }
     };
     if !bucket.is_empty() {
         return Err(Failure::new("InvalidSpec", "restoreFrom.buckets can be used only with a backup: remove it"));
     }
-    bridge::run(Arc::new(reach), bridge::Task { origin, skip_keys, max_ttl_s, spool }).await
+    bridge::run(Arc::new(client), bridge::Task { origin, skip_keys, max_ttl_s, spool_dir: spool }).await
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Verify {
+pub(crate) struct VerifyOptions {
     /// The backup, as s3://bucket/path/CLUSTER/NAME. Credentials are read from AWS_ACCESS_KEY_ID,
     /// AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL.
     url: Location,
 }
 
-pub(crate) fn verify(Verify { url }: &Verify) -> anyhow::Result<()> {
-    let index = run(async { take::verify(&Credentials::of_environment(), url).await })??;
-    let taken = Timestamp::from_millisecond(i64::try_from(index.verified_ms)?)?.strftime("%Y-%m-%d %H:%M:%S UTC");
+pub(crate) fn verify(VerifyOptions { url }: &VerifyOptions) -> anyhow::Result<()> {
+    let index = block_on(async { take::verify(&Credentials::from_env(), url).await })??;
+    let completed_at =
+        Timestamp::from_millisecond(i64::try_from(index.verified_ms)?)?.strftime("%Y-%m-%d %H:%M:%S UTC");
     println!(
-        "{url} is complete and verified: {}, about {} keys, completed {taken}.",
+        "{url} is complete and verified: {}, about {} keys, completed {completed_at}.",
         size(index.bytes()),
         index.keys()
     );
@@ -165,7 +171,7 @@ pub(crate) fn verify(Verify { url }: &Verify) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn run<T>(work: impl Future<Output = T>) -> std::io::Result<T> {
+fn block_on<T>(work: impl Future<Output = T>) -> std::io::Result<T> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let outcome = runtime.block_on(work);
     // A reader thread that is still blocked must not delay the report.

@@ -25,31 +25,31 @@ pub(super) async fn write(
     shard: ShardId,
     mut snapshot: SnapshotBody,
 ) -> Result<Vec<BackupPart>, Failure> {
-    let (hand_on, mut filled) = mpsc::channel::<Bytes>(1);
-    let fill = async move {
+    let (sender, mut receiver) = mpsc::channel::<Bytes>(1);
+    let compress = async move {
         let failed = |error: io::Error| Failure::new("CompressionFailed", error.to_string());
         let mut encoder = zstd::Encoder::new(Vec::new(), ZSTD_LEVEL).map_err(failed)?;
         while let Some(bytes) = snapshot.next().await.map_err(|error| Failure::of_member(&error))? {
             encoder.write_all(&bytes).map_err(failed)?;
             if encoder.get_ref().len() >= PART_BYTES {
                 // A send fails only if the upload has failed, and `try_join!` then cancels this future too.
-                drop(hand_on.send(std::mem::take(encoder.get_mut()).into()).await);
+                drop(sender.send(std::mem::take(encoder.get_mut()).into()).await);
             }
         }
-        drop(hand_on.send(encoder.finish().map_err(failed)?.into()).await);
+        drop(sender.send(encoder.finish().map_err(failed)?.into()).await);
         Ok(())
     };
-    let store = async {
+    let upload = async {
         let (attempt, mut parts) = (rand::random(), Vec::new());
-        while let Some(bytes) = filled.recv().await {
+        while let Some(bytes) = receiver.recv().await {
             let name = BackupPart::name(shard, attempt, parts.len());
             let part = BackupPart { name, bytes: bytes.len() as u64, sha256: sha256(&bytes) };
-            folder.storage.put(&folder.at.child(&part.name), bytes).await?;
+            folder.storage.put(&folder.location.child(&part.name), bytes).await?;
             parts.push(part);
         }
         Ok(parts)
     };
-    tokio::try_join!(fill, store).map(|((), parts)| parts)
+    tokio::try_join!(compress, upload).map(|((), parts)| parts)
 }
 
 /// Downloads and verifies a whole snapshot, and sends the pieces that `cut` extracts from it to `pieces`. If `pieces`
@@ -61,30 +61,30 @@ pub(super) async fn read(
     mut cut: PieceBuilder,
     pieces: Option<mpsc::Sender<Bytes>>,
 ) -> Result<(SnapshotEnd, PieceBuilder), Failure> {
-    let (hand_on, fetched) = mpsc::channel(1);
+    let (sender, fetched) = mpsc::channel(1);
     let fetch = async move {
         for part in parts {
-            let Ok(place) = hand_on.reserve().await else { break };
-            place.send(fetch(folder, part).await?);
+            let Ok(permit) = sender.reserve().await else { break };
+            permit.send(fetch(folder, part).await?);
         }
         Ok(())
     };
     let decoding = tokio::task::spawn_blocking(move || {
-        let end = decode(Fetched { parts: fetched, rest: Bytes::new() }, shard, &mut cut, pieces.as_ref())?;
+        let end = decode(PartsReader { parts: fetched, rest: Bytes::new() }, shard, &mut cut, pieces.as_ref())?;
         anyhow::Ok((end, cut))
     });
     // Report a failed download first: it also makes the decoder fail with a truncated snapshot.
     let (fetched, decoded): (Result<(), Failure>, _) = tokio::join!(fetch, decoding);
     fetched?;
-    let decoded = decoded.unwrap_or_else(|ended| Err(ended.into()));
+    let decoded = decoded.unwrap_or_else(|error| Err(error.into()));
     decoded.map_err(|error| {
-        Failure::damaged(format!("the snapshot of shard {shard} in {} is damaged: {error:#}", folder.at))
+        Failure::damaged(format!("the snapshot of shard {shard} in {} is damaged: {error:#}", folder.location))
     })
 }
 
 async fn fetch(folder: &Folder, part: &BackupPart) -> Result<Bytes, Failure> {
-    let at = folder.at.child(&part.name);
-    let why = match folder.storage.get(&at).await? {
+    let location = folder.location.child(&part.name);
+    let why = match folder.storage.get(&location).await? {
         None => "is missing".to_owned(),
         Some(bytes) if bytes.len() as u64 != part.bytes => {
             format!("has {} bytes instead of {}", bytes.len(), part.bytes)
@@ -92,11 +92,11 @@ async fn fetch(folder: &Folder, part: &BackupPart) -> Result<Bytes, Failure> {
         Some(bytes) if sha256(&bytes) != part.sha256 => "has a wrong checksum".to_owned(),
         Some(bytes) => return Ok(bytes),
     };
-    Err(Failure::damaged(format!("{at} {why}")))
+    Err(Failure::damaged(format!("{location} {why}")))
 }
 
 fn decode(
-    from: Fetched,
+    from: PartsReader,
     shard: ShardId,
     cut: &mut PieceBuilder,
     pieces: Option<&mpsc::Sender<Bytes>>,
@@ -120,12 +120,12 @@ fn decode(
 }
 
 /// Reads the downloaded parts as one stream, on a thread that may block.
-struct Fetched {
+struct PartsReader {
     parts: mpsc::Receiver<Bytes>,
     rest: Bytes,
 }
 
-impl Read for Fetched {
+impl Read for PartsReader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         while self.rest.is_empty() {
             let Some(next) = self.parts.blocking_recv() else { return Ok(0) };

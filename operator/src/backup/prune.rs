@@ -10,21 +10,21 @@ use super::folder::{Folder, Owner};
 ///
 /// It considers only folders that the same schedule of the same cluster started. Manual backups, those of an earlier
 /// cluster with the same name, and all other folders are not touched.
-pub(super) async fn older(newest: &Folder, owner: &Owner, keep: usize) -> Result<Location, Failure> {
-    let (above, own_name) = newest.at.split();
-    let mut names = newest.storage.list(&above).await?.folders;
+pub(super) async fn delete_older(newest: &Folder, owner: &Owner, keep: usize) -> Result<Location, Failure> {
+    let (parent, own_name) = newest.location.split();
+    let mut names = newest.storage.list(&parent).await?.folders;
     names.retain(|name| name.as_str() < own_name);
     names.sort_unstable();
-    let (mut kept, mut oldest) = (1, newest.at.clone());
+    let (mut kept, mut oldest) = (1, newest.location.clone());
     for name in names.iter().rev() {
-        let folder = Folder { storage: newest.storage.clone(), at: above.child(name) };
+        let folder = Folder { storage: newest.storage.clone(), location: parent.child(name) };
         if folder.owner().await?.as_ref() != Some(owner) {
             continue;
         }
         if kept < keep && folder.is_complete().await? {
-            (kept, oldest) = (kept + 1, folder.at);
+            (kept, oldest) = (kept + 1, folder.location);
         } else {
-            tracing::info!("deleting {}", folder.at);
+            tracing::info!("deleting {}", folder.location);
             folder.delete().await?;
         }
     }

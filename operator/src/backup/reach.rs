@@ -13,10 +13,10 @@ use crate::members::{Endpoint, Members};
 
 /// How many members' rings are collected. The newest one is used. If even that is outdated, the members reject any
 /// request based on it, and the request is retried.
-const ANSWERS: usize = 5;
-const ASKED_AT_A_TIME: usize = 16;
+const RINGS_TO_COLLECT: usize = 5;
+const CONCURRENT_REQUESTS: usize = 16;
 
-pub(crate) struct Reach {
+pub(crate) struct RingClient {
     pub(crate) cluster: ClusterUuid,
     pub(crate) token: String,
     pub(crate) members: Members,
@@ -26,20 +26,20 @@ pub(crate) struct Reach {
     newest: Mutex<Option<Arc<Ring>>>,
 }
 
-impl Reach {
+impl RingClient {
     pub(crate) fn new(cluster: ClusterUuid, token: &str, seeds: Vec<String>, has_tls: bool) -> Self {
         let (members, token) = (Members::new(), token.trim().to_owned());
         // Every member that supports backups also supports TLS.
-        members.note_level(&token, ringmaster_ring::Feature::Backups.level());
+        members.record_level(&token, ringmaster_ring::Feature::Backups.level());
         Self { cluster, token, members, seeds, has_tls, newest: Mutex::default() }
     }
 
     /// Asks the members for the ring, and returns the newest one seen so far.
     pub(crate) async fn ring(&self) -> Result<Arc<Ring>, Failure> {
         let (endpoints, mut problem) = self.candidates().await;
-        let asked = futures::stream::iter(endpoints).map(|endpoint| self.ring_of(endpoint));
-        let (mut answers, mut rings) = (asked.buffer_unordered(ASKED_AT_A_TIME), Vec::new());
-        while rings.len() < ANSWERS
+        let requests = futures::stream::iter(endpoints).map(|endpoint| self.fetch_ring(endpoint));
+        let (mut answers, mut rings) = (requests.buffer_unordered(CONCURRENT_REQUESTS), Vec::new());
+        while rings.len() < RINGS_TO_COLLECT
             && let Some(answer) = answers.next().await
         {
             match answer {
@@ -83,7 +83,7 @@ impl Reach {
             .map_err(|error| Failure::of_member(&error))
     }
 
-    async fn ring_of(&self, endpoint: Endpoint) -> Result<Option<Ring>, String> {
+    async fn fetch_ring(&self, endpoint: Endpoint) -> Result<Option<Ring>, String> {
         let ring = self.members.ring(&endpoint, Some(&self.token)).await.map_err(|error| error.to_string())?;
         Ok(ring.filter(|ring| ring.cluster == self.cluster))
     }
@@ -94,9 +94,9 @@ impl Reach {
         let (mut endpoints, mut problem) = (BTreeSet::new(), String::new());
         for seed in &self.seeds {
             match tokio::net::lookup_host(seed).await {
-                Ok(found) => {
-                    endpoints.extend(found.map(|at| Endpoint::new(&at.ip().to_string(), at.port(), self.has_tls)))
-                }
+                Ok(addresses) => endpoints.extend(
+                    addresses.map(|address| Endpoint::new(&address.ip().to_string(), address.port(), self.has_tls)),
+                ),
                 Err(error) => problem = format!("{seed}: {error}"),
             }
         }

@@ -17,41 +17,45 @@ use tokio::sync::mpsc;
 
 use super::folder::Folder;
 use super::shard_writer::{ShardWriter, check_run};
-use super::storage::RETRIED_BRIEFLY_FOR;
-use super::{Credentials, Failure, Reach, SHARDS_AT_A_TIME, parts, with_attempts};
+use super::storage::SHORT_RETRY_TIMEOUT;
+use super::{CONCURRENT_SHARDS, Credentials, Failure, RingClient, parts, with_retries};
 
 /// How long to wait for CacheBuckets that were applied together with their cluster to appear in its ring.
-const BUCKETS_WITHIN: Duration = Duration::from_secs(10);
-const LOOK_AGAIN: Duration = Duration::from_millis(250);
+const BUCKET_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Restores the backup in the folder `location`. `renamed` maps a bucket of the backup to the bucket that gets its
 /// keys. An empty name skips the bucket.
 pub(crate) async fn restore(
-    reach: &Reach,
+    client: &RingClient,
     credentials: &Credentials,
-    at: &Location,
+    location: &Location,
     renamed: &BTreeMap<String, String>,
 ) -> Result<JobStats, Failure> {
     // A failed restore is restarted anyway, so failing early costs nothing and shows the cause in the status.
-    let index = Folder::open(at, credentials, RETRIED_BRIEFLY_FOR)?.index().await?;
-    let folder = Folder::open(at, credentials, Duration::MAX)?;
-    let figures = JobStats { bytes: index.bytes(), keys: index.keys(), ..JobStats::default() };
-    let Some(number) = with_attempts(|_| begin(reach, &index, renamed)).await? else { return Ok(figures) };
-    let run = Run { reach, folder: &folder, index: &index, renamed, number };
+    let index = Folder::open(location, credentials, SHORT_RETRY_TIMEOUT)?.index().await?;
+    let folder = Folder::open(location, credentials, Duration::MAX)?;
+    let stats = JobStats { bytes: index.bytes(), keys: index.keys(), ..JobStats::default() };
+    let Some(number) = with_retries(|_| begin(client, &index, renamed)).await? else { return Ok(stats) };
+    let run = Run { client, folder: &folder, index: &index, renamed, number };
     let mut filled = BTreeMap::new();
-    while let Some(missing) = with_attempts(|_| run.end_if_filled(&filled)).await? {
+    while let Some(missing) = with_retries(|_| run.finish_if_filled(&filled)).await? {
         let run = &run;
-        let filling = stream::iter(missing).map(|shard| with_attempts(move |_| run.fill(shard)));
-        filled.extend(filling.buffer_unordered(SHARDS_AT_A_TIME).try_collect::<Vec<_>>().await?);
+        let filling = stream::iter(missing).map(|shard| with_retries(move |_| run.fill(shard)));
+        filled.extend(filling.buffer_unordered(CONCURRENT_SHARDS).try_collect::<Vec<_>>().await?);
     }
-    Ok(figures)
+    Ok(stats)
 }
 
 /// Registers this run in the ring and returns its number. Returns `None` if the cluster is already restored.
-async fn begin(reach: &Reach, index: &BackupIndex, renamed: &BTreeMap<String, String>) -> Result<Option<u32>, Failure> {
-    let began = Instant::now();
+async fn begin(
+    client: &RingClient,
+    index: &BackupIndex,
+    renamed: &BTreeMap<String, String>,
+) -> Result<Option<u32>, Failure> {
+    let started = Instant::now();
     loop {
-        let ring = reach.ring().await?;
+        let ring = client.ring().await?;
         let Some(number) = ring.settings.restoring.map(|last| last.saturating_add(1)) else { return Ok(None) };
         if index.feature_level > ring.feature_level {
             return Err(Failure::new(
@@ -59,11 +63,11 @@ async fn begin(reach: &Reach, index: &BackupIndex, renamed: &BTreeMap<String, St
                 "the backup was taken from members of a newer version: change spec.image",
             ));
         }
-        match databases(index, renamed, &ring) {
-            Err(_) if began.elapsed() < BUCKETS_WITHIN => tokio::time::sleep(LOOK_AGAIN).await,
+        match map_databases(index, renamed, &ring) {
+            Err(_) if started.elapsed() < BUCKET_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
             Err(failure) => return Err(failure),
             Ok(_) => {
-                reach.configure(&ring, Settings { restoring: Some(number), ..ring.settings.clone() }).await?;
+                client.configure(&ring, Settings { restoring: Some(number), ..ring.settings.clone() }).await?;
                 return Ok(Some(number));
             }
         }
@@ -71,7 +75,7 @@ async fn begin(reach: &Reach, index: &BackupIndex, renamed: &BTreeMap<String, St
 }
 
 /// Maps the database of each bucket in the backup to the database of the bucket in `ring` that gets its keys.
-fn databases(
+fn map_databases(
     index: &BackupIndex,
     renamed: &BTreeMap<String, String>,
     ring: &Ring,
@@ -81,7 +85,7 @@ fn databases(
         let new = renamed.get(old).unwrap_or(old);
         match ring.buckets.buckets.get(new) {
             _ if new.is_empty() => {}
-            Some(bucket) if databases.values().any(|taken| *taken == bucket.database()) => {
+            Some(bucket) if databases.values().any(|mapped| *mapped == bucket.database()) => {
                 return Err(Failure::new("InvalidSpec", format!("restoreFrom.buckets maps two buckets to {new}")));
             }
             Some(bucket) if bucket.placement != db.placement() => {
@@ -104,7 +108,7 @@ fn databases(
 }
 
 struct Run<'a> {
-    reach: &'a Reach,
+    client: &'a RingClient,
     folder: &'a Folder,
     index: &'a BackupIndex,
     renamed: &'a BTreeMap<String, String>,
@@ -114,7 +118,7 @@ struct Run<'a> {
 /// A shard's epoch, slots and bucket mapping at the time it was filled. If any of them has changed since, the shard may
 /// lack data.
 #[derive(Debug, PartialEq, Eq)]
-struct Filled {
+struct ShardLayout {
     epoch: ShardEpoch,
     slots: Vec<SlotRange>,
     databases: BTreeMap<Database, Database>,
@@ -123,62 +127,58 @@ struct Filled {
 impl Run<'_> {
     /// If every shard is filled, lets the cluster serve and returns `None`. Otherwise returns the shards that still
     /// need filling.
-    async fn end_if_filled(&self, filled: &BTreeMap<ShardId, Filled>) -> Result<Option<Vec<ShardId>>, Failure> {
-        let ring = self.reach.ring().await?;
+    async fn finish_if_filled(&self, filled: &BTreeMap<ShardId, ShardLayout>) -> Result<Option<Vec<ShardId>>, Failure> {
+        let ring = self.client.ring().await?;
         if ring.settings.restoring.is_none() {
             return Ok(None);
         }
         let mut missing = Vec::new();
         for (id, _) in ring.shards.iter().filter(|(_, shard)| !shard.slots.is_empty()) {
-            if filled.get(id) != Some(&self.due(&ring, *id)?) {
+            if filled.get(id) != Some(&self.current_layout(&ring, *id)?) {
                 missing.push(*id);
             }
         }
         if missing.is_empty() {
-            self.reach.configure(&ring, Settings { restoring: None, ..ring.settings.clone() }).await?;
+            self.client.configure(&ring, Settings { restoring: None, ..ring.settings.clone() }).await?;
         }
         Ok(Some(missing).filter(|missing| !missing.is_empty()))
     }
 
-    fn due(&self, ring: &Ring, id: ShardId) -> Result<Filled, Failure> {
+    fn current_layout(&self, ring: &Ring, id: ShardId) -> Result<ShardLayout, Failure> {
         check_run(ring, self.number)?;
         let shard = ring.shards.get(&id).ok_or_else(|| Failure::of_member(&format!("there is no shard {id}")))?;
-        Ok(Filled {
+        Ok(ShardLayout {
             epoch: shard.epoch,
             slots: shard.slots.clone(),
-            databases: databases(self.index, self.renamed, ring)?,
+            databases: map_databases(self.index, self.renamed, ring)?,
         })
     }
 
-    async fn fill(&self, id: ShardId) -> Result<(ShardId, Filled), Failure> {
-        let ring: Arc<Ring> = self.reach.ring().await?;
-        let due = self.due(&ring, id)?;
+    async fn fill(&self, id: ShardId) -> Result<(ShardId, ShardLayout), Failure> {
+        let ring: Arc<Ring> = self.client.ring().await?;
+        let layout = self.current_layout(&ring, id)?;
         tracing::info!("restoring shard {id}");
-        let mut writer = ShardWriter::begin(self.reach, &ring, self.number, id).await?;
+        let mut writer = ShardWriter::begin(self.client, &ring, self.number, id).await?;
         for source in &self.index.shards {
-            let common = SlotRange::difference(&source.slots, &SlotRange::difference(&source.slots, &due.slots));
+            let common = SlotRange::difference(&source.slots, &SlotRange::difference(&source.slots, &layout.slots));
             // The slot of a `OneShard` bucket depends on its number, which may differ between the backup and this
             // cluster.
             let is_in = |slots: &[SlotRange], db: &Database| match db.slot() {
                 Some(slot) => slots.iter().any(|range| range.contains(slot)),
                 None => !common.is_empty(),
             };
-            let buckets = due.databases.iter().filter(|(old, new)| is_in(&source.slots, old) && is_in(&due.slots, new));
+            let buckets =
+                layout.databases.iter().filter(|(old, new)| is_in(&source.slots, old) && is_in(&layout.slots, new));
             let buckets: BTreeMap<u8, u8> = buckets.map(|(old, new)| (old.account(), new.account())).collect();
             if common.is_empty() && buckets.is_empty() {
                 continue;
             }
-            let (hand_on, mut pieces) = mpsc::channel(1);
-            let read = parts::read(
-                self.folder,
-                source.shard,
-                &source.parts,
-                PieceBuilder::new(common, buckets),
-                Some(hand_on),
-            );
+            let (sender, mut pieces) = mpsc::channel(1);
+            let read =
+                parts::read(self.folder, source.shard, &source.parts, PieceBuilder::new(common, buckets), Some(sender));
             let send = async {
                 while let Some(piece) = pieces.recv().await {
-                    writer.send(self.reach, piece).await?;
+                    writer.send(self.client, piece).await?;
                 }
                 Ok(())
             };
@@ -190,6 +190,6 @@ impl Run<'_> {
                 )));
             }
         }
-        Ok((id, due))
+        Ok((id, layout))
     }
 }

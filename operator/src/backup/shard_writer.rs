@@ -6,12 +6,12 @@ use bytes::Bytes;
 use ringmaster_node::backup::PieceId;
 use ringmaster_ring::{Ring, ShardId};
 
-use super::{Failure, Reach};
+use super::{Failure, RingClient};
 use crate::members::Endpoint;
 
 /// A primary restarts a shard's restore only for a higher attempt number. A per-process counter is enough, because
 /// every process has its own run numbers.
-static ATTEMPTS: AtomicU32 = AtomicU32::new(0);
+static NEXT_ATTEMPT: AtomicU32 = AtomicU32::new(0);
 
 /// A writer cannot be used after a failure. Create a new one.
 pub(crate) struct ShardWriter {
@@ -21,19 +21,19 @@ pub(crate) struct ShardWriter {
 }
 
 impl ShardWriter {
-    pub(crate) async fn begin(reach: &Reach, ring: &Ring, run: u32, shard: ShardId) -> Result<Self, Failure> {
+    pub(crate) async fn begin(client: &RingClient, ring: &Ring, run: u32, shard: ShardId) -> Result<Self, Failure> {
         check_run(ring, run)?;
-        let primary = reach.primary(ring, shard)?;
+        let primary = client.primary(ring, shard)?;
         let epoch = ring.shards.get(&shard).map(|shard| shard.epoch).unwrap_or_default();
-        let next = PieceId { run, attempt: ATTEMPTS.fetch_add(1, Ordering::Relaxed), epoch, piece: 0 };
+        let next = PieceId { run, attempt: NEXT_ATTEMPT.fetch_add(1, Ordering::Relaxed), epoch, piece: 0 };
         let mut writer = Self { shard, primary, next };
-        writer.send(reach, Bytes::new()).await?;
+        writer.send(client, Bytes::new()).await?;
         Ok(writer)
     }
 
     /// Returns once every in-sync copy has the piece.
-    pub(crate) async fn send(&mut self, reach: &Reach, piece: Bytes) -> Result<(), Failure> {
-        let sent = reach.members.restore(&self.primary, &reach.token, self.next, piece).await;
+    pub(crate) async fn send(&mut self, client: &RingClient, piece: Bytes) -> Result<(), Failure> {
+        let sent = client.members.restore(&self.primary, &client.token, self.next, piece).await;
         sent.map_err(|error| Failure::of_piece(self.shard, error))?;
         self.next.piece += 1;
         Ok(())

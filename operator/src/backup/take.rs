@@ -14,20 +14,20 @@ use ringmaster_ring::{Database, Feature, Ring};
 use ringmaster_store::{BackupIndex, BackupPart, ShardBackup};
 
 use super::folder::{Folder, Owner};
-use super::storage::RETRIED_BRIEFLY_FOR;
-use super::{Credentials, Failure, Reach, SHARDS_AT_A_TIME, parts, prune, with_attempts};
+use super::storage::SHORT_RETRY_TIMEOUT;
+use super::{CONCURRENT_SHARDS, Credentials, Failure, RingClient, parts, prune, with_retries};
 
 /// If copying the shards fails with this reason, it restarts once the slot migrations have finished.
-const SLOTS_MOVE: &str = "SlotsMove";
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const SLOTS_MIGRATING: &str = "SlotsMove";
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a run may continue past its deadline to delete its own incomplete backup, or older backups.
-const TIDY_LIMIT: Duration = Duration::from_secs(20);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Why a backup is taken.
 #[derive(Clone, Debug)]
-pub(crate) enum Occasion {
+pub(crate) enum BackupTrigger {
     /// A manual backup. The ID distinguishes this run from all others, and stays the same when the Job is restarted.
-    Once(String),
+    Manual(String),
     /// A schedule that retains `keep` backups.
     Schedule { keep: usize },
 }
@@ -35,99 +35,100 @@ pub(crate) enum Occasion {
 /// Takes a backup into the folder `location`. If the same run has already completed it, returns the statistics of that
 /// backup.
 pub(crate) async fn take(
-    reach: &Reach,
+    client: &RingClient,
     credentials: &Credentials,
-    at: &Location,
-    occasion: &Occasion,
-    limit: Duration,
+    location: &Location,
+    trigger: &BackupTrigger,
+    timeout: Duration,
 ) -> Result<JobStats, Failure> {
     // Retry for only half of the time, so that a wrong endpoint is reported as such and not as a missed deadline.
-    let folder = Folder::open(at, credentials, limit / 2)?;
-    let run = match occasion {
-        Occasion::Once(run) => run.clone(),
-        Occasion::Schedule { .. } => run_of_schedule(&*with_attempts(|_| reach.ring()).await?),
+    let folder = Folder::open(location, credentials, timeout / 2)?;
+    let run = match trigger {
+        BackupTrigger::Manual(run) => run.clone(),
+        BackupTrigger::Schedule { .. } => schedule_run_name(&*with_retries(|_| client.ring()).await?),
     };
-    let (owner, deadline) = (Owner { cluster: reach.cluster, run }, tokio::time::Instant::now() + limit);
-    let late = |_| {
+    let (owner, deadline) = (Owner { cluster: client.cluster, run }, tokio::time::Instant::now() + timeout);
+    let timed_out = |_| {
         Failure::new(
             "DeadlineExceeded",
-            format!("the backup did not finish within the {} s left until its deadline", limit.as_secs()),
+            format!("the backup did not finish within the {} s left until its deadline", timeout.as_secs()),
         )
     };
-    let begun = async { folder.claim(&owner).await.map(|()| folder.is_complete())?.await };
-    let index = if tokio::time::timeout_at(deadline, begun).await.map_err(late)?? {
+    let is_done = async { folder.claim(&owner).await.map(|()| folder.is_complete())?.await };
+    let index = if tokio::time::timeout_at(deadline, is_done).await.map_err(timed_out)?? {
         folder.index().await?
     } else {
-        let filled = tokio::time::timeout_at(deadline, fill(reach, &folder)).await.map_err(late).flatten();
-        if filled.is_err() && !matches!(tokio::time::timeout(TIDY_LIMIT, folder.delete()).await, Ok(Ok(()))) {
-            tracing::warn!("an incomplete backup remains in {at}");
+        let written =
+            tokio::time::timeout_at(deadline, write_backup(client, &folder)).await.map_err(timed_out).flatten();
+        if written.is_err() && !matches!(tokio::time::timeout(CLEANUP_TIMEOUT, folder.delete()).await, Ok(Ok(()))) {
+            tracing::warn!("an incomplete backup remains in {location}");
         }
-        filled?
+        written?
     };
-    let mut figures = JobStats { bytes: index.bytes(), keys: index.keys(), ..JobStats::default() };
-    if let Occasion::Schedule { keep } = occasion
-        && reach.ring().await.is_ok_and(|ring| run_of_schedule(&ring) == owner.run)
+    let mut stats = JobStats { bytes: index.bytes(), keys: index.keys(), ..JobStats::default() };
+    if let BackupTrigger::Schedule { keep } = trigger
+        && client.ring().await.is_ok_and(|ring| schedule_run_name(&ring) == owner.run)
     {
-        match tokio::time::timeout_at(deadline + TIDY_LIMIT, prune::older(&folder, &owner, *keep)).await {
-            Ok(Ok(oldest)) => figures.oldest_kept = oldest.to_string(),
-            Ok(Err(failure)) => figures.warning = format!("older backups were not deleted: {}", failure.message),
+        match tokio::time::timeout_at(deadline + CLEANUP_TIMEOUT, prune::delete_older(&folder, &owner, *keep)).await {
+            Ok(Ok(oldest)) => stats.oldest_kept = oldest.to_string(),
+            Ok(Err(failure)) => stats.warning = format!("older backups were not deleted: {}", failure.message),
             Err(_) => {
-                figures.warning = "deleting older backups timed out, and the next backup will continue it".to_owned()
+                stats.warning = "deleting older backups timed out, and the next backup will continue it".to_owned()
             }
         }
     }
-    Ok(figures)
+    Ok(stats)
 }
 
 /// The run name that marks a schedule's backups. A schedule deletes only backups with its own name, and the name
 /// changes with each data loss. Otherwise backups of the emptied cluster would displace the good ones.
-fn run_of_schedule(ring: &Ring) -> String {
+fn schedule_run_name(ring: &Ring) -> String {
     match (ring.generation.0, ring.shards.values().map(|shard| shard.losses).sum::<u32>()) {
         (1, 0) => "schedule".to_owned(),
         (generation, losses) => format!("schedule-{generation}-{losses}"),
     }
 }
 
-async fn fill(reach: &Reach, folder: &Folder) -> Result<BackupIndex, Failure> {
+async fn write_backup(client: &RingClient, folder: &Folder) -> Result<BackupIndex, Failure> {
     let (first, copied) = loop {
-        let ring = with_attempts(|_| reach.ring()).await?;
-        match copy_all(reach, folder, &ring).await {
-            Err(failure) if failure.reason == SLOTS_MOVE => tracing::info!("{}", failure.message),
+        let ring = with_retries(|_| client.ring()).await?;
+        match copy_all(client, folder, &ring).await {
+            Err(failure) if failure.reason == SLOTS_MIGRATING => tracing::info!("{}", failure.message),
             copied => break (ring, copied?),
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
-    let last = with_attempts(|_| reach.ring()).await?;
+    let last = with_retries(|_| client.ring()).await?;
     // Interrupted attempts have left parts behind. The backup still succeeds if the credentials do not allow deleting
     // them.
     if let Err(failure) = folder.delete_parts(&copied.iter().flat_map(|(_, parts)| parts).collect::<Vec<_>>()).await {
         tracing::warn!("parts of earlier attempts were not deleted: {}", failure.message);
     }
-    let read = stream::iter(copied).map(|(wanted, parts)| read_back(folder, wanted, parts));
-    let read: Vec<(ShardBackup, BTreeSet<u8>)> = read.buffered(SHARDS_AT_A_TIME).try_collect().await?;
+    let read = stream::iter(copied).map(|(request, parts)| read_back(folder, request, parts));
+    let read: Vec<(ShardBackup, BTreeSet<u8>)> = read.buffered(CONCURRENT_SHARDS).try_collect().await?;
     let databases: BTreeSet<u8> = read.iter().flat_map(|(_, databases)| databases).copied().collect();
     let index = BackupIndex {
-        cluster: reach.cluster,
+        cluster: client.cluster,
         feature_level: last.feature_level,
         verified_ms: u64::try_from(Timestamp::now().as_millisecond()).unwrap_or_default(),
-        buckets: lasting_buckets(&first, &last).filter(|(_, db)| databases.contains(&db.account())).collect(),
+        buckets: stable_buckets(&first, &last).filter(|(_, db)| databases.contains(&db.account())).collect(),
         shards: read.into_iter().map(|(shard, _)| shard).collect(),
     };
-    folder.complete(&index).await?;
+    folder.write_index(&index).await?;
     folder.index().await
 }
 
 /// The buckets that existed during the whole backup. Only for those is it certain that the keys in their databases
 /// belong to them.
-fn lasting_buckets<'a>(first: &'a Ring, last: &'a Ring) -> impl Iterator<Item = (String, Database)> + 'a {
+fn stable_buckets<'a>(first: &'a Ring, last: &'a Ring) -> impl Iterator<Item = (String, Database)> + 'a {
     let buckets = first.buckets.buckets.iter();
-    let lasting =
+    let stable =
         buckets.filter(|(name, bucket)| last.buckets.buckets.get(*name).is_some_and(|now| now.uid == bucket.uid));
-    lasting.map(|(name, bucket)| (name.clone(), bucket.database()))
+    stable.map(|(name, bucket)| (name.clone(), bucket.database()))
 }
 
 async fn copy_all(
-    reach: &Reach,
+    client: &RingClient,
     folder: &Folder,
     ring: &Arc<Ring>,
 ) -> Result<Vec<(SnapshotSpec, Vec<BackupPart>)>, Failure> {
@@ -138,29 +139,34 @@ async fn copy_all(
         return Err(Failure::new("ClusterNotReady", "the cluster is being restored"));
     }
     let with_slots = ring.shards.iter().filter(|(_, shard)| !shard.slots.is_empty());
-    let wanted: Vec<_> =
+    let request: Vec<_> =
         with_slots.map(|(id, shard)| SnapshotSpec { shard: *id, slots: shard.slots.clone() }).collect();
-    let copies = stream::iter(wanted).map(|wanted| async move {
-        let parts = with_attempts(|attempt| copy(reach, folder, &wanted, attempt)).await?;
-        Ok((wanted, parts))
+    let copies = stream::iter(request).map(|request| async move {
+        let parts = with_retries(|attempt| copy_shard(client, folder, &request, attempt)).await?;
+        Ok((request, parts))
     });
-    copies.buffered(SHARDS_AT_A_TIME).try_collect().await
+    copies.buffered(CONCURRENT_SHARDS).try_collect().await
 }
 
 /// Copies one shard. Replicas are tried first, so that the primary's clients are not affected. Each attempt uses the
 /// next in-sync copy.
-async fn copy(reach: &Reach, folder: &Folder, wanted: &SnapshotSpec, attempt: u32) -> Result<Vec<BackupPart>, Failure> {
-    let (ring, id) = (reach.ring().await?, wanted.shard);
-    let shard = ring.shards.get(&id).filter(|shard| shard.slots == wanted.slots && ring.moves.is_empty());
-    let shard = shard.ok_or_else(|| Failure::new(SLOTS_MOVE, "waiting for slot migration to finish"))?;
+async fn copy_shard(
+    client: &RingClient,
+    folder: &Folder,
+    request: &SnapshotSpec,
+    attempt: u32,
+) -> Result<Vec<BackupPart>, Failure> {
+    let (ring, id) = (client.ring().await?, request.shard);
+    let shard = ring.shards.get(&id).filter(|shard| shard.slots == request.slots && ring.moves.is_empty());
+    let shard = shard.ok_or_else(|| Failure::new(SLOTS_MIGRATING, "waiting for slot migration to finish"))?;
     let mut copies: Vec<_> = shard.in_sync.keys().copied().collect();
     copies.sort_by_key(|member| (*member == shard.primary.member, ring.spare_of(*member).is_some()));
     let chosen = copies.iter().cycle().nth(attempt as usize);
-    let Some((member, endpoint)) = chosen.and_then(|member| Some((member, reach.endpoint(&ring, *member)?))) else {
+    let Some((member, endpoint)) = chosen.and_then(|member| Some((member, client.endpoint(&ring, *member)?))) else {
         return Err(Failure::of_member(&format!("shard {id} has no in-sync copy")));
     };
     tracing::info!("copying shard {id} from member {member}");
-    let snapshot = reach.members.snapshot(&endpoint, &reach.token, wanted).await;
+    let snapshot = client.members.snapshot(&endpoint, &client.token, request).await;
     parts::write(folder, id, snapshot.map_err(|error| Failure::of_member(&error))?).await
 }
 
@@ -177,8 +183,8 @@ async fn read_back(
 }
 
 /// Reads all of a backup, as a restore would.
-pub(super) async fn verify(credentials: &Credentials, at: &Location) -> Result<BackupIndex, Failure> {
-    let folder = Folder::open(at, credentials, RETRIED_BRIEFLY_FOR)?;
+pub(super) async fn verify(credentials: &Credentials, location: &Location) -> Result<BackupIndex, Failure> {
+    let folder = Folder::open(location, credentials, SHORT_RETRY_TIMEOUT)?;
     let index = folder.index().await?;
     for ShardBackup { shard, slots, parts, .. } in index.shards.iter().cloned() {
         read_back(&folder, SnapshotSpec { shard, slots }, parts).await?;
@@ -196,7 +202,7 @@ mod tests {
         let mut name = |generation, losses| {
             ring.generation.0 = generation;
             ring.shards.values_mut().for_each(|shard| shard.losses = losses);
-            run_of_schedule(&ring)
+            schedule_run_name(&ring)
         };
         let names = [name(1, 0), name(1, 1), name(1, 2), name(2, 0), name(2, 1)];
         assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), names.len(), "{names:?}");

@@ -13,11 +13,11 @@ use object_store::client::{
 use ringmaster_store::PART_BYTES_MAX;
 use ringmaster_tls::Authorities;
 
-const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Covers a request and its response. Transferring a part within this time needs about 1 Mbit/s.
-const REQUEST_LIMIT: Duration = Duration::from_secs(120);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// S3 closes a connection after about 20 idle seconds.
-const IDLE_LIMIT: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
 pub(super) struct Transport(Client<HttpsConnector<connect::HttpConnector>, HttpRequestBody>);
@@ -30,16 +30,16 @@ impl Transport {
         let tls = trusted.client_config()?.with_no_client_auth();
         let mut plain = connect::HttpConnector::new();
         plain.enforce_http(false);
-        plain.set_connect_timeout(Some(CONNECT_LIMIT));
+        plain.set_connect_timeout(Some(CONNECT_TIMEOUT));
         plain.set_nodelay(true);
         let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
         let mut client = Client::builder(TokioExecutor::new());
         Ok(Self(
-            client.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_LIMIT).build(connector.wrap_connector(plain)),
+            client.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_TIMEOUT).build(connector.wrap_connector(plain)),
         ))
     }
 
-    async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+    async fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let response = self.0.request(request).await.map_err(|error| {
             let kind = if error.is_connect() { HttpErrorKind::Connect } else { HttpErrorKind::Request };
             // Include the error's sources, because hyper's own message does not name the cause.
@@ -61,7 +61,7 @@ impl HttpConnector for Transport {
 #[async_trait::async_trait]
 impl HttpService for Transport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let answer = tokio::time::timeout(REQUEST_LIMIT, self.exchange(request)).await;
-        answer.map_err(|late| HttpError::new(HttpErrorKind::Timeout, late))?
+        let answer = tokio::time::timeout(REQUEST_TIMEOUT, self.send(request)).await;
+        answer.map_err(|elapsed| HttpError::new(HttpErrorKind::Timeout, elapsed))?
     }
 }

@@ -14,11 +14,11 @@ use ringmaster_ring::DATABASES;
 use ringmaster_source::{Source, SourceShard};
 
 use super::fence::{FENCED, MIN_REPLICAS};
-use super::server::{Info, Server, shown};
+use super::server::{Info, Server, describe_key};
 use super::{Bridge, inspect, sink};
-use crate::backup::{Failure, with_attempts};
+use crate::backup::{Failure, with_retries};
 
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Servers often disable these, so that no application can run them by mistake.
 const OFTEN_DISABLED: [&str; 4] = ["flushall", "flushdb", "keys", "swapdb"];
 const LISTED_MAX: usize = 20;
@@ -28,7 +28,7 @@ const BACKLOG_BYTES_MIN: u64 = 10 << 20;
 /// instead.
 const BUILT_IN_MODULES: [&str; 2] = ["lua", "vectorset"];
 /// Replicas, Sentinels and operators send these commands; applications do not need them.
-const ADMINISTRATION: &str = "acl bgrewriteaof bgsave cluster commandlog config debug failover hotkeys latency lolwut \
+const ADMIN_COMMANDS: &str = "acl bgrewriteaof bgsave cluster commandlog config debug failover hotkeys latency lolwut \
     memory migrate module pfdebug pfselftest psync replconf replicaof save shutdown slaveof slowlog sync trimslots";
 const BULK_LENGTH: &str = "proto-max-bulk-len";
 /// Settings that applications notice, with the default that Redis and Ringmaster share.
@@ -39,7 +39,7 @@ const SETTINGS: [(&str, &str); 4] =
 pub(super) async fn watch(bridge: &Bridge, source: &Source) -> Infallible {
     let mut servers = BTreeMap::new();
     loop {
-        tokio::time::sleep(CHECK_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
         if run_with(bridge, source, &mut servers).await.is_err() {
             servers.clear();
         }
@@ -60,8 +60,8 @@ async fn run_with(
 ) -> Result<Vec<Failure>, Failure> {
     let topology = source.discover().await?;
     servers.retain(|address, _| topology.shards.iter().any(|shard| shard.primary == *address));
-    let ours = with_attempts(|_| inspect::summaries(bridge)).await?;
-    let (mut check, mut infos) = (Check { bridge, warnings: Vec::new(), losses: Vec::new() }, Vec::new());
+    let ours = with_retries(|_| inspect::summaries(bridge)).await?;
+    let (mut check, mut infos) = (Checker { bridge, warnings: Vec::new(), losses: Vec::new() }, Vec::new());
     for shard in &topology.shards {
         let server = match servers.entry(shard.primary.clone()) {
             Entry::Occupied(entry) => entry.into_mut(),
@@ -69,37 +69,37 @@ async fn run_with(
         };
         infos.push(server.info().await?);
         check_fence(bridge, server).await?;
-        check.users(server).await?;
-        check.settings(server).await?;
-        check.disabled_commands(server).await?;
-        check.long_strings(server, shard, &ours).await?;
-        check.ringmaster(server).await?;
+        check.check_users(server).await?;
+        check.check_settings(server).await?;
+        check.check_disabled_commands(server).await?;
+        check.check_long_strings(server, shard, &ours).await?;
+        check.check_ringmaster(server).await?;
     }
     if bridge.report.borrow().keys_total == 0 {
-        bridge.report(|report| report.keys_total = infos.iter().map(Info::keys).sum());
+        bridge.update_report(|report| report.keys_total = infos.iter().map(Info::keys).sum());
     }
-    check.features(&infos);
+    check.check_features(&infos);
     if !topology.is_cluster {
-        check.scripts(&infos).await?;
+        check.check_scripts(&infos).await?;
     }
     if source.login()?.is_some() && ours.iter().filter_map(|shard| shard.limits).any(|limits| !limits.needs_login) {
         check.warn("The source needs a password, but this cluster lets anybody use its data: set spec.auth.".into());
     }
-    infos.iter().for_each(|info| check.policies(info, &ours));
-    let databases = check.databases(&infos);
-    check.memory(&infos, &ours);
+    infos.iter().for_each(|info| check.check_policies(info, &ours));
+    let databases = check.check_databases(&infos);
+    check.check_memory(&infos, &ours);
     bridge.replace_findings(check.warnings);
     databases.map(|()| check.losses)
 }
 
 /// Reports shards that hold more than `memory.max`. A shard may exceed its limit a little while it follows the source,
 /// but would evict the excess after the cut-over.
-pub(super) fn excess(bridge: &Bridge, ours: &[Summary]) -> Option<Failure> {
+pub(super) fn excess_memory(bridge: &Bridge, ours: &[Summary]) -> Option<Failure> {
     let shards = bridge.ring().epochs().into_keys().zip(ours);
     let full = shards.filter(|(_, shard)| shard.limits.is_some_and(|limits| limits.excess_bytes > 0));
     let message = format!(
         "Shard {} holds more than memory.max, so it would evict keys or refuse writes after the cut-over. Raise memory.max",
-        listed(full.map(|(id, _)| id))?
+        format_list(full.map(|(id, _)| id))?
     );
     Some(loss(Loss::TooLittleMemory, &message))
 }
@@ -123,13 +123,13 @@ async fn check_fence(bridge: &Bridge, server: &Server) -> Result<(), Failure> {
     Err(Failure::new("SourceUnsuitable", message))
 }
 
-struct Check<'a> {
+struct Checker<'a> {
     bridge: &'a Bridge,
     warnings: Vec<String>,
     losses: Vec<Failure>,
 }
 
-impl Check<'_> {
+impl Checker<'_> {
     fn warn(&mut self, warning: String) {
         if !self.warnings.contains(&warning) {
             self.warnings.push(warning);
@@ -137,26 +137,27 @@ impl Check<'_> {
     }
 
     /// Records a loss that a cut-over would cause. Does nothing for a one-time import, which has no cut-over.
-    fn lose(&mut self, loss: Option<Failure>) {
-        if let Some(loss) = loss.filter(|_| self.bridge.wanted().is_some()) {
+    fn add_loss(&mut self, loss: Option<Failure>) {
+        if let Some(loss) = loss.filter(|_| self.bridge.user_requests().is_some()) {
             self.warn(loss.message.clone());
             self.losses.push(loss);
         }
     }
 
-    async fn users(&mut self, server: &Server) -> Result<(), Failure> {
-        let Some(users) = server.optional::<Vec<Vec<u8>>>(cmd("ACL").arg("USERS")).await? else {
+    async fn check_users(&mut self, server: &Server) -> Result<(), Failure> {
+        let Some(users) = server.try_query::<Vec<Vec<u8>>>(cmd("ACL").arg("USERS")).await? else {
             self.warn("The source does not list its users: add those of your applications to spec.auth.users.".into());
             return Ok(());
         };
         let (ring, users) = (self.bridge.ring(), users.iter().map(|user| String::from_utf8_lossy(user).into_owned()));
-        if let Some(users) = listed(users.filter(|user| user != "default" && !ring.users.users.contains_key(user))) {
+        if let Some(users) = format_list(users.filter(|user| user != "default" && !ring.users.users.contains_key(user)))
+        {
             self.warn(format!("Users are not copied; add those of your applications to spec.auth.users: {users}."));
         }
         Ok(())
     }
 
-    async fn settings(&mut self, server: &Server) -> Result<(), Failure> {
+    async fn check_settings(&mut self, server: &Server) -> Result<(), Failure> {
         let (mut changed, mut is_readable) = (Vec::new(), false);
         // A Ringmaster source derives `proto-max-bulk-len` from `memory.clients`, so that setting is not compared.
         for (name, default) in SETTINGS.into_iter().filter(|(name, _)| !server.is_ringmaster || *name != BULK_LENGTH) {
@@ -166,7 +167,7 @@ impl Check<'_> {
                 value.filter(|value| value != default && !self.bridge.ring().config.settings.contains_key(name));
             changed.extend(value.map(|value| format!("{name}: {value}")));
         }
-        if let Some(changed) = listed(changed) {
+        if let Some(changed) = format_list(changed) {
             self.warn(format!("Settings are not copied; add those that applications need to spec.config: {changed}."));
         } else if !is_readable {
             self.warn("The source does not show its settings: add those that applications need to spec.config.".into());
@@ -174,18 +175,20 @@ impl Check<'_> {
         Ok(())
     }
 
-    fn features(&mut self, infos: &[Info]) {
+    fn check_features(&mut self, infos: &[Info]) {
         let modules = infos.iter().flat_map(Info::modules).filter(|name| !BUILT_IN_MODULES.contains(name));
-        if let Some(modules) = listed(modules) {
+        if let Some(modules) = format_list(modules) {
             self.warn(format!(
                 "The source has modules, whose values stop the copy unless skipKeys covers them: {modules}."
             ));
         }
         let used = || infos.iter().flat_map(Info::calls).map(|(name, _)| name);
-        if let Some(lacking) =
-            listed(used().filter(|name| is_lacking(name)).map(|name| name.to_uppercase().replace('|', " ")))
+        if let Some(unsupported) =
+            format_list(used().filter(|name| is_unsupported(name)).map(|name| name.to_uppercase().replace('|', " ")))
         {
-            self.warn(format!("The source has run commands that Ringmaster lacks; check who sends them: {lacking}."));
+            self.warn(format!(
+                "The source has run commands that Ringmaster lacks; check who sends them: {unsupported}."
+            ));
         } else if used().next().is_none() {
             self.warn(
                 "The source has no INFO commandstats: check that Ringmaster has the commands that you use.".into(),
@@ -193,7 +196,7 @@ impl Check<'_> {
         }
     }
 
-    fn policies(&mut self, info: &Info, ours: &[Summary]) {
+    fn check_policies(&mut self, info: &Info, ours: &[Summary]) {
         let ring = self.bridge.ring();
         if let Some((theirs, Summary { eviction, .. })) = info.text("maxmemory_policy").zip(ours.first())
             && theirs != eviction
@@ -222,9 +225,9 @@ impl Check<'_> {
         }
     }
 
-    fn databases(&mut self, infos: &[Info]) -> Result<(), Failure> {
+    fn check_databases(&mut self, infos: &[Info]) -> Result<(), Failure> {
         let beyond = infos.iter().flat_map(Info::databases).map(|(db, _)| db).filter(|db| *db >= u64::from(DATABASES));
-        let Some(beyond) = listed(beyond) else { return Ok(()) };
+        let Some(beyond) = format_list(beyond) else { return Ok(()) };
         let message = format!(
             "The source has keys in database {beyond}, but Ringmaster has databases 0 to {}: move those keys, or cover \
              them with skipKeys.",
@@ -238,7 +241,7 @@ impl Check<'_> {
     }
 
     /// The same data needs a different amount of memory here, so the source's memory usage only causes a warning.
-    fn memory(&mut self, infos: &[Info], ours: &[Summary]) {
+    fn check_memory(&mut self, infos: &[Info], ours: &[Summary]) {
         let data_bytes = |info: &Info| {
             let other = ["used_memory_startup", "mem_replication_backlog", "mem_clients_slaves", "mem_clients_normal"];
             other
@@ -246,7 +249,7 @@ impl Check<'_> {
                 .filter_map(|name| info.number(name))
                 .fold(info.number("used_memory").unwrap_or(0), u64::saturating_sub)
         };
-        self.lose(excess(self.bridge, ours));
+        self.add_loss(excess_memory(self.bridge, ours));
         let needed: u64 = infos.iter().map(data_bytes).sum();
         let capacity: Option<u64> = ours.iter().map(|shard| shard.capacity_bytes).sum();
         if let Some(capacity) = capacity.filter(|capacity| *capacity < needed) {
@@ -257,14 +260,14 @@ impl Check<'_> {
         }
     }
 
-    async fn disabled_commands(&mut self, server: &Server) -> Result<(), Failure> {
+    async fn check_disabled_commands(&mut self, server: &Server) -> Result<(), Failure> {
         let known: Vec<Value> =
-            server.optional(cmd("COMMAND").arg("INFO").arg(&OFTEN_DISABLED)).await?.unwrap_or_default();
+            server.try_query(cmd("COMMAND").arg("INFO").arg(&OFTEN_DISABLED)).await?.unwrap_or_default();
         let ring = self.bridge.ring();
         let rules = ring.users.users.get("default").map_or(String::new(), |user| user.rules.0.to_ascii_lowercase());
         let disabled = OFTEN_DISABLED.iter().zip(known).filter(|(_, known)| *known == Value::Nil);
         let denials = disabled.map(|(name, _)| format!("-{name}"));
-        if let Some(denials) = listed(denials.filter(|denial| !rules.split(' ').any(|rule| rule == denial))) {
+        if let Some(denials) = format_list(denials.filter(|denial| !rules.split(' ').any(|rule| rule == denial))) {
             self.warn(format!(
                 "The source has disabled commands that will work after the cut-over. To deny them, add these rules \
                  to the user default in spec.auth.users: {denials}."
@@ -273,17 +276,23 @@ impl Check<'_> {
         Ok(())
     }
 
-    async fn long_strings(&mut self, server: &Server, shard: &SourceShard, ours: &[Summary]) -> Result<(), Failure> {
+    async fn check_long_strings(
+        &mut self,
+        server: &Server,
+        shard: &SourceShard,
+        ours: &[Summary],
+    ) -> Result<(), Failure> {
         let Some(max) = ours.iter().filter_map(|shard| Some(shard.limits?.string_bytes_max)).min() else {
             return Ok(());
         };
         let mut keys = self.bridge.long_values(max);
         keys.retain(|key| shard.has_key(&key.name));
-        let lengths = server.for_each::<Value>(&keys, |pipeline, key| pipeline.ignore_errors().cmd("STRLEN").arg(key));
+        let lengths =
+            server.query_each::<Value>(&keys, |pipeline, key| pipeline.ignore_errors().cmd("STRLEN").arg(key));
         let is_too_long = |length: &Value| matches!(length, Value::Int(length) if length.unsigned_abs() > max);
         let too_long = keys.iter().zip(lengths.await?).find(|(_, length)| is_too_long(length));
-        self.lose(too_long.map(|(key, _)| {
-            let (key, mib) = (shown(key), max >> 20);
+        self.add_loss(too_long.map(|(key, _)| {
+            let (key, mib) = (describe_key(key), max >> 20);
             let message = format!(
                 "{key} is longer than the {mib} MiB that a client can read or change here. Raise memory.clients"
             );
@@ -292,13 +301,13 @@ impl Check<'_> {
         Ok(())
     }
 
-    async fn ringmaster(&mut self, server: &Server) -> Result<(), Failure> {
+    async fn check_ringmaster(&mut self, server: &Server) -> Result<(), Failure> {
         if !server.is_ringmaster {
             return Ok(());
         }
         self.warn("Tags, refill tokens and memcached flags are not copied, so FLUSHTAG will miss copied keys.".into());
-        let said = server.barrier(None).await?;
-        self.lose(listed(said.text("buckets").unwrap_or_default().split_whitespace()).map(|buckets| {
+        let reply = server.barrier(None).await?;
+        self.add_loss(format_list(reply.text("buckets").unwrap_or_default().split_whitespace()).map(|buckets| {
             let message =
                 format!("Buckets are not copied, and the fence stops their writes too: {buckets}. Move them first");
             loss(Loss::Buckets, &message)
@@ -308,12 +317,12 @@ impl Check<'_> {
 
     /// Warns if the source runs scripts. Without cluster mode a script may use any key, so a script that works while it
     /// is forwarded to the source may fail after the cut-over.
-    async fn scripts(&mut self, infos: &[Info]) -> Result<(), Failure> {
+    async fn check_scripts(&mut self, infos: &[Info]) -> Result<(), Failure> {
         let is_script = |name: &str| lookup(name.as_bytes()).is_some_and(|spec| spec.flags.has(Flags::SCRIPT));
         let has_run = infos.iter().flat_map(Info::calls).any(|(name, _)| is_script(name));
         let shard = self.bridge.ring().epochs().into_keys().next().filter(|_| has_run);
         if let Some(shard) = shard
-            && sink::progress(self.bridge, shard, &[]).await?.cluster_mode
+            && sink::fetch_progress(self.bridge, shard, &[]).await?.cluster_mode
         {
             self.warn(
                 "The source runs scripts, which may use any key there. After the cut-over, each can use only the \
@@ -325,15 +334,15 @@ impl Check<'_> {
     }
 }
 
-fn is_lacking(name: &str) -> bool {
+fn is_unsupported(name: &str) -> bool {
     let (command, subcommand) = name.split_once('|').unwrap_or((name, ""));
     let is_known = lookup(command.as_bytes())
         .is_some_and(|spec| subcommand.is_empty() || spec.subcommands().any(|known| known == subcommand));
-    !is_known && !ADMINISTRATION.split(' ').any(|known| known == command)
+    !is_known && !ADMIN_COMMANDS.split(' ').any(|known| known == command)
 }
 
 /// Formats the items as a sorted, comma-separated list without duplicates. Returns `None` if there are none.
-pub(super) fn listed<T: Ord + ToString>(items: impl IntoIterator<Item = T>) -> Option<String> {
+pub(super) fn format_list<T: Ord + ToString>(items: impl IntoIterator<Item = T>) -> Option<String> {
     let all: BTreeSet<T> = items.into_iter().collect();
     let mut shown: Vec<_> =
         all.iter().take(LISTED_MAX).map(|item| item.to_string().escape_debug().to_string()).collect();

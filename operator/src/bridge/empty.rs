@@ -25,29 +25,30 @@ pub(super) async fn primary_info(source: &Source, address: &str) -> Result<Info,
 
 /// Fails if the source's `shard` has lost data that our copy has. Otherwise returns the `INFO` of its primary. Call it
 /// before erasing the shard's slots for a full copy.
-pub(super) async fn guard(bridge: &Arc<Bridge>, source: &Source, shard: &SourceShard) -> Result<Info, Failure> {
+pub(super) async fn check_source(bridge: &Arc<Bridge>, source: &Source, shard: &SourceShard) -> Result<Info, Failure> {
     let sinks = Sink::open_all(bridge, &shard.slots).await?;
     let server = primary_info(source, &shard.primary).await?;
     let id = server.text("run_id").unwrap_or("unknown").to_owned();
-    let ours: u64 = sinks.iter().map(|sink| sink.found.keys).sum();
+    let our_keys: u64 = sinks.iter().map(|sink| sink.initial.keys).sum();
     let ring = bridge.ring();
-    if ours == 0 || ring.settings.following.as_ref().is_none_or(|following| following.wanted.accepts(&id)) {
+    if our_keys == 0 || ring.settings.following.as_ref().is_none_or(|following| following.wanted.accepts(&id)) {
         return Ok(server);
     }
     let mut held = Vec::new();
     for sink in &sinks {
-        let parts = sink.found.positions.iter().filter_map(|at| at.narrowed(&sink::common(&at.slots, &shard.slots)));
+        let parts =
+            sink.initial.positions.iter().filter_map(|at| at.narrowed(&sink::intersection(&at.slots, &shard.slots)));
         held.extend(parts.filter(|at| !at.slots.is_empty()).map(|at| (sink.shard, at)));
     }
     let positions: Vec<&SourcePosition> = held.iter().map(|(_, at)| at).collect();
     let is_rewound = positions.iter().any(|at| is_rewound(&server, at));
-    let is_kept = is_rewound || positions.iter().any(|at| at.empty_server == id);
+    let must_keep = is_rewound || positions.iter().any(|at| at.empty_server == id);
     let is_restarted =
         server.was_never_replica() && positions.iter().any(|at| !at.server.is_empty() && at.server != id);
-    if !is_kept && !has_lost(source, shard, &server, positions, ours).await? {
+    if !must_keep && !has_lost_data(source, shard, &server, positions, our_keys).await? {
         if is_restarted {
             bridge.warn(format!(
-                "The source at {} has restarted with {} keys, which replace our copy of {ours}. Writes that it had not saved are lost.",
+                "The source at {} has restarted with {} keys, which replace our copy of {our_keys}. Writes that it had not saved are lost.",
                 shard.primary,
                 server.keys()
             ));
@@ -64,7 +65,7 @@ pub(super) async fn guard(bridge: &Arc<Bridge>, source: &Source, shard: &SourceS
         false => (EMPTY, "without its data, or without most of it"),
     };
     let message = format!(
-        "the source at {} has restarted {how}. Our copy of {ours} keys is kept. To serve it, run cut-over \
+        "the source at {} has restarted {how}. Our copy of {our_keys} keys is kept. To serve it, run cut-over \
          --source-lost. Otherwise restore the source; or, to erase our copy, annotate the CacheCluster with \
          ringmaster.dev/accept-empty={id}",
         shard.primary
@@ -81,15 +82,15 @@ fn is_rewound(server: &Info, at: &SourcePosition) -> bool {
         && server.number("second_repl_offset").is_some_and(|next| at.written >= next)
 }
 
-async fn has_lost(
+async fn has_lost_data(
     source: &Source,
     shard: &SourceShard,
     server: &Info,
     mut held: Vec<&SourcePosition>,
-    ours: u64,
+    our_keys: u64,
 ) -> Result<bool, Failure> {
-    let has_few_keys = server.keys().saturating_mul(2) < ours;
-    if server.is_ringmaster() && has_lost_a_shard(server, ours) {
+    let has_few_keys = server.keys().saturating_mul(2) < our_keys;
+    if server.is_ringmaster() && has_lost_a_shard(server, our_keys) {
         return Ok(true);
     }
     held.retain(|at| !at.server.is_empty());
@@ -110,10 +111,10 @@ async fn has_lost(
 
 /// Detects a loss from the key count. At its proxy port, a Ringmaster looks like one process, even after one of its
 /// shards has restarted empty.
-fn has_lost_a_shard(server: &Info, ours: u64) -> bool {
+fn has_lost_a_shard(server: &Info, our_keys: u64) -> bool {
     const MISSING_KEYS_MIN: u64 = 100;
     let has_flushed = server.calls().any(|(command, _)| command.starts_with("flush"));
-    !has_flushed && ours.saturating_sub(server.keys()) > MISSING_KEYS_MIN.max(ours / 10)
+    !has_flushed && our_keys.saturating_sub(server.keys()) > MISSING_KEYS_MIN.max(our_keys / 10)
 }
 
 /// Whether a server started without data, however many keys clients have written since.

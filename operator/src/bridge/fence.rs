@@ -22,19 +22,19 @@ pub(super) const FENCED: u32 = 99;
 const MAX_LAG: &str = "min-replicas-max-lag";
 const DEFAULT_MAX_LAG: u32 = 10;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Connections to the source's primaries, and to the replicas that answer.
 #[derive(Default)]
-pub(super) struct Servers {
+pub(super) struct SourceServers {
     primaries: Vec<Connection>,
     pub(super) all: BTreeMap<String, Connection>,
     /// The addresses of replicas that did not respond, or at which an unrelated server responded.
-    pub(super) silent: Vec<String>,
+    pub(super) unreachable: Vec<String>,
     pub(super) is_ringmaster: bool,
 }
 
-impl Servers {
+impl SourceServers {
     pub(super) async fn connect(source: &Source) -> Result<Self, Failure> {
         let topology = source.discover().await?;
         let mut opened = join_all(topology.servers().map(|address| source.connect(address))).await;
@@ -45,20 +45,20 @@ impl Servers {
         servers.is_ringmaster = first.as_ref().is_some_and(Info::is_ringmaster);
         // Behind NAT, the address that a standalone primary reports for its replica may belong to an unrelated server.
         let is_standalone = !topology.is_cluster && source.url().kind == SourceKind::Redis;
-        let history = first.as_ref().and_then(|info| info.text("master_replid"));
+        let replication_id = first.as_ref().and_then(|info| info.text("master_replid"));
         for (index, (address, opened)) in topology.servers().zip(opened).enumerate() {
             match opened {
-                Ok(server) if !is_standalone || index == 0 || replicates(&server, history).await => {
+                Ok(server) if !is_standalone || index == 0 || has_replication_id(&server, replication_id).await => {
                     servers.all.insert(address.clone(), server);
                 }
-                _ => servers.silent.push(address.clone()),
+                _ => servers.unreachable.push(address.clone()),
             }
         }
         Ok(servers)
     }
 
     /// Checks that the source allows the commands of a cut-over, by sending them in forms that change nothing.
-    pub(super) async fn check_rights(&self) -> RedisResult<()> {
+    pub(super) async fn check_permissions(&self) -> RedisResult<()> {
         for server in &mut self.primaries.clone() {
             let value = setting(server, MIN_REPLICAS).await?;
             set(server, MIN_REPLICAS, value).await?;
@@ -80,9 +80,9 @@ impl Servers {
         join_all(self.all.values().cloned().map(fence_one)).await.into_iter().collect()
     }
 
-    pub(super) async fn writes(&self) -> RedisResult<SourceWrites> {
+    pub(super) async fn write_counts(&self) -> RedisResult<SourceWrites> {
         let infos = self.infos().await?;
-        let counts = infos.iter().filter_map(|info| Some((info.text("run_id")?.to_owned(), writes_in(info))));
+        let counts = infos.iter().filter_map(|info| Some((info.text("run_id")?.to_owned(), count_writes(info))));
         let mut writes: SourceWrites = counts.collect();
         if let Some(mut primary) = self.primaries.first().cloned()
             && let Ok(former @ 1..) = setting(&mut primary, MIN_REPLICAS).await
@@ -99,7 +99,7 @@ impl Servers {
 
 /// After the cut-over, fences restarted servers again and reports writes that got through. Returns when `spec.follow`
 /// is removed.
-pub(super) async fn keep_up(bridge: &Bridge, source: &Source) {
+pub(super) async fn maintain(bridge: &Bridge, source: &Source) {
     let Some(FollowStage::Serving { mut writes }) = bridge.ring().settings.stage().cloned() else { return };
     if let Some(former) = writes.remove(MIN_REPLICAS) {
         bridge.warn(format!("Before the fence, the source's {MIN_REPLICAS} was {former}."));
@@ -108,9 +108,9 @@ pub(super) async fn keep_up(bridge: &Bridge, source: &Source) {
     while bridge.ring().settings.following.is_some() {
         // The source may have been shut down, which is fine. Connect only by its URL, so that another server that now
         // has one of its addresses does not get the password.
-        if let Ok(servers) = Servers::connect(&source.by_url_only()).await {
+        if let Ok(servers) = SourceServers::connect(&source.by_url_only()).await {
             let is_fenced = servers.fence().await.is_ok();
-            bridge.report(|report| report.is_fenced = is_fenced);
+            bridge.update_report(|report| report.is_fenced = is_fenced);
             let infos = servers.infos().await.unwrap_or_default();
             let now = infos.iter().map(|info| info.errors("NOREPLICAS")).reduce(u64::saturating_add).unwrap_or(refused);
             if std::mem::replace(&mut refused, now) < now {
@@ -118,10 +118,10 @@ pub(super) async fn keep_up(bridge: &Bridge, source: &Source) {
             }
             if has_written(&infos, &mut writes) {
                 let message = "the source has executed writes since the cut-over, and the cluster does not have them: an application still uses the old address";
-                bridge.report(|report| report.problem = Some(Failure::new("SourceWritten", message).into()));
+                bridge.update_report(|report| report.problem = Some(Failure::new("SourceWritten", message).into()));
             }
         }
-        tokio::time::sleep(CHECK_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
@@ -129,7 +129,7 @@ pub(super) async fn keep_up(bridge: &Bridge, source: &Source) {
 fn has_written(infos: &[Info], known: &mut SourceWrites) -> bool {
     let (mut has_written, has_baseline) = (false, !known.is_empty());
     for info in infos {
-        let (Some(id), writes) = (info.text("run_id").map(str::to_owned), writes_in(info)) else { continue };
+        let (Some(id), writes) = (info.text("run_id").map(str::to_owned), count_writes(info)) else { continue };
         // A promoted replica's count includes the writes that it replicated, so it becomes the baseline. A restarted
         // server counts from 0.
         let is_restarted = has_baseline && info.was_never_replica();
@@ -138,8 +138,8 @@ fn has_written(infos: &[Info], known: &mut SourceWrites) -> bool {
     has_written
 }
 
-async fn replicates(server: &Connection, history: Option<&str>) -> bool {
-    Info::read(server, &["replication"]).await.is_ok_and(|info| info.text("master_replid") == history)
+async fn has_replication_id(server: &Connection, replication_id: Option<&str>) -> bool {
+    Info::read(server, &["replication"]).await.is_ok_and(|info| info.text("master_replid") == replication_id)
 }
 
 async fn fence_one(mut server: Connection) -> RedisResult<()> {
@@ -165,7 +165,7 @@ async fn run_on_all(servers: &[Connection], command: &Cmd) -> RedisResult<()> {
 }
 
 /// Adds up the calls of write commands. Unlike the replication offset, they do not grow with pings and expiries.
-fn writes_in(info: &Info) -> u64 {
+fn count_writes(info: &Info) -> u64 {
     let writes =
         info.calls().filter(|(name, _)| lookup(name.as_bytes()).is_some_and(|spec| spec.flags.has(Flags::WRITE)));
     writes.map(|(_, calls)| calls).fold(0, u64::saturating_add)

@@ -18,7 +18,7 @@ use ringmaster_engine::{BadRdb, Pieces, RdbReader, UnixMs};
 use ringmaster_ring::{BridgePhase, ShardId, SlotRange};
 use tokio::sync::mpsc;
 
-use self::choice::Role;
+use self::choice::FileRole;
 use self::listing::File;
 use super::loader::{Loader, blocking, compile};
 use super::psync::Replay;
@@ -27,7 +27,7 @@ use crate::backup::Failure;
 
 const KEYS_PER_REPORT: u64 = 1_024;
 
-enum Parsed {
+enum FileChunk {
     Piece(ShardId, Bytes),
     /// The next bytes of an append-only file's commands, which come after all pieces.
     Commands(Vec<u8>),
@@ -35,7 +35,7 @@ enum Parsed {
 
 pub(super) async fn import(bridge: &Arc<Bridge>) -> Result<(), Failure> {
     let (role, files) = choice::choose(bridge).await?;
-    bridge.report(|report| {
+    bridge.update_report(|report| {
         (report.phase, report.keys_done, report.bytes_done) = (BridgePhase::Copying, 0, 0);
         report.bytes_total = files.iter().map(|file| file.bytes).sum();
     });
@@ -54,15 +54,15 @@ pub(super) async fn import(bridge: &Arc<Bridge>) -> Result<(), Failure> {
     loader.flush().await?;
     // Commands add and delete keys, so only the shards can count them.
     let mut keys = 0;
-    for (shard, slots) in sink::parts(&loader.ring, &[SlotRange::ALL]) {
-        keys += sink::progress(bridge, shard, &slots).await?.keys;
+    for (shard, slots) in sink::slots_by_shard(&loader.ring, &[SlotRange::ALL]) {
+        keys += sink::fetch_progress(bridge, shard, &slots).await?.keys;
     }
-    bridge.report(|report| report.keys_done = keys);
+    bridge.update_report(|report| report.keys_done = keys);
     Ok(())
 }
 
 /// Returns whether the file's last command was complete.
-async fn import_file(bridge: &Arc<Bridge>, file: &File, role: Role, loader: &mut Loader) -> Result<bool, Failure> {
+async fn import_file(bridge: &Arc<Bridge>, file: &File, role: FileRole, loader: &mut Loader) -> Result<bool, Failure> {
     let (input, download) = file.open().await?;
     let (sender, mut receiver) = mpsc::channel(1);
     let (reader, pieces) = (Arc::clone(bridge), Pieces::of_ring(&loader.ring));
@@ -71,9 +71,9 @@ async fn import_file(bridge: &Arc<Bridge>, file: &File, role: Role, loader: &mut
         let mut replay = None;
         while let Some(parsed) = receiver.recv().await {
             match (parsed, replay.take()) {
-                (Parsed::Piece(shard, piece), _) => loader.send(shard, piece).await?,
-                (Parsed::Commands(bytes), Some(begun)) => replay = Some(Replay::feed(begun, &bytes).await?),
-                (Parsed::Commands(bytes), None) => {
+                (FileChunk::Piece(shard, piece), _) => loader.send(shard, piece).await?,
+                (FileChunk::Commands(bytes), Some(running)) => replay = Some(Replay::feed(running, &bytes).await?),
+                (FileChunk::Commands(bytes), None) => {
                     loader.flush().await?;
                     replay = Some(Replay::begin(bridge).await?.feed(&bytes).await?);
                 }
@@ -87,17 +87,17 @@ async fn import_file(bridge: &Arc<Bridge>, file: &File, role: Role, loader: &mut
 fn parse(
     bridge: &Bridge,
     input: impl Read,
-    role: Role,
+    role: FileRole,
     pieces: Pieces,
-    sender: &mpsc::Sender<Parsed>,
+    sender: &mpsc::Sender<FileChunk>,
 ) -> Result<(), Failure> {
-    let mut input = format::unpack(Progress { input, bridge, sender })?;
+    let mut input = format::decompress(ProgressReader { input, bridge, sender })?;
     let send = |parsed| sender.blocking_send(parsed).map_err(|closed| Failure::of_member(&closed));
     let is_empty = input.fill_buf().map_err(BadRdb::Io)?.is_empty();
     let has_no_snapshot = match role {
-        Role::Named => format::has_commands(&mut input)?,
-        Role::Snapshot => false,
-        Role::AppendOnly => is_empty || format::has_commands(&mut input)?,
+        FileRole::Explicit => format::has_commands(&mut input)?,
+        FileRole::Snapshot => false,
+        FileRole::AppendOnly => is_empty || format::has_commands(&mut input)?,
     };
     if !has_no_snapshot && !parse_snapshot(bridge, &mut input, role, pieces, &send)? {
         return Ok(());
@@ -108,7 +108,7 @@ fn parse(
             return Ok(());
         }
         input.consume(bytes.len());
-        send(Parsed::Commands(bytes))?;
+        send(FileChunk::Commands(bytes))?;
     }
 }
 
@@ -116,26 +116,26 @@ fn parse(
 fn parse_snapshot(
     bridge: &Bridge,
     input: &mut dyn BufRead,
-    role: Role,
+    role: FileRole,
     mut pieces: Pieces,
-    send: &dyn Fn(Parsed) -> Result<(), Failure>,
+    send: &dyn Fn(FileChunk) -> Result<(), Failure>,
 ) -> Result<bool, Failure> {
     let mut reader = RdbReader::new(input)?;
     // Called for its side effect: it reads the auxiliary fields.
     reader.is_empty()?;
     let [is_base, is_preamble] = ["aof-base", "aof-preamble"].map(|name| reader.aux(name) == Some("1"));
-    let is_aof = is_base || is_preamble || role == Role::AppendOnly;
-    if is_aof && role == Role::Snapshot {
-        return Err(format::part_of_append_only());
+    let is_aof = is_base || is_preamble || role == FileRole::AppendOnly;
+    if is_aof && role == FileRole::Snapshot {
+        return Err(format::partial_aof_error());
     }
     // Keep the expired keys of an append-only file, because a later command may extend their TTL.
     let now = UNIX_EPOCH.elapsed().ok().filter(|_| !is_aof).map(|since| UnixMs(since.as_millis() as u64));
-    copy(bridge, &mut reader, &mut pieces, now, &mut |shard, piece| send(Parsed::Piece(shard, piece)))?;
+    copy_rdb(bridge, &mut reader, &mut pieces, now, &mut |shard, piece| send(FileChunk::Piece(shard, piece)))?;
     let offset = reader.offset();
     if is_aof && format::has_commands(input)? {
         return Ok(true);
     }
-    if is_base && role == Role::Named {
+    if is_base && role == FileRole::Explicit {
         bridge
             .warn("The file is the base of an append-only file, and lacks the writes since that was rewritten.".into());
     }
@@ -144,7 +144,7 @@ fn parse_snapshot(
 
 /// Passes the remaining keys of an RDB file to `send`, except skipped keys and those that have expired at `now`.
 /// Blocks.
-pub(super) fn copy(
+pub(super) fn copy_rdb(
     bridge: &Bridge,
     reader: &mut RdbReader<'_>,
     pieces: &mut Pieces,
@@ -162,11 +162,11 @@ pub(super) fn copy(
             key.name.clone_into(&mut name);
             let Some(bytes) = copy_value(reader, pieces, send)? else { continue };
             if bytes > 0 {
-                bridge.note_size(db, &name, bytes);
+                bridge.record_size(db, &name, bytes);
             }
             keys += 1;
             if keys.is_multiple_of(KEYS_PER_REPORT) {
-                bridge.report(|report| report.keys_done += KEYS_PER_REPORT);
+                bridge.update_report(|report| report.keys_done += KEYS_PER_REPORT);
             }
         }
     }
@@ -175,7 +175,7 @@ pub(super) fn copy(
         pieces.put_library(&compile(code)?);
     }
     pieces.take_all().into_iter().try_for_each(|(shard, piece)| send(shard, piece))?;
-    bridge.report(|report| report.keys_done += keys % KEYS_PER_REPORT);
+    bridge.update_report(|report| report.keys_done += keys % KEYS_PER_REPORT);
     tracing::info!("read {keys} keys, and left out {expired} expired ones and {skipped} that match skipKeys");
     Ok(())
 }
@@ -201,17 +201,17 @@ fn copy_value(
 }
 
 /// A reader that reports how many bytes have been read, and fails once the import has been cancelled.
-struct Progress<'a, R> {
+struct ProgressReader<'a, R> {
     input: R,
     bridge: &'a Bridge,
-    sender: &'a mpsc::Sender<Parsed>,
+    sender: &'a mpsc::Sender<FileChunk>,
 }
 
-impl<R: Read> Read for Progress<'_, R> {
+impl<R: Read> Read for ProgressReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.sender.is_closed() {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
-        self.input.read(buffer).inspect(|len| self.bridge.report(|report| report.bytes_done += *len as u64))
+        self.input.read(buffer).inspect(|len| self.bridge.update_report(|report| report.bytes_done += *len as u64))
     }
 }

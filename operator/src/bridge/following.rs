@@ -11,45 +11,47 @@ use ringmaster_source::Source;
 use tokio::time::{sleep, timeout};
 
 use super::cut_over::CutOver;
-use super::{BarrierRequests, Barriers, Bridge, POLL, check, clients, fence, millis, psync, scan, verify};
+use super::{
+    BarrierRequests, BarrierSender, Bridge, POLL_INTERVAL, check, clients, fence, millis, psync, scan, verify,
+};
 use crate::backup::Failure;
 
-const PAUSE_MIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 /// The longest retry delay after a failure that costs the source nothing. Full copies are retried more rarely, because
 /// each one forks the source.
-const PAUSE_MAX: Duration = Duration::from_secs(5);
-const PAUSE_AFTER_COPY_MAX: Duration = Duration::from_secs(300);
-const MEASURE_EVERY: Duration = Duration::from_millis(500);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+const COPY_RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
+const LAG_INTERVAL: Duration = Duration::from_millis(500);
 /// A copy that lags more does not count as caught up.
 const LAG_MAX: Duration = Duration::from_secs(5);
 /// How long a passed verification remains valid for a cut-over.
-const VERIFIED_FOR: Duration = Duration::from_secs(600);
+const VERIFICATION_TTL: Duration = Duration::from_secs(600);
 
 pub(super) async fn follow(bridge: &Arc<Bridge>, source: &Arc<Source>) {
-    let (barriers, mut requests) = Barriers::new();
+    let (barriers, mut requests) = BarrierSender::new();
     tokio::select! {
         biased;
-        () = obey(bridge, source, &barriers) => {}
-        never = keep_copying(bridge, source, &mut requests) => match never {},
+        () = handle_requests(bridge, source, &barriers) => {}
+        never = copy_with_retries(bridge, source, &mut requests) => match never {},
         never = measure_lag(bridge, &barriers) => match never {},
         never = clients::watch(bridge, source) => match never {},
         never = check::watch(bridge, source) => match never {},
     }
-    bridge.report(|report| {
+    bridge.update_report(|report| {
         (report.phase, report.lag_ms, report.cut_over_problem, report.problem) = (BridgePhase::Done, None, None, None)
     });
     tokio::select! {
-        () = fence::keep_up(bridge, source) => {}
+        () = fence::maintain(bridge, source) => {}
         never = clients::watch(bridge, source) => match never {},
     }
 }
 
 /// Copies the source once, and returns when the copy has caught up.
-pub(super) async fn catch_up(bridge: &Arc<Bridge>, source: &Arc<Source>) -> Result<(), Failure> {
-    let (barriers, mut requests) = Barriers::new();
+pub(super) async fn import_once(bridge: &Arc<Bridge>, source: &Arc<Source>) -> Result<(), Failure> {
+    let (barriers, mut requests) = BarrierSender::new();
     let caught_up = async {
-        while !bridge.is_following() || barriers.reach(true).await.is_err() {
-            sleep(POLL).await;
+        while !bridge.is_following() || barriers.wait(true).await.is_err() {
+            sleep(POLL_INTERVAL).await;
         }
     };
     tokio::select! {
@@ -70,80 +72,82 @@ async fn copy(bridge: &Arc<Bridge>, source: &Arc<Source>, requests: &mut Barrier
     scan::follow(bridge, source, requests).await
 }
 
-async fn keep_copying(bridge: &Arc<Bridge>, source: &Arc<Source>, requests: &mut BarrierRequests) -> Infallible {
-    let mut pause = PAUSE_MIN;
+async fn copy_with_retries(bridge: &Arc<Bridge>, source: &Arc<Source>, requests: &mut BarrierRequests) -> Infallible {
+    let mut delay = RETRY_DELAY_MIN;
     loop {
-        let (began, mut has_copied) = (Instant::now(), false);
-        let note_copy = async {
+        let (started, mut has_copied) = (Instant::now(), false);
+        let watch_for_copy = async {
             has_copied =
                 bridge.report.subscribe().wait_for(|report| report.phase == BridgePhase::Copying).await.is_ok();
-            bridge.report(|report| report.problem = None);
+            bridge.update_report(|report| report.problem = None);
             std::future::pending().await
         };
         let failure = tokio::select! {
             failure = copy(bridge, source, requests) => failure,
-            () = new_copy_request(bridge) => {
-                bridge.report(|report| (report.phase, report.lag_ms) = (BridgePhase::Checking, None));
+            () = wait_for_copy_request(bridge) => {
+                bridge.update_report(|report| (report.phase, report.lag_ms) = (BridgePhase::Checking, None));
                 continue;
             }
-            never = note_copy => never,
+            never = watch_for_copy => never,
         };
-        if bridge.is_following() && began.elapsed() > PAUSE_AFTER_COPY_MAX {
-            pause = PAUSE_MIN;
+        if bridge.is_following() && started.elapsed() > COPY_RETRY_DELAY_MAX {
+            delay = RETRY_DELAY_MIN;
         }
-        pause = pause.min(if has_copied { PAUSE_AFTER_COPY_MAX } else { PAUSE_MAX });
-        tracing::warn!("{failure}; retrying in {pause:?}");
-        bridge.report(|report| {
+        delay = delay.min(if has_copied { COPY_RETRY_DELAY_MAX } else { RETRY_DELAY_MAX });
+        tracing::warn!("{failure}; retrying in {delay:?}");
+        bridge.update_report(|report| {
             (report.phase, report.lag_ms, report.problem) = (BridgePhase::Checking, None, Some(failure.into()))
         });
-        let wanted = bridge.wanted();
+        let wanted = bridge.user_requests();
         tokio::select! {
-            _ = timeout(pause, async { while requests.recv().await.is_some() {} }) => {}
-            () = change_of(bridge, wanted.as_ref()) => {}
+            _ = timeout(delay, async { while requests.recv().await.is_some() {} }) => {}
+            () = wait_for_change(bridge, wanted.as_ref()) => {}
         }
-        pause *= 2;
+        delay *= 2;
     }
 }
 
 /// Waits until the user's requests differ from `wanted`, which includes the end of the cut-over.
-async fn change_of(bridge: &Bridge, wanted: Option<&FollowRequests>) {
-    while bridge.wanted().as_ref() == wanted {
-        sleep(POLL).await;
+async fn wait_for_change(bridge: &Bridge, wanted: Option<&FollowRequests>) {
+    while bridge.user_requests().as_ref() == wanted {
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn new_copy_request(bridge: &Bridge) {
+async fn wait_for_copy_request(bridge: &Bridge) {
     let request = bridge.copy_request();
     while bridge.copy_request() == request {
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn measure_lag(bridge: &Bridge, barriers: &Barriers) -> Infallible {
+async fn measure_lag(bridge: &Bridge, barriers: &BarrierSender) -> Infallible {
     loop {
-        let began = Instant::now();
-        match bridge.is_following() && matches!(timeout(LAG_MAX, barriers.reach(false)).await, Ok(Ok(()))) {
-            true => bridge.report(|report| (report.lag_ms, report.problem) = (Some(millis(began.elapsed())), None)),
-            false => bridge.report(|report| report.lag_ms = None),
+        let started = Instant::now();
+        match bridge.is_following() && matches!(timeout(LAG_MAX, barriers.wait(false)).await, Ok(Ok(()))) {
+            true => {
+                bridge.update_report(|report| (report.lag_ms, report.problem) = (Some(millis(started.elapsed())), None))
+            }
+            false => bridge.update_report(|report| report.lag_ms = None),
         }
-        sleep(MEASURE_EVERY).await;
+        sleep(LAG_INTERVAL).await;
     }
 }
 
 /// Verifies and cuts over when the user requests it. Returns once the cluster serves its own data.
-async fn obey(bridge: &Arc<Bridge>, source: &Arc<Source>, barriers: &Barriers) {
-    let mut verifier = Verifier { bridge, source, barriers, request: String::new(), passed: None };
-    let mut pause = PAUSE_MIN;
-    while let Some(wanted) = bridge.wanted() {
+async fn handle_requests(bridge: &Arc<Bridge>, source: &Arc<Source>, barriers: &BarrierSender) {
+    let mut verifier = Verifier { bridge, source, barriers, request: String::new(), passed_at: None };
+    let mut delay = RETRY_DELAY_MIN;
+    while let Some(wanted) = bridge.user_requests() {
         if !bridge.is_following() {
-            verifier.passed = None;
+            verifier.passed_at = None;
         } else if !wanted.verify.is_empty() && wanted.verify != verifier.request && bridge.lag_ms().is_some() {
             verifier.run(&wanted).await;
             continue;
         }
         if !wanted.cut_over {
-            pause = PAUSE_MIN;
-            sleep(POLL).await;
+            delay = RETRY_DELAY_MIN;
+            sleep(POLL_INTERVAL).await;
             continue;
         }
         let cut_over = CutOver { bridge, source, barriers, wanted: &wanted };
@@ -154,16 +158,16 @@ async fn obey(bridge: &Arc<Bridge>, source: &Arc<Source>, barriers: &Barriers) {
         let (failure, wait) = match checked {
             // An attempt scans the source or holds clients' requests, so retries back off exponentially.
             Ok(Some(servers)) => {
-                bridge.report(|report| report.cut_over_problem = None);
-                pause = PAUSE_AFTER_COPY_MAX.min(pause * 2);
-                (cut_over.run(&servers, verifier.require(&wanted)).await.err(), pause)
+                bridge.update_report(|report| report.cut_over_problem = None);
+                delay = COPY_RETRY_DELAY_MAX.min(delay * 2);
+                (cut_over.run(&servers, verifier.ensure_passed(&wanted)).await.err(), delay)
             }
-            ended => (ended.err(), PAUSE_MIN),
+            other => (other.err(), RETRY_DELAY_MIN),
         };
-        bridge.report(|report| report.cut_over_problem = failure.map(Into::into));
-        drop(timeout(wait, change_of(bridge, Some(&wanted))).await);
-        if bridge.wanted() != Some(wanted) {
-            bridge.report(|report| report.cut_over_problem = None);
+        bridge.update_report(|report| report.cut_over_problem = failure.map(Into::into));
+        drop(timeout(wait, wait_for_change(bridge, Some(&wanted))).await);
+        if bridge.user_requests() != Some(wanted) {
+            bridge.update_report(|report| report.cut_over_problem = None);
         }
     }
 }
@@ -171,10 +175,10 @@ async fn obey(bridge: &Arc<Bridge>, source: &Arc<Source>, barriers: &Barriers) {
 struct Verifier<'a> {
     bridge: &'a Arc<Bridge>,
     source: &'a Arc<Source>,
-    barriers: &'a Barriers,
+    barriers: &'a BarrierSender,
     /// The ID of the last verification request that was handled.
     request: String,
-    passed: Option<Instant>,
+    passed_at: Option<Instant>,
 }
 
 impl Verifier<'_> {
@@ -186,13 +190,13 @@ impl Verifier<'_> {
             let obstacles = CutOver { bridge, source, barriers, wanted }.dry_run().await;
             result.obstacles = obstacles.unwrap_or_else(|failure| vec![failure]).into_iter().map(Into::into).collect();
         }
-        self.passed = result.has_passed().then(Instant::now);
-        self.bridge.report(|report| report.verification = Some(result.clone()));
+        self.passed_at = result.has_passed().then(Instant::now);
+        self.bridge.update_report(|report| report.verification = Some(result.clone()));
         result
     }
 
-    async fn require(&mut self, wanted: &FollowRequests) -> Result<(), Failure> {
-        if self.passed.is_some_and(|at| at.elapsed() < VERIFIED_FOR) {
+    async fn ensure_passed(&mut self, wanted: &FollowRequests) -> Result<(), Failure> {
+        if self.passed_at.is_some_and(|at| at.elapsed() < VERIFICATION_TTL) {
             return Ok(());
         }
         match self.run(wanted).await {

@@ -12,21 +12,25 @@ use super::Bridge;
 use crate::backup::Failure;
 
 /// Sends a query to a shard's primary. Fails if the shard's epoch has changed since `ring`.
-pub(super) async fn ask<T: DeserializeOwned>(
+pub(super) async fn query_shard<T: DeserializeOwned>(
     bridge: &Bridge,
     ring: &Ring,
     shard: ShardId,
     query: Query,
 ) -> Result<T, Failure> {
-    let (reach, epoch) = (&bridge.reach, ring.shards.get(&shard).map(|shard| shard.epoch).unwrap_or_default());
-    let (primary, request) = (reach.primary(ring, shard)?, Request { epoch, query });
-    reach.members.call(&primary, &reach.token, "/v1/verify", &request).await.map_err(|error| Failure::of_member(&error))
+    let (client, epoch) = (&bridge.client, ring.shards.get(&shard).map(|shard| shard.epoch).unwrap_or_default());
+    let (primary, request) = (client.primary(ring, shard)?, Request { epoch, query });
+    client
+        .members
+        .call(&primary, &client.token, "/v1/verify", &request)
+        .await
+        .map_err(|error| Failure::of_member(&error))
 }
 
 /// Returns the summary of each shard that owns slots.
 pub(super) async fn summaries(bridge: &Bridge) -> Result<Vec<Summary>, Failure> {
     let ring = bridge.ring();
-    try_join_all(ring.epochs().into_keys().map(|shard| ask(bridge, &ring, shard, Query::Summary))).await
+    try_join_all(ring.epochs().into_keys().map(|shard| query_shard(bridge, &ring, shard, Query::Summary))).await
 }
 
 /// Returns our fingerprint of each key, in the order of `keys`.
@@ -42,10 +46,10 @@ pub(super) async fn fingerprints(
         let (shard, _) = owner.ok_or_else(|| Failure::of_member(&"a slot has no shard"))?;
         by_shard.entry(shard).or_default().extend([(index, key.clone())]);
     }
-    let asked = by_shard.into_iter().map(|(shard, (indexes, keys))| async move {
-        let found: Vec<_> = ask(bridge, ring, shard, Query::Fingerprints { keys, now_ms: now.0 }).await?;
+    let queries = by_shard.into_iter().map(|(shard, (indexes, keys))| async move {
+        let found: Vec<_> = query_shard(bridge, ring, shard, Query::Fingerprints { keys, now_ms: now.0 }).await?;
         Ok::<_, Failure>(indexes.into_iter().zip(found))
     });
-    let by_index: BTreeMap<usize, _> = try_join_all(asked).await?.into_iter().flatten().collect();
+    let by_index: BTreeMap<usize, _> = try_join_all(queries).await?.into_iter().flatten().collect();
     Ok(by_index.into_values().collect())
 }

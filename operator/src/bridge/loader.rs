@@ -26,9 +26,9 @@ pub(super) struct Loader {
 
 impl Loader {
     pub(super) async fn begin(bridge: &Arc<Bridge>) -> Result<Self, Failure> {
-        let ring = bridge.reach.ring().await?;
+        let ring = bridge.client.ring().await?;
         let writers =
-            ring.epochs().into_keys().map(|shard| ShardWriter::begin(&bridge.reach, &ring, bridge.run, shard));
+            ring.epochs().into_keys().map(|shard| ShardWriter::begin(&bridge.client, &ring, bridge.run, shard));
         let writers = futures::future::try_join_all(writers).await?;
         let idle = writers.into_iter().map(|writer| (writer.shard, writer)).collect();
         let pieces = Pieces::of_ring(&ring);
@@ -53,7 +53,7 @@ impl Loader {
         while !self.sending.is_empty() {
             self.await_writer().await?;
         }
-        let now = self.bridge.reach.ring().await?;
+        let now = self.bridge.client.ring().await?;
         if now.generation != self.ring.generation || now.epochs() != self.ring.epochs() {
             return Err(Failure::of_member(&"a shard has a new primary, so the copy begins again"));
         }
@@ -64,8 +64,8 @@ impl Loader {
     pub(super) async fn send(&mut self, shard: ShardId, piece: Bytes) -> Result<(), Failure> {
         loop {
             if let Some(mut writer) = self.idle.remove(&shard) {
-                let reach = Arc::clone(&self.bridge.reach);
-                self.sending.spawn(async move { writer.send(&reach, piece).await.map(|()| writer) });
+                let client = Arc::clone(&self.bridge.client);
+                self.sending.spawn(async move { writer.send(&client, piece).await.map(|()| writer) });
                 return Ok(());
             }
             self.await_writer().await?;
@@ -81,7 +81,7 @@ impl Loader {
 
     async fn await_writer(&mut self) -> Result<(), Failure> {
         let sent = self.sending.join_next().await.ok_or_else(|| Failure::of_member(&"an earlier piece has failed"))?;
-        let writer = sent.map_err(crashed)??;
+        let writer = sent.map_err(task_failure)??;
         self.idle.insert(writer.shard, writer);
         Ok(())
     }
@@ -101,10 +101,10 @@ pub(super) fn compile(code: &[u8]) -> Result<Library, Failure> {
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
-    tokio::task::spawn_blocking(work).await.map_err(crashed)?
+    tokio::task::spawn_blocking(work).await.map_err(task_failure)?
 }
 
-fn crashed(error: JoinError) -> Failure {
+fn task_failure(error: JoinError) -> Failure {
     Failure::new("InternalError", error.to_string())
 }
 

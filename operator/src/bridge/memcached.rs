@@ -28,17 +28,17 @@ const BATCH_KEYS: usize = 100;
 pub(super) async fn warm(bridge: &Arc<Bridge>, url: &SourceUrl) -> Result<(), Failure> {
     let mut servers = connect(bridge, url).await?;
     let items = servers.iter().map(|server| server.items).sum();
-    bridge.report(|report| {
+    bridge.update_report(|report| {
         (report.phase, report.keys_total, report.keys_done, report.bytes_done) = (BridgePhase::Copying, items, 0, 0);
     });
     let (mut loader, mut ambiguous) = (Loader::begin(bridge).await?, 0);
     for _ in 0..servers.len() {
         let Some((server, others)) = servers.split_first_mut() else { break };
-        let mut listing = list(server, &bridge.task.spool).await?;
+        let mut listing = spool_keys(server, &bridge.task.spool_dir).await?;
         while let Some(mut keys) = next_keys(bridge, &mut listing).await? {
             // Skip keys that are on several servers: only the application's hashing determines which one has the
             // current value.
-            let elsewhere = try_join_all(others.iter_mut().map(|other| other.present(&keys))).await?.concat();
+            let elsewhere = try_join_all(others.iter_mut().map(|other| other.existing_keys(&keys))).await?.concat();
             ambiguous += keys.extract_if(.., |key| elsewhere.contains(key)).count();
             copy(bridge, server, &keys, &mut loader).await?;
         }
@@ -67,13 +67,13 @@ async fn connect(bridge: &Bridge, url: &SourceUrl) -> Result<Vec<Client>, Failur
 
 /// Spools the server's keys to a file, because memcached's LRU crawler does no other work while it waits for a slow
 /// reader.
-async fn list(server: &mut Client, spool: &Path) -> Result<BufReader<File>, Failure> {
-    let mut file = BufWriter::new(File::from_std(tempfile::tempfile_in(spool).map_err(spool_failed)?));
+async fn spool_keys(server: &mut Client, spool_dir: &Path) -> Result<BufReader<File>, Failure> {
+    let mut file = BufWriter::new(File::from_std(tempfile::tempfile_in(spool_dir).map_err(spool_failed)?));
     let mut next = server.begin_listing().await?;
     while let Some(mut key) = next {
         key.push(b'\n');
         file.write_all(&key).await.map_err(spool_failed)?;
-        next = server.next_listed().await?;
+        next = server.next_key().await?;
     }
     file.flush().await.map_err(spool_failed)?;
     file.rewind().await.map_err(spool_failed)?;
@@ -94,13 +94,13 @@ async fn next_keys(bridge: &Bridge, listing: &mut BufReader<File>) -> Result<Opt
 }
 
 async fn copy(bridge: &Bridge, server: &mut Client, keys: &[Vec<u8>], loader: &mut Loader) -> Result<(), Failure> {
-    let (asked_at, max_ttl_s) = (now(), bridge.task.max_ttl_s);
+    let (requested_at, max_ttl_s) = (now(), bridge.task.max_ttl_s);
     server.request_items(keys).await?;
     for key in keys {
         let Some(item) = server.next_item().await? else { continue };
         let ttl_s = item.ttl_s.unwrap_or(max_ttl_s).min(max_ttl_s);
-        loader.put_string(key, &item.value, item.flags, Some(asked_at.0 + u64::from(ttl_s) * 1_000)).await?;
-        bridge.report(|report| {
+        loader.put_string(key, &item.value, item.flags, Some(requested_at.0 + u64::from(ttl_s) * 1_000)).await?;
+        bridge.update_report(|report| {
             report.keys_done += 1;
             report.bytes_done += item.value.len() as u64;
         });

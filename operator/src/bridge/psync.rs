@@ -29,12 +29,12 @@ use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
 
 pub(super) use self::replay::Replay;
-use self::stream::Stream;
-use super::sink::ShownProblem;
+use self::stream::ReplicationStream;
+use super::sink::ProblemGuard;
 use super::{BarrierRequests, Bridge};
 use crate::backup::Failure;
 
-const DISCOVER_EVERY: Duration = Duration::from_secs(1);
+const DISCOVER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state that all streams share.
 struct Follower {
@@ -43,12 +43,12 @@ struct Follower {
     /// Notified when a stream starts or stops following.
     changed: Notify,
     /// The slots whose full copies are included in the report's progress.
-    counted: Mutex<Vec<SlotRange>>,
+    counted_slots: Mutex<Vec<SlotRange>>,
 }
 
 #[derive(Default)]
 struct Streams {
-    running: Vec<(Arc<Stream>, AbortHandle)>,
+    running: Vec<(Arc<ReplicationStream>, AbortHandle)>,
     tasks: JoinSet<Failure>,
 }
 
@@ -56,24 +56,25 @@ struct Streams {
 /// report instead, and this returns only if the source is unreachable from the start or forbids `PSYNC`. In a one-time
 /// import it returns on any failure.
 pub(super) async fn follow(bridge: &Arc<Bridge>, source: &Arc<Source>, barriers: &mut BarrierRequests) -> Failure {
-    let (changed, counted) = Default::default();
-    let follower = Arc::new(Follower { bridge: Arc::clone(bridge), source: Arc::clone(source), changed, counted });
+    let (changed, counted_slots) = Default::default();
+    let follower =
+        Arc::new(Follower { bridge: Arc::clone(bridge), source: Arc::clone(source), changed, counted_slots });
     let mut topologies = Box::pin(futures::stream::unfold(Duration::ZERO, |pause| async move {
         tokio::time::sleep(pause).await;
-        Some((source.discover().await, DISCOVER_EVERY))
+        Some((source.discover().await, DISCOVER_INTERVAL))
     }));
-    let (mut streams, mut answers, mut shown) = (Streams::default(), JoinSet::new(), ShownProblem::new(bridge));
+    let (mut streams, mut answers, mut problem_guard) = (Streams::default(), JoinSet::new(), ProblemGuard::new(bridge));
     loop {
         tokio::select! {
             Some(topology) = topologies.next() => match topology {
-                Ok(topology) => streams.adjust(&follower, &topology),
+                Ok(topology) => streams.reconcile(&follower, &topology),
                 Err(error) if streams.running.is_empty() => return error.into(),
                 Err(error) => tracing::debug!(%error, "failed to read the source's topology"),
             },
             Some(ended) = streams.tasks.join_next() => match ended {
                 Ok(failure) => return failure,
                 Err(error) if error.is_cancelled() => {}
-                Err(error) => return crashed(error),
+                Err(error) => return task_failure(error),
             },
             Some(request) = barriers.recv() => if streams.are_following() {
                 answers.spawn(barrier::answer(Arc::clone(&follower), streams.all().cloned().collect(), request));
@@ -81,35 +82,35 @@ pub(super) async fn follow(bridge: &Arc<Bridge>, source: &Arc<Source>, barriers:
             Some(_) = answers.join_next() => {}
             () = follower.changed.notified() => {}
         }
-        shown.set(streams.all().find_map(|stream| stream.status.borrow().problem.clone()));
+        problem_guard.set(streams.all().find_map(|stream| stream.status.borrow().problem.clone()));
         if streams.are_following() && bridge.report.borrow().phase != BridgePhase::Following {
-            bridge.report(|report| report.phase = BridgePhase::Following);
+            bridge.update_report(|report| report.phase = BridgePhase::Following);
         }
     }
 }
 
 impl Streams {
-    fn all(&self) -> impl Iterator<Item = &Arc<Stream>> {
+    fn all(&self) -> impl Iterator<Item = &Arc<ReplicationStream>> {
         self.running.iter().map(|(stream, _)| stream)
     }
 
     fn are_following(&self) -> bool {
-        !self.running.is_empty() && self.all().all(|stream| stream.status.borrow().reached.is_some())
+        !self.running.is_empty() && self.all().all(|stream| stream.status.borrow().committed.is_some())
     }
 
-    fn adjust(&mut self, follower: &Arc<Follower>, topology: &SourceTopology) {
+    fn reconcile(&mut self, follower: &Arc<Follower>, topology: &SourceTopology) {
         let outdated =
             self.running.extract_if(.., |(stream, _)| !topology.shards.iter().any(|shard| stream.is_for(shard)));
         outdated.for_each(|(_, task)| task.abort());
         for shard in &topology.shards {
             if !self.all().any(|stream| stream.is_for(shard)) {
-                let stream = Arc::new(Stream::new(Arc::clone(follower), topology, shard.clone()));
+                let stream = Arc::new(ReplicationStream::new(Arc::clone(follower), topology, shard.clone()));
                 self.running.push((Arc::clone(&stream), self.tasks.spawn(stream.run())));
             }
         }
     }
 }
 
-fn crashed(error: tokio::task::JoinError) -> Failure {
+fn task_failure(error: tokio::task::JoinError) -> Failure {
     Failure::new("BridgeFailed", error.to_string())
 }

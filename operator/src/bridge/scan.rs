@@ -21,7 +21,7 @@ use ringmaster_source::{Source, SourceTopology};
 use tokio::time::{sleep, timeout};
 
 use super::loader::{blocking, compile};
-use super::{BarrierRequests, Bridge, POLL};
+use super::{BarrierRequests, Bridge, POLL_INTERVAL};
 use crate::backup::Failure;
 
 /// The failure reason when an application has flushed or swapped a database. The copy restarts immediately.
@@ -29,8 +29,8 @@ const FLUSHED: &str = "SourceFlushed";
 /// The failure reason when keyspace notifications are off or incomplete.
 const NO_NOTIFICATIONS: &str = "NotificationsOff";
 /// All changes to a key within this interval are coalesced into one copy.
-const GATHER_FOR: Duration = Duration::from_millis(20);
-const DISCOVER_EVERY: Duration = Duration::from_secs(1);
+const BATCH_INTERVAL: Duration = Duration::from_millis(20);
+const DISCOVER_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn follow(bridge: &Arc<Bridge>, source: &Arc<Source>, barriers: &mut BarrierRequests) -> Failure {
     loop {
@@ -39,14 +39,14 @@ pub(super) async fn follow(bridge: &Arc<Bridge>, source: &Arc<Source>, barriers:
             return failure;
         }
         tracing::info!("{}", failure.message);
-        bridge.report(|report| (report.phase, report.lag_ms) = (BridgePhase::Copying, None));
+        bridge.update_report(|report| (report.phase, report.lag_ms) = (BridgePhase::Copying, None));
     }
 }
 
 async fn attempt(bridge: &Arc<Bridge>, source: &Source, barriers: &mut BarrierRequests) -> Result<Infallible, Failure> {
     // A cut-over may rely on a barrier of the previous attempt, so nothing may be erased while it holds requests.
-    while bridge.fresh_ring().await?.settings.stage().is_some_and(|stage| *stage != FollowStage::Forwarding) {
-        sleep(POLL).await;
+    while bridge.refresh_ring().await?.settings.stage().is_some_and(|stage| *stage != FollowStage::Forwarding) {
+        sleep(POLL_INTERVAL).await;
     }
     let topology = &source.discover().await?;
     let copiers = try_join_all(topology.shards.iter().map(|shard| Copier::open(bridge, source, shard))).await?;
@@ -74,22 +74,22 @@ struct Follower<'a> {
 
 impl Follower<'_> {
     async fn copy_all(&mut self) -> Result<(), Failure> {
-        self.bridge.report(|report| {
+        self.bridge.update_report(|report| {
             (report.phase, report.keys_done, report.bytes_done, report.bytes_total) = (BridgePhase::Copying, 0, 0, 0);
-            report.keys_total = self.copiers.iter().map(|copier| copier.writer.origin.keys()).sum();
+            report.keys_total = self.copiers.iter().map(|copier| copier.writer.source_info.keys()).sum();
         });
         try_join_all(self.copiers.iter_mut().map(|copier| copier.writer.erase())).await?;
         self.copy_libraries().await?;
         while try_join_all(self.copiers.iter_mut().map(Copier::copy_page)).await?.contains(&true) {}
-        try_join_all(self.copiers.iter_mut().map(|copier| copier.writer.complete())).await?;
-        self.bridge.report(|report| report.phase = BridgePhase::Following);
+        try_join_all(self.copiers.iter_mut().map(|copier| copier.writer.mark_complete())).await?;
+        self.bridge.update_report(|report| report.phase = BridgePhase::Following);
         Ok(())
     }
 
     /// Copies the changed keys, and then answers the barriers that arrived before this step.
     async fn step(&mut self, requests: &mut BarrierRequests) -> Result<(), Failure> {
         let mut barriers = Vec::new();
-        drop(timeout(GATHER_FOR, requests.recv_many(&mut barriers, usize::MAX)).await);
+        drop(timeout(BATCH_INTERVAL, requests.recv_many(&mut barriers, usize::MAX)).await);
         barriers.retain(|barrier| !barrier.reached.is_closed());
         if barriers.is_empty() {
             return try_join_all(self.copiers.iter_mut().map(|copier| copier.copy_changes(false))).await.map(drop);
@@ -101,11 +101,11 @@ impl Follower<'_> {
         let is_exact = barriers.iter().any(|barrier| barrier.is_exact);
         let caught_up = try_join_all(self.copiers.iter_mut().map(|copier| copier.catch_up(is_exact)));
         if is_exact {
-            let (caught_up, today) = tokio::join!(caught_up, self.source.discover());
+            let (caught_up, current) = tokio::join!(caught_up, self.source.discover());
             caught_up?;
             // If the Sentinels are unreachable, drop only these barriers and keep the copy.
-            let Ok(today) = today else { return Ok(()) };
-            check_topology(self.topology, &today)?;
+            let Ok(current) = current else { return Ok(()) };
+            check_topology(self.topology, &current)?;
             self.copy_libraries().await?;
         } else {
             caught_up.await?;
@@ -131,16 +131,17 @@ impl Follower<'_> {
 
 async fn watch_topology(source: &Source, followed: &SourceTopology) -> Result<Infallible, Failure> {
     loop {
-        sleep(DISCOVER_EVERY).await;
-        if let Ok(today) = source.discover().await {
-            check_topology(followed, &today)?;
+        sleep(DISCOVER_INTERVAL).await;
+        if let Ok(current) = source.discover().await {
+            check_topology(followed, &current)?;
         }
     }
 }
 
-fn check_topology(followed: &SourceTopology, today: &SourceTopology) -> Result<(), Failure> {
-    let [followed, today] = [followed, today].map(|one| one.shards.iter().map(|shard| (&shard.primary, &shard.slots)));
-    match followed.eq(today) {
+fn check_topology(followed: &SourceTopology, current: &SourceTopology) -> Result<(), Failure> {
+    let [followed, current] =
+        [followed, current].map(|one| one.shards.iter().map(|shard| (&shard.primary, &shard.slots)));
+    match followed.eq(current) {
         true => Ok(()),
         false => Err(Failure::new("SourceChanged", "the source has failed over or resharded, so the copy starts over")),
     }

@@ -26,7 +26,7 @@ const REPLY_BYTES_MIN: u64 = 256 << 10;
 const VALUE_DIVISOR: u64 = 256;
 /// `DUMP` holds up to this many copies of a value, which count against `maxmemory`.
 const DUMP_COPIES: u64 = 3;
-const SHOWN_KEY_BYTES: usize = 100;
+const KEY_EXCERPT_BYTES: usize = 100;
 
 pub(super) struct Server {
     connection: Connection,
@@ -34,12 +34,12 @@ pub(super) struct Server {
     /// Redis before 7.0 has neither functions nor PEXPIRETIME.
     pub(super) is_before_7: bool,
     pub(super) is_ringmaster: bool,
-    tells_sizes: bool,
+    has_memory_usage: bool,
 }
 
 /// How much can be dumped without making the source evict keys or refuse writes.
 #[derive(Clone, Copy)]
-pub(super) struct Room {
+pub(super) struct DumpLimits {
     batch_bytes: u64,
     pub(super) value_bytes: u64,
 }
@@ -59,21 +59,21 @@ impl Server {
     pub(super) async fn connect(source: &Source, address: &str) -> Result<Self, Failure> {
         let connection = source.connect(address).await?;
         let address = address.to_owned();
-        let mut server = Self { connection, address, is_before_7: false, is_ringmaster: false, tells_sizes: true };
+        let mut server = Self { connection, address, is_before_7: false, is_ringmaster: false, has_memory_usage: true };
         let info = server.section(&["server"]).await?;
         server.is_before_7 = info.major_version().is_some_and(|major| major < 7);
         server.is_ringmaster = info.is_ringmaster();
         // Reading every key would otherwise change which keys the source evicts.
-        server.optional::<()>(cmd("CLIENT").arg("NO-TOUCH").arg("ON")).await?;
+        server.try_query::<()>(cmd("CLIENT").arg("NO-TOUCH").arg("ON")).await?;
         let sized = server.connection.send_packed_command(cmd("MEMORY").arg("USAGE").arg("")).await?;
-        server.tells_sizes = sized.extract_error().err().is_none_or(|error| error.is_cluster_error());
+        server.has_memory_usage = sized.extract_error().err().is_none_or(|error| error.is_cluster_error());
         Ok(server)
     }
 
     /// Runs a command. Returns `None` if the source lacks or forbids it.
-    pub(super) async fn optional<T: FromRedisValue>(&self, command: &Cmd) -> Result<Option<T>, Failure> {
+    pub(super) async fn try_query<T: FromRedisValue>(&self, command: &Cmd) -> Result<Option<T>, Failure> {
         match command.query_async(&mut self.connection.clone()).await {
-            Err(error) if is_refusal(&error) => Ok(None),
+            Err(error) if is_permanent(&error) => Ok(None),
             reply => reply.map(Some).map_err(|error| self.failure(error)),
         }
     }
@@ -97,8 +97,8 @@ impl Server {
     }
 
     /// Returns how much can be dumped. Queries the source's memory only if keys of these sizes could exceed the limits.
-    pub(super) async fn room(&self, sizes: &[u64]) -> Result<Room, Failure> {
-        let unlimited = Room { batch_bytes: BATCH_BYTES, value_bytes: u64::MAX };
+    pub(super) async fn dump_limits(&self, sizes: &[u64]) -> Result<DumpLimits, Failure> {
+        let unlimited = DumpLimits { batch_bytes: BATCH_BYTES, value_bytes: u64::MAX };
         if self.is_ringmaster || sizes.iter().fold(0, |sum: u64, bytes| sum.saturating_add(*bytes)) <= REPLY_BYTES_MIN {
             return Ok(unlimited);
         }
@@ -106,12 +106,12 @@ impl Server {
         let [max, used, uncounted] =
             ["maxmemory", "used_memory", "mem_not_counted_for_evict"].map(|name| info.number(name).unwrap_or(0));
         let free = (max.saturating_sub(used.saturating_sub(uncounted)) / DUMP_COPIES).max(REPLY_BYTES_MIN);
-        let limited = Room { batch_bytes: free.min(BATCH_BYTES), value_bytes: free.max(max / VALUE_DIVISOR) };
+        let limited = DumpLimits { batch_bytes: free.min(BATCH_BYTES), value_bytes: free.max(max / VALUE_DIVISOR) };
         Ok(if max == 0 { unlimited } else { limited })
     }
 
     /// Dumps a key atomically with the source's replication ID and offset. Requires Redis 7.0.
-    pub(super) async fn dump_in_stream(&self, key: &KeyName) -> Result<(Option<Dump>, Info), Failure> {
+    pub(super) async fn dump_with_offset(&self, key: &KeyName) -> Result<(Option<Dump>, Info), Failure> {
         let mut pipeline = redis::pipe();
         in_database(pipeline.atomic(), key.db, |pipeline| {
             pipeline.cmd("DUMP").arg(&key.name).cmd("PEXPIRETIME").arg(&key.name).cmd("INFO").arg("replication");
@@ -122,7 +122,7 @@ impl Server {
     }
 
     pub(super) async fn setting(&self, name: &str) -> Result<Option<String>, Failure> {
-        let found: Option<HashMap<String, String>> = self.optional(cmd("CONFIG").arg("GET").arg(name)).await?;
+        let found: Option<HashMap<String, String>> = self.try_query(cmd("CONFIG").arg("GET").arg(name)).await?;
         Ok(found.and_then(|mut found| found.remove(name)))
     }
 
@@ -131,7 +131,7 @@ impl Server {
         if self.is_before_7 {
             return Ok(Some(BTreeMap::new()));
         }
-        let listed: Option<Vec<_>> = self.optional(cmd("FUNCTION").arg("LIST").arg("WITHCODE")).await?;
+        let listed: Option<Vec<_>> = self.try_query(cmd("FUNCTION").arg("LIST").arg("WITHCODE")).await?;
         let read = |mut library: HashMap<String, Value>| {
             Ok((parse(library.remove("library_name"))?, parse(library.remove("library_code"))?))
         };
@@ -163,17 +163,17 @@ impl Server {
 
     /// Estimates how many bytes each key takes.
     pub(super) async fn sizes(&self, keys: &[KeyName]) -> Result<Vec<u64>, Failure> {
-        if !self.tells_sizes {
+        if !self.has_memory_usage {
             return Ok(vec![GUESSED_BYTES; keys.len()]);
         }
-        let sizes = self.for_each(keys, |pipeline, key| pipeline.cmd("MEMORY").arg("USAGE").arg(key)).await?;
+        let sizes = self.query_each(keys, |pipeline, key| pipeline.cmd("MEMORY").arg("USAGE").arg(key)).await?;
         Ok(sizes.into_iter().map(Option::unwrap_or_default).collect())
     }
 
     /// Returns the dump of each key, in the order of `keys`.
     pub(super) async fn dump(&self, keys: &[KeyName]) -> Result<Vec<Option<Dump>>, Failure> {
         const ABSENT: i64 = -2;
-        let replies = self.for_each::<Value>(keys, |pipeline, key| match self.is_before_7 {
+        let replies = self.query_each::<Value>(keys, |pipeline, key| match self.is_before_7 {
             true => pipeline.cmd("DUMP").arg(key).cmd("PTTL").arg(key).cmd("TIME"),
             false => pipeline.cmd("DUMP").arg(key).cmd("PEXPIRETIME").arg(key),
         });
@@ -189,7 +189,7 @@ impl Server {
     }
 
     /// Sends the commands that `add` appends for each key, in one pipeline.
-    pub(super) async fn for_each<T: FromRedisValue>(
+    pub(super) async fn query_each<T: FromRedisValue>(
         &self,
         keys: &[KeyName],
         add: impl for<'p> Fn(&'p mut Pipeline, &[u8]) -> &'p mut Pipeline,
@@ -209,7 +209,7 @@ impl Server {
     fn failure(&self, error: RedisError) -> Failure {
         let first = error.clone().into_server_errors().and_then(|all| Some(all.first()?.1.clone()));
         let (error, address) = (first.map_or(error, RedisError::from), &self.address);
-        let (reason, what) = match error.code() {
+        let (reason, problem) = match error.code() {
             Some("MOVED" | "ASK") => ("SourceChanged", "is resharding; wait until that has ended"),
             Some("NOPERM") => ("SourceCredentials", "forbids a command; allow it for the Secret's user"),
             Some(_) => ("SourceUnsuitable", "refused a command"),
@@ -217,12 +217,12 @@ impl Server {
         };
         Failure::new(
             reason,
-            format!("the source at {address} {what}: {}", error.to_string().replace(char::is_control, "?")),
+            format!("the source at {address} {problem}: {}", error.to_string().replace(char::is_control, "?")),
         )
     }
 }
 
-impl Room {
+impl DumpLimits {
     /// Splits keys into batches whose values [`Server::dump`] can read together. A larger value is a batch by itself.
     pub(super) fn batches<'k>(self, mut keys: &'k [KeyName], sizes: &[u64]) -> Vec<&'k [KeyName]> {
         let (mut batches, mut count, mut bytes) = (Vec::new(), 0, 0_u64);
@@ -239,7 +239,7 @@ impl Room {
 }
 
 /// Distinguishes a missing or forbidden command from a transient error, such as a busy script.
-fn is_refusal(error: &RedisError) -> bool {
+fn is_permanent(error: &RedisError) -> bool {
     error.code().is_some_and(|code| !matches!(code, "BUSY" | "LOADING" | "MASTERDOWN" | "CLUSTERDOWN" | "TRYAGAIN"))
 }
 
@@ -260,11 +260,11 @@ fn parse<T: FromRedisValue>(reply: Option<Value>) -> Result<T, Failure> {
 }
 
 /// Formats a key as the subject of a sentence, such as `The key "a" in database 1`.
-pub(super) fn shown(KeyName { db, name }: &KeyName) -> String {
-    let start = name.get(..SHOWN_KEY_BYTES).unwrap_or(name);
+pub(super) fn describe_key(KeyName { db, name }: &KeyName) -> String {
+    let start = name.get(..KEY_EXCERPT_BYTES).unwrap_or(name);
     let rest = if start.len() < name.len() { "..." } else { "" };
-    let place = if *db == 0 { String::new() } else { format!(" in database {db}") };
-    format!("The key \"{}{rest}\"{place}", start.escape_ascii())
+    let database = if *db == 0 { String::new() } else { format!(" in database {db}") };
+    format!("The key \"{}{rest}\"{database}", start.escape_ascii())
 }
 
 pub(super) fn now() -> UnixMs {

@@ -15,9 +15,9 @@ use ringmaster_ring::{SlotRange, Verification};
 use ringmaster_source::Source;
 
 use super::loader::blocking;
-use super::server::{Dump, PAGE_KEYS, Room, Server, now, shown};
-use super::{Barriers, Bridge, inspect};
-use crate::backup::{Failure, with_attempts};
+use super::server::{Dump, DumpLimits, PAGE_KEYS, Server, describe_key, now};
+use super::{BarrierSender, Bridge, inspect};
+use crate::backup::{Failure, with_retries};
 
 const DIFFERENT_EXAMPLES_MAX: u64 = 20;
 const BUSY_EXAMPLES_MAX: u64 = 5;
@@ -30,7 +30,7 @@ const LIBRARY_ROUNDS: usize = 4;
 pub(super) async fn run(
     bridge: &Arc<Bridge>,
     source: &Arc<Source>,
-    barriers: &Barriers,
+    barriers: &BarrierSender,
     request: String,
 ) -> Verification {
     let result = Verification { request, ..Verification::default() };
@@ -42,35 +42,35 @@ pub(super) async fn run(
 
 struct Verifier<'a> {
     bridge: &'a Bridge,
-    barriers: &'a Barriers,
+    barriers: &'a BarrierSender,
     result: Verification,
     suspects: BTreeSet<KeyName>,
 }
 
 impl Verifier<'_> {
     async fn compare(&mut self, source: &Source) -> Result<(), Failure> {
-        with_attempts(|_| self.catch_up()).await?;
+        with_retries(|_| self.catch_up()).await?;
         let mut servers = Vec::new();
         for shard in source.discover().await?.shards {
             let server = Server::connect(source, &shard.primary).await?;
-            self.compare_their_keys(&server).await?;
+            self.compare_source_keys(&server).await?;
             self.find_extra_keys(&server, &shard.slots).await?;
-            self.settle(&server).await?;
+            self.recheck_suspects(&server).await?;
             servers.push(shard.primary);
         }
         self.compare_libraries(source, &servers).await
     }
 
-    async fn compare_their_keys(&mut self, server: &Server) -> Result<(), Failure> {
+    async fn compare_source_keys(&mut self, server: &Server) -> Result<(), Failure> {
         let (bridge, mut cursor) = (self.bridge, server.begin_scan().await?);
         while let Some(mut keys) = server.scan(&mut cursor).await? {
             keys.retain(|key| !bridge.skips(&key.name));
             let sizes = server.sizes(&keys).await?;
-            let room = server.room(&sizes).await?;
-            let (keys, sizes) = self.without_large(room, keys, sizes);
+            let limits = server.dump_limits(&sizes).await?;
+            let (keys, sizes) = self.without_large(limits, keys, sizes);
             let now = now();
-            let ours = with_attempts(|_| async { inspect::fingerprints(bridge, &bridge.ring(), &keys, now).await });
-            let (theirs, ours) = tokio::try_join!(fingerprints(server, room.batches(&keys, &sizes), now), ours)?;
+            let ours = with_retries(|_| async { inspect::fingerprints(bridge, &bridge.ring(), &keys, now).await });
+            let (theirs, ours) = tokio::try_join!(fingerprints(server, limits.batches(&keys, &sizes), now), ours)?;
             for ((key, theirs), ours) in keys.into_iter().zip(theirs).zip(ours) {
                 match differences(server, theirs, ours).is_empty() {
                     true => self.result.equal += u64::from(theirs.is_some()),
@@ -83,13 +83,13 @@ impl Verifier<'_> {
     }
 
     /// Removes the keys whose dumps would harm the source, and counts them as busy (not compared).
-    fn without_large(&mut self, room: Room, keys: Vec<KeyName>, sizes: Vec<u64>) -> (Vec<KeyName>, Vec<u64>) {
+    fn without_large(&mut self, limits: DumpLimits, keys: Vec<KeyName>, sizes: Vec<u64>) -> (Vec<KeyName>, Vec<u64>) {
         let mut small = (Vec::new(), Vec::new());
         for (key, bytes) in keys.into_iter().zip(sizes) {
-            self.bridge.note_size(key.db, &key.name, bytes);
+            self.bridge.record_size(key.db, &key.name, bytes);
             match bytes {
-                _ if bytes > VALUE_BYTES_MAX => self.note_busy(&key, "is too large"),
-                _ if bytes > room.value_bytes => self.note_busy(&key, "needs too much of the source's free memory"),
+                _ if bytes > VALUE_BYTES_MAX => self.record_busy(&key, "is too large"),
+                _ if bytes > limits.value_bytes => self.record_busy(&key, "needs too much of the source's free memory"),
                 _ => small.extend([(key, bytes)]),
             }
         }
@@ -102,12 +102,14 @@ impl Verifier<'_> {
             let common = SlotRange::difference(slots, &SlotRange::difference(slots, &shard.slots));
             let mut cursors: Vec<_> = common.into_iter().map(|slots| KeyCursor { slots, hash: 0 }).collect();
             while let Some(cursor) = cursors.pop() {
-                let ask = |_| async { inspect::ask(bridge, &bridge.ring(), *id, Query::Keys(cursor)).await };
-                let KeyPage { mut keys, next } = with_attempts(ask).await?;
+                let fetch_page =
+                    |_| async { inspect::query_shard(bridge, &bridge.ring(), *id, Query::Keys(cursor)).await };
+                let KeyPage { mut keys, next } = with_retries(fetch_page).await?;
                 cursors.extend(next);
                 keys.retain(|key| !bridge.skips(&key.name));
                 keys.sort_by_key(|key| key.db);
-                let exist: Vec<bool> = server.for_each(&keys, |pipeline, key| pipeline.cmd("EXISTS").arg(key)).await?;
+                let exist: Vec<bool> =
+                    server.query_each(&keys, |pipeline, key| pipeline.cmd("EXISTS").arg(key)).await?;
                 self.suspects.extend(keys.into_iter().zip(exist).filter(|(_, exists)| !exists).map(|(key, _)| key));
                 self.end_page(server).await?;
             }
@@ -117,7 +119,7 @@ impl Verifier<'_> {
 
     async fn end_page(&mut self, server: &Server) -> Result<(), Failure> {
         self.publish();
-        if self.suspects.len() >= PAGE_KEYS { self.settle(server).await } else { Ok(()) }
+        if self.suspects.len() >= PAGE_KEYS { self.recheck_suspects(server).await } else { Ok(()) }
     }
 
     /// Each of our shards must have every function library. If the source's primaries disagree, any of their versions
@@ -133,49 +135,49 @@ impl Verifier<'_> {
                 self.catch_up().await?;
                 inspect::summaries(self.bridge).await
             };
-            let ours = with_attempts(read).await?;
+            let ours = with_retries(read).await?;
             let after = libraries(source, primaries).await?.unwrap_or_default();
             let names = before.keys().chain(ours.iter().flat_map(|shard| shard.libraries.keys()));
-            let left = different.get_or_insert_with(|| names.cloned().collect());
-            left.retain(|name| {
-                let fits = |id: Option<&ScriptId>| match (before.get(name), id) {
+            let remaining = different.get_or_insert_with(|| names.cloned().collect());
+            remaining.retain(|name| {
+                let is_match = |id: Option<&ScriptId>| match (before.get(name), id) {
                     (Some(versions), Some(id)) => versions.contains(id),
                     (theirs, ours) => theirs.is_none() && ours.is_none(),
                 };
-                before.get(name) == after.get(name) && !ours.iter().all(|shard| fits(shard.libraries.get(name)))
+                before.get(name) == after.get(name) && !ours.iter().all(|shard| is_match(shard.libraries.get(name)))
             });
-            if left.is_empty() {
+            if remaining.is_empty() {
                 break;
             }
         }
         for name in different.unwrap_or_default() {
-            self.note_difference(format!("The function library {name:?} differs."));
+            self.record_difference(format!("The function library {name:?} differs."));
         }
         Ok(())
     }
 
     /// The copier cannot answer during a failover, so this fails with a reason that [`with_attempts`] retries.
     async fn catch_up(&self) -> Result<(), Failure> {
-        self.barriers.reach(true).await.map_err(|failure| Failure::of_member(&failure.message))
+        self.barriers.wait(true).await.map_err(|failure| Failure::of_member(&failure.message))
     }
 
     /// Counts a difference. Among the examples, differences are listed before busy keys.
-    fn note_difference(&mut self, example: String) {
+    fn record_difference(&mut self, example: String) {
         if self.result.different < DIFFERENT_EXAMPLES_MAX {
             self.result.examples.insert(self.result.different as usize, example);
         }
         self.result.different += 1;
     }
 
-    fn note_busy(&mut self, key: &KeyName, why: &str) {
+    fn record_busy(&mut self, key: &KeyName, why: &str) {
         if self.result.busy < BUSY_EXAMPLES_MAX {
-            self.result.examples.push(format!("{} {why} to be compared.", shown(key)));
+            self.result.examples.push(format!("{} {why} to be compared.", describe_key(key)));
         }
         self.result.busy += 1;
     }
 
     fn publish(&self) {
-        self.bridge.report(|report| report.verification = Some(self.result.clone()));
+        self.bridge.update_report(|report| report.verification = Some(self.result.clone()));
     }
 }
 
@@ -204,8 +206,10 @@ async fn fingerprints(
         let digests: Vec<_> = blocking(move || Ok(dumps.into_iter().map(digest).collect())).await?;
         for (key, digest) in batch.iter().zip(digests) {
             all.push(digest.map_err(|why| {
-                let message =
-                    format!("{} has a value that Ringmaster cannot read ({why}): add it to skipKeys", shown(key));
+                let message = format!(
+                    "{} has a value that Ringmaster cannot read ({why}): add it to skipKeys",
+                    describe_key(key)
+                );
                 Failure::new("UnsupportedValue", message)
             })?);
         }

@@ -8,14 +8,14 @@ use ringmaster_node::verify::KeyName;
 
 use super::Bridge;
 
-const LASTING_MAX: usize = 32;
+const PERMANENT_MAX: usize = 32;
 /// Limits `long_values`, because each check asks the source for the length of every such key.
 const LONG_VALUES_MAX: usize = 1_000;
 
 #[derive(Default)]
 pub(super) struct Warnings {
-    lasting: Vec<String>,
-    found: Vec<String>,
+    permanent: Vec<String>,
+    findings: Vec<String>,
     /// The longest string that clients can use in this cluster, once a member has reported it.
     string_bytes_max: Option<u64>,
     /// Keys whose values may exceed `string_bytes_max`.
@@ -26,20 +26,20 @@ impl Bridge {
     /// Adds a permanent warning about something that does not stop the work. Duplicates are ignored.
     pub(super) fn warn(&self, warning: String) {
         let mut warnings = self.warnings();
-        if warnings.lasting.len() < LASTING_MAX && !warnings.lasting.contains(&warning) {
-            warnings.lasting.push(warning);
+        if warnings.permanent.len() < PERMANENT_MAX && !warnings.permanent.contains(&warning) {
+            warnings.permanent.push(warning);
             self.publish(&warnings);
         }
     }
 
-    pub(super) fn replace_findings(&self, found: Vec<String>) {
+    pub(super) fn replace_findings(&self, findings: Vec<String>) {
         let mut warnings = self.warnings();
-        warnings.found = found;
+        warnings.findings = findings;
         self.publish(&warnings);
     }
 
     /// Remembers a key whose estimated size comes near the limit for strings.
-    pub(super) fn note_size(&self, db: u64, name: &[u8], bytes: u64) {
+    pub(super) fn record_size(&self, db: u64, name: &[u8], bytes: u64) {
         let mut warnings = self.warnings();
         if warnings.string_bytes_max.is_some_and(|max| bytes > max / 2) && warnings.long_values.len() < LONG_VALUES_MAX
         {
@@ -59,7 +59,7 @@ impl Bridge {
     }
 
     fn publish(&self, warnings: &Warnings) {
-        let all = [&warnings.found[..], &warnings.lasting].concat();
+        let all = [&warnings.findings[..], &warnings.permanent].concat();
         self.report.send_if_modified(|report| {
             all.iter().filter(|warning| !report.warnings.contains(warning)).for_each(|new| tracing::warn!("{new}"));
             std::mem::replace(&mut report.warnings, all) != report.warnings

@@ -20,13 +20,13 @@ use ringmaster_plan::{
 };
 use ringmaster_ring::{Command, Member, Ring};
 
-use super::identity::{birth_secret, identity_secret, random_token};
+use super::identity::{bootstrap_secret, identity_secret, random_token};
 use super::observe::Handles;
 use super::refusals::Refusals;
 use super::status::{apply_status, merge_status, write_status};
-use super::{ClusterError, Context, guards, reference, restore, volumes, within};
-use crate::controller::Unreadable;
-use crate::members::{ProposeError, way_to_ring};
+use super::{ClusterError, Context, guards, reference, restore, volumes, with_timeout};
+use crate::controller::UnreadableObject;
+use crate::members::{ProposeError, proposal_endpoint};
 
 /// The event reason for restoring an object that someone else changed or deleted.
 pub(super) const RESTORED: &str = "ObjectRestored";
@@ -45,7 +45,7 @@ pub(crate) struct ActOutcome {
     /// The kind of error, if a request failed and will be retried.
     pub(crate) failed: Option<&'static str>,
     /// The cluster's namespace is being deleted.
-    pub(crate) namespace_ends: bool,
+    pub(crate) namespace_terminating: bool,
     /// The longest delay until the next reconciliation, regardless of the other fields.
     pub(crate) due_in: Option<std::time::Duration>,
 }
@@ -63,45 +63,45 @@ pub(super) async fn act(
     let mut outcome = ActOutcome { busy: plan.busy, ..ActOutcome::default() };
     if cluster.metadata.deletion_timestamp.is_none() {
         // PDBs are applied before members are created, so that no member is ever unprotected from eviction.
-        outcome.changed |= services::keep(context, (observed, handles), plan, &mut refusals).await;
-        let actor = Actor { context, observed, handles, spec: plan.spec() };
+        outcome.changed |= services::reconcile(context, (observed, handles), plan, &mut refusals).await;
+        let executor = Executor { context, observed, handles, spec: plan.spec() };
         let (name, namespace) = (cluster.name_any(), cluster.namespace().unwrap_or_default());
-        let mut ring_answers = true;
-        let mut taken = Vec::new();
+        let mut ring_responds = true;
+        let mut executed = Vec::new();
         for note in &plan.steps {
-            if !ring_answers && matches!(note.step, Step::Propose(_)) {
+            if !ring_responds && matches!(note.step, Step::Propose(_)) {
                 continue;
             }
-            match actor.take(&note.step).await {
-                Ok(Taken::Done) => {
+            match executor.execute(&note.step).await {
+                Ok(StepOutcome::Done) => {
                     outcome.changed = true;
                     tracing::info!(cluster = %name, %namespace, "{}", note.why);
-                    taken.push(note);
+                    executed.push(note);
                 }
-                Ok(Taken::Already) => {}
+                Ok(StepOutcome::AlreadyDone) => {}
                 // The ring has changed since it was read. Proposals about other shards may still be accepted.
-                Ok(Taken::Refused(why)) => {
+                Ok(StepOutcome::Refused(why)) => {
                     tracing::info!(cluster = %name, step = %note.why, %why, "step rejected")
                 }
                 // Each further proposal would also time out, delaying the status and other clusters.
-                Ok(Taken::Unanswered(why)) => {
-                    ring_answers = false;
+                Ok(StepOutcome::Unanswered(why)) => {
+                    ring_responds = false;
                     tracing::warn!(cluster = %name, step = %note.why, %why, "the ring does not respond");
                 }
-                Err(error) => refusals.note(&note.why, error),
+                Err(error) => refusals.record(&note.why, error),
             }
         }
         // Events are written last and under a timeout, because no member depends on them.
-        let told = async {
-            for note in taken {
-                actor.tell(note).await;
+        let publishing = async {
+            for note in executed {
+                executor.report_step(note).await;
             }
         };
-        if tokio::time::timeout(super::REQUEST_TIMEOUT, told).await.is_err() {
+        if tokio::time::timeout(super::REQUEST_TIMEOUT, publishing).await.is_err() {
             tracing::warn!(cluster = %name, "writing events timed out, so some were dropped");
         }
         if plan.desired.is_some() {
-            handles.unexcluded.exclude(&context.client, &namespace).await;
+            handles.exclusions.exclude(&context.client, &namespace).await;
         }
     }
     let blockers = refusals.blockers();
@@ -111,43 +111,43 @@ pub(super) async fn act(
         false => plan_refused(observed, blockers, now).status,
     };
     // Events are written before the status: once the status is updated, later reconciliations see no change to report.
-    warn(context, cluster, &status).await;
-    tell_of_canary(context, cluster, &status).await;
-    restore::tell_of_milestone(context, cluster, &status).await;
-    context.metrics.clusters.note_look(observed, &status, now);
+    report_problems(context, cluster, &status).await;
+    report_canary(context, cluster, &status).await;
+    restore::report_milestone(context, cluster, &status).await;
+    context.metrics.clusters.record_reconciliation(observed, &status, now);
     // Buckets and backups are reconciled even if the status cannot be written.
     if let Err(error) = apply_status(&context.client, cluster, &status).await {
         let is_outdated = matches!(error, ClusterError::CrdsOutdated);
-        tell_of_failure(context, &reference(cluster), &error).await;
-        refusals.note("Writing the status.", error);
+        report_failure(context, &reference(cluster), &error).await;
+        refusals.record("Writing the status.", error);
         if is_outdated {
             status = plan_refused(observed, refusals.blockers(), now).status;
             merge_status(&context.client, cluster, &status).await?;
         }
     }
-    let is_kept = |condition: &Condition| {
+    let is_blocked = |condition: &Condition| {
         // An aborted rolling update resumes only when the resource changes, which triggers a reconciliation anyway.
-        let rests = IDLE_REASONS.contains(&condition.reason.as_str()) || condition.reason == ROLL_ABORTED;
-        condition.type_ == "Progressing" && condition.status == "False" && !rests
+        let is_idle = IDLE_REASONS.contains(&condition.reason.as_str()) || condition.reason == ROLL_ABORTED;
+        condition.type_ == "Progressing" && condition.status == "False" && !is_idle
     };
     let is_problem = |condition: &Condition| condition.type_ == "Degraded" && condition.status == "True";
-    let is_as_before = cluster.status.as_ref() == Some(&status);
-    outcome.stuck = is_as_before && status.conditions.iter().any(is_kept);
-    outcome.quiet = is_as_before && !status.conditions.iter().any(is_problem);
-    outcome.namespace_ends = refusals.namespace_ends();
+    let is_unchanged = cluster.status.as_ref() == Some(&status);
+    outcome.stuck = is_unchanged && status.conditions.iter().any(is_blocked);
+    outcome.quiet = is_unchanged && !status.conditions.iter().any(is_problem);
+    outcome.namespace_terminating = refusals.namespace_terminating();
     outcome.failed = refusals.first().map(ClusterError::kind);
     Ok(outcome)
 }
 
-pub(super) enum Taken {
+pub(super) enum StepOutcome {
     Done,
-    Already,
+    AlreadyDone,
     Refused(String),
     /// The ring may or may not have applied the step.
     Unanswered(String),
 }
 
-struct Actor<'a> {
+struct Executor<'a> {
     context: &'a Context,
     observed: &'a Observed,
     handles: &'a Handles,
@@ -155,19 +155,19 @@ struct Actor<'a> {
     spec: Option<&'a Spec>,
 }
 
-impl Actor<'_> {
-    async fn take(&self, step: &Step) -> Result<Taken, ClusterError> {
-        self.context.metrics.step(kind(step));
+impl Executor<'_> {
+    async fn execute(&self, step: &Step) -> Result<StepOutcome, ClusterError> {
+        self.context.metrics.record_step(kind(step));
         let spec = match (self.spec, step) {
             (Some(spec), _) => spec,
             (None, Step::Propose(command)) => return Ok(self.propose(command).await),
-            (None, _) => return Ok(Taken::Refused("the spec is invalid".to_owned())),
+            (None, _) => return Ok(StepOutcome::Refused("the spec is invalid".to_owned())),
         };
         match step {
             Step::CreateIdentity(identity) => {
                 self.create(spec, identity_secret(&self.observed.cluster, identity, random_token())).await
             }
-            Step::RecordBootstrap(birth) => self.create(spec, birth_secret(&self.observed.cluster, birth)).await,
+            Step::RecordBootstrap(birth) => self.create(spec, bootstrap_secret(&self.observed.cluster, birth)).await,
             Step::CreateMember(new) => self.create_member(spec, new).await,
             Step::DeleteMember { member, uid } => self.delete_member(spec, *member, uid).await,
             Step::ResetReplicas { member, uid } => self.reset_replicas(spec, *member, uid).await,
@@ -176,31 +176,31 @@ impl Actor<'_> {
             Step::CancelRoomCheck { member } => self.cancel_room_check(spec, *member).await,
             Step::ResizePod { member, uid, limit } => self.resize_pod(spec, *member, uid, *limit).await,
             Step::RecordSize { member, uid, limit } => self.record_size(spec, *member, uid, *limit).await,
-            Step::Volume(step) => volumes::take(&self.context.client, spec, step).await,
+            Step::Volume(step) => volumes::execute(&self.context.client, spec, step).await,
             Step::Form { founder, formation } => {
                 let (Some(endpoint), Some(token)) = (self.handles.endpoints.get(founder), &self.handles.token) else {
-                    return Ok(Taken::Refused("the bootstrap member has no address".to_owned()));
+                    return Ok(StepOutcome::Refused("the bootstrap member has no address".to_owned()));
                 };
-                Ok(taken(self.context.members.form(endpoint, token, formation).await))
+                Ok(outcome_of(self.context.members.form(endpoint, token, formation).await))
             }
             Step::Propose(command) => Ok(self.propose(command).await),
         }
     }
 
     /// Proposes a change to the ring's leader or, if the leader is unknown, to a member that forwards it.
-    async fn propose(&self, command: &Command) -> Taken {
+    async fn propose(&self, command: &Command) -> StepOutcome {
         let Some(token) = &self.handles.token else {
-            return Taken::Refused("the Secret with the ring's token is missing".to_owned());
+            return StepOutcome::Refused("the Secret with the ring's token is missing".to_owned());
         };
-        match way_to_ring(&self.observed.statuses, &self.handles.endpoints) {
-            Some(endpoint) => taken(self.context.members.propose(endpoint, token, command).await),
-            None => Taken::Refused("no member that has the ring is reachable".to_owned()),
+        match proposal_endpoint(&self.observed.statuses, &self.handles.endpoints) {
+            Some(endpoint) => outcome_of(self.context.members.propose(endpoint, token, command).await),
+            None => StepOutcome::Refused("no member that has the ring is reachable".to_owned()),
         }
     }
 
     /// Creates an object unless one with its name exists; nothing is overwritten. Fails if the existing object does not
     /// belong to this cluster.
-    async fn create<K>(&self, spec: &Spec, object: K) -> Result<Taken, ClusterError>
+    async fn create<K>(&self, spec: &Spec, object: K) -> Result<StepOutcome, ClusterError>
     where
         K: Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>
             + Clone
@@ -209,15 +209,15 @@ impl Actor<'_> {
             + serde::de::DeserializeOwned,
     {
         let api: Api<K> = Api::namespaced(self.context.client.clone(), &spec.namespace);
-        match within("create", api.create(&own_post(), &object)).await {
-            Ok(_) => Ok(Taken::Done),
+        match with_timeout("create", api.create(&post_params(), &object)).await {
+            Ok(_) => Ok(StepOutcome::Done),
             Err(ClusterError::Api(kube::Error::Api(status))) if status.code == 409 => {
-                match within("get", api.get_opt(&object.name_any())).await? {
+                match with_timeout("get", api.get_opt(&object.name_any())).await? {
                     Some(present) if !guards::belongs_to(&present, &spec.uid) => {
                         Err(ClusterError::name_taken(&present, &object))
                     }
                     // If the object was deleted in the meantime, the next reconciliation creates it.
-                    Some(_) | None => Ok(Taken::Already),
+                    Some(_) | None => Ok(StepOutcome::AlreadyDone),
                 }
             }
             Err(error) => Err(error),
@@ -225,10 +225,10 @@ impl Actor<'_> {
     }
 
     /// Writes an event for a step. Losing the event is harmless.
-    async fn tell(&self, note: &PlannedStep) {
+    async fn report_step(&self, note: &PlannedStep) {
         let cluster = &self.observed.cluster;
         // Kubernetes merges events with the same action, even if their notes differ, so the action names the member.
-        let action = about(&note.step);
+        let action = event_action(&note.step);
         let (type_, reason) = match &note.step {
             Step::CreateMember(new) if self.observed.workloads.contains_key(&new.member) => {
                 (EventType::Warning, RESTORED)
@@ -240,23 +240,23 @@ impl Actor<'_> {
     }
 }
 
-pub(super) fn own_post() -> PostParams {
+pub(super) fn post_params() -> PostParams {
     PostParams { field_manager: Some(names::MANAGER.to_owned()), ..PostParams::default() }
 }
 
-pub(super) fn own_patch() -> PatchParams {
+pub(super) fn patch_params() -> PatchParams {
     PatchParams { field_manager: Some(names::MANAGER.to_owned()), ..PatchParams::default() }
 }
 
 /// Writes an event for a reconciliation that failed before it could write the status.
-pub(crate) async fn tell_of_failure(context: &Context, about: &ObjectReference, error: &ClusterError) {
+pub(crate) async fn report_failure(context: &Context, about: &ObjectReference, error: &ClusterError) {
     let (note, action) = (format!("Reconciliation failed: {error}"), "Look".to_owned());
     publish(context, about, EventType::Warning, "LookFailed", &note, action).await;
 }
 
 /// Reports a failed reconciliation in the status too, which would otherwise keep showing a healthy cluster. Timeouts
 /// are not reported, since an API server may be slow for a moment.
-pub(super) async fn tell_standstill(context: &Context, cluster: &CacheCluster, error: &ClusterError) {
+pub(super) async fn report_standstill(context: &Context, cluster: &CacheCluster, error: &ClusterError) {
     if matches!(error, ClusterError::Timeout(_)) {
         return;
     }
@@ -265,7 +265,7 @@ pub(super) async fn tell_standstill(context: &Context, cluster: &CacheCluster, e
 }
 
 /// Reports in a resource's status which field cannot be decoded. The rest of the status is kept.
-pub(super) async fn tell_of_undecodable(context: &Context, object: &Unreadable) {
+pub(super) async fn report_undecodable(context: &Context, object: &UnreadableObject) {
     // Only the metadata and the status are used, so any spec will do.
     let Ok(spec) = serde_json::from_value(serde_json::json!({"shards": 1, "copies": 1})) else { return };
     let status = serde_json::from_value(object.status.clone()).ok();
@@ -278,7 +278,7 @@ pub(super) async fn tell_of_undecodable(context: &Context, object: &Unreadable) 
 async fn write_standstill(context: &Context, cluster: &CacheCluster, reason: &str, message: String) {
     let now = Timestamp::now();
     let status = blocked_status(cluster, reason, message, now);
-    context.metrics.clusters.note(cluster, &status, now);
+    context.metrics.clusters.record_status(cluster, &status, now);
     if let Err(error) = write_status(&context.client, cluster, &status).await {
         tracing::warn!(%error, "failed to write the status");
     }
@@ -300,16 +300,16 @@ pub(super) async fn publish(
 }
 
 /// Writes warning events for a new OOM kill, a new data loss, or a different problem than before.
-pub(super) async fn warn(context: &Context, cluster: &CacheCluster, status: &CacheClusterStatus) {
+pub(super) async fn report_problems(context: &Context, cluster: &CacheCluster, status: &CacheClusterStatus) {
     let former = cluster.status.as_ref();
     if let Some(kill) = oom_report(status).filter(|kill| former.and_then(oom_report) != Some(kill)) {
         tracing::warn!(cluster = %cluster.name_any(), namespace = ?cluster.namespace(), "{kill}");
         publish(context, &reference(cluster), EventType::Warning, OOM_KILLED, kill, action_for("Kill", kill)).await;
     }
-    for told in new_loss(former, status).into_iter().chain(new_problem(former, status)) {
-        tracing::warn!(cluster = %cluster.name_any(), namespace = ?cluster.namespace(), reason = %told.reason, "{}", told.message);
-        let action = action_for(&told.type_, &told.message);
-        publish(context, &reference(cluster), EventType::Warning, &told.reason, &told.message, action).await;
+    for condition in new_loss(former, status).into_iter().chain(new_problem(former, status)) {
+        tracing::warn!(cluster = %cluster.name_any(), namespace = ?cluster.namespace(), reason = %condition.reason, "{}", condition.message);
+        let action = action_for(&condition.type_, &condition.message);
+        publish(context, &reference(cluster), EventType::Warning, &condition.reason, &condition.message, action).await;
     }
 }
 
@@ -321,10 +321,10 @@ fn action_for(prefix: &str, note: &str) -> String {
     format!("{prefix}{:x}", hasher.finish())
 }
 
-async fn tell_of_canary(context: &Context, cluster: &CacheCluster, status: &CacheClusterStatus) {
+async fn report_canary(context: &Context, cluster: &CacheCluster, status: &CacheClusterStatus) {
     let former = cluster.status.as_ref().and_then(|status| status.canary.as_ref());
     let Some(canary) = &status.canary else { return };
-    let Some((type_, reason)) = news_of_canary(former, canary) else { return };
+    let Some((type_, reason)) = canary_event(former, canary) else { return };
     let mut note = format!("{}: {}", canary.image, canary.message);
     tracing::info!(cluster = %cluster.name_any(), namespace = ?cluster.namespace(), %reason, "{note}");
     note.truncate(note.floor_char_boundary(NOTE_BYTES_MAX));
@@ -336,7 +336,7 @@ async fn tell_of_canary(context: &Context, cluster: &CacheCluster, status: &Cach
 const NOTE_BYTES_MAX: usize = 1_024;
 
 /// The event type and reason for a canary verdict or setback that the previous status did not report.
-fn news_of_canary(former: Option<&CanaryReport>, now: &CanaryReport) -> Option<(EventType, &'static str)> {
+fn canary_event(former: Option<&CanaryReport>, now: &CanaryReport) -> Option<(EventType, &'static str)> {
     let is_new = !now.message.is_empty() && former.is_none_or(|former| former.message != now.message);
     is_new.then_some(match now.phase {
         CanaryPhase::Passed => (EventType::Normal, "CanaryPassed"),
@@ -364,11 +364,11 @@ pub(crate) fn new_loss<'a>(former: Option<&CacheClusterStatus>, now: &'a CacheCl
     known.is_none_or(|known| !is_same_loss(known, &loss.reason, &loss.message)).then_some(loss)
 }
 
-fn taken<T>(result: Result<T, ProposeError>) -> Taken {
+fn outcome_of<T>(result: Result<T, ProposeError>) -> StepOutcome {
     match result {
-        Ok(_) => Taken::Done,
-        Err(error @ ProposeError::Unknown(_)) => Taken::Unanswered(error.to_string()),
-        Err(error) => Taken::Refused(error.to_string()),
+        Ok(_) => StepOutcome::Done,
+        Err(error @ ProposeError::Unknown(_)) => StepOutcome::Unanswered(error.to_string()),
+        Err(error) => StepOutcome::Refused(error.to_string()),
     }
 }
 
@@ -429,7 +429,7 @@ pub(crate) fn kind(step: &Step) -> &'static str {
     }
 }
 
-fn about(step: &Step) -> String {
+fn event_action(step: &Step) -> String {
     match step {
         Step::CreateIdentity(identity) => format!("Generation{}", identity.generation),
         Step::RecordBootstrap(birth) => format!("Generation{}", birth.generation),
@@ -488,18 +488,18 @@ mod tests {
     }
 
     #[test]
-    fn each_setback_of_a_canary_and_its_verdict_are_told_once() {
+    fn each_setback_of_a_canary_and_its_verdict_are_reported_once() {
         use CanaryPhase::{Aborted, Following, Serving};
         let phases = [(Serving, ""), (Following, "slow"), (Serving, "slow"), (Aborted, "again"), (Aborted, "again")];
         let reports =
-            phases.map(|(phase, said)| CanaryReport { phase, message: said.to_owned(), ..Default::default() });
-        let news = reports.windows(2).filter_map(|pair| news_of_canary(Some(&pair[0]), &pair[1]));
-        assert_eq!(news.map(|(_, reason)| reason).collect::<Vec<_>>(), ["CanaryInDoubt", "RollAborted"]);
-        assert!(news_of_canary(None, &reports[0]).is_none());
+            phases.map(|(phase, text)| CanaryReport { phase, message: text.to_owned(), ..Default::default() });
+        let events = reports.windows(2).filter_map(|pair| canary_event(Some(&pair[0]), &pair[1]));
+        assert_eq!(events.map(|(_, reason)| reason).collect::<Vec<_>>(), ["CanaryInDoubt", "RollAborted"]);
+        assert!(canary_event(None, &reports[0]).is_none());
     }
 
     #[test]
-    fn each_loss_is_told_once() {
+    fn each_loss_is_reported_once() {
         let (none, one, two) = (status("False", ""), status("True", "1 times"), status("True", "2 times"));
         assert!(new_loss(None, &one).is_some() && new_loss(Some(&none), &one).is_some());
         assert!(new_loss(Some(&one), &two).is_some());

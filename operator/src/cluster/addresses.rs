@@ -12,7 +12,7 @@ use ringmaster_plan::{Observed, Timestamp, names};
 use ringmaster_ring::{AddressTarget, ShardId, StableAddress};
 
 use super::refusals::Refusals;
-use super::{ClusterError, guards, within};
+use super::{ClusterError, guards, with_timeout};
 
 pub(super) fn observed(services: &ObjectList<Service>) -> BTreeMap<(ShardId, StableAddress), AddressService> {
     services.iter().filter_map(address).collect()
@@ -20,19 +20,19 @@ pub(super) fn observed(services: &ObjectList<Service>) -> BTreeMap<(ShardId, Sta
 
 /// A Service that has no IP yet counts as missing.
 fn address(service: &Service) -> Option<((ShardId, StableAddress), AddressService)> {
-    let (shard, place) = place_of(service)?;
+    let (shard, place) = stable_address_of(service)?;
     let spec = service.spec.as_ref()?;
     let host = spec.cluster_ip.clone().filter(|ip| !ip.is_empty() && ip != "None")?;
     let member = spec.selector.as_ref().and_then(|selector| selector.get(names::LABEL_MEMBER)?.parse().ok());
-    let for_guests = IntOrString::String(names::UNASSIGNED_PORT_NAME.to_owned());
-    let stands_in = spec.ports.iter().flatten().any(|port| port.target_port.as_ref() == Some(&for_guests));
+    let unassigned_port = IntOrString::String(names::UNASSIGNED_PORT_NAME.to_owned());
+    let stands_in = spec.ports.iter().flatten().any(|port| port.target_port.as_ref() == Some(&unassigned_port));
     let leads_to = member.map(|member| AddressTarget { member, is_fallback: stands_in });
     let uid = service.uid()?;
     let created_at = service.creation_timestamp().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
     Some(((shard, place), AddressService { uid, created_at, host, target: leads_to }))
 }
 
-fn place_of(service: &Service) -> Option<(ShardId, StableAddress)> {
+fn stable_address_of(service: &Service) -> Option<(ShardId, StableAddress)> {
     let number = |label| service.labels().get(label)?.parse().ok();
     number(names::LABEL_SHARD).map(ShardId).zip(number(names::LABEL_ADDRESS).map(StableAddress))
 }
@@ -41,18 +41,18 @@ fn place_of(service: &Service) -> Option<(ShardId, StableAddress)> {
 /// is taken, the Service is later created with another one.
 pub(super) async fn reclaim(client: &Client, owner_uid: &str, wanted: &[Service], observed: &Observed) -> Vec<String> {
     let with_former_ip = |service: &Service| {
-        let (shard, place) = place_of(service).filter(|place| !observed.addresses.contains_key(place))?;
+        let (shard, place) = stable_address_of(service).filter(|place| !observed.addresses.contains_key(place))?;
         let ip = observed.ring.as_ref()?.places.of_shard(shard).get(usize::from(place.0))?;
         let mut service = service.clone();
         service.spec.as_mut()?.cluster_ip = Some(ip.clone());
         Some(service)
     };
     let missing: Vec<Service> = wanted.iter().filter_map(with_former_ip).collect();
-    guards::keep(client, owner_uid, &missing, &[], &mut Refusals::default()).await
+    guards::reconcile(client, owner_uid, &missing, &[], &mut Refusals::default()).await
 }
 
 /// Deletes the Services of stable addresses that are no longer wanted. Returns whether it deleted any.
-pub(super) async fn drop_others(
+pub(super) async fn delete_unwanted(
     client: &Client,
     owner_uid: &str,
     wanted: &[Service],
@@ -60,15 +60,15 @@ pub(super) async fn drop_others(
     refusals: &mut Refusals,
 ) -> bool {
     let wanted: BTreeSet<String> = wanted.iter().map(ResourceExt::name_any).collect();
-    let is_left = |service: &&Service| {
-        let is_of_place = service.labels().contains_key(names::LABEL_ADDRESS);
-        is_of_place && !wanted.contains(&service.name_any()) && guards::belongs_to(*service, owner_uid)
+    let is_unwanted = |service: &&Service| {
+        let is_stable_address = service.labels().contains_key(names::LABEL_ADDRESS);
+        is_stable_address && !wanted.contains(&service.name_any()) && guards::belongs_to(*service, owner_uid)
     };
     let mut changed = false;
-    for service in present.iter().filter(is_left) {
+    for service in present.iter().filter(is_unwanted) {
         match delete(client, service).await {
             Ok(()) => changed = true,
-            Err(error) => refusals.note(&format!("Deleting Service {}.", service.name_any()), error),
+            Err(error) => refusals.record(&format!("Deleting Service {}.", service.name_any()), error),
         }
     }
     changed
@@ -78,7 +78,7 @@ async fn delete(client: &Client, service: &Service) -> Result<(), ClusterError> 
     let api: Api<Service> = Api::namespaced(client.clone(), &service.namespace().unwrap_or_default());
     let preconditions = Some(Preconditions { uid: service.uid(), resource_version: None });
     let params = DeleteParams { preconditions, ..DeleteParams::default() };
-    match within("delete service", api.delete(&service.name_any(), &params)).await {
+    match with_timeout("delete service", api.delete(&service.name_any(), &params)).await {
         Ok(_) => Ok(()),
         // The Service was deleted, or was replaced by another with the same name.
         Err(ClusterError::Api(kube::Error::Api(status))) if [404, 409].contains(&status.code) => Ok(()),

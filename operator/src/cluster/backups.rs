@@ -22,18 +22,18 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::act::publish;
-use super::refusals::{reason, said};
+use super::refusals::{describe, reason};
 use super::status::write_status;
-use super::{ActOutcome, ClusterError, Context, objects, restore, within};
+use super::{ActOutcome, ClusterError, Context, objects, restore, with_timeout};
 
 /// How often a running Job is polled. Jobs are not watched.
-const WHILE_UNDER_WAY: Duration = Duration::from_secs(2);
+const JOB_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Adds the state of a cluster's backups to `observed`. Also reconciles the restore Job, so that the plan can report a
 /// failure to create it.
 pub(super) async fn observe(context: &Context, observed: &mut Observed) -> Result<Vec<CacheBackup>, ClusterError> {
     if needs_restore_job(observed) {
-        observed.environment.restore_problem = restore::keep_job(context, observed).await;
+        observed.environment.restore_problem = restore::reconcile_job(context, observed).await;
     }
     let cluster = &observed.cluster;
     let namespace = cluster.namespace().unwrap_or_default();
@@ -44,38 +44,42 @@ pub(super) async fn observe(context: &Context, observed: &mut Observed) -> Resul
 }
 
 /// Reconciles the backups that [`observe`] found, and merges the result into the cluster's outcome.
-pub(super) async fn follow(
+pub(super) async fn reconcile(
     context: &Context,
     (observed, plan): (&Observed, &Plan),
     present: Result<Vec<CacheBackup>, ClusterError>,
     outcome: &mut ActOutcome,
 ) {
-    let ground = ClusterContext { observed, plan, jobs: &context.jobs };
-    if let Err(error) = async { try_to_follow(context, ground, present?, outcome).await }.await {
+    let inputs = ClusterContext { observed, plan, jobs: &context.jobs };
+    if let Err(error) = async { try_reconcile(context, inputs, present?, outcome).await }.await {
         tracing::warn!(cluster = %observed.cluster.name_any(), %error, "failed to reconcile backups, will retry");
         outcome.failed.get_or_insert(error.kind());
         if observed.cluster.spec.backup.is_some() {
-            let (about, why) = (observed.cluster.object_ref(&()), said(&error));
+            let (about, why) = (observed.cluster.object_ref(&()), describe(&error));
             publish(context, &about, EventType::Warning, "BackupsNotTaken", &why, "Backup".to_owned()).await;
         }
     }
 }
 
 /// Updates the status of backups whose cluster does not exist.
-pub(super) async fn tell_of_absence(context: &Context, namespace: &str, cluster: &str) -> Result<(), ClusterError> {
+pub(super) async fn report_missing_cluster(
+    context: &Context,
+    namespace: &str,
+    cluster: &str,
+) -> Result<(), ClusterError> {
     for mut backup in list(context, namespace, cluster, false).await? {
         advance(context, None, &mut backup).await?;
     }
     Ok(())
 }
 
-async fn try_to_follow(
+async fn try_reconcile(
     context: &Context,
-    ground: ClusterContext<'_>,
+    inputs: ClusterContext<'_>,
     mut present: Vec<CacheBackup>,
     outcome: &mut ActOutcome,
 ) -> Result<(), ClusterError> {
-    let (cluster, now) = (&ground.observed.cluster, Timestamp::now());
+    let (cluster, now) = (&inputs.observed.cluster, Timestamp::now());
     if cluster.metadata.deletion_timestamp.is_some() {
         return Ok(());
     }
@@ -86,18 +90,18 @@ async fn try_to_follow(
     if let Ok(Some(schedule)) = Schedule::of(cluster, now) {
         outcome.due_in = schedule.next(now).and_then(|next| next.duration_since(now).try_into().ok());
         if let Some(due) = schedule.due(cluster, &present, now) {
-            result = create(&api, &due).await.map(|made| present.extend(made));
+            result = create(&api, &due).await.map(|created| present.extend(created));
         }
     }
     for backup in &mut present {
-        result = result.and(advance(context, Some(ground), backup).await);
+        result = result.and(advance(context, Some(inputs), backup).await);
     }
-    if needs_restore_job(ground.observed) || present.iter().any(|backup| !phase_of(backup).is_final()) {
-        outcome.due_in = Some(outcome.due_in.map_or(WHILE_UNDER_WAY, |due_in| due_in.min(WHILE_UNDER_WAY)));
+    if needs_restore_job(inputs.observed) || present.iter().any(|backup| !phase_of(backup).is_final()) {
+        outcome.due_in = Some(outcome.due_in.map_or(JOB_POLL_INTERVAL, |due_in| due_in.min(JOB_POLL_INTERVAL)));
     }
-    context.metrics.clusters.note_backups(cluster, &present);
-    for over in backups::obsolete(cluster, &present) {
-        delete(&api, over).await?;
+    context.metrics.clusters.record_backups(cluster, &present);
+    for expired in backups::obsolete(cluster, &present) {
+        delete(&api, expired).await?;
     }
     result
 }
@@ -105,7 +109,7 @@ async fn try_to_follow(
 /// Executes the next step of an unfinished backup, and writes its status.
 async fn advance(
     context: &Context,
-    ground: Option<ClusterContext<'_>>,
+    inputs: Option<ClusterContext<'_>>,
     backup: &mut CacheBackup,
 ) -> Result<(), ClusterError> {
     if phase_of(backup).is_final() {
@@ -114,24 +118,24 @@ async fn advance(
     let jobs: Api<Job> = Api::namespaced(context.client.clone(), &backup.namespace().unwrap_or_default());
     // Only missing permission to read Jobs fails a backup. Other errors are transient, and may hide a Job that has
     // succeeded.
-    let state = match within("get job", jobs.get_opt(&job_name(backup))).await {
+    let state = match with_timeout("get job", jobs.get_opt(&job_name(backup))).await {
         Ok(Some(job)) => Some(state_of(context, &job).await?),
         Ok(None) => None,
         Err(error) if matches!(&error, ClusterError::Api(kube::Error::Api(status)) if status.code == 403) => {
-            let message = format!("the operator cannot read the Job: {}", said(&error));
+            let message = format!("the operator cannot read the Job: {}", describe(&error));
             Some(JobState::Forbidden(Blocker { reason: reason(&error), message }))
         }
         Err(error) => return Err(error),
     };
     let now = Timestamp::now();
-    let BackupPlan { job, mut status } = plan_backup(backup, ground, state, now);
+    let BackupPlan { job, mut status } = plan_backup(backup, inputs, state, now);
     if let Some(job) = job
         && let Err(error) = create_job(context, &jobs, job).await
     {
         // The Job may have been created even though the request failed, so the status keeps the backup's URL.
         status = CacheBackupStatus {
             url: status.url,
-            ..backups::status(backup, BackupPhase::Pending, refusal(&error), now)
+            ..backups::status(backup, BackupPhase::Pending, creation_blocker(&error), now)
         };
     }
     write_status(&context.client, backup, &status).await?;
@@ -148,7 +152,7 @@ async fn advance(
 pub(super) async fn state_of(context: &Context, job: &Job) -> Result<JobState, ClusterError> {
     let api: Api<Pod> = Api::namespaced(context.client.clone(), &job.namespace().unwrap_or_default());
     let of_job = format!("batch.kubernetes.io/controller-uid={}", job.uid().unwrap_or_default());
-    let pods = within("list pods", api.list(&ListParams::default().labels(&of_job))).await?.items;
+    let pods = with_timeout("list pods", api.list(&ListParams::default().labels(&of_job))).await?.items;
     let has_failed = |pod: &&Pod| pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Failed"));
     let stuck = pods.iter().filter(|pod| !has_failed(pod)).find_map(|pod| objects::job_pod(pod).problem);
     let stuck = stuck.map(|PodProblem { reason, message }| Blocker { reason, message });
@@ -178,15 +182,15 @@ async fn list(
     context: &Context,
     namespace: &str,
     cluster: &str,
-    in_any_case: bool,
+    force: bool,
 ) -> Result<Vec<CacheBackup>, ClusterError> {
     let request = async {
         let api: Api<CacheBackup> = Api::namespaced(context.client.clone(), namespace);
         let of_cluster = ListParams::default().fields(&format!("spec.cluster={cluster}"));
-        let listed = within("list cachebackups", api.list(&of_cluster)).await?;
+        let listed = with_timeout("list cachebackups", api.list(&of_cluster)).await?;
         Ok(listed.into_iter().filter(|backup| backup.metadata.deletion_timestamp.is_none()).collect())
     };
-    context.backups.list(namespace, cluster, in_any_case, request).await
+    context.backups.list(namespace, cluster, force, request).await
 }
 
 /// Returns `None` if an object with that name already exists.
@@ -194,7 +198,7 @@ async fn create<K: Clone + Debug + Serialize + DeserializeOwned>(
     api: &Api<K>,
     object: &K,
 ) -> Result<Option<K>, ClusterError> {
-    match within("create", api.create(&PostParams::default(), object)).await {
+    match with_timeout("create", api.create(&PostParams::default(), object)).await {
         Err(ClusterError::Api(kube::Error::Api(status))) if status.code == 409 => Ok(None),
         created => created.map(Some),
     }
@@ -211,7 +215,7 @@ pub(super) async fn delete<K: Resource + Clone + Debug + DeserializeOwned>(
     object: &K,
 ) -> Result<(), ClusterError> {
     let preconditions = Some(Preconditions { uid: object.uid(), resource_version: None });
-    match within(
+    match with_timeout(
         "delete",
         api.delete(&object.name_any(), &DeleteParams { preconditions, ..DeleteParams::background() }),
     )
@@ -222,6 +226,6 @@ pub(super) async fn delete<K: Resource + Clone + Debug + DeserializeOwned>(
     }
 }
 
-pub(super) fn refusal(error: &ClusterError) -> Blocker {
-    Blocker { reason: reason(error), message: format!("the operator cannot create the Job: {}", said(error)) }
+pub(super) fn creation_blocker(error: &ClusterError) -> Blocker {
+    Blocker { reason: reason(error), message: format!("the operator cannot create the Job: {}", describe(error)) }
 }

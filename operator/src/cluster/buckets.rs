@@ -18,24 +18,24 @@ use ringmaster_plan::crd::{CacheBucket, CacheCluster};
 use ringmaster_plan::{Blocker, Observed, Timestamp};
 use ringmaster_ring::BucketPassword;
 
-use super::guards::{belongs_to, keep_one};
-use super::named::NamedClusters;
+use super::guards::{belongs_to, reconcile_one};
+use super::named::ReferencedClusters;
 use super::observe::Handles;
-use super::refusals::{reason, said};
+use super::refusals::{describe, reason};
 use super::status::write_status;
-use super::users::{BELIEVED, READ_AT_A_TIME};
-use super::{ActOutcome, ClusterError, Context, within};
-use crate::members::way_to_ring;
+use super::users::{CACHE_TTL, CONCURRENT_READS};
+use super::{ActOutcome, ClusterError, Context, with_timeout};
+use crate::members::proposal_endpoint;
 
 /// 32 alphanumeric characters give 190 bits.
 const PASSWORD_LENGTH: usize = 32;
 
 /// Caches that only save API requests. Correctness does not depend on them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct KnownBuckets {
-    pub(crate) named: NamedClusters,
+pub(crate) struct BucketCache {
+    pub(crate) named: ReferencedClusters,
     /// Keyed by the bucket's UID. Needed because a busy cluster is reconciled every second.
-    looks: Arc<Mutex<BTreeMap<String, LastRead>>>,
+    reads: Arc<Mutex<BTreeMap<String, LastRead>>>,
 }
 
 /// The result of the last read of a bucket's Secret and Service.
@@ -50,17 +50,17 @@ struct LastRead {
     service: Option<Service>,
 }
 
-impl KnownBuckets {
-    fn look_at(&self, bucket: &CacheBucket) -> Option<LastRead> {
-        let is_of_present = |look: &&LastRead| {
-            look.at.elapsed() < BELIEVED
-                && (look.generation, &look.annotations) == (bucket.metadata.generation, bucket.annotations())
+impl BucketCache {
+    fn fresh_read(&self, bucket: &CacheBucket) -> Option<LastRead> {
+        let is_fresh = |cached: &&LastRead| {
+            cached.at.elapsed() < CACHE_TTL
+                && (cached.generation, &cached.annotations) == (bucket.metadata.generation, bucket.annotations())
         };
-        self.looks().get(&bucket.uid()?).filter(is_of_present).cloned()
+        self.reads().get(&bucket.uid()?).filter(is_fresh).cloned()
     }
 
-    fn looks(&self) -> MutexGuard<'_, BTreeMap<String, LastRead>> {
-        self.looks.lock().unwrap_or_else(PoisonError::into_inner)
+    fn reads(&self) -> MutexGuard<'_, BTreeMap<String, LastRead>> {
+        self.reads.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -70,15 +70,19 @@ pub(crate) fn new_password() -> String {
 
 /// Reconciles a cluster's buckets, and merges the result into the cluster's outcome. A failure here does not block the
 /// cluster.
-pub(super) async fn follow(context: &Context, observed: &Observed, handles: &Handles, outcome: &mut ActOutcome) {
-    if let Err(error) = try_to_follow(context, observed, handles, outcome).await {
+pub(super) async fn reconcile(context: &Context, observed: &Observed, handles: &Handles, outcome: &mut ActOutcome) {
+    if let Err(error) = try_reconcile(context, observed, handles, outcome).await {
         tracing::warn!(cluster = %observed.cluster.name_any(), %error, "failed to reconcile buckets, will retry");
         outcome.failed.get_or_insert(error.kind());
     }
 }
 
 /// Updates the status of buckets whose cluster does not exist.
-pub(super) async fn tell_of_absence(context: &Context, namespace: &str, cluster: &str) -> Result<(), ClusterError> {
+pub(super) async fn report_missing_cluster(
+    context: &Context,
+    namespace: &str,
+    cluster: &str,
+) -> Result<(), ClusterError> {
     for bucket in list(context, namespace, cluster, false).await? {
         let status = buckets::status(
             &bucket,
@@ -91,7 +95,7 @@ pub(super) async fn tell_of_absence(context: &Context, namespace: &str, cluster:
     Ok(())
 }
 
-async fn try_to_follow(
+async fn try_reconcile(
     context: &Context,
     observed: &Observed,
     handles: &Handles,
@@ -102,14 +106,15 @@ async fn try_to_follow(
     if handles.token.is_none() && observed.ring.is_some() || cluster.metadata.deletion_timestamp.is_some() {
         return Ok(());
     }
-    let ring_has_some = observed.ring.as_ref().is_some_and(|ring| !ring.buckets.is_empty());
-    let resources = list(context, &cluster.namespace().unwrap_or_default(), &cluster.name_any(), ring_has_some).await?;
+    let ring_has_buckets = observed.ring.as_ref().is_some_and(|ring| !ring.buckets.is_empty());
+    let resources =
+        list(context, &cluster.namespace().unwrap_or_default(), &cluster.name_any(), ring_has_buckets).await?;
     let read = futures::stream::iter(resources).map(|resource| with_password(context, cluster, resource));
-    let wanted: Vec<DesiredBucket> = read.buffered(READ_AT_A_TIME).collect().await;
+    let wanted: Vec<DesiredBucket> = read.buffered(CONCURRENT_READS).collect().await;
     let services = services(&context.client, observed, &wanted).await?;
     let BucketsPlan { change, verdicts } = plan_buckets(observed, &wanted, &services, Timestamp::now());
     if let (Some(change), Some(token), Some(endpoint)) =
-        (change, &handles.token, way_to_ring(&observed.statuses, &handles.endpoints))
+        (change, &handles.token, proposal_endpoint(&observed.statuses, &handles.endpoints))
     {
         match context.members.propose(endpoint, token, &change).await {
             Ok(_) => {
@@ -128,9 +133,10 @@ async fn try_to_follow(
     // A cluster with buckets is never quiet, so that passwords and usage are read twice a minute, however many clusters
     // there are.
     outcome.quiet &= wanted.is_empty();
-    let shown = futures::stream::iter(wanted.into_iter().zip(verdicts));
-    let shown = shown.map(|(bucket, verdict)| show(context, observed, bucket.resource, verdict));
-    shown.buffer_unordered(READ_AT_A_TIME).collect::<Vec<_>>().await.into_iter().collect()
+    let updates = futures::stream::iter(wanted.into_iter().zip(verdicts));
+    let updates =
+        updates.map(|(bucket, verdict)| update_service_and_status(context, observed, bucket.resource, verdict));
+    updates.buffer_unordered(CONCURRENT_READS).collect::<Vec<_>>().await.into_iter().collect()
 }
 
 /// The buckets of a cluster, except those that are being deleted. They are listed from the API server, because a watch
@@ -139,16 +145,20 @@ async fn list(
     context: &Context,
     namespace: &str,
     cluster: &str,
-    in_any_case: bool,
+    force: bool,
 ) -> Result<Vec<CacheBucket>, ClusterError> {
     let request = async {
-        context.buckets.looks().retain(|_, look| look.at.elapsed() < BELIEVED);
+        context.buckets.reads().retain(|_, cached| cached.at.elapsed() < CACHE_TTL);
         let api: Api<CacheBucket> = Api::namespaced(context.client.clone(), namespace);
         let is_wanted =
             |bucket: &CacheBucket| bucket.spec.cluster == cluster && bucket.metadata.deletion_timestamp.is_none();
-        Ok(within("list cachebuckets", api.list(&ListParams::default())).await?.into_iter().filter(is_wanted).collect())
+        Ok(with_timeout("list cachebuckets", api.list(&ListParams::default()))
+            .await?
+            .into_iter()
+            .filter(is_wanted)
+            .collect())
     };
-    context.buckets.named.list(namespace, cluster, in_any_case, request).await
+    context.buckets.named.list(namespace, cluster, force, request).await
 }
 
 /// The namespace's bucket Services. They are only listed if some bucket still needs a database number.
@@ -166,18 +176,19 @@ async fn services(
         return Ok(Vec::new());
     }
     let api: Api<Service> = Api::namespaced(client.clone(), &observed.cluster.namespace().unwrap_or_default());
-    Ok(within("list services", api.list(&ListParams::default().labels(buckets::LABEL_SELECTOR))).await?.items)
+    Ok(with_timeout("list services", api.list(&ListParams::default().labels(buckets::LABEL_SELECTOR))).await?.items)
 }
 
 async fn with_password(context: &Context, cluster: &CacheCluster, resource: CacheBucket) -> DesiredBucket {
-    if let Some(look) = context.buckets.look_at(&resource) {
-        return DesiredBucket { resource, password: Ok(look.password) };
+    if let Some(cached) = context.buckets.fresh_read(&resource) {
+        return DesiredBucket { resource, password: Ok(cached.password) };
     }
     let password = password(&context.client, cluster, &resource).await;
     if let Ok(password) = &password {
         let (generation, annotations) = (resource.metadata.generation, resource.annotations().clone());
-        let look = LastRead { at: Instant::now(), generation, annotations, password: password.clone(), service: None };
-        context.buckets.looks().insert(resource.uid().unwrap_or_default(), look);
+        let cached =
+            LastRead { at: Instant::now(), generation, annotations, password: password.clone(), service: None };
+        context.buckets.reads().insert(resource.uid().unwrap_or_default(), cached);
     }
     DesiredBucket { resource, password }
 }
@@ -188,7 +199,7 @@ async fn password(client: &Client, cluster: &CacheCluster, bucket: &CacheBucket)
     let name = bucket.name_any();
     // Deleting the Secret of a bucket in use revokes its password, even while maintenance is paused.
     let is_in_use = bucket.status.as_ref().is_some_and(|status| status.binding.is_some());
-    let secret = match within("get secret", api.get_opt(&name)).await.map_err(|error| refusal(&error))? {
+    let secret = match with_timeout("get secret", api.get_opt(&name)).await.map_err(|error| to_blocker(&error))? {
         Some(secret) => secret,
         None if cluster.spec.maintenance.paused && !is_in_use => {
             return Err(Blocker {
@@ -198,12 +209,14 @@ async fn password(client: &Client, cluster: &CacheCluster, bucket: &CacheBucket)
         }
         None => {
             let new = buckets::secret(bucket, cluster, &new_password());
-            within("create secret", api.create(&PostParams::default(), &new)).await.map_err(|error| refusal(&error))?
+            with_timeout("create secret", api.create(&PostParams::default(), &new))
+                .await
+                .map_err(|error| to_blocker(&error))?
         }
     };
     // The Secret may be left over from a deleted bucket with the same name. Its password must not open this bucket.
     if !belongs_to(&secret, &bucket.uid().unwrap_or_default()) {
-        return Err(refusal(&ClusterError::name_taken(&secret, &secret)));
+        return Err(to_blocker(&ClusterError::name_taken(&secret, &secret)));
     }
     let password = secret.data.as_ref().and_then(|data| buckets::password_of(&data.get(KEY_OF_PASSWORD)?.0));
     let message =
@@ -212,7 +225,7 @@ async fn password(client: &Client, cluster: &CacheCluster, bucket: &CacheBucket)
 }
 
 /// Reconciles a bucket's Service, and writes its status.
-async fn show(
+async fn update_service_and_status(
     context: &Context,
     observed: &Observed,
     bucket: CacheBucket,
@@ -221,31 +234,31 @@ async fn show(
     let (uid, mut used) = (bucket.uid().unwrap_or_default(), None);
     if let Some(in_force) = &verdict.applied {
         let service = buckets::service(&bucket, &observed.cluster, in_force);
-        if context.buckets.look_at(&bucket).and_then(|look| look.service).as_ref() != Some(&service) {
+        if context.buckets.fresh_read(&bucket).and_then(|cached| cached.service).as_ref() != Some(&service) {
             // Usage changes constantly, so it is only written when the Service is checked.
             used = buckets::usage(observed, in_force);
             let is_paused = observed.cluster.spec.maintenance.paused;
-            match if is_paused { Ok(false) } else { keep_one(&context.client, &uid, &service, &[]).await } {
+            match if is_paused { Ok(false) } else { reconcile_one(&context.client, &uid, &service, &[]).await } {
                 Ok(_) => {
-                    if let Some(look) = context.buckets.looks().get_mut(&uid) {
-                        look.service = Some(service);
+                    if let Some(cached) = context.buckets.reads().get_mut(&uid) {
+                        cached.service = Some(service);
                     }
                 }
-                Err(error) => verdict.outage = Some(refusal(&error)),
+                Err(error) => verdict.outage = Some(to_blocker(&error)),
             }
         }
     }
     write_status(&context.client, &bucket, &buckets::status(&bucket, &verdict, used, Timestamp::now())).await
 }
 
-fn refusal(error: &ClusterError) -> Blocker {
+fn to_blocker(error: &ClusterError) -> Blocker {
     let message = match error {
         ClusterError::NameTaken { kind, name } => {
             format!(
                 "the {kind} {name} already exists and does not belong to this bucket: delete it, or rename the bucket"
             )
         }
-        other => said(other),
+        other => describe(other),
     };
     Blocker { reason: reason(error), message }
 }

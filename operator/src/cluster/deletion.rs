@@ -11,24 +11,24 @@ use ringmaster_plan::observed::Identity;
 use ringmaster_plan::{build, names};
 use ringmaster_ring::Generation;
 
-use super::{ClusterError, Context, guards, within};
+use super::{ClusterError, Context, guards, with_timeout};
 
 /// The tokens of recently seen clusters. They are cached because Kubernetes deletes a cluster's Secrets together with
 /// its members, and without the token those members exit only after their grace period. The cache is also used to
 /// restore a deleted Secret.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Tokens(Arc<Mutex<BTreeMap<Origin, (Identity, String)>>>);
+pub(crate) struct Tokens(Arc<Mutex<BTreeMap<RingKey, (Identity, String)>>>);
 
 /// The ring that a token belongs to: each generation of a ring has its own token.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Origin {
+pub(super) struct RingKey {
     pub(super) namespace: String,
     pub(super) name: String,
     pub(super) uid: String,
     pub(super) generation: Generation,
 }
 
-impl Origin {
+impl RingKey {
     fn of(cluster: &CacheCluster, generation: Generation) -> Self {
         let (namespace, uid) = (cluster.namespace().unwrap_or_default(), cluster.uid().unwrap_or_default());
         Self { namespace, name: cluster.name_any(), uid, generation }
@@ -37,24 +37,24 @@ impl Origin {
 
 impl Tokens {
     pub(super) fn remember(&self, cluster: &CacheCluster, identity: &Identity, token: &str) {
-        self.tokens().insert(Origin::of(cluster, identity.generation), (identity.clone(), token.to_owned()));
+        self.tokens().insert(RingKey::of(cluster, identity.generation), (identity.clone(), token.to_owned()));
     }
 
-    fn recall(&self, origin: &Origin) -> Option<String> {
+    fn recall(&self, origin: &RingKey) -> Option<String> {
         self.tokens().get(origin).map(|(_, token)| token.clone())
     }
 
     pub(super) fn newest(&self, cluster: &CacheCluster) -> Option<(Identity, String)> {
-        let generations = Origin::of(cluster, Generation(0))..=Origin::of(cluster, Generation(u32::MAX));
+        let generations = RingKey::of(cluster, Generation(0))..=RingKey::of(cluster, Generation(u32::MAX));
         self.tokens().range(generations).next_back().map(|(_, known)| known.clone())
     }
 
     /// Forgets the tokens of clusters with this name, except those whose UID satisfies `is_alive`.
-    fn forget(&self, namespace: &str, name: &str, is_left: impl Fn(&str) -> bool) {
-        self.tokens().retain(|origin, _| origin.namespace != namespace || origin.name != name || is_left(&origin.uid));
+    fn forget(&self, namespace: &str, name: &str, is_alive: impl Fn(&str) -> bool) {
+        self.tokens().retain(|origin, _| origin.namespace != namespace || origin.name != name || is_alive(&origin.uid));
     }
 
-    fn tokens(&self) -> MutexGuard<'_, BTreeMap<Origin, (Identity, String)>> {
+    fn tokens(&self) -> MutexGuard<'_, BTreeMap<RingKey, (Identity, String)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -72,19 +72,20 @@ pub(crate) async fn disband(
         names::MANAGER
     );
     let pods: Api<Pod> = Api::namespaced(context.client.clone(), namespace);
-    let pods = within("list pods", pods.list(&ListParams::default().labels(&selector))).await?;
+    let pods = with_timeout("list pods", pods.list(&ListParams::default().labels(&selector))).await?;
     // The cluster is read after the pods, so if the list includes pods of a new cluster with this name, this read finds
     // that cluster.
     let cluster = super::read(&context.client, namespace, name).await?;
     let cluster = cluster.filter(|cluster| cluster.metadata.deletion_timestamp.is_none());
-    let living = cluster.and_then(|cluster| cluster.metadata.uid);
-    let living = living.as_deref().filter(|uid| doomed != Some(uid));
-    let is_left = |uid: &str| {
-        living == Some(uid) || pods.iter().any(|pod| pod.labels().get(names::LABEL_CLUSTER).is_some_and(|of| of == uid))
+    let live_uid = cluster.and_then(|cluster| cluster.metadata.uid);
+    let live_uid = live_uid.as_deref().filter(|uid| doomed != Some(uid));
+    let is_alive = |uid: &str| {
+        live_uid == Some(uid)
+            || pods.iter().any(|pod| pod.labels().get(names::LABEL_CLUSTER).is_some_and(|of| of == uid))
     };
-    context.tokens.forget(namespace, name, is_left);
+    context.tokens.forget(namespace, name, is_alive);
     for pod in &pods {
-        let Some(uid) = pod.labels().get(names::LABEL_CLUSTER).filter(|uid| living != Some(uid)) else { continue };
+        let Some(uid) = pod.labels().get(names::LABEL_CLUSTER).filter(|uid| live_uid != Some(uid)) else { continue };
         // A member forwards the request to its whole ring, and a copied pod may have joined the original cluster's
         // ring.
         let is_copy = pod.spec.as_ref().is_some_and(|spec| build::has_foreign_seeds(spec, namespace));
@@ -93,7 +94,7 @@ pub(crate) async fn disband(
         }
         let Some(endpoint) = context.members.endpoint_of(pod) else { continue };
         let generation = pod.labels().get(names::LABEL_GENERATION).and_then(|text| text.parse().ok());
-        let origin = Origin {
+        let origin = RingKey {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
             uid: uid.clone(),
@@ -121,11 +122,11 @@ pub(crate) async fn disband(
 
 /// Also returns `None` for a Secret that the cluster does not own: it may be a copy, whose token the original cluster's
 /// members accept.
-pub(super) async fn read_token(context: &Context, origin: &Origin) -> Result<Option<String>, ClusterError> {
-    let Origin { namespace, name, uid, generation } = origin;
+pub(super) async fn read_token(context: &Context, origin: &RingKey) -> Result<Option<String>, ClusterError> {
+    let RingKey { namespace, name, uid, generation } = origin;
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), namespace);
     let secret_name = names::identity_secret(name, uid, *generation);
-    let secret = within("get secret", secrets.get_opt(&secret_name)).await?;
+    let secret = with_timeout("get secret", secrets.get_opt(&secret_name)).await?;
     let token = secret.filter(|secret| guards::belongs_to(secret, uid)).and_then(|secret| secret.data?.remove("token"));
     Ok(token.and_then(|token| String::from_utf8(token.0).ok()))
 }
@@ -134,15 +135,15 @@ pub(super) async fn read_token(context: &Context, origin: &Origin) -> Result<Opt
 mod tests {
     use super::*;
 
-    fn origin(name: &str, uid: &str, generation: u32) -> Origin {
+    fn origin(name: &str, uid: &str, generation: u32) -> RingKey {
         let (namespace, name, uid) = ("shop".to_owned(), name.to_owned(), uid.to_owned());
-        Origin { namespace, name, uid, generation: Generation(generation) }
+        RingKey { namespace, name, uid, generation: Generation(generation) }
     }
 
     #[test]
     fn each_generation_has_its_token_and_a_cluster_without_pods_is_forgotten() {
         let tokens = Tokens::default();
-        let remember = |origin: Origin, token: &str| {
+        let remember = |origin: RingKey, token: &str| {
             let (first_serial, image, recovered) = Default::default();
             let (uuid, generation) = (ringmaster_ring::ClusterUuid(0), origin.generation);
             let identity = Identity { uuid, generation, first_serial, image, recovered };

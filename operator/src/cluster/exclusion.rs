@@ -12,31 +12,31 @@ use ringmaster_plan::names::EXCLUDED_FROM_BACKUP;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use super::act::own_patch;
-use super::within;
+use super::act::patch_params;
+use super::with_timeout;
 
 /// The most objects of one kind that a reconciliation patches, so that labelling does not delay a large cluster's next
 /// steps.
-const AT_ONCE_MAX: usize = 16;
+const BATCH_MAX: usize = 16;
 
 /// A cluster's objects that lack the Velero exclusion label.
 #[derive(Debug)]
-pub(crate) struct Unexcluded {
+pub(crate) struct PendingExclusions {
     pub(super) sets: Vec<StatefulSet>,
-    pub(super) claims: Vec<PersistentVolumeClaim>,
+    pub(super) pvcs: Vec<PersistentVolumeClaim>,
 }
 
 /// Copies the next objects to patch. Any value of the label counts, so that a user can set it to `false`.
 pub(super) fn unlabelled<'a, K: Resource + Clone + 'a>(objects: impl Iterator<Item = &'a K>) -> Vec<K> {
     let (label, _) = EXCLUDED_FROM_BACKUP;
-    objects.filter(|object| !object.labels().contains_key(label)).take(AT_ONCE_MAX).cloned().collect()
+    objects.filter(|object| !object.labels().contains_key(label)).take(BATCH_MAX).cloned().collect()
 }
 
-impl Unexcluded {
+impl PendingExclusions {
     /// Nothing depends on the label, so a failure is only logged, and the next reconciliation tries again.
     pub(super) async fn exclude(&self, client: &Client, namespace: &str) {
         label(Api::namespaced(client.clone(), namespace), &self.sets).await;
-        label(Api::namespaced(client.clone(), namespace), &self.claims).await;
+        label(Api::namespaced(client.clone(), namespace), &self.pvcs).await;
     }
 }
 
@@ -48,7 +48,7 @@ where
     for object in objects {
         let name = object.name_any();
         let patch = Patch::Merge(json!({"metadata": {"uid": object.uid(), "labels": {label: value}}}));
-        if let Err(error) = within("patch labels", api.patch(&name, &own_patch(), &patch)).await {
+        if let Err(error) = with_timeout("patch labels", api.patch(&name, &patch_params(), &patch)).await {
             tracing::warn!(kind = %K::kind(&()), %name, %error, "failed to exclude an object from Velero backups");
             return;
         }

@@ -13,10 +13,10 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::refusals::Refusals;
-use super::{ClusterError, within};
+use super::{ClusterError, with_timeout};
 
 /// Applies the `wanted` objects that differ from the `present` ones. Returns the kind and name of each changed object.
-pub(super) async fn keep<K>(
+pub(super) async fn reconcile<K>(
     client: &Client,
     owner_uid: &str,
     wanted: &[K],
@@ -29,15 +29,15 @@ where
     let mut changed = Vec::new();
     for object in wanted {
         let named = || format!("{} {}", K::kind(&()), object.name_any());
-        match keep_one(client, owner_uid, object, present).await {
+        match reconcile_one(client, owner_uid, object, present).await {
             Ok(has_changed) => changed.extend(has_changed.then(named)),
-            Err(error) => refusals.note(&format!("Applying {}.", named()), error),
+            Err(error) => refusals.record(&format!("Applying {}.", named()), error),
         }
     }
     changed
 }
 
-pub(super) async fn keep_one<K>(
+pub(super) async fn reconcile_one<K>(
     client: &Client,
     owner_uid: &str,
     wanted: &K,
@@ -51,7 +51,7 @@ where
     // The list contains only objects with our labels, but an object without them may have this name.
     let present = match listed.iter().find(|present| present.name_any() == name) {
         Some(present) => Some(present.clone()),
-        None => within("get", api.get_opt(&name)).await?,
+        None => with_timeout("get", api.get_opt(&name)).await?,
     };
     let params = match &present {
         Some(present) if !belongs_to(present, owner_uid) => return Err(ClusterError::name_taken(present, wanted)),
@@ -60,14 +60,14 @@ where
         // Not forced, since someone else may be creating an object with this name right now.
         None => PatchParams::apply(names::MANAGER),
     };
-    let after = match (within("apply", api.patch(&name, &params, &Patch::Apply(wanted))).await, &present) {
+    let after = match (with_timeout("apply", api.patch(&name, &params, &Patch::Apply(wanted))).await, &present) {
         // Someone has set a field that conflicts with one of ours, such as a PDB's `maxUnavailable`.
         (Err(ClusterError::Api(kube::Error::Api(status))), Some(present)) if status.code == 422 => {
             let [present, wanted] = [present, wanted].map(|object| json!({"spec": json!(object).get("spec")}));
-            let patch = Patch::Merge(replacement(&present, &wanted));
+            let patch = Patch::Merge(replacement_patch(&present, &wanted));
             // The next reconciliation applies the metadata. If the metadata was the invalid part, the first error is
             // returned.
-            let replaced = within("patch", api.patch(&name, &super::act::own_patch(), &patch)).await;
+            let replaced = with_timeout("patch", api.patch(&name, &super::act::patch_params(), &patch)).await;
             let is_changed = |after: &K| json!(after).get("spec") != present.get("spec");
             replaced.ok().filter(is_changed).ok_or(kube::Error::Api(status))?
         }
@@ -77,11 +77,12 @@ where
 }
 
 /// The merge patch that turns one value into another.
-pub(super) fn replacement(present: &Value, wanted: &Value) -> Value {
+pub(super) fn replacement_patch(present: &Value, wanted: &Value) -> Value {
     let (Value::Object(present), Value::Object(wanted)) = (present, wanted) else { return wanted.clone() };
     let removed = present.keys().map(|key| (key.clone(), Value::Null));
-    let set =
-        wanted.iter().map(|(key, value)| (key.clone(), replacement(present.get(key).unwrap_or(&Value::Null), value)));
+    let set = wanted
+        .iter()
+        .map(|(key, value)| (key.clone(), replacement_patch(present.get(key).unwrap_or(&Value::Null), value)));
     Value::Object(removed.chain(set).collect())
 }
 
@@ -96,16 +97,16 @@ pub(super) async fn remove<K>(
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned,
 {
-    let is_it = |object: &&K| object.name_any() == name && belongs_to(*object, owner_uid);
-    let Some(present) = listed.iter().find(is_it) else { return false };
+    let is_target = |object: &&K| object.name_any() == name && belongs_to(*object, owner_uid);
+    let Some(present) = listed.iter().find(is_target) else { return false };
     let api: Api<K> = Api::namespaced(client.clone(), &present.namespace().unwrap_or_default());
     let preconditions = Some(Preconditions { uid: present.uid(), resource_version: None });
-    match within("delete", api.delete(name, &DeleteParams { preconditions, ..DeleteParams::default() })).await {
+    match with_timeout("delete", api.delete(name, &DeleteParams { preconditions, ..DeleteParams::default() })).await {
         Ok(_) => true,
         // The object was deleted, or was replaced by another with the same name.
         Err(ClusterError::Api(kube::Error::Api(status))) if [404, 409].contains(&status.code) => false,
         Err(error) => {
-            refusals.note(&format!("Deleting {} {name}.", K::kind(&())), error);
+            refusals.record(&format!("Deleting {} {name}.", K::kind(&())), error);
             false
         }
     }
@@ -164,9 +165,9 @@ mod tests {
     }
 
     #[test]
-    fn a_replacement_removes_what_is_not_wanted_at_every_depth() {
+    fn a_replacement_patch_removes_unwanted_fields_at_every_depth() {
         let (present, wanted) = (json!({"a": 1, "b": {"c": 2, "d": 3}}), json!({"b": {"c": 4}, "e": [5]}));
-        assert_eq!(replacement(&present, &wanted), json!({"a": null, "b": {"c": 4, "d": null}, "e": [5]}));
+        assert_eq!(replacement_patch(&present, &wanted), json!({"a": null, "b": {"c": 4, "d": null}, "e": [5]}));
     }
 
     #[test]

@@ -13,8 +13,8 @@ use ringmaster_plan::observed::{BootstrapRecord, Identity};
 use ringmaster_plan::{Observed, build, names};
 use ringmaster_ring::{Generation, MemberId};
 
-use super::act::{RESTORED, own_post, publish};
-use super::{ClusterError, Context, reference, within};
+use super::act::{RESTORED, post_params, publish};
+use super::{ClusterError, Context, reference, with_timeout};
 
 /// The token that members of the newest generation accept.
 pub(crate) async fn token(client: &Client, cluster: &CacheCluster) -> Result<Option<String>, ClusterError> {
@@ -48,7 +48,7 @@ async fn read(
 ) -> Result<Option<(Identity, String)>, ClusterError> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
     let name = names::identity_secret(&cluster.name_any(), &cluster.uid().unwrap_or_default(), generation);
-    let Some(secret) = within("get secret", secrets.get_opt(&name)).await? else { return Ok(None) };
+    let Some(secret) = with_timeout("get secret", secrets.get_opt(&name)).await? else { return Ok(None) };
     let undecodable = || ClusterError::Undecodable { name, why: "a key is missing or invalid".to_owned() };
     identity_of(&secret).map(Some).ok_or_else(undecodable)
 }
@@ -70,7 +70,7 @@ pub(super) async fn restore(context: &Context, observed: &Observed) -> Result<bo
         }
         let secret = identity_secret(cluster, &Identity { generation, ..newest.clone() }, token.clone());
         let secrets: Api<Secret> = Api::namespaced(context.client.clone(), &cluster.namespace().unwrap_or_default());
-        within("create secret", secrets.create(&own_post(), &secret)).await?;
+        with_timeout("create secret", secrets.create(&post_params(), &secret)).await?;
         let note =
             format!("Restored the deleted Secret {}. Keep it: no member can start without it.", secret.name_any());
         tracing::warn!(cluster = %cluster.name_any(), namespace = ?cluster.namespace(), "{note}");
@@ -100,7 +100,7 @@ fn recovered(data: &BTreeMap<String, ByteString>) -> Option<BTreeSet<MemberId>> 
     }
 }
 
-pub(super) async fn birth(
+pub(super) async fn read_bootstrap(
     client: &Client,
     namespace: &str,
     name: &str,
@@ -109,8 +109,8 @@ pub(super) async fn birth(
 ) -> Result<Option<BootstrapRecord>, ClusterError> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
     let secret_name = names::bootstrap_secret(name, uid, generation);
-    let Some(secret) = within("get secret", secrets.get_opt(&secret_name)).await? else { return Ok(None) };
-    let birth = secret.data.as_ref().and_then(|data| {
+    let Some(secret) = with_timeout("get secret", secrets.get_opt(&secret_name)).await? else { return Ok(None) };
+    let record = secret.data.as_ref().and_then(|data| {
         Some(BootstrapRecord {
             generation: field(data, "generation")?,
             founder: field(data, "founder")?,
@@ -118,7 +118,7 @@ pub(super) async fn birth(
         })
     });
     // An unreadable record still exists, so this is an error rather than `None`.
-    birth
+    record
         .map(Some)
         .ok_or(ClusterError::Undecodable { name: secret_name, why: "a key is missing or invalid".to_owned() })
 }
@@ -151,8 +151,8 @@ pub(super) fn identity_secret(cluster: &CacheCluster, identity: &Identity, token
     )
 }
 
-pub(super) fn birth_secret(cluster: &CacheCluster, birth: &BootstrapRecord) -> Secret {
-    let BootstrapRecord { generation, founder, voter } = birth;
+pub(super) fn bootstrap_secret(cluster: &CacheCluster, bootstrap: &BootstrapRecord) -> Secret {
+    let BootstrapRecord { generation, founder, voter } = bootstrap;
     let fields =
         [("generation", generation.to_string()), ("founder", founder.to_string()), ("voter", voter.to_string())];
     secret(

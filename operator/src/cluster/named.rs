@@ -8,11 +8,11 @@ use super::ClusterError;
 
 /// The clusters that may be referenced by a resource, by namespace and name.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct NamedClusters(Arc<Mutex<BTreeSet<(String, String)>>>);
+pub(crate) struct ReferencedClusters(Arc<Mutex<BTreeSet<(String, String)>>>);
 
-impl NamedClusters {
+impl ReferencedClusters {
     /// Records that a resource references a cluster.
-    pub(crate) fn note(&self, namespace: &str, cluster: &str) {
+    pub(crate) fn record(&self, namespace: &str, cluster: &str) {
         self.lock().insert((namespace.to_owned(), cluster.to_owned()));
     }
 
@@ -21,17 +21,17 @@ impl NamedClusters {
         &self,
         namespace: &str,
         cluster: &str,
-        in_any_case: bool,
+        force: bool,
         request: impl Future<Output = Result<Vec<K>, ClusterError>>,
     ) -> Result<Vec<K>, ClusterError> {
         // The entry is removed first, so that one recorded during the request is not lost.
-        let is_named = self.lock().remove(&(namespace.to_owned(), cluster.to_owned()));
-        if !is_named && !in_any_case {
+        let is_referenced = self.lock().remove(&(namespace.to_owned(), cluster.to_owned()));
+        if !is_referenced && !force {
             return Ok(Vec::new());
         }
         let listed = request.await;
         if !listed.as_ref().is_ok_and(Vec::is_empty) {
-            self.note(namespace, cluster);
+            self.record(namespace, cluster);
         }
         listed
     }

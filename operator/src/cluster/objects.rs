@@ -13,7 +13,7 @@ use ringmaster_ring::Generation;
 /// Waiting reasons that do not mean that a container is stuck, unless it waits too long.
 const HARMLESS_WAITS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 
-pub(super) fn labelled(workload: &mut observed::Workload, labels: &BTreeMap<String, String>) {
+pub(super) fn read_labels(workload: &mut observed::Workload, labels: &BTreeMap<String, String>) {
     let generation = labels.get(names::LABEL_GENERATION).and_then(|text| text.parse().ok());
     workload.generation = generation.unwrap_or(Generation(1));
     workload.shard = labels.get(names::LABEL_SHARD).and_then(|text| text.parse().ok());
@@ -27,7 +27,7 @@ pub(super) fn stateful_set(set: &StatefulSet) -> observed::StatefulSet {
         created_at: set.creation_timestamp().map_or(Timestamp::UNIX_EPOCH, |time| time.0),
         deleting: set.metadata.deletion_timestamp.is_some(),
         own_node_required: set.labels().contains_key(names::LABEL_OWN_NODE),
-        restart_requested: is_restart_asked(set),
+        restart_requested: is_restart_requested(set),
         is_scaled: set.spec.as_ref().and_then(|spec| spec.replicas).is_some_and(|replicas| replicas != 1),
     }
 }
@@ -36,7 +36,7 @@ pub(super) fn stateful_set(set: &StatefulSet) -> observed::StatefulSet {
 const ANNOTATION_RESTART: &str = "kubectl.kubernetes.io/restartedAt";
 
 /// A value from `spec.pod.annotations` does not request a restart: the member was created with it.
-fn is_restart_asked(set: &StatefulSet) -> bool {
+fn is_restart_requested(set: &StatefulSet) -> bool {
     let of_pods = set.spec.as_ref().and_then(|spec| spec.template.metadata.as_ref()?.annotations.as_ref());
     let Some(present) = of_pods.and_then(|annotations| annotations.get(ANNOTATION_RESTART)) else { return false };
     let recipe = set.annotations().get(names::ANNOTATION_RECIPE);
@@ -45,16 +45,16 @@ fn is_restart_asked(set: &StatefulSet) -> bool {
 }
 
 pub(crate) fn pod(pod: &Pod) -> observed::Pod {
-    pod_running(&[build::CONTAINER], pod)
+    summarize_pod(&[build::CONTAINER], pod)
 }
 
 /// The pod of a backup or of a restore.
 pub(crate) fn job_pod(pod: &Pod) -> observed::Pod {
-    pod_running(&JOB_CONTAINERS, pod)
+    summarize_pod(&JOB_CONTAINERS, pod)
 }
 
 /// Containers whose names are not in `own_names` are sidecars.
-fn pod_running(own_names: &[&str], pod: &Pod) -> observed::Pod {
+fn summarize_pod(own_names: &[&str], pod: &Pod) -> observed::Pod {
     let status = pod.status.clone().unwrap_or_default();
     let conditions = status.conditions.unwrap_or_default();
     let (containers, inits) =
@@ -65,7 +65,7 @@ fn pod_running(own_names: &[&str], pod: &Pod) -> observed::Pod {
     let ready = conditions.iter().find(|condition| condition.type_ == "Ready" && condition.status == "True");
     let scheduled = conditions.iter().find(|condition| condition.type_ == "PodScheduled" && condition.status == "True");
     // There is no container status until the kubelet has seen the pod.
-    let is_made = own.is_some_and(|own| !is_being_made(own));
+    let is_created = own.is_some_and(|own| !is_being_created(own));
     let of_container = own.and_then(stuck_container).map(|problem| lowered_limit(pod).unwrap_or(problem));
     observed::Pod {
         uid: pod.uid().unwrap_or_default(),
@@ -75,7 +75,7 @@ fn pod_running(own_names: &[&str], pod: &Pod) -> observed::Pod {
         restarts: own.and_then(|own| u32::try_from(own.restart_count).ok()).unwrap_or(0),
         ready_since: ready.and_then(|ready| ready.last_transition_time.as_ref()).map(|time| time.0),
         starting_since: scheduled
-            .filter(|_| !is_made)
+            .filter(|_| !is_created)
             .and_then(|scheduled| scheduled.last_transition_time.as_ref())
             .map(|time| time.0),
         problem: of_container.or(sidecar).or_else(|| unscheduled(&conditions)).or_else(|| {
@@ -101,7 +101,7 @@ fn sidecar_problem(
     inits: &[ContainerStatus],
     containers: &[ContainerStatus],
 ) -> Option<observed::PodProblem> {
-    let (reason, sidecar) = if is_being_made(member) {
+    let (reason, sidecar) = if is_being_created(member) {
         let blocks = |init: &&ContainerStatus| stuck_container(init).is_some() || failure(init).is_some();
         (names::SIDECAR_NOT_STARTED, inits.iter().find(blocks)?)
     } else {
@@ -135,13 +135,13 @@ fn memory_limit(pod: &Pod) -> Option<Bytes> {
 
 /// Why a spare refuses to start, if its memory limit is the cause.
 fn lowered_limit(pod: &Pod) -> Option<observed::PodProblem> {
-    let least =
+    let minimum =
         member_container(pod)?.env.iter().flatten().find(|variable| variable.name == names::MEMORY_LIMIT_MIN)?;
-    let (limit, least) = (memory_limit(pod)?, Bytes::parse(least.value.as_ref()?).ok()?);
-    (limit < least).then(|| observed::PodProblem {
+    let (limit, minimum) = (memory_limit(pod)?, Bytes::parse(minimum.value.as_ref()?).ok()?);
+    (limit < minimum).then(|| observed::PodProblem {
         reason: "MemoryLimitLowered".to_owned(),
         message: format!(
-            "its memory limit was lowered from {least} to {limit}, so its primary would have to evict keys: exempt members from the admission webhook or autoscaler that did this, and delete the pod"
+            "its memory limit was lowered from {minimum} to {limit}, so its primary would have to evict keys: exempt members from the admission webhook or autoscaler that did this, and delete the pod"
         ),
     })
 }
@@ -153,7 +153,7 @@ fn was_never_started(container: &ContainerStatus, is_blocked: bool) -> bool {
     (is_blocked || stuck_container(container).is_some()) && container.restart_count == 0 && !has_ended
 }
 
-fn is_being_made(container: &ContainerStatus) -> bool {
+fn is_being_created(container: &ContainerStatus) -> bool {
     let waiting = container.state.as_ref().and_then(|state| state.waiting.as_ref());
     waiting.is_some_and(|waiting| waiting.reason.as_deref().is_none_or(|reason| HARMLESS_WAITS.contains(&reason)))
 }
@@ -209,7 +209,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn placed(containers: serde_json::Value) -> observed::Pod {
+    fn scheduled_pod(containers: serde_json::Value) -> observed::Pod {
         let conditions =
             json!([{"type": "PodScheduled", "status": "True", "lastTransitionTime": "2027-01-15T08:00:00Z"}]);
         let status = json!({"conditions": conditions, "containerStatuses": containers});
@@ -242,18 +242,18 @@ mod tests {
 
     #[test]
     fn only_a_restart_annotation_that_is_not_from_the_spec_asks_for_a_restart() {
-        let is_asked = |in_spec: serde_json::Value| {
+        let is_requested = |in_spec: serde_json::Value| {
             let recipe = json!({"shards": 1, "copies": 1, "pod": {"annotations": in_spec}}).to_string();
             let template = json!({"metadata": {"annotations": {ANNOTATION_RESTART: "noon"}}});
             let set = json!({"metadata": {"annotations": {names::ANNOTATION_RECIPE: recipe}}, "spec": {"template": template}});
             stateful_set(&serde_json::from_value(set).unwrap()).restart_requested
         };
-        assert!(!is_asked(json!({ANNOTATION_RESTART: "noon"})));
-        assert!(is_asked(json!({ANNOTATION_RESTART: "dawn"})) && is_asked(json!({})));
+        assert!(!is_requested(json!({ANNOTATION_RESTART: "noon"})));
+        assert!(is_requested(json!({ANNOTATION_RESTART: "dawn"})) && is_requested(json!({})));
     }
 
     #[test]
-    fn a_spare_that_crashes_with_a_lowered_memory_limit_names_that() {
+    fn a_lowered_memory_limit_is_reported_as_the_cause_of_a_spares_crash() {
         let reason = |limit: &str| {
             let env = json!([{"name": names::MEMORY_LIMIT_MIN, "value": "1073741824"}]);
             let spec =
@@ -275,27 +275,27 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_is_not_made_yet_has_been_starting_since_its_pod_was_placed() {
+    fn a_container_not_yet_created_has_been_starting_since_its_pod_was_scheduled() {
         let since = Some("2027-01-15T08:00:00Z".parse().unwrap());
-        assert_eq!(placed(json!([])).starting_since, since);
-        let creating = placed(container(json!({"waiting": {"reason": "ContainerCreating"}})));
+        assert_eq!(scheduled_pod(json!([])).starting_since, since);
+        let creating = scheduled_pod(container(json!({"waiting": {"reason": "ContainerCreating"}})));
         assert_eq!((creating.starting_since, creating.problem), (since, None));
     }
 
     #[test]
     fn a_container_that_runs_or_was_refused_is_not_starting() {
-        assert_eq!(placed(container(json!({"running": {}}))).starting_since, None);
-        let refused = placed(container(json!({"waiting": {"reason": "ImagePullBackOff"}})));
+        assert_eq!(scheduled_pod(container(json!({"running": {}}))).starting_since, None);
+        let refused = scheduled_pod(container(json!({"waiting": {"reason": "ImagePullBackOff"}})));
         assert_eq!((refused.starting_since, refused.problem.unwrap().reason), (None, "ImagePullBackOff".to_owned()));
         assert!(refused.never_ran);
     }
 
     #[test]
-    fn a_container_that_ran_before_or_may_run_by_now_has_run() {
-        assert!(!placed(json!([])).never_ran);
-        assert!(!placed(container(json!({"waiting": {"reason": "ContainerCreating"}}))).never_ran);
+    fn a_container_that_ran_before_or_may_be_running_counts_as_having_run() {
+        assert!(!scheduled_pod(json!([])).never_ran);
+        assert!(!scheduled_pod(container(json!({"waiting": {"reason": "ContainerCreating"}}))).never_ran);
         let mut ended = container(json!({"waiting": {"reason": "ImagePullBackOff"}}));
         ended[0]["lastState"] = json!({"terminated": {"exitCode": 1}});
-        assert!(!placed(ended).never_ran);
+        assert!(!scheduled_pod(ended).never_ran);
     }
 }

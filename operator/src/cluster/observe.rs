@@ -17,10 +17,11 @@ use ringmaster_plan::observed::{Defaults, Environment, Workload};
 use ringmaster_plan::{Observed, parse_uid};
 use ringmaster_ring::{MemberId, MemberStatus};
 
-use super::exclusion::{Unexcluded, unlabelled};
+use super::exclusion::{PendingExclusions, unlabelled};
 use super::surroundings::surroundings;
 use super::{
-    ClusterError, Passwords, REQUEST_TIMEOUT, addresses, bridge_report, identity, objects, room_checks, volumes, within,
+    ClusterError, Passwords, REQUEST_TIMEOUT, addresses, bridge_report, identity, objects, room_checks, volumes,
+    with_timeout,
 };
 use crate::members::{Endpoint, Members};
 
@@ -32,8 +33,8 @@ pub(crate) struct Handles {
     /// The token that members of the newest generation accept.
     pub(crate) token: Option<String>,
     pub(crate) services: Vec<Service>,
-    pub(crate) budgets: Vec<PodDisruptionBudget>,
-    pub(crate) unexcluded: Unexcluded,
+    pub(crate) pdbs: Vec<PodDisruptionBudget>,
+    pub(crate) exclusions: PendingExclusions,
 }
 
 pub(crate) async fn observe(
@@ -60,7 +61,7 @@ pub(super) async fn observe_at(
     let namespace = cluster.namespace().unwrap_or_default();
     let name = cluster.name_any();
     let uid = cluster.uid().unwrap_or_default();
-    let mine = of_cluster(&uid);
+    let mine = cluster_selector(&uid);
     let pods: Api<Pod> = Api::namespaced(client.clone(), &namespace);
     let sets: Api<StatefulSet> = Api::namespaced(client.clone(), &namespace);
     let services: Api<Service> = Api::namespaced(client.clone(), &namespace);
@@ -71,48 +72,50 @@ pub(super) async fn observe_at(
     if let (Some(status), Some(identity), Some(token)) = (&cluster.status, &identity, &token)
         && let Some(level) = status.level_of(identity.generation)
     {
-        members.note_level(token, level);
+        members.record_level(token, level);
     }
     let mut may_be_stale = recent.is_some();
     let mut endpoints = match recent {
         Some(recent) => recent,
-        None => endpoints_of(members, &within("list pods", pods.list(&mine)).await?),
+        None => endpoints_of(members, &with_timeout("list pods", pods.list(&mine)).await?),
     };
     let (statuses, ring, pods) = loop {
         let statuses = statuses_of(members, &endpoints, &cluster).await;
         let ring = members.newest_ring(&endpoints, &statuses, token.as_deref()).await;
         // Pods are listed after the ring is read. Every process in the ring had its pod by then, so a pod that is
         // missing from this list is gone.
-        let pods = within("list pods", pods.list(&mine)).await?;
+        let pods = with_timeout("list pods", pods.list(&mine)).await?;
         let current = endpoints_of(members, &pods);
         if !may_be_stale || current == endpoints {
             break (statuses, ring, pods);
         }
         (endpoints, may_be_stale) = (current, false);
     };
-    let sets = within("list statefulsets", sets.list(&mine)).await?;
+    let sets = with_timeout("list statefulsets", sets.list(&mine)).await?;
     let volumes = volumes::observe(client, &cluster, &sets).await?;
     let nodes = every_node(client, nodes, &pods).await?;
     let (services, budgets) = tokio::try_join!(
-        within("list services", services.list(&mine)),
-        within("list poddisruptionbudgets", budgets.list(&mine)),
+        with_timeout("list services", services.list(&mine)),
+        with_timeout("list poddisruptionbudgets", budgets.list(&mine)),
     )?;
-    let birth = match (&identity, &ring) {
-        (Some(identity), None) => identity::birth(client, &namespace, &name, &uid, identity.generation).await?,
+    let bootstrap = match (&identity, &ring) {
+        (Some(identity), None) => {
+            identity::read_bootstrap(client, &namespace, &name, &uid, identity.generation).await?
+        }
         _ => None,
     };
     let workloads = workloads(&pods, &sets);
     let passwords = passwords.of_users(client, &cluster);
     let (surroundings, passwords) = tokio::join!(surroundings(client, &cluster, &pods, &workloads), passwords);
     // A ring that was read without the token omits its users.
-    let passwords_of_users = (members.takes_tokens() && token.is_some()).then_some(passwords);
+    let passwords_of_users = (members.can_send_tokens() && token.is_some()).then_some(passwords);
     let surroundings =
         Environment { user_passwords: passwords_of_users, retained_volumes: volumes.of_namesakes, ..surroundings };
     let mut observed = Observed {
         cluster,
         defaults,
         identity,
-        bootstrap: birth,
+        bootstrap,
         workloads,
         volumes: volumes.own,
         nodes: nodes.iter().map(|node| (node.name_any(), objects::node(node))).collect(),
@@ -121,23 +124,23 @@ pub(super) async fn observe_at(
         addresses: addresses::observed(&services),
         environment: surroundings,
     };
-    if let Some(token) = token.as_ref().filter(|_| members.takes_tokens()) {
+    if let Some(token) = token.as_ref().filter(|_| members.can_send_tokens()) {
         observed.environment.bridge = bridge_report(members, &endpoints, token, &observed).await;
     }
     observed.environment.room_checks = room_checks::observe(client, &observed).await?;
-    let unexcluded = Unexcluded { sets: unlabelled(sets.iter()), claims: volumes.unexcluded };
-    Ok((observed, Handles { endpoints, token, services: services.items, budgets: budgets.items, unexcluded }))
+    let unexcluded = PendingExclusions { sets: unlabelled(sets.iter()), pvcs: volumes.unexcluded };
+    Ok((observed, Handles { endpoints, token, services: services.items, pdbs: budgets.items, exclusions: unexcluded }))
 }
 
 /// Returns each member's endpoint and status.
-pub(crate) async fn ask_members(
+pub(crate) async fn query_members(
     client: &Client,
     members: &Members,
     cluster: &CacheCluster,
 ) -> Result<(BTreeMap<MemberId, Endpoint>, BTreeMap<MemberId, MemberStatus>), ClusterError> {
     let pods: Api<Pod> = Api::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
     let uid = cluster.uid().unwrap_or_default();
-    let endpoints = endpoints_of(members, &within("list pods", pods.list(&of_cluster(&uid))).await?);
+    let endpoints = endpoints_of(members, &with_timeout("list pods", pods.list(&cluster_selector(&uid))).await?);
     let statuses = statuses_of(members, &endpoints, cluster).await;
     Ok((endpoints, statuses))
 }
@@ -155,7 +158,7 @@ async fn statuses_of(
 }
 
 /// Selects the objects of a cluster.
-pub(crate) fn of_cluster(uid: &str) -> ListParams {
+pub(crate) fn cluster_selector(uid: &str) -> ListParams {
     let selector: Vec<String> = names::selector(uid).iter().map(|(key, value)| format!("{key}={value}")).collect();
     ListParams::default().labels(&selector.join(","))
 }
@@ -174,11 +177,11 @@ async fn every_node(
     let mut nodes = watched.state();
     let known: BTreeSet<String> = nodes.iter().map(|node| node.name_any()).collect();
     let named = pods.iter().filter_map(|pod| pod.spec.as_ref()?.node_name.as_deref());
-    let untold: BTreeSet<&str> = named.filter(|name| !known.contains(*name)).collect();
+    let unknown: BTreeSet<&str> = named.filter(|name| !known.contains(*name)).collect();
     let api: Api<Node> = Api::all(client.clone());
-    for name in untold {
+    for name in unknown {
         let of_this_name = ListParams::default().fields(&format!("metadata.name={name}"));
-        let found = within("list nodes", api.list(&of_this_name)).await?;
+        let found = with_timeout("list nodes", api.list(&of_this_name)).await?;
         nodes.extend(found.into_iter().filter(|node| node.name_any() == name).map(Arc::new));
     }
     Ok(nodes)
@@ -187,7 +190,7 @@ async fn every_node(
 /// Lists the nodes once, for a command that plans once.
 pub(crate) async fn list_nodes(client: &Client) -> Result<Store<Node>, ClusterError> {
     let nodes: Api<Node> = Api::all(client.clone());
-    let listed = within("list nodes", nodes.list(&ListParams::default())).await?;
+    let listed = with_timeout("list nodes", nodes.list(&ListParams::default())).await?;
     let (store, mut writer) = reflector::store();
     let events = listed.into_iter().map(Event::InitApply);
     for event in std::iter::once(Event::Init).chain(events).chain([Event::InitDone]) {
@@ -205,13 +208,13 @@ fn workloads(pods: &ObjectList<Pod>, sets: &ObjectList<StatefulSet>) -> BTreeMap
     for set in sets {
         let Some(id) = member_of(set.labels()) else { continue };
         let workload = workloads.entry(id).or_default();
-        objects::labelled(workload, set.labels());
+        objects::read_labels(workload, set.labels());
         workload.set = Some(objects::stateful_set(set));
     }
     for pod in pods {
         let Some(id) = member_in(pod) else { continue };
         let workload = workloads.entry(id).or_default();
-        objects::labelled(workload, pod.labels());
+        objects::read_labels(workload, pod.labels());
         workload.pod = Some(objects::pod(pod));
     }
     workloads

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 /// Values and their expiry times, by the cluster's UID. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Recent<T>(Arc<Mutex<BTreeMap<String, (Instant, T)>>>);
+pub(crate) struct TtlCache<T>(Arc<Mutex<BTreeMap<String, (Instant, T)>>>);
 
-impl<T: Clone> Recent<T> {
+impl<T: Clone> TtlCache<T> {
     pub(super) fn get(&self, uid: &str) -> Option<T> {
         let values = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         values.get(uid).filter(|(expiry, _)| Instant::now() < *expiry).map(|(_, value)| value.clone())

@@ -7,9 +7,9 @@ use ringmaster_plan::crd::CacheCluster;
 use ringmaster_plan::names;
 use ringmaster_plan::observed::{BootstrapRecord, Defaults, Identity};
 
-use super::identity::{birth_secret, identity_secret};
+use super::identity::{bootstrap_secret, identity_secret};
 use super::observe::Handles;
-use super::{ClusterError, Passwords, list_nodes, observe, read, within};
+use super::{ClusterError, Passwords, list_nodes, observe, read, with_timeout};
 use crate::members::Members;
 use crate::recovery::{Site, Survey};
 
@@ -31,7 +31,7 @@ impl KubernetesSite {
     async fn create(&self, secret: Secret) -> anyhow::Result<()> {
         let secrets: Api<Secret> = Api::namespaced(self.client.clone(), &self.namespace);
         let params = PostParams { field_manager: Some(names::MANAGER.to_owned()), ..PostParams::default() };
-        match within("create secret", secrets.create(&params, &secret)).await {
+        match with_timeout("create secret", secrets.create(&params, &secret)).await {
             Ok(_) => Ok(()),
             Err(ClusterError::Api(kube::Error::Api(status))) if status.code == 409 => Ok(()),
             Err(error) => Err(error.into()),
@@ -44,7 +44,7 @@ impl KubernetesSite {
 }
 
 impl Site for KubernetesSite {
-    async fn look(&mut self) -> anyhow::Result<Survey> {
+    async fn survey(&mut self) -> anyhow::Result<Survey> {
         let (namespace, name) = (&self.namespace, &self.name);
         let cluster = read(&self.client, namespace, name).await?;
         let cluster =
@@ -58,16 +58,18 @@ impl Site for KubernetesSite {
             self.cluster = Some(observed.cluster.clone());
             let uid = observed.cluster.metadata.uid.as_deref().unwrap_or_default();
             let mut generation = identity.generation.next();
-            while let Some(birth) = super::identity::birth(&self.client, namespace, name, uid, generation).await? {
+            while let Some(birth) =
+                super::identity::read_bootstrap(&self.client, namespace, name, uid, generation).await?
+            {
                 births.push(birth);
                 generation = generation.next();
             }
         }
-        Ok(Survey { observed, endpoints, token: token.unwrap_or_default(), births })
+        Ok(Survey { observed, endpoints, token: token.unwrap_or_default(), bootstraps: births })
     }
 
-    async fn record_birth(&mut self, birth: BootstrapRecord) -> anyhow::Result<()> {
-        self.create(birth_secret(self.cluster()?, &birth)).await
+    async fn record_bootstrap(&mut self, birth: BootstrapRecord) -> anyhow::Result<()> {
+        self.create(bootstrap_secret(self.cluster()?, &birth)).await
     }
 
     async fn write_identity(&mut self, identity: Identity, token: &str) -> anyhow::Result<()> {

@@ -13,14 +13,14 @@ use ringmaster_plan::{Blocker, CAUGHT_UP, Observed, RESTORED, Timestamp};
 use ringmaster_ring::{BridgeReport, Feature, MemberId};
 
 use super::act::publish;
-use super::backups::{create_job, delete, refusal, state_of};
-use super::{ClusterError, Context, reference, within};
+use super::backups::{create_job, creation_blocker, delete, state_of};
+use super::{ClusterError, Context, reference, with_timeout};
 use crate::members::{Endpoint, Members};
 
 /// How many primaries to query. Every primary receives the report, but a new primary has none yet.
-const PRIMARIES_ASKED: usize = 3;
+const PRIMARIES_TO_QUERY: usize = 3;
 /// The minimum age at which a bridge's Job is recreated.
-const RENEWED_AFTER_S: i64 = 10;
+const RECREATE_AFTER_S: i64 = 10;
 
 /// Reads the bridge's report. The final report, with an import's warnings, is read after the ring has started serving.
 pub(crate) async fn bridge_report(
@@ -34,7 +34,8 @@ pub(crate) async fn bridge_report(
     let is_expected = was_restoring || needs_restore_job(observed);
     let ring = observed.ring.as_ref().filter(|ring| is_expected && ring.has(Feature::Following))?;
     let primaries = ring.shards.values().map(|shard| shard.primary.member);
-    let primaries: Vec<_> = primaries.filter(|id| observed.statuses.contains_key(id)).take(PRIMARIES_ASKED).collect();
+    let primaries: Vec<_> =
+        primaries.filter(|id| observed.statuses.contains_key(id)).take(PRIMARIES_TO_QUERY).collect();
     for primary in primaries {
         if let Ok(Some(report)) = members.read_bridge_report(endpoints.get(&primary)?, token).await {
             return Some(report);
@@ -44,12 +45,12 @@ pub(crate) async fn bridge_report(
 }
 
 /// Ensures that only the Job that the spec asks for exists. Returns the Job's problem, if any.
-pub(super) async fn keep_job(context: &Context, observed: &Observed) -> Option<Blocker> {
-    let problem = try_to_keep_job(context, observed).await.unwrap_or_else(|error| Some(refusal(&error)));
+pub(super) async fn reconcile_job(context: &Context, observed: &Observed) -> Option<Blocker> {
+    let problem = try_reconcile_job(context, observed).await.unwrap_or_else(|error| Some(creation_blocker(&error)));
     missing_secret(context, observed).await.or(problem)
 }
 
-async fn try_to_keep_job(context: &Context, observed: &Observed) -> Result<Option<Blocker>, ClusterError> {
+async fn try_reconcile_job(context: &Context, observed: &Observed) -> Result<Option<Blocker>, ClusterError> {
     let cluster = &observed.cluster;
     let wanted = match backups::restore_job(observed, &context.jobs) {
         Ok(wanted) => wanted,
@@ -57,7 +58,7 @@ async fn try_to_keep_job(context: &Context, observed: &Observed) -> Result<Optio
     };
     let api: Api<Job> = Api::namespaced(context.client.clone(), &cluster.namespace().unwrap_or_default());
     let of_restore = ListParams::default().labels(&backups::restore_selector(&cluster.uid().unwrap_or_default()));
-    let present = within("list jobs", api.list(&of_restore)).await?;
+    let present = with_timeout("list jobs", api.list(&of_restore)).await?;
     let follows = cluster.spec.follow.is_some();
     let name = wanted.as_ref().and_then(|wanted| wanted.metadata.name.as_ref());
     let (kept, others): (Vec<&Job>, Vec<&Job>) =
@@ -83,7 +84,7 @@ fn has_lost_its_pod(job: &Job) -> bool {
     let age_s = job.creation_timestamp().map_or(0, |created| Timestamp::now().as_second() - created.0.as_second());
     job.status
         .as_ref()
-        .filter(|_| age_s >= RENEWED_AFTER_S)
+        .filter(|_| age_s >= RECREATE_AFTER_S)
         .is_some_and(|status| status.active.unwrap_or(0) == 0 && status.failed.max(status.succeeded) > Some(0))
 }
 
@@ -96,7 +97,7 @@ async fn missing_secret(context: &Context, observed: &Observed) -> Option<Blocke
         return None;
     }
     let api: Api<Secret> = Api::namespaced(context.client.clone(), &observed.cluster.namespace()?);
-    within("get secret", api.get_opt(&secret_name)).await.ok()?.is_none().then(|| Blocker {
+    with_timeout("get secret", api.get_opt(&secret_name)).await.ok()?.is_none().then(|| Blocker {
         reason: "SecretMissing".to_owned(),
         message: format!(
             "there is no Secret {secret_name} with the source's credentials: create it, or correct secretName"
@@ -105,7 +106,7 @@ async fn missing_secret(context: &Context, observed: &Observed) -> Option<Blocke
 }
 
 /// Writes an event when the copy has caught up, and when the cluster has cut over.
-pub(super) async fn tell_of_milestone(context: &Context, cluster: &CacheCluster, status: &CacheClusterStatus) {
+pub(super) async fn report_milestone(context: &Context, cluster: &CacheCluster, status: &CacheClusterStatus) {
     let reached = |status: &CacheClusterStatus| {
         let condition = status.conditions.iter().find(|it| it.type_ == CAUGHT_UP && it.status == "True")?;
         Some((condition.reason.clone(), condition.message.clone()))

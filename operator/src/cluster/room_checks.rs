@@ -11,7 +11,7 @@ use ringmaster_ring::MemberId;
 
 use super::observe::member_of;
 use super::surroundings::events_about;
-use super::{ClusterError, within};
+use super::{ClusterError, with_timeout};
 
 /// Reads the room checks. Sends a request only while some member has no StatefulSet yet.
 pub(super) async fn observe(
@@ -26,7 +26,7 @@ pub(super) async fn observe(
     let api: Api<Job> = Api::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
     let (uid, component) = (cluster.uid().unwrap_or_default(), build::ROOM_CHECK);
     let selector = format!("app.kubernetes.io/component={component},{}={uid}", names::LABEL_CLUSTER);
-    for job in within("list jobs", api.list(&ListParams::default().labels(&selector))).await? {
+    for job in with_timeout("list jobs", api.list(&ListParams::default().labels(&selector))).await? {
         let (Some(id), Some(created_at)) = (member_of(job.labels()), job.creation_timestamp()) else { continue };
         // A pod that has terminated was scheduled, whether it succeeded or failed.
         let has_passed = job.status.as_ref().is_some_and(|status| status.succeeded.max(status.failed) > Some(0));

@@ -11,10 +11,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::act::own_patch;
-use super::guards::replacement;
-use super::{ClusterError, within};
-use crate::controller::Watched;
+use super::act::patch_params;
+use super::guards::replacement_patch;
+use super::{ClusterError, with_timeout};
+use crate::controller::MaybeDecoded;
 
 /// Writes the status if it has changed. With outdated CRDs, writes only the fields that they declare.
 pub(super) async fn write_status<K>(client: &Client, resource: &K, status: &K::Status) -> Result<(), ClusterError>
@@ -34,9 +34,9 @@ where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + HasStatus + Clone + DeserializeOwned + Debug,
     K::Status: Serialize,
 {
-    let status = replacement(&json!(resource.status()), &json!(status));
+    let status = replacement_patch(&json!(resource.status()), &json!(status));
     let patch = json!({"metadata": {"resourceVersion": resource.meta().resource_version}, "status": status});
-    send(client, resource, &own_patch(), &Patch::Merge(patch)).await
+    send(client, resource, &patch_params(), &Patch::Merge(patch)).await
 }
 
 pub(super) async fn apply_status<K>(client: &Client, resource: &K, status: &K::Status) -> Result<(), ClusterError>
@@ -62,8 +62,8 @@ where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + DeserializeOwned + Debug,
 {
     // The response contains the whole object, which may not be decodable.
-    let api: Api<Watched<K>> = Api::namespaced(client.clone(), &resource.namespace().unwrap_or_default());
-    match within("patch status", api.patch_status(&resource.name_any(), params, patch)).await {
+    let api: Api<MaybeDecoded<K>> = Api::namespaced(client.clone(), &resource.namespace().unwrap_or_default());
+    match with_timeout("patch status", api.patch_status(&resource.name_any(), params, patch)).await {
         // The resource was deleted or changed in the meantime, which triggers another reconciliation.
         Err(ClusterError::Api(kube::Error::Api(status))) if [404, 409].contains(&status.code) => Ok(()),
         Err(ClusterError::Api(kube::Error::Api(status))) if status.message.contains("field not declared in schema") => {

@@ -15,11 +15,11 @@ use ringmaster_plan::observed::{CertificateProblem, Environment, PasswordProblem
 use ringmaster_plan::{Timestamp, build, names};
 use ringmaster_ring::MemberId;
 
-use super::{misfits, passwords, within};
+use super::{passwords, validate_acl_and_config, with_timeout};
 use crate::certificate;
 
 /// The most members whose events are read in one reconciliation. Members that cannot start usually share one cause.
-pub(super) const ASKED_ABOUT_MAX: usize = 8;
+pub(super) const EVENT_QUERIES_MAX: usize = 8;
 
 pub(super) async fn surroundings(
     client: &Client,
@@ -29,12 +29,12 @@ pub(super) async fn surroundings(
 ) -> Environment {
     let namespace = cluster.namespace().unwrap_or_default();
     let (budgets, password, certificate, (refusals, nodes_on_the_way)) = tokio::join!(
-        budgets_of_others(client, &namespace, pods),
+        foreign_pdbs(client, &namespace, pods),
         password_problem(client, &namespace, cluster),
         certificate_problem(client, &namespace, cluster),
-        told_in_events(client, &namespace, workloads),
+        read_events(client, &namespace, workloads),
     );
-    let misfits = misfits(cluster);
+    let misfits = validate_acl_and_config(cluster);
     Environment {
         foreign_pdbs: budgets,
         password,
@@ -48,7 +48,7 @@ pub(super) async fn surroundings(
 
 pub(super) async fn limit_ranges(client: &Client, namespace: &str) -> Vec<LimitRange> {
     let api: Api<LimitRange> = Api::namespaced(client.clone(), namespace);
-    within("list limitranges", api.list(&ListParams::default())).await.map(|list| list.items).unwrap_or_default()
+    with_timeout("list limitranges", api.list(&ListParams::default())).await.map(|list| list.items).unwrap_or_default()
 }
 
 /// Raises a Job's resources to what its namespace requires.
@@ -59,10 +59,10 @@ pub(super) async fn fit_job(client: &Client, job: &mut Job) {
     }
 }
 
-async fn budgets_of_others(client: &Client, namespace: &str, pods: &ObjectList<Pod>) -> Vec<String> {
+async fn foreign_pdbs(client: &Client, namespace: &str, pods: &ObjectList<Pod>) -> Vec<String> {
     let api: Api<PodDisruptionBudget> = Api::namespaced(client.clone(), namespace);
     let of_others = ListParams::default().labels(&format!("app.kubernetes.io/managed-by!={}", names::MANAGER));
-    let Ok(budgets) = within("list poddisruptionbudgets", api.list(&of_others)).await else { return Vec::new() };
+    let Ok(budgets) = with_timeout("list poddisruptionbudgets", api.list(&of_others)).await else { return Vec::new() };
     let selects_members = |budget: &PodDisruptionBudget| {
         let selector = budget.spec.as_ref().and_then(|spec| spec.selector.clone());
         let selector = selector.and_then(|selector| Selector::try_from(selector).ok());
@@ -75,7 +75,7 @@ async fn password_problem(client: &Client, namespace: &str, cluster: &CacheClust
     let generated = cluster.generated_password();
     let SecretKey { name, key } = generated.as_ref().or(cluster.spec.auth.password_secret.as_ref())?;
     let api: Api<Secret> = Api::namespaced(client.clone(), namespace);
-    let secret = within("get secret", api.get_opt(name)).await.ok()?;
+    let secret = with_timeout("get secret", api.get_opt(name)).await.ok()?;
     // A missing generated password is about to be created.
     passwords(secret.as_ref(), key).err().filter(|_| secret.is_some() || generated.is_none())
 }
@@ -84,8 +84,8 @@ async fn certificate_problem(client: &Client, namespace: &str, cluster: &CacheCl
     let of_ca = async {
         let name = cluster.spec.tls.as_ref()?.client_ca_secret()?;
         let api: Api<Secret> = Api::namespaced(client.clone(), namespace);
-        let secret = within("get secret", api.get_opt(name)).await.ok()?;
-        certificate::of_client_ca(name, secret.map(|secret| secret.data.unwrap_or_default()).as_ref())
+        let secret = with_timeout("get secret", api.get_opt(name)).await.ok()?;
+        certificate::check_client_ca(name, secret.map(|secret| secret.data.unwrap_or_default()).as_ref())
     };
     let (of_ca, of_server) = tokio::join!(of_ca, server_certificate_problem(client, namespace, cluster));
     of_ca.or(of_server)
@@ -98,20 +98,20 @@ async fn server_certificate_problem(
 ) -> Option<CertificateProblem> {
     let name = &cluster.spec.tls.as_ref()?.secret_name;
     let api: Api<Secret> = Api::namespaced(client.clone(), namespace);
-    let secret = within("get secret", api.get_opt(name)).await.ok()?;
+    let secret = with_timeout("get secret", api.get_opt(name)).await.ok()?;
     let secret = secret.map(|secret| secret.data.unwrap_or_default());
-    let problem = |host: &str| certificate::of_secret(name, secret.as_ref(), host, Timestamp::now());
+    let problem = |host: &str| certificate::check_secret(name, secret.as_ref(), host, Timestamp::now());
     let host = names::tls_host(&cluster.name_any(), namespace, cluster.spec.cluster_mode);
     // Unless the spec explicitly asks for Services, the certificate need not cover their names: TLS clients are then
     // given pod names.
-    let are_told_of_services = cluster.spec.cluster_mode && cluster.spec.addresses == Some(ClientAddresses::Services);
+    let advertises_services = cluster.spec.cluster_mode && cluster.spec.addresses == Some(ClientAddresses::Services);
     let of_address = || names::host_of_address(&cluster.name_any(), namespace);
-    problem(&host).or_else(|| are_told_of_services.then(of_address).and_then(|host| problem(&host)))
+    problem(&host).or_else(|| advertises_services.then(of_address).and_then(|host| problem(&host)))
 }
 
 /// Finds out why pods are not being created, and for which members an autoscaler is starting a node. Only events show
 /// either.
-async fn told_in_events(
+async fn read_events(
     client: &Client,
     namespace: &str,
     workloads: &BTreeMap<MemberId, Workload>,
@@ -122,22 +122,22 @@ async fn told_in_events(
         _ => None,
     });
     // Each request owns its arguments, because the compiler cannot prove that borrowed ones outlive the stream.
-    let asked: Vec<(MemberId, String)> = waiting.take(ASKED_ABOUT_MAX).collect();
-    let answers =
-        futures::stream::iter(asked).map(|(id, uid)| async move { (id, events_about(client, namespace, &uid).await) });
-    let answers: Vec<(MemberId, Vec<Event>)> = answers.buffer_unordered(ASKED_ABOUT_MAX).collect().await;
+    let queries: Vec<(MemberId, String)> = waiting.take(EVENT_QUERIES_MAX).collect();
+    let answers = futures::stream::iter(queries)
+        .map(|(id, uid)| async move { (id, events_about(client, namespace, &uid).await) });
+    let answers: Vec<(MemberId, Vec<Event>)> = answers.buffer_unordered(EVENT_QUERIES_MAX).collect().await;
     let (mut refusals, mut nodes_on_the_way) = (BTreeMap::new(), BTreeSet::new());
     for (id, events) in answers {
         let newest = events
             .iter()
-            .filter(|event| is(event, "FailedCreate"))
+            .filter(|event| has_reason(event, "FailedCreate"))
             .max_by_key(|event| event.last_timestamp.as_ref().map(|at| at.0));
         if let Some(message) = newest.and_then(|event| event.message.as_deref()) {
             let why = message.split_once(" failed error: ").map_or(message, |(_, why)| why);
             refusals.insert(id, why.to_owned());
         }
         // The events of Cluster Autoscaler and Karpenter, respectively.
-        if events.iter().any(|event| is(event, "TriggeredScaleUp") || is(event, "Nominated")) {
+        if events.iter().any(|event| has_reason(event, "TriggeredScaleUp") || has_reason(event, "Nominated")) {
             nodes_on_the_way.insert(id);
         }
     }
@@ -148,9 +148,9 @@ async fn told_in_events(
 pub(super) async fn events_about(client: &Client, namespace: &str, uid: &str) -> Vec<Event> {
     let api: Api<Event> = Api::namespaced(client.clone(), namespace);
     let about = ListParams::default().fields(&format!("involvedObject.uid={uid}"));
-    within("list events", api.list(&about)).await.map(|events| events.items).unwrap_or_default()
+    with_timeout("list events", api.list(&about)).await.map(|events| events.items).unwrap_or_default()
 }
 
-fn is(event: &Event, reason: &str) -> bool {
+fn has_reason(event: &Event, reason: &str) -> bool {
     event.reason.as_deref() == Some(reason)
 }

@@ -27,7 +27,7 @@ use ringmaster_ring::MemberId;
 use serde_json::{Value, json};
 
 use super::{
-    ActOutcome, Clocks, Context, KnownBuckets, Passwords, Recent, Tokens, ask_members, list_nodes, read, reconcile,
+    ActOutcome, BucketCache, Clocks, Context, Passwords, Tokens, TtlCache, list_nodes, query_members, read, reconcile,
 };
 use crate::members::Members;
 use crate::metrics::Metrics;
@@ -37,7 +37,7 @@ const CLUSTER: &str = "/apis/cache.ringmaster.dev/v1alpha1/namespaces/shop/cache
 const SERVICE: &str = "/api/v1/namespaces/shop/services/sessions";
 const SETS: &str = "/apis/apps/v1/namespaces/shop/statefulsets";
 
-async fn bed() -> (FakeApi, Context) {
+async fn fixture() -> (FakeApi, Context) {
     let api = FakeApi::default();
     let metadata = json!({
         "name": "sessions", "namespace": "shop", "uid": "6f1e5a4c-0000-4000-8000-000000000001", "generation": 1,
@@ -57,21 +57,21 @@ async fn bed() -> (FakeApi, Context) {
         recorder: Recorder::new(client, Reporter { controller: "ringmaster".to_owned(), instance: None }),
         metrics: Arc::new(Metrics::new()),
         defaults: Defaults { image: "ringmaster-node:1".to_owned() },
-        endpoints: Recent::default(),
-        connection_secrets: Recent::default(),
-        rendered: Recent::default(),
+        endpoints: TtlCache::default(),
+        connection_secrets: TtlCache::default(),
+        rendered: TtlCache::default(),
         tokens: Tokens::default(),
         clocks: Clocks::default(),
         passwords: Passwords::default(),
-        buckets: KnownBuckets::default(),
-        backups: super::NamedClusters::default(),
+        buckets: BucketCache::default(),
+        backups: super::ReferencedClusters::default(),
         jobs: JobSettings { image: "ringmaster:1".to_owned(), logs_json: true },
         turns: Arc::new(crate::controller::Turns::new()),
     };
     (api, context)
 }
 
-async fn look(context: &Context) -> ActOutcome {
+async fn reconcile_once(context: &Context) -> ActOutcome {
     reconcile(context, "shop", "sessions").await.unwrap()
 }
 
@@ -83,23 +83,23 @@ fn condition(api: &FakeApi, kind: &str) -> (String, String, String) {
 }
 
 #[tokio::test]
-async fn a_look_that_finds_nothing_new_writes_nothing() {
-    let (api, context) = bed().await;
+async fn a_reconciliation_that_finds_nothing_new_writes_nothing() {
+    let (api, context) = fixture().await;
     for _ in 0..3 {
-        look(&context).await;
+        reconcile_once(&context).await;
     }
     // Two copies and a witness were created; none of them is running yet.
     assert!((1..=3).all(|member| api.object(&format!("{SETS}/sessions-{member}")).is_object()));
     api.take_writes();
-    let outcome = look(&context).await;
+    let outcome = reconcile_once(&context).await;
     assert_eq!(api.take_writes(), Vec::<String>::new());
     assert!(!outcome.changed && outcome.failed.is_none());
 }
 
 /// `kubectl ringmaster` works this way, since it cannot reach pod IPs.
 #[tokio::test]
-async fn members_can_be_asked_through_the_api_server() {
-    let (api, context) = bed().await;
+async fn members_can_be_queried_through_the_api_server() {
+    let (api, context) = fixture().await;
     let pod = "/api/v1/namespaces/shop/pods/sessions-1-0";
     let labels = json!({
         "app.kubernetes.io/component": "cache", "ringmaster.dev/cluster": "6f1e5a4c-0000-4000-8000-000000000001",
@@ -109,20 +109,20 @@ async fn members_can_be_asked_through_the_api_server() {
     // No member listens at this IP.
     let status = json!({"podIP": "127.0.0.1"});
     api.put(pod, json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "status": status}));
-    let said = include_str!("../../../ring/tests/golden/status-0.1.json");
-    let mut said: Value = serde_json::from_str(said).unwrap();
-    said["cluster"] = json!("6f1e5a4c000040008000000000000001");
-    api.put(&format!("{pod}:8379/proxy/v1/status"), said);
+    let reply = include_str!("../../../ring/tests/golden/status-0.1.json");
+    let mut reply: Value = serde_json::from_str(reply).unwrap();
+    reply["cluster"] = json!("6f1e5a4c000040008000000000000001");
+    api.put(&format!("{pod}:8379/proxy/v1/status"), reply);
     let cluster = read(&context.client, "shop", "sessions").await.unwrap().unwrap();
-    let members = Members::through(context.client.clone());
-    let (_, statuses) = ask_members(&context.client, &members, &cluster).await.unwrap();
+    let members = Members::through_api_server(context.client.clone());
+    let (_, statuses) = query_members(&context.client, &members, &cluster).await.unwrap();
     assert_eq!(statuses.into_keys().collect::<Vec<_>>(), [MemberId(1)]);
 }
 
 #[tokio::test]
 async fn pods_are_listed_once_unless_an_address_has_changed() {
-    let (api, mut context) = bed().await;
-    context.members = Members::through(context.client.clone());
+    let (api, mut context) = fixture().await;
+    context.members = Members::through_api_server(context.client.clone());
     let pods = "/api/v1/namespaces/shop/pods";
     // Returns how often the pods were listed, and how often the member was queried.
     let observe_at = async |recent| {
@@ -148,9 +148,9 @@ async fn pods_are_listed_once_unless_an_address_has_changed() {
 
 #[tokio::test]
 async fn members_log_as_the_operator_does() {
-    let (api, context) = bed().await;
+    let (api, context) = fixture().await;
     for _ in 0..3 {
-        look(&context).await;
+        reconcile_once(&context).await;
     }
     let set = api.object(&format!("{SETS}/sessions-1"));
     let environment = set["spec"]["template"]["spec"]["containers"][0]["env"].as_array().unwrap();
@@ -160,9 +160,9 @@ async fn members_log_as_the_operator_does() {
 /// An autoscaler has just added the node, and the node watch lags behind the pod list.
 #[tokio::test]
 async fn a_node_that_the_watch_does_not_know_yet_is_not_lost() {
-    let (api, context) = bed().await;
+    let (api, context) = fixture().await;
     for _ in 0..3 {
-        look(&context).await;
+        reconcile_once(&context).await;
     }
     let ready = json!([{"type": "Ready", "status": "True"}]);
     api.put("/api/v1/nodes/new", json!({"metadata": {"name": "new"}, "status": {"conditions": ready}}));
@@ -173,14 +173,14 @@ async fn a_node_that_the_watch_does_not_know_yet_is_not_lost() {
         json!({"metadata": metadata, "spec": {"nodeName": "new", "containers": []}}),
     );
     api.take_writes();
-    look(&context).await;
+    reconcile_once(&context).await;
     let deletions: Vec<String> = api.take_writes().into_iter().filter(|write| write.starts_with("DELETE")).collect();
     assert_eq!(deletions, Vec::<String>::new());
 }
 
 #[tokio::test]
-async fn a_cluster_that_cannot_be_decoded_holds_no_other_up() {
-    let (api, context) = bed().await;
+async fn a_cluster_that_cannot_be_decoded_does_not_block_others() {
+    let (api, context) = fixture().await;
     let mut broken = api.object(CLUSTER);
     broken["metadata"]["name"] = json!("broken");
     broken["spec"]["shards"] = json!("three");
@@ -188,53 +188,53 @@ async fn a_cluster_that_cannot_be_decoded_holds_no_other_up() {
     let error = reconcile(&context, "shop", "broken").await.unwrap_err();
     assert_eq!(error.kind(), "undecodable");
     assert!(error.to_string().contains("broken") && error.to_string().contains("three"), "{error}");
-    look(&context).await;
-    look(&context).await;
+    reconcile_once(&context).await;
+    reconcile_once(&context).await;
     assert!(api.object(&format!("{SETS}/sessions-1")).is_object());
 }
 
 #[tokio::test]
-async fn a_refused_step_keeps_no_other_from_being_taken_and_is_told_once() {
-    let (api, context) = bed().await;
-    look(&context).await;
+async fn a_rejected_step_blocks_no_other_and_is_reported_once() {
+    let (api, context) = fixture().await;
+    reconcile_once(&context).await;
     api.refuse(Method::POST, "statefulsets");
-    let outcome = look(&context).await;
+    let outcome = reconcile_once(&context).await;
     assert_eq!(outcome.failed, Some("api"));
     for (kind, status) in [("Progressing", "False"), ("Degraded", "True")] {
-        let (is, reason, message) = condition(&api, kind);
-        assert_eq!((is.as_str(), reason.as_str()), (status, "Forbidden"));
+        let (actual, reason, message) = condition(&api, kind);
+        assert_eq!((actual.as_str(), reason.as_str()), (status, "Forbidden"));
         assert!(message.contains("Creating sessions-1") && message.contains("exceeded quota: small"), "{message}");
     }
     api.take_writes();
-    look(&context).await;
+    reconcile_once(&context).await;
     assert_eq!(api.take_writes(), Vec::<String>::new(), "what was told is told again");
     api.refuse_nothing();
-    look(&context).await;
+    reconcile_once(&context).await;
     assert!(api.object(&format!("{SETS}/sessions-1")).is_object());
     assert_eq!(condition(&api, "Progressing").0, "True");
 }
 
 #[tokio::test]
-async fn a_refused_guard_keeps_no_member_from_being_made() {
-    let (api, context) = bed().await;
+async fn a_rejected_pdb_does_not_block_member_creation() {
+    let (api, context) = fixture().await;
     api.refuse(Method::PATCH, "poddisruptionbudgets");
-    look(&context).await;
-    look(&context).await;
+    reconcile_once(&context).await;
+    reconcile_once(&context).await;
     assert!(api.object(&format!("{SETS}/sessions-1")).is_object());
     assert_eq!(condition(&api, "Degraded").1, "Forbidden");
 }
 
 #[tokio::test]
 async fn a_service_of_somebody_else_is_left_alone() {
-    let (api, context) = bed().await;
+    let (api, context) = fixture().await;
     let theirs = json!({
         "apiVersion": "v1", "kind": "Service", "metadata": {"name": "sessions", "namespace": "shop"},
         "spec": {"selector": {"app": "web"}, "ports": [{"port": 80}]},
     });
     api.put(SERVICE, theirs);
     let before = api.object(SERVICE);
-    look(&context).await;
-    look(&context).await;
+    reconcile_once(&context).await;
+    reconcile_once(&context).await;
     assert_eq!(api.object(SERVICE), before);
     let (_, reason, message) = condition(&api, "Degraded");
     assert_eq!(reason, "NameTaken");
@@ -245,20 +245,20 @@ async fn a_service_of_somebody_else_is_left_alone() {
 
 #[tokio::test]
 async fn a_stateful_set_of_somebody_else_is_no_member() {
-    let (api, context) = bed().await;
+    let (api, context) = fixture().await;
     let owner = json!([{"apiVersion": "v1", "kind": "X", "name": "x", "uid": "another", "controller": true}]);
     let metadata = json!({"name": "sessions-2", "namespace": "shop", "ownerReferences": owner});
     api.put(&format!("{SETS}/sessions-2"), json!({"metadata": metadata}));
-    look(&context).await;
-    look(&context).await;
+    reconcile_once(&context).await;
+    reconcile_once(&context).await;
     assert_eq!(condition(&api, "Progressing").1, "NameTaken");
     assert!(api.object(&format!("{SETS}/sessions-3")).is_object());
 }
 
 #[tokio::test]
-async fn an_address_for_all_shards_that_is_wanted_no_more_goes_if_it_is_ours() {
-    let (api, context) = bed().await;
-    look(&context).await;
+async fn an_unwanted_proxy_service_is_deleted_only_if_it_is_ours() {
+    let (api, context) = fixture().await;
+    reconcile_once(&context).await;
     let mut service = api.object(SERVICE);
     service["metadata"]["name"] = json!("sessions-outside");
     for is_ours in [true, false] {
@@ -267,7 +267,7 @@ async fn an_address_for_all_shards_that_is_wanted_no_more_goes_if_it_is_ours() {
         }
         api.put(&format!("{SERVICE}-outside"), service.clone());
         api.take_writes();
-        look(&context).await;
+        reconcile_once(&context).await;
         let writes = api.take_writes();
         let is_deleted = |write: &String| write.starts_with("DELETE") && write.contains("sessions-outside");
         assert_eq!(writes.iter().any(is_deleted), is_ours, "{writes:?}");
@@ -275,14 +275,14 @@ async fn an_address_for_all_shards_that_is_wanted_no_more_goes_if_it_is_ours() {
 }
 
 #[tokio::test]
-async fn what_is_ours_and_was_changed_is_put_right() {
-    let (api, context) = bed().await;
-    look(&context).await;
+async fn an_edited_service_of_ours_is_restored() {
+    let (api, context) = fixture().await;
+    reconcile_once(&context).await;
     api.change(SERVICE, |service| {
         service["spec"]["selector"]["track"] = json!("stable");
         service["metadata"]["labels"] = Value::Null;
     });
-    assert!(look(&context).await.changed);
+    assert!(reconcile_once(&context).await.changed);
     let service = api.object(SERVICE);
     assert_eq!(service["spec"]["selector"]["track"], Value::Null);
     assert!(service["metadata"]["labels"].is_object());
@@ -300,46 +300,46 @@ fn start_first_member(api: &FakeApi) {
 }
 
 #[tokio::test]
-async fn a_budget_of_somebody_else_that_selects_members_is_named() {
-    let (api, context) = bed().await;
-    let budget = |name: &str, selector: Value| {
+async fn a_foreign_pdb_that_selects_members_is_reported() {
+    let (api, context) = fixture().await;
+    let put_pdb = |name: &str, selector: Value| {
         let path = format!("/apis/policy/v1/namespaces/shop/poddisruptionbudgets/{name}");
         api.put(&path, json!({"metadata": {"name": name, "namespace": "shop"}, "spec": {"selector": selector}}));
     };
-    budget("everything", json!({}));
-    budget("nothing", Value::Null);
-    budget("web", json!({"matchExpressions": [{"key": "app", "operator": "In", "values": ["web"]}]}));
-    look(&context).await;
-    look(&context).await;
+    put_pdb("everything", json!({}));
+    put_pdb("nothing", Value::Null);
+    put_pdb("web", json!({"matchExpressions": [{"key": "app", "operator": "In", "values": ["web"]}]}));
+    reconcile_once(&context).await;
+    reconcile_once(&context).await;
     start_first_member(&api);
-    look(&context).await;
+    reconcile_once(&context).await;
     let (_, reason, message) = condition(&api, "Degraded");
     assert_eq!(reason, "SeveralBudgets", "{message}");
     assert!(message.contains("delete everything, or"), "{message}");
 }
 
 #[tokio::test]
-async fn a_password_that_is_not_there_is_named_at_once() {
-    let (api, context) = bed().await;
+async fn a_missing_password_is_reported_at_once() {
+    let (api, context) = fixture().await;
     api.change(CLUSTER, |cluster| cluster["spec"]["auth"] = json!({"passwordSecret": {"name": "cache-password"}}));
-    look(&context).await;
-    look(&context).await;
+    reconcile_once(&context).await;
+    reconcile_once(&context).await;
     start_first_member(&api);
     api.take_writes();
-    look(&context).await;
+    reconcile_once(&context).await;
     let (status, reason, message) = condition(&api, "Progressing");
     assert_eq!((status.as_str(), reason.as_str()), ("False", "PasswordMissing"));
     assert!(message.contains("kubectl create secret generic cache-password -n shop"), "{message}");
     api.put("/api/v1/namespaces/shop/secrets/cache-password", json!({"metadata": {}, "data": {"pasword": "eA=="}}));
-    look(&context).await;
+    reconcile_once(&context).await;
     assert!(condition(&api, "Progressing").2.contains("has no key password (its keys: pasword)"));
 }
 
 #[tokio::test]
-async fn what_refuses_pods_is_quoted_once_with_what_helps() {
-    let (api, context) = bed().await;
-    look(&context).await;
-    look(&context).await;
+async fn a_pod_rejection_is_quoted_once_with_a_hint() {
+    let (api, context) = fixture().await;
+    reconcile_once(&context).await;
+    reconcile_once(&context).await;
     for member in 1..=3 {
         let set = api.object(&format!("{SETS}/sessions-{member}"))["metadata"]["uid"].clone();
         let message = format!(
@@ -351,20 +351,20 @@ async fn what_refuses_pods_is_quoted_once_with_what_helps() {
         );
     }
     api.take_writes();
-    look(&context).await;
+    reconcile_once(&context).await;
     let (_, reason, message) = condition(&api, "Degraded");
     assert_eq!(reason, "PodNotCreated");
     assert_eq!(message.matches("exceeded quota: small, used: pods=2").count(), 1, "{message}");
     assert!(message.contains("`kubectl describe quota -n shop`"), "{message}");
     let events = || api.take_writes().into_iter().filter(|write| write.ends_with("/events")).count();
     assert_eq!(events(), 1);
-    look(&context).await;
+    reconcile_once(&context).await;
     assert_eq!(events(), 0, "what was told is told again");
 }
 
 #[tokio::test]
 async fn each_loss_has_an_event_of_its_own() {
-    let (api, context) = bed().await;
+    let (api, context) = fixture().await;
     let cluster = super::read(&context.client, "shop", "sessions").await.unwrap().unwrap();
     for times in 1..=2 {
         let lost = json!({
@@ -372,7 +372,7 @@ async fn each_loss_has_an_event_of_its_own() {
             "lastTransitionTime": "2027-01-15T08:00:00Z",
         });
         let conditions = vec![serde_json::from_value(lost).unwrap()];
-        super::act::warn(&context, &cluster, &CacheClusterStatus { conditions, ..Default::default() }).await;
+        super::act::report_problems(&context, &cluster, &CacheClusterStatus { conditions, ..Default::default() }).await;
     }
     let writes = api.take_writes();
     assert!(writes.len() == 2 && writes.iter().all(|write| write.starts_with("POST")), "{writes:?}");
@@ -380,9 +380,9 @@ async fn each_loss_has_an_event_of_its_own() {
 
 #[tokio::test]
 async fn a_port_that_somebody_added_to_our_service_stays_and_costs_no_request() {
-    let (api, context) = bed().await;
+    let (api, context) = fixture().await;
     for _ in 0..3 {
-        look(&context).await;
+        reconcile_once(&context).await;
     }
     let ports = || api.object(SERVICE)["spec"]["ports"].as_array().unwrap().len();
     let own = ports();
@@ -391,13 +391,13 @@ async fn a_port_that_somebody_added_to_our_service_stays_and_costs_no_request() 
         ports.insert(0, json!({"name": "metrics", "port": 9121}));
     });
     api.take_writes();
-    let outcome = look(&context).await;
+    let outcome = reconcile_once(&context).await;
     assert_eq!((outcome.changed, api.take_writes()), (false, Vec::new()));
     assert_eq!(ports(), own + 1);
 }
 
 #[test]
-fn a_replacement_that_is_given_up_has_another_event_than_one_that_ends() {
+fn abandoned_and_completed_replacements_have_different_events() {
     use ringmaster_ring::{Command, ReplaceReason, ReserveMember, Ring};
     let ring: Ring = serde_json::from_str(include_str!("../../../ring/tests/golden/ring-0.1.json")).unwrap();
     let (member, spare) = (MemberId(2), ring.next_serial);
@@ -423,8 +423,8 @@ async fn a_cluster_that_cannot_be_decoded_names_the_field_in_its_status() {
     for (field, value, named) in
         [("resources", deep, "spec.resources.limits.cpu"), ("shards", json!("three"), "spec.shards")]
     {
-        let (api, context) = bed().await;
-        look(&context).await;
+        let (api, context) = fixture().await;
+        reconcile_once(&context).await;
         api.change(CLUSTER, |cluster| cluster["spec"][field] = value);
         // Any other error is retried every two seconds.
         let backs_off = async || match reconcile(&context, "shop", "sessions").await {
@@ -444,9 +444,9 @@ async fn a_cluster_that_cannot_be_decoded_names_the_field_in_its_status() {
 
 #[tokio::test]
 async fn each_oom_kill_is_in_the_status_and_has_one_event() {
-    let (api, context) = bed().await;
-    look(&context).await;
-    look(&context).await;
+    let (api, context) = fixture().await;
+    reconcile_once(&context).await;
+    reconcile_once(&context).await;
     start_first_member(&api);
     let events_after_kill = async |ago_s: i64| {
         let at =
@@ -459,8 +459,8 @@ async fn each_oom_kill_is_in_the_status_and_has_one_event() {
         api.change("/api/v1/namespaces/shop/pods/sessions-1-0", |pod| {
             pod["status"]["containerStatuses"] = json!([container]);
         });
-        look(&context).await;
-        look(&context).await;
+        reconcile_once(&context).await;
+        reconcile_once(&context).await;
         api.changes(&mut 0).await.iter().filter(|change| change.object["reason"] == "OOMKilled").count()
     };
     assert_eq!(events_after_kill(3_600).await, 0);

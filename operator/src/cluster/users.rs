@@ -17,39 +17,39 @@ use ringmaster_plan::SpecProblem;
 use ringmaster_plan::crd::{CacheCluster, SecretKey};
 use ringmaster_plan::observed::{PasswordDigests, PasswordProblem};
 
-use super::within;
+use super::with_timeout;
 
 /// Shorter than the reconciliation interval of an idle cluster.
-pub(super) const BELIEVED: Duration = Duration::from_secs(25);
+pub(super) const CACHE_TTL: Duration = Duration::from_secs(25);
 /// How many Secrets of a cluster are read concurrently.
-pub(super) const READ_AT_A_TIME: usize = 8;
+pub(super) const CONCURRENT_READS: usize = 8;
 
 /// Keyed by user name. A user whose Secret could not be read has no entry.
-type OfUsers = BTreeMap<String, Result<PasswordDigests, PasswordProblem>>;
+type UserPasswords = BTreeMap<String, Result<PasswordDigests, PasswordProblem>>;
 
 /// The cached passwords, by the cluster's namespace and name.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Passwords(Arc<Mutex<BTreeMap<(String, String), Known>>>);
+pub(crate) struct Passwords(Arc<Mutex<BTreeMap<(String, String), CacheEntry>>>);
 
 #[derive(Clone, Debug)]
-struct Known {
+struct CacheEntry {
     /// The generation and annotations of the `CacheCluster`. Users can annotate it to force an immediate reread.
     generation: Option<i64>,
     annotations: BTreeMap<String, String>,
     read_at: Instant,
-    found: OfUsers,
+    passwords: UserPasswords,
 }
 
 impl Passwords {
     /// Reads the passwords from the Secrets that `auth.users` refers to.
-    pub(super) async fn of_users(&self, client: &Client, cluster: &CacheCluster) -> OfUsers {
+    pub(super) async fn of_users(&self, client: &Client, cluster: &CacheCluster) -> UserPasswords {
         let id = (cluster.namespace().unwrap_or_default(), cluster.name_any());
         let (generation, annotations) = (cluster.metadata.generation, cluster.annotations().clone());
-        if let Some(known) = self.known(&id)
+        if let Some(known) = self.cached(&id)
             && known.generation == generation
             && known.annotations == annotations
         {
-            return known.found;
+            return known.passwords;
         }
         let named =
             cluster.spec.auth.users.iter().filter_map(|user| Some((&user.name, user.password_secret.as_ref()?)));
@@ -61,33 +61,36 @@ impl Passwords {
         let read = futures::stream::iter(secrets).map(|name| {
             let api = api.clone();
             async move {
-                let secret = within("get secret", api.get_opt(&name)).await;
+                let secret = with_timeout("get secret", api.get_opt(&name)).await;
                 secret.ok().map(|secret| (name, secret))
             }
         });
         let read: BTreeMap<String, Option<Secret>> =
-            read.buffer_unordered(READ_AT_A_TIME).filter_map(std::future::ready).collect().await;
+            read.buffer_unordered(CONCURRENT_READS).filter_map(std::future::ready).collect().await;
         let found = named.into_iter().filter_map(|(user, key)| {
             let secret = read.get(&key.name)?;
             Some((user.clone(), passwords(secret.as_ref(), &key.key)))
         });
-        let found: OfUsers = found.collect();
+        let found: UserPasswords = found.collect();
         // An incomplete result is not cached, so missing passwords are read again until they exist.
         if count > 0 && found.values().filter(|found| found.is_ok()).count() == count {
-            self.remember(id, Known { generation, annotations, read_at: Instant::now(), found: found.clone() });
+            self.remember(
+                id,
+                CacheEntry { generation, annotations, read_at: Instant::now(), passwords: found.clone() },
+            );
         }
         found
     }
 
-    fn known(&self, id: &(String, String)) -> Option<Known> {
+    fn cached(&self, id: &(String, String)) -> Option<CacheEntry> {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.get(id).filter(|known| known.read_at.elapsed() < BELIEVED).cloned()
+        known.get(id).filter(|known| known.read_at.elapsed() < CACHE_TTL).cloned()
     }
 
-    fn remember(&self, id: (String, String), now: Known) {
+    fn remember(&self, id: (String, String), entry: CacheEntry) {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.retain(|_, known| known.read_at.elapsed() < BELIEVED);
-        known.insert(id, now);
+        known.retain(|_, known| known.read_at.elapsed() < CACHE_TTL);
+        known.insert(id, entry);
     }
 }
 
@@ -103,7 +106,7 @@ pub(crate) fn passwords(secret: Option<&Secret>, key: &str) -> Result<PasswordDi
 
 /// The ACL rules and settings in the spec that members would reject.
 #[cfg(feature = "node")]
-pub(crate) fn misfits(cluster: &CacheCluster) -> Vec<SpecProblem> {
+pub(crate) fn validate_acl_and_config(cluster: &CacheCluster) -> Vec<SpecProblem> {
     let users = cluster.spec.auth.users.iter().filter_map(|user| {
         let why = user_problem(&user.name, &user.rules)?;
         Some(SpecProblem { field: "spec.auth.users.rules", why: format!("of {}: {why}", user.name) })

@@ -14,17 +14,17 @@ use ringmaster_plan::persistence::VolumePart;
 use ringmaster_plan::{Bytes, PERSISTENT, Spec, VolumeChange, VolumeStep, build, names};
 use ringmaster_ring::MemberId;
 
-use super::act::{Taken, own_patch};
+use super::act::{StepOutcome, patch_params};
 use super::observe::member_of;
-use super::surroundings::ASKED_ABOUT_MAX;
-use super::{ClusterError, exclusion, objects, within};
+use super::surroundings::EVENT_QUERIES_MAX;
+use super::{ClusterError, exclusion, objects, with_timeout};
 
 /// The reasons of the events in which Kubernetes explains why a PVC is not bound.
-const COMPLAINTS: [&str; 2] = ["ProvisioningFailed", "FailedBinding"];
+const UNBOUND_REASONS: [&str; 2] = ["ProvisioningFailed", "FailedBinding"];
 
 /// The PVCs that are labelled with a cluster's name.
 #[derive(Debug, Default)]
-pub(super) struct Found {
+pub(super) struct ClusterVolumes {
     pub(super) own: BTreeMap<MemberId, Vec<VolumeClaim>>,
     /// How many PVCs remain from each earlier cluster with this name, by the UID of its ring.
     pub(super) of_namesakes: BTreeMap<String, usize>,
@@ -40,8 +40,8 @@ pub(super) async fn observe(
     client: &Client,
     cluster: &CacheCluster,
     sets: &ObjectList<StatefulSet>,
-) -> Result<Found, ClusterError> {
-    let mut found = Found::default();
+) -> Result<ClusterVolumes, ClusterError> {
+    let mut found = ClusterVolumes::default();
     if !may_have_volumes(cluster, sets) {
         return Ok(found);
     }
@@ -52,24 +52,24 @@ pub(super) async fn observe(
         names::MANAGER,
         cluster.name_any()
     );
-    let claims = within("list persistentvolumeclaims", api.list(&ListParams::default().labels(&of_name))).await?;
-    let own = claims.iter().filter(|claim| claim.labels().get(names::LABEL_CLUSTER) == Some(&uid));
+    let pvcs = with_timeout("list persistentvolumeclaims", api.list(&ListParams::default().labels(&of_name))).await?;
+    let own = pvcs.iter().filter(|pvc| pvc.labels().get(names::LABEL_CLUSTER) == Some(&uid));
     found.unexcluded = exclusion::unlabelled(own);
-    for claim in &claims {
-        let ring_uid = claim.labels().get(names::LABEL_RING).or(claim.labels().get(names::LABEL_CLUSTER));
+    for pvc in &pvcs {
+        let ring_uid = pvc.labels().get(names::LABEL_RING).or(pvc.labels().get(names::LABEL_CLUSTER));
         if let Some(other) = ring_uid.filter(|ring_uid| *ring_uid != cluster.ring_uid()) {
             *found.of_namesakes.entry(other.clone()).or_default() += 1;
-        } else if let Some((member, claim)) = member_of(claim.labels()).zip(volume_claim(claim, &uid)) {
-            found.own.entry(member).or_default().push(claim);
+        } else if let Some((member, pvc)) = member_of(pvc.labels()).zip(volume_claim(pvc, &uid)) {
+            found.own.entry(member).or_default().push(pvc);
         }
     }
     let events: Api<Event> = Api::namespaced(client.clone(), &namespace);
-    let unbound = found.own.values().flatten().filter(|claim| claim.capacity.is_none());
-    let asked: Vec<String> = unbound.take(ASKED_ABOUT_MAX).map(|claim| claim.uid.clone()).collect();
-    let answers = futures::stream::iter(asked).map(|uid| complaint(events.clone(), uid));
-    let mut complaints: BTreeMap<String, Option<String>> = answers.buffer_unordered(ASKED_ABOUT_MAX).collect().await;
-    for claim in found.own.values_mut().flatten() {
-        claim.bind_error = complaints.remove(&claim.uid).flatten();
+    let unbound = found.own.values().flatten().filter(|pvc| pvc.capacity.is_none());
+    let uids: Vec<String> = unbound.take(EVENT_QUERIES_MAX).map(|pvc| pvc.uid.clone()).collect();
+    let answers = futures::stream::iter(uids).map(|uid| unbound_reason(events.clone(), uid));
+    let mut complaints: BTreeMap<String, Option<String>> = answers.buffer_unordered(EVENT_QUERIES_MAX).collect().await;
+    for pvc in found.own.values_mut().flatten() {
+        pvc.bind_error = complaints.remove(&pvc.uid).flatten();
     }
     Ok(found)
 }
@@ -86,45 +86,47 @@ fn may_have_volumes(cluster: &CacheCluster, sets: &ObjectList<StatefulSet>) -> b
 }
 
 /// Returns `None` for a PVC that was not created by one of the operator's StatefulSets.
-fn volume_claim(claim: &PersistentVolumeClaim, cluster_uid: &str) -> Option<VolumeClaim> {
-    let word = claim.labels().get(names::LABEL_VOLUME)?;
+fn volume_claim(pvc: &PersistentVolumeClaim, cluster_uid: &str) -> Option<VolumeClaim> {
+    let word = pvc.labels().get(names::LABEL_VOLUME)?;
     let part = [VolumePart::Data, VolumePart::Log].into_iter().find(|part| part.name() == word)?;
     let mut of_member = Workload::default();
-    objects::labelled(&mut of_member, claim.labels());
+    objects::read_labels(&mut of_member, pvc.labels());
     let storage = |amounts: &BTreeMap<String, Quantity>| Bytes::parse(&amounts.get("storage")?.0).ok();
-    let spec = claim.spec.as_ref()?;
+    let spec = pvc.spec.as_ref()?;
     let requested = spec.resources.as_ref().and_then(|resources| storage(resources.requests.as_ref()?));
     Some(VolumeClaim {
-        name: claim.name_any(),
-        uid: claim.uid().unwrap_or_default(),
+        name: pvc.name_any(),
+        uid: pvc.uid().unwrap_or_default(),
         part,
         generation: of_member.generation,
         shard: of_member.shard,
         requested: requested.unwrap_or_default(),
-        capacity: claim.status.as_ref().and_then(|status| storage(status.capacity.as_ref()?)),
-        deleting: claim.metadata.deletion_timestamp.is_some(),
-        is_owned_by_cluster: claim.owner_references().iter().any(|owner| owner.uid == cluster_uid),
-        is_protected: claim.annotations().contains_key(names::ANNOTATION_ARGO_SYNC),
-        is_retained: claim.labels().get(names::LABEL_CLUSTER).is_none_or(|uid| uid != cluster_uid),
+        capacity: pvc.status.as_ref().and_then(|status| storage(status.capacity.as_ref()?)),
+        deleting: pvc.metadata.deletion_timestamp.is_some(),
+        is_owned_by_cluster: pvc.owner_references().iter().any(|owner| owner.uid == cluster_uid),
+        is_protected: pvc.annotations().contains_key(names::ANNOTATION_ARGO_SYNC),
+        is_retained: pvc.labels().get(names::LABEL_CLUSTER).is_none_or(|uid| uid != cluster_uid),
         bind_error: None,
     })
 }
 
 /// Why the PVC with this UID is not bound, which only its events show. No step depends on the result.
-async fn complaint(events: Api<Event>, uid: String) -> (String, Option<String>) {
+async fn unbound_reason(events: Api<Event>, uid: String) -> (String, Option<String>) {
     let about = ListParams::default().fields(&format!("involvedObject.uid={uid}"));
-    let events = within("list events", events.list(&about)).await.map(|events| events.items).unwrap_or_default();
+    let events = with_timeout("list events", events.list(&about)).await.map(|events| events.items).unwrap_or_default();
     let complaints =
-        events.into_iter().filter(|event| event.reason.as_deref().is_some_and(|it| COMPLAINTS.contains(&it)));
+        events.into_iter().filter(|event| event.reason.as_deref().is_some_and(|it| UNBOUND_REASONS.contains(&it)));
     let newest = complaints.max_by_key(|event| event.last_timestamp.as_ref().map(|at| at.0));
     (uid, newest.and_then(|event| event.message))
 }
 
-pub(super) async fn take(client: &Client, spec: &Spec, step: &VolumeStep) -> Result<Taken, ClusterError> {
+pub(super) async fn execute(client: &Client, spec: &Spec, step: &VolumeStep) -> Result<StepOutcome, ClusterError> {
     let VolumeStep { name, uid, change, member: _ } = step;
     let api: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &spec.namespace);
     let patch = async |patch| {
-        within("patch persistentvolumeclaim", api.patch(name, &own_patch(), &Patch::Strategic(patch))).await.map(drop)
+        with_timeout("patch persistentvolumeclaim", api.patch(name, &patch_params(), &Patch::Strategic(patch)))
+            .await
+            .map(drop)
     };
     let done = match *change {
         VolumeChange::Grow(size) => patch(build::expand_pvc_patch(uid, size)).await,
@@ -134,16 +136,18 @@ pub(super) async fn take(client: &Client, spec: &Spec, step: &VolumeStep) -> Res
         VolumeChange::Delete => {
             let preconditions = Some(Preconditions { uid: Some(uid.clone()), resource_version: None });
             let params = DeleteParams { preconditions, ..DeleteParams::default() };
-            within("delete persistentvolumeclaim", api.delete(name, &params)).await.map(drop)
+            with_timeout("delete persistentvolumeclaim", api.delete(name, &params)).await.map(drop)
         }
     };
     match done {
-        Ok(()) => Ok(Taken::Done),
+        Ok(()) => Ok(StepOutcome::Done),
         // The PVC was deleted, or was replaced by another with the same name.
-        Err(ClusterError::Api(kube::Error::Api(status))) if [404, 409].contains(&status.code) => Ok(Taken::Already),
+        Err(ClusterError::Api(kube::Error::Api(status))) if [404, 409].contains(&status.code) => {
+            Ok(StepOutcome::AlreadyDone)
+        }
         // It is not an error if the StorageClass forbids expansion: the member is replaced instead.
         Err(ClusterError::Api(kube::Error::Api(status))) if matches!(change, VolumeChange::Grow(_)) => {
-            Ok(Taken::Refused(status.message.clone()))
+            Ok(StepOutcome::Refused(status.message.clone()))
         }
         Err(error) => Err(error),
     }

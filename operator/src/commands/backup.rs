@@ -11,9 +11,9 @@ use ringmaster_plan::backups::Location;
 use ringmaster_plan::crd::{BackupPhase, CacheBackup, CacheBackupSpec};
 
 use super::{Target, blocking, client, read};
-use crate::cluster::within;
+use crate::cluster::with_timeout;
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(crate) struct Backup {
@@ -42,11 +42,11 @@ pub(crate) fn backup(Backup { target, to, secret }: Backup) -> anyhow::Result<()
         };
         let name = format!("{}-{}", spec.cluster, Timestamp::now().strftime("%Y%m%d-%H%M%S"));
         let api: Api<CacheBackup> = Api::namespaced(client, &cluster.namespace().unwrap_or_default());
-        within("create cachebackup", api.create(&PostParams::default(), &CacheBackup::new(&name, spec))).await?;
+        with_timeout("create cachebackup", api.create(&PostParams::default(), &CacheBackup::new(&name, spec))).await?;
         println!("Created the CacheBackup {name}. It continues if you interrupt this command.");
-        let mut said = String::new();
+        let mut last_message = String::new();
         loop {
-            let backup = within("get cachebackup", api.get_opt(&name)).await?;
+            let backup = with_timeout("get cachebackup", api.get_opt(&name)).await?;
             let status = backup.with_context(|| format!("{name} was deleted"))?.status.unwrap_or_default();
             match status.phase {
                 BackupPhase::Completed => {
@@ -54,11 +54,11 @@ pub(crate) fn backup(Backup { target, to, secret }: Backup) -> anyhow::Result<()
                     return Ok(());
                 }
                 BackupPhase::Failed => bail!("{}: {}", status.reason, status.message),
-                phase if status.message != said => println!("{phase:?}: {}", status.message),
+                phase if status.message != last_message => println!("{phase:?}: {}", status.message),
                 _ => {}
             }
-            said = status.message;
-            tokio::time::sleep(LOOK_EVERY).await;
+            last_message = status.message;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     })
 }

@@ -50,7 +50,7 @@ pub(crate) fn cli(options: Cli) -> anyhow::Result<()> {
         }
         let password = password(&client, &cluster).await?;
         let namespace = cluster.namespace().unwrap_or_default();
-        let way = Forward::to(&namespace, &names::pod_of(&primary.name), CLIENT_PORT).await?;
+        let forward = Forward::to(&namespace, &names::pod_of(&primary.name), CLIENT_PORT).await?;
         #[cfg(unix)]
         let tunnel;
         let transport: Vec<OsString> = match &cluster.spec.tls {
@@ -58,7 +58,7 @@ pub(crate) fn cli(options: Cli) -> anyhow::Result<()> {
             Some(tls) if tls.requires_client_certificates() && options.arguments.iter().all(|it| it != "--cert") => {
                 let token = cluster::token(&client, &cluster).await?;
                 tunnel =
-                    tunnel::Tunnel::open(way.port, &token.context("the Secret with the ring's token is missing")?)?;
+                    tunnel::Tunnel::open(forward.port, &token.context("the Secret with the ring's token is missing")?)?;
                 vec!["-s".into(), tunnel.socket().into()]
             }
             // The certificate does not cover 127.0.0.1. Skipping verification is safe because the API server has
@@ -68,7 +68,7 @@ pub(crate) fn cli(options: Cli) -> anyhow::Result<()> {
         };
         for name in CLIENTS {
             let mut command = Command::new(name);
-            command.args(["-p", &way.port.to_string()]).args(&transport).kill_on_drop(true);
+            command.args(["-p", &forward.port.to_string()]).args(&transport).kill_on_drop(true);
             // The password is not passed as an argument, which every user of this machine could read.
             if let Some(password) = &password {
                 command.env("REDISCLI_AUTH", password);
@@ -89,7 +89,7 @@ pub(crate) fn cli(options: Cli) -> anyhow::Result<()> {
 async fn password(client: &Client, cluster: &CacheCluster) -> anyhow::Result<Option<String>> {
     let Some(named) = cluster.default_password() else { return Ok(None) };
     let secrets: Api<Secret> = Api::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
-    let secret = cluster::within("get secret", secrets.get(&named.name)).await?;
+    let secret = cluster::with_timeout("get secret", secrets.get(&named.name)).await?;
     let passwords = secret.data.as_ref().and_then(|data| data.get(&named.key));
     let passwords = passwords.with_context(|| format!("the Secret {} has no key {}", named.name, named.key))?;
     Ok(String::from_utf8_lossy(&passwords.0).lines().next().map(str::to_owned))

@@ -8,7 +8,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
 /// How long kubectl may take to reach the pod.
-const REACHED_WITHIN: Duration = Duration::from_secs(15);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]
 pub(super) struct Forward {
@@ -29,7 +29,7 @@ impl Forward {
             .context("cannot start kubectl for port forwarding")?;
         let output = process.stdout.take().context("kubectl has no output")?;
         let mut lines = BufReader::new(output).lines();
-        let first = tokio::time::timeout(REACHED_WITHIN, lines.next_line()).await;
+        let first = tokio::time::timeout(CONNECT_TIMEOUT, lines.next_line()).await;
         let first = first.with_context(|| format!("kubectl cannot reach {pod}"))??;
         let port = first.as_deref().and_then(local_port).with_context(|| format!("kubectl cannot forward to {pod}"))?;
         // kubectl prints a line for each connection, and would block if its output were not read.
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_port_is_read_from_what_kubectl_says() {
+    fn the_port_is_parsed_from_the_output_of_kubectl() {
         assert_eq!(local_port("Forwarding from 127.0.0.1:41031 -> 6379"), Some(41_031));
         assert_eq!(local_port("Forwarding from [::1]:41031 -> 6379"), Some(41_031));
         assert_eq!(local_port("error: unable to forward port because pod is not running"), None);

@@ -7,7 +7,7 @@ use ringmaster_plan::crd::CacheCluster;
 use serde_json::json;
 
 use super::{Target, blocking, client, read};
-use crate::cluster::within;
+use crate::cluster::with_timeout;
 use crate::migration::{self, ClusterStore, CutOverOptions, Edit, VerifyOptions};
 
 #[derive(Debug, Args)]
@@ -68,7 +68,7 @@ impl ClusterStore for ApiServer {
         let namespace = self.target.namespace.as_deref().unwrap_or(self.client.default_namespace());
         let api: Api<CacheCluster> = Api::namespaced(self.client.clone(), namespace);
         let params = PatchParams { field_manager: Some(crate::PLUGIN.to_owned()), ..PatchParams::default() };
-        within("patch CacheCluster", api.patch(&self.target.name, &params, &patch)).await?;
+        with_timeout("patch CacheCluster", api.patch(&self.target.name, &params, &patch)).await?;
         Ok(())
     }
 }

@@ -14,7 +14,7 @@ use ringmaster_plan::observed::{Defaults, LocalClock};
 use ringmaster_plan::{Bytes, Observed, SETTLED, Timestamp, names};
 use ringmaster_ring::{Member, MemberId, Ring};
 
-use super::status::{mebibytes, waiting};
+use super::status::{describe_progress, mebibytes};
 use super::{Target, blocking, client, is_in_cluster, members, read};
 use crate::{cluster, manifest};
 
@@ -65,7 +65,7 @@ async fn steps(client: &Client, nodes: &Store<Node>, options: &Plan) -> anyhow::
             if is_in_cluster() { "" } else { " Querying members needs the edit role in the namespace (pods/proxy)." }
         );
     }
-    print!("{}", planned(&ringmaster_plan::plan(&observed, Timestamp::now())));
+    print!("{}", describe_plan(&ringmaster_plan::plan(&observed, Timestamp::now())));
     Ok(())
 }
 
@@ -85,12 +85,12 @@ async fn drain(client: &Client, nodes: &Store<Node>, options: &Plan, node: &str)
                 Some(namespace) => Api::namespaced(client.clone(), namespace),
                 None => Api::all(client.clone()),
             };
-            cluster::within("list CacheClusters", api.list(&ListParams::default())).await?.items
+            cluster::with_timeout("list CacheClusters", api.list(&ListParams::default())).await?.items
         }
     };
     let mut text = String::new();
     for cluster in clusters {
-        text += &drained(observe(client, nodes, cluster).await?, node, Timestamp::now());
+        text += &describe_drain(observe(client, nodes, cluster).await?, node, Timestamp::now());
     }
     if text.is_empty() {
         text = format!("No cache member runs on {node}.\n");
@@ -108,7 +108,7 @@ async fn observe(client: &Client, nodes: &Store<Node>, cluster: CacheCluster) ->
 }
 
 /// Lists the steps of a plan and whatever blocks further steps, including an invalid spec.
-fn planned(plan: &ringmaster_plan::Plan) -> String {
+fn describe_plan(plan: &ringmaster_plan::Plan) -> String {
     let mut text = String::new();
     if plan.steps.is_empty() {
         text.push_str("The operator has nothing to do.\n");
@@ -116,18 +116,19 @@ fn planned(plan: &ringmaster_plan::Plan) -> String {
     for note in &plan.steps {
         text.push_str(&format!("{:<18} {}\n", cluster::kind(&note.step), note.why));
     }
-    text + &obstacles(plan) + &waiting(&plan.status)
+    text + &obstacles(plan) + &describe_progress(&plan.status)
 }
 
 fn obstacles(plan: &ringmaster_plan::Plan) -> String {
-    let is_none = |reason: &str| [SETTLED, "Working", "Replacing"].contains(&reason);
-    let found = plan.status.conditions.iter().filter(|found| found.type_ == "Progressing" && !is_none(&found.reason));
+    let is_harmless = |reason: &str| [SETTLED, "Working", "Replacing"].contains(&reason);
+    let found =
+        plan.status.conditions.iter().filter(|found| found.type_ == "Progressing" && !is_harmless(&found.reason));
     found.map(|found| format!("{}: {}\n", found.reason, found.message)).collect()
 }
 
 /// Describes what a drain of `node` does to a cluster's members, one line each, and what blocks the drain. Empty if the
 /// cluster has no member on that node.
-fn drained(mut observed: Observed, node: &str, now: Timestamp) -> String {
+fn describe_drain(mut observed: Observed, node: &str, now: Timestamp) -> String {
     let name = observed.cluster.name_any();
     let namespace = observed.cluster.namespace().unwrap_or_default();
     let Some(ring) = observed.ring.clone() else {
@@ -143,8 +144,9 @@ fn drained(mut observed: Observed, node: &str, now: Timestamp) -> String {
         node.unschedulable = true;
     }
     let on_node: Vec<(&MemberId, &Member)> =
-        ring.members.iter().filter(|(id, member)| member.is_active() && stands_on(&observed, **id, node)).collect();
-    let lines: String = on_node.iter().map(|(id, member)| line(&observed, &ring, &namespace, **id, member)).collect();
+        ring.members.iter().filter(|(id, member)| member.is_active() && runs_on(&observed, **id, node)).collect();
+    let lines: String =
+        on_node.iter().map(|(id, member)| describe_member(&observed, &ring, &namespace, **id, member)).collect();
     if lines.is_empty() {
         return lines;
     }
@@ -168,34 +170,34 @@ fn verdict(observed: &Observed, plan: &ringmaster_plan::Plan) -> String {
     if is_blocked { text } else { text + "Nothing blocks the drain.\n" }
 }
 
-fn stands_on(observed: &Observed, id: MemberId, node: &str) -> bool {
+fn runs_on(observed: &Observed, id: MemberId, node: &str) -> bool {
     let pod = observed.workloads.get(&id).and_then(|workload| workload.pod.as_ref());
     pod.is_some_and(|pod| pod.node.as_deref() == Some(node))
 }
 
-fn line(observed: &Observed, ring: &Ring, namespace: &str, id: MemberId, member: &Member) -> String {
+fn describe_member(observed: &Observed, ring: &Ring, namespace: &str, id: MemberId, member: &Member) -> String {
     let name = names::member(&observed.cluster.name_any(), id);
     let Some(shard) = member.shard else {
         return format!("{namespace}/{name} (witness): its vote moves to another node\n");
     };
     let role = if ring.is_primary(id) { "primary" } else { "replica" };
     let others: BTreeSet<MemberId> = ring.members_of(shard).map(|(id, _)| id).filter(|other| *other != id).collect();
-    let is_free = |node: &str| !others.iter().any(|other| stands_on(observed, *other, node));
+    let is_free = |node: &str| !others.iter().any(|other| runs_on(observed, *other, node));
     let rules = &observed.cluster.spec.placement;
     let free = observed.nodes.iter().filter(|(name, node)| node.admits(name, rules) && is_free(name));
     let free: Vec<&str> = free.map(|(name, _)| name.as_str()).collect();
-    let place = match free.is_empty() {
+    let destination = match free.is_empty() {
         true => "every other node has a copy, so the spare will share a node after two minutes".to_owned(),
         false => format!("spare on {}", free.join(" or ")),
     };
-    let size = observed.statuses.get(&id).map(|said| {
-        let in_tier = said.storage.as_ref().and_then(|storage| storage.tier).map_or(0, |tier| tier.used_bytes);
-        to_sync(&observed.cluster, said.used_bytes.saturating_add(in_tier))
+    let size = observed.statuses.get(&id).map(|status| {
+        let in_tier = status.storage.as_ref().and_then(|storage| storage.tier).map_or(0, |tier| tier.used_bytes);
+        sync_estimate(&observed.cluster, status.used_bytes.saturating_add(in_tier))
     });
-    format!("{namespace}/{name} (shard {shard}, {role}): {place}{}\n", size.unwrap_or_default())
+    format!("{namespace}/{name} (shard {shard}, {role}): {destination}{}\n", size.unwrap_or_default())
 }
 
-fn to_sync(cluster: &CacheCluster, bytes: u64) -> String {
+fn sync_estimate(cluster: &CacheCluster, bytes: u64) -> String {
     let limit = Bytes::parse(&cluster.spec.maintenance.sync_bytes_per_second).map_or(u64::MAX, |limit| limit.0);
     let seconds = bytes.div_ceil(limit.clamp(1, SYNC_BYTES_PER_SECOND)).max(1);
     format!(", {} to sync, about {seconds} s", mebibytes(bytes))
@@ -224,11 +226,11 @@ mod tests {
     }
 
     fn plan_of(spec: &str) -> String {
-        planned(&ringmaster_plan::plan(&observed(spec), Timestamp::UNIX_EPOCH))
+        describe_plan(&ringmaster_plan::plan(&observed(spec), Timestamp::UNIX_EPOCH))
     }
 
     #[test]
-    fn a_plan_for_a_cluster_that_is_not_born_says_how_it_begins() {
+    fn a_plan_for_a_new_cluster_shows_the_first_bootstrap_step() {
         assert_eq!(
             plan_of("{shards: 1, copies: 2}"),
             "IdentityWritten    Creating the Secret with the ring's identity.\n"
@@ -236,32 +238,32 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_for_a_specification_that_is_not_usable_says_what_is_wrong_with_it() {
+    fn a_plan_for_an_invalid_spec_names_the_problem() {
         let text = plan_of("{shards: 0, copies: 2}");
         assert!(text.contains("InvalidSpec: spec.shards: must be between 1 and 200"), "{text}");
     }
 
     #[test]
-    fn a_budget_of_somebody_else_blocks_a_drain() {
+    fn a_foreign_pdb_blocks_a_drain() {
         let mut observed = observed("{shards: 1, copies: 2}");
-        let told = |observed: &Observed| verdict(observed, &ringmaster_plan::plan(observed, Timestamp::UNIX_EPOCH));
-        assert_eq!(told(&observed), "Nothing blocks the drain.\n");
+        let describe = |observed: &Observed| verdict(observed, &ringmaster_plan::plan(observed, Timestamp::UNIX_EPOCH));
+        assert_eq!(describe(&observed), "Nothing blocks the drain.\n");
         observed.environment.foreign_pdbs.push("everything".to_owned());
-        let text = told(&observed);
+        let text = describe(&observed);
         assert!(text.starts_with("SeveralBudgets: ") && text.contains("delete everything"), "{text}");
         assert!(!text.contains("Nothing blocks"), "{text}");
     }
 
     #[test]
     fn a_sync_takes_as_long_as_the_network_or_the_resource_allows() {
-        let told = |spec: &str| to_sync(&observed(spec).cluster, 1 << 30);
-        assert_eq!(told("{shards: 1, copies: 2}"), ", 1.0 GiB to sync, about 9 s");
+        let describe = |spec: &str| sync_estimate(&observed(spec).cluster, 1 << 30);
+        assert_eq!(describe("{shards: 1, copies: 2}"), ", 1.0 GiB to sync, about 9 s");
         let limited = "{shards: 1, copies: 2, maintenance: {syncBytesPerSecond: 16Mi}}";
-        assert_eq!(told(limited), ", 1.0 GiB to sync, about 64 s");
+        assert_eq!(describe(limited), ", 1.0 GiB to sync, about 64 s");
     }
 
     #[test]
-    fn a_drain_is_told_for_each_member_on_the_node() {
+    fn a_drain_is_described_for_each_member_on_the_node() {
         use ringmaster_plan::observed::{Node, Pod, Workload};
         let mut observed = observed("{shards: 1, copies: 2}");
         observed.cluster.metadata.namespace = Some("shop".to_owned());
@@ -276,8 +278,8 @@ mod tests {
             observed.nodes.insert(format!("node{id}"), Node { ready: true, ..Node::default() });
         }
         let now = Timestamp::UNIX_EPOCH;
-        let text = drained(observed.clone(), "node2", now);
+        let text = describe_drain(observed.clone(), "node2", now);
         assert!(text.starts_with("shop/sessions-2 (shard 0, replica): spare on node1 or node4\n"), "{text}");
-        assert_eq!(drained(observed, "node4", now), "");
+        assert_eq!(describe_drain(observed, "node4", now), "");
     }
 }

@@ -34,12 +34,12 @@ impl Cluster for Pods {
     async fn newest_ring(&mut self) -> anyhow::Result<Arc<Ring>> {
         // Callers reread the ring after a failure, which the port forwarding may have caused, so reconnect.
         self.connected = None;
-        let (_, statuses) = cluster::ask_members(&self.client, &members(&self.client), &self.cluster).await?;
+        let (_, statuses) = cluster::query_members(&self.client, &members(&self.client), &self.cluster).await?;
         let known = statuses.iter().filter_map(|(id, status)| Some((status.generation, status.ring_epoch?, *id)));
         let (.., member) = known.max().context("no member that has the ring responds: see `ringmaster status`")?;
         // The ring lists its buckets only for a request with the token.
         let (endpoint, members) = (self.endpoint(member).await?, Members::new());
-        members.note_level(&self.token, Feature::Following.level());
+        members.record_level(&self.token, Feature::Following.level());
         let ring = members.send(&endpoint, Method::GET, "/v1/ring", Some(&self.token), Bytes::new(), RING_TIMEOUT);
         let (status, ring) = ring.await?;
         anyhow::ensure!(status.is_success(), "member {member} responded with {status}");
@@ -62,8 +62,8 @@ impl Pods {
         }
         let (namespace, name) =
             (self.cluster.namespace().unwrap_or_default(), names::pod(&self.cluster.name_any(), member));
-        let pod =
-            cluster::within("get pod", Api::<Pod>::namespaced(self.client.clone(), &namespace).get(&name)).await?;
+        let pod = cluster::with_timeout("get pod", Api::<Pod>::namespaced(self.client.clone(), &namespace).get(&name))
+            .await?;
         // The API server's proxy would not forward the token.
         let (endpoint, forward) = if is_in_cluster() {
             (Members::new().endpoint_of(&pod).with_context(|| format!("{name} has no address"))?, None)

@@ -14,7 +14,7 @@ use ringmaster_plan::names::{self, PROXY_PORT};
 
 use super::forward::Forward;
 use super::{Target, blocking, client, read};
-use crate::entrance::Entrance;
+use crate::entrance::LocalProxy;
 use crate::loopback::HOST;
 
 #[derive(Debug, Args)]
@@ -26,35 +26,35 @@ pub(crate) struct PortForward {
     port: u16,
 }
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) fn port_forward(options: &PortForward) -> anyhow::Result<()> {
     blocking(async {
         // Return normally on a signal, so that no kubectl process is left behind.
         let terminated = crate::signals::termination()?;
         tokio::select! {
-            failed = keep_open(options) => failed,
+            failed = serve(options) => failed,
             () = terminated => Ok(()),
         }
     })
 }
 
 /// Fails if the cluster is unreachable at the start. Later failures are reported and retried.
-async fn keep_open(options: &PortForward) -> anyhow::Result<()> {
+async fn serve(options: &PortForward) -> anyhow::Result<()> {
     let client = client().await?;
-    let entrance = Entrance::open_as_relay(options.port)?;
+    let proxy = LocalProxy::open_as_relay(options.port)?;
     let mut forwards = Forwards::default();
-    let mut follow = async || {
-        entrance.lead_to(Some(forwards.follow(&read(&client, &options.target).await?).await?));
+    let mut refresh = async || {
+        proxy.route_to(Some(forwards.update(&read(&client, &options.target).await?).await?));
         anyhow::Ok(())
     };
-    follow().await?;
-    let port = entrance.port().context("no member is available")?;
+    refresh().await?;
+    let port = proxy.port().context("no member is available")?;
     println!("Forwarding {HOST}:{port} to all shards of {}. Press Ctrl-C to stop.", options.target.name);
     let mut reported = None;
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
-        let failure = follow().await.err().map(|error| format!("{error:#}"));
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let failure = refresh().await.err().map(|error| format!("{error:#}"));
         if let Some(new) = failure.as_ref().filter(|_| failure != reported) {
             eprintln!("ringmaster: {new}");
         }
@@ -68,7 +68,7 @@ struct Forwards(BTreeMap<String, Forward>);
 
 impl Forwards {
     /// Updates the forwardings, and returns the local port that new connections should use.
-    async fn follow(&mut self, cluster: &CacheCluster) -> anyhow::Result<u16> {
+    async fn update(&mut self, cluster: &CacheCluster) -> anyhow::Result<u16> {
         let members = cluster.status.as_ref().map(|status| status.members.as_slice()).unwrap_or_default();
         self.0.retain(|name, forward| forward.is_open() && members.iter().any(|member| member.name == *name));
         // Prefer the newest members, which a rolling update replaces last.

@@ -25,8 +25,8 @@ pub(crate) struct Promote {
 }
 
 /// A handover takes less than a second, so exceeding this timeout needs investigation.
-const HANDED_OVER_WITHIN: Duration = Duration::from_secs(10);
-const LOOK_EVERY: Duration = Duration::from_millis(300);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 pub(crate) fn promote(options: Promote) -> anyhow::Result<()> {
     blocking(async {
@@ -35,35 +35,35 @@ pub(crate) fn promote(options: Promote) -> anyhow::Result<()> {
         let namespace = namespace.unwrap_or_else(|| client.default_namespace().to_owned());
         let pods: Api<Pod> = Api::namespaced(client.clone(), &namespace);
         let pod_name = names::pod_of(&member);
-        let pod = cluster::within("get pod", pods.get_opt(&pod_name)).await?;
+        let pod = cluster::with_timeout("get pod", pods.get_opt(&pod_name)).await?;
         let pod = pod.with_context(|| format!("there is no member {member} in namespace {namespace}"))?;
         let label = |key: &str| pod.labels().get(key).with_context(|| format!("{pod_name} is not a cache member"));
         let id: MemberId = label(names::LABEL_MEMBER)?.parse()?;
         let target = Target { name: label("app.kubernetes.io/instance")?.clone(), namespace: Some(namespace.clone()) };
         let cluster = read(&client, &target).await?;
-        let asked = members(&client);
-        let look = async || {
-            let (endpoints, said) = cluster::ask_members(&client, &asked, &cluster).await?;
-            let ring = asked.newest_ring(&endpoints, &said, None).await;
+        let members_client = members(&client);
+        let read_ring = async || {
+            let (endpoints, statuses) = cluster::query_members(&client, &members_client, &cluster).await?;
+            let ring = members_client.newest_ring(&endpoints, &statuses, None).await;
             ring.context("no member that has the ring responds")
         };
-        let (shard, command) = handover(&look().await?, id, &member)?;
+        let (shard, command) = handover(&read_ring().await?, id, &member)?;
         let token = cluster::token(&client, &cluster).await?.context("the Secret with the ring's token is missing")?;
         // The API server's proxy does not forward the token, so the request must bypass it.
         if is_in_cluster() {
-            let endpoint = asked.endpoint_of(&pod).with_context(|| format!("{member} has no address"))?;
-            asked.propose(&endpoint, &token, &command).await?;
+            let endpoint = members_client.endpoint_of(&pod).with_context(|| format!("{member} has no address"))?;
+            members_client.propose(&endpoint, &token, &command).await?;
         } else {
-            let way = Forward::to(&namespace, &pod_name, names::HTTP_PORT).await?;
-            let endpoint = Endpoint::new("127.0.0.1", way.port, has_certificate(&pod));
+            let forward = Forward::to(&namespace, &pod_name, names::HTTP_PORT).await?;
+            let endpoint = Endpoint::new("127.0.0.1", forward.port, has_certificate(&pod));
             Members::new().propose(&endpoint, &token, &command).await?;
         }
         let handed_over = async {
-            while !look().await.is_ok_and(|ring| is_handed_over(&ring, shard, id)) {
-                tokio::time::sleep(LOOK_EVERY).await;
+            while !read_ring().await.is_ok_and(|ring| is_handed_over(&ring, shard, id)) {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        let in_time = tokio::time::timeout(HANDED_OVER_WITHIN, handed_over).await;
+        let in_time = tokio::time::timeout(HANDOVER_TIMEOUT, handed_over).await;
         in_time.with_context(|| format!("{member} did not take over shard {shard}: see `ringmaster status`"))?;
         println!("{member} is the primary of shard {shard}.");
         Ok(())

@@ -23,14 +23,14 @@ pub(crate) fn report(target: &Target) -> anyhow::Result<()> {
     blocking(async {
         let client = client().await?;
         let cluster = read(&client, target).await?;
-        print!("{}", written(&client, &members(&client), &cluster).await);
+        print!("{}", collect_report(&client, &members(&client), &cluster).await);
         Ok(())
     })
 }
 
-async fn written(client: &Client, members: &Members, cluster: &CacheCluster) -> String {
+async fn collect_report(client: &Client, members: &Members, cluster: &CacheCluster) -> String {
     let (namespace, name) = (cluster.namespace().unwrap_or_default(), cluster.name_any());
-    let of_cluster = cluster::of_cluster(&cluster.uid().unwrap_or_default());
+    let of_cluster = cluster::cluster_selector(&cluster.uid().unwrap_or_default());
     let about_it = ListParams::default().fields(&format!("involvedObject.name={name}"));
     let mut report = Report(format!("ringmaster {}, {}\n", env!("CARGO_PKG_VERSION"), Timestamp::now()));
     report.object(cluster);
@@ -43,7 +43,7 @@ async fn written(client: &Client, members: &Members, cluster: &CacheCluster) -> 
         let name = pod.name_any();
         if let Some(endpoint) = members.endpoint_of(pod) {
             for path in ["/v1/status", "/v1/ring", "/metrics"] {
-                report.part(&format!("{name}{path}"), members.text(&endpoint, path).await);
+                report.section(&format!("{name}{path}"), members.text(&endpoint, path).await);
             }
         }
         report.log(client, &namespace, &name, ringmaster_plan::build::CONTAINER).await;
@@ -51,13 +51,13 @@ async fn written(client: &Client, members: &Members, cluster: &CacheCluster) -> 
     let operators =
         ListParams::default().labels("app.kubernetes.io/name=ringmaster,app.kubernetes.io/component=operator");
     let everywhere: Api<Pod> = Api::all(client.clone());
-    match cluster::within("list pods", everywhere.list(&operators)).await {
+    match cluster::with_timeout("list pods", everywhere.list(&operators)).await {
         Ok(found) => {
             for pod in found {
                 report.log(client, &pod.namespace().unwrap_or_default(), &pod.name_any(), "operator").await;
             }
         }
-        Err(error) => report.part("operator", Err(error)),
+        Err(error) => report.section("operator", Err(error)),
     }
     report.0
 }
@@ -66,7 +66,7 @@ struct Report(String);
 
 impl Report {
     /// Appends a section. If its content is unavailable, the section shows the error and the report continues.
-    fn part(&mut self, title: &str, text: Result<String, impl Display>) {
+    fn section(&mut self, title: &str, text: Result<String, impl Display>) {
         let text = text.unwrap_or_else(|error| format!("unavailable: {error}"));
         // Writing to a `String` cannot fail.
         let _ = write!(self.0, "\n===== {title}\n{}\n", text.trim_end());
@@ -75,7 +75,7 @@ impl Report {
     fn object<K: Resource<DynamicType = ()> + Clone + Serialize>(&mut self, object: &K) {
         let mut object = object.clone();
         object.managed_fields_mut().clear();
-        self.part(&format!("{} {}", K::kind(&()), object.name_any()), serde_yaml::to_string(&object));
+        self.section(&format!("{} {}", K::kind(&()), object.name_any()), serde_yaml::to_string(&object));
     }
 
     async fn objects<K>(&mut self, client: &Client, namespace: &str, which: &ListParams) -> Vec<K>
@@ -87,13 +87,13 @@ impl Report {
             + DeserializeOwned,
     {
         let api: Api<K> = Api::namespaced(client.clone(), namespace);
-        match cluster::within("list", api.list(which)).await {
+        match cluster::with_timeout("list", api.list(which)).await {
             Ok(found) => {
                 found.items.iter().for_each(|object| self.object(object));
                 found.items
             }
             Err(error) => {
-                self.part(&K::plural(&()), Err::<String, ClusterError>(error));
+                self.section(&K::plural(&()), Err::<String, ClusterError>(error));
                 Vec::new()
             }
         }
@@ -104,6 +104,9 @@ impl Report {
         // The API server needs the container's name if a sidecar was injected.
         let container = Some(container.to_owned());
         let last = LogParams { container, tail_lines: Some(LOG_LINES), timestamps: true, ..LogParams::default() };
-        self.part(&format!("log of {namespace}/{pod}"), cluster::within("read a log", api.logs(pod, &last)).await);
+        self.section(
+            &format!("log of {namespace}/{pod}"),
+            cluster::with_timeout("read a log", api.logs(pod, &last)).await,
+        );
     }
 }

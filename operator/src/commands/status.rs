@@ -19,9 +19,9 @@ pub(crate) fn status(target: &Target) -> anyhow::Result<()> {
         let client = client().await?;
         let cluster = read(&client, target).await?;
         // A user without permission to query members still sees everything else.
-        let said = cluster::ask_members(&client, &members(&client), &cluster).await.map(|(_, said)| said);
+        let statuses = cluster::query_members(&client, &members(&client), &cluster).await.map(|(_, statuses)| statuses);
         let left_s = certificate_left_s(&client, &cluster).await;
-        print!("{}", overview(&cluster, &said.unwrap_or_default(), left_s));
+        print!("{}", overview(&cluster, &statuses.unwrap_or_default(), left_s));
         Ok(())
     })
 }
@@ -30,13 +30,13 @@ pub(crate) fn status(target: &Target) -> anyhow::Result<()> {
 async fn certificate_left_s(client: &Client, cluster: &CacheCluster) -> Option<i64> {
     let name = &cluster.spec.tls.as_ref()?.secret_name;
     let secrets: Api<Secret> = Api::namespaced(client.clone(), &cluster.namespace()?);
-    let secret = cluster::within("get secret", secrets.get(name)).await.ok()?;
-    Some(certificate::end_of(&secret.data?)?.as_second().saturating_sub(Timestamp::now().as_second()))
+    let secret = cluster::with_timeout("get secret", secrets.get(name)).await.ok()?;
+    Some(certificate::expiry_of(&secret.data?)?.as_second().saturating_sub(Timestamp::now().as_second()))
 }
 
 fn overview(
     cluster: &CacheCluster,
-    said: &BTreeMap<MemberId, MemberStatus>,
+    statuses: &BTreeMap<MemberId, MemberStatus>,
     certificate_left_s: Option<i64>,
 ) -> String {
     let (name, status) = (cluster.name_any(), cluster.status.clone().unwrap_or_default());
@@ -63,8 +63,11 @@ fn overview(
     for member in &status.members {
         let shard = member.shard.map(|shard| shard.to_string()).unwrap_or_default();
         let (role, state) = (format!("{:?}", member.role), format!("{:?}", member.state));
-        let said = said.iter().find(|(id, _)| names::member(&name, **id) == member.name).map(|(_, said)| said);
-        let memory = said.filter(|said| said.shard.is_some()).map(|said| share(said.used_bytes, memory_max));
+        let reported =
+            statuses.iter().find(|(id, _)| names::member(&name, **id) == member.name).map(|(_, reported)| reported);
+        let memory = reported
+            .filter(|reported| reported.shard.is_some())
+            .map(|reported| memory_usage(reported.used_bytes, memory_max));
         text += &row([
             &member.name,
             &shard,
@@ -76,8 +79,8 @@ fn overview(
         ]);
     }
     text.push('\n');
-    text += &Traffic::of(said).to_string();
-    text += &waiting(&status);
+    text += &Traffic::of(statuses).to_string();
+    text += &describe_progress(&status);
     text += &migration::describe(cluster);
     for condition in &status.conditions {
         text +=
@@ -108,7 +111,7 @@ fn with_newer(image: &str, own: &str) -> String {
 }
 
 /// A member's memory use as a percentage of its limit, or as a size if the limit is unknown.
-fn share(used: u64, max: Option<Bytes>) -> String {
+fn memory_usage(used: u64, max: Option<Bytes>) -> String {
     match max {
         Some(Bytes(max)) if max > 0 => format!("{}%", u128::from(used) * 100 / u128::from(max)),
         Some(_) | None => mebibytes(used),
@@ -123,7 +126,7 @@ pub(super) fn mebibytes(bytes: u64) -> String {
 }
 
 /// Describes the replacements and slot migrations in progress, and what they are waiting for.
-pub(super) fn waiting(status: &CacheClusterStatus) -> String {
+pub(super) fn describe_progress(status: &CacheClusterStatus) -> String {
     let lines = status.replacing.iter().map(|replacement| {
         let spare = Some(replacement.spare.as_str()).filter(|spare| !spare.is_empty()).unwrap_or("a spare");
         let (member, reason, waiting_for) = (&replacement.member, &replacement.reason, &replacement.waiting_for);
@@ -166,18 +169,18 @@ mod tests {
     }
 
     #[test]
-    fn an_overview_says_for_how_long_the_certificate_is_valid() {
+    fn an_overview_shows_how_long_the_certificate_is_valid() {
         let spec = serde_yaml::from_str("{shards: 1, copies: 2, tls: {secretName: tls}}").unwrap();
         let cluster = CacheCluster::new("sessions", spec);
         let days = (Some(62 * DAY_S + 5), ", 62 days left");
-        for (left_s, told) in [days, (Some(7_300), ", 2 h left"), (Some(-1), ", expired"), (None, "")] {
+        for (left_s, expected) in [days, (Some(7_300), ", 2 h left"), (Some(-1), ", expired"), (None, "")] {
             let text = overview(&cluster, &BTreeMap::new(), left_s);
-            assert!(text.contains(&format!("  TLS Required{told}  ")), "{text}");
+            assert!(text.contains(&format!("  TLS Required{expected}  ")), "{text}");
         }
     }
 
     #[test]
-    fn a_newer_version_is_told_beside_an_image_whose_tag_is_a_version() {
+    fn a_newer_version_is_shown_beside_an_image_whose_tag_is_a_version() {
         assert_eq!(with_newer("host:5000/node:0.9.0", "0.10.0"), "host:5000/node:0.9.0 (0.10.0 available)");
         assert_eq!(with_newer("node:v0.1.0@sha256:12", "0.2.0"), "node:v0.1.0@sha256:12 (0.2.0 available)");
         for image in ["node:0.2.0", "node:0.3.0", "node:latest", "host:5000/node", "node:0", ""] {
@@ -186,9 +189,9 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_told_as_a_share_where_there_is_a_limit() {
-        assert_eq!(share(61 << 20, Some(Bytes(100 << 20))), "61%");
-        assert_eq!(share(61 << 20, Some(Bytes(0))), "61 MiB");
-        assert_eq!(share(1_288_490_189, None), "1.2 GiB");
+    fn memory_is_shown_as_a_percentage_if_there_is_a_limit() {
+        assert_eq!(memory_usage(61 << 20, Some(Bytes(100 << 20))), "61%");
+        assert_eq!(memory_usage(61 << 20, Some(Bytes(0))), "61 MiB");
+        assert_eq!(memory_usage(1_288_490_189, None), "1.2 GiB");
     }
 }

@@ -15,21 +15,21 @@ const DEPTH_MAX: usize = 64;
 
 /// An object without its `managedFields`, or only its metadata if the rest cannot be decoded.
 #[derive(Clone, Debug)]
-pub(crate) enum Watched<K> {
+pub(crate) enum MaybeDecoded<K> {
     Readable(K),
-    Unreadable(Box<Unreadable>),
+    Unreadable(Box<UnreadableObject>),
 }
 
 /// The usable parts of an object that cannot be decoded.
 #[derive(Clone, Debug)]
-pub(crate) struct Unreadable {
+pub(crate) struct UnreadableObject {
     pub(crate) metadata: ObjectMeta,
     pub(crate) status: Value,
     /// The field, and what is wrong with it.
     pub(crate) why: String,
 }
 
-impl<K> Watched<K> {
+impl<K> MaybeDecoded<K> {
     pub(super) fn readable(&self) -> Option<&K> {
         match self {
             Self::Readable(object) => Some(object),
@@ -38,20 +38,20 @@ impl<K> Watched<K> {
     }
 }
 
-impl<'de, K: DeserializeOwned> Deserialize<'de> for Watched<K> {
+impl<'de, K: DeserializeOwned> Deserialize<'de> for MaybeDecoded<K> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let value = Pruned { depth: 0 }.deserialize(deserializer)?;
+        let value = Pruner { depth: 0 }.deserialize(deserializer)?;
         serde_path_to_error::deserialize(&value).map(Self::Readable).or_else(|error| {
             let metadata = value.get("metadata").unwrap_or(&Value::Null);
             let metadata = ObjectMeta::deserialize(metadata).map_err(de::Error::custom)?;
             tracing::warn!(%error, name = ?metadata.name, namespace = ?metadata.namespace, "failed to decode an object");
             let status = value.get("status").cloned().unwrap_or_default();
-            Ok(Self::Unreadable(Box::new(Unreadable { metadata, status, why: error.to_string() })))
+            Ok(Self::Unreadable(Box::new(UnreadableObject { metadata, status, why: error.to_string() })))
         })
     }
 }
 
-impl<K: Resource> Resource for Watched<K> {
+impl<K: Resource> Resource for MaybeDecoded<K> {
     type DynamicType = K::DynamicType;
     type Scope = K::Scope;
 
@@ -93,11 +93,11 @@ impl<K: Resource> Resource for Watched<K> {
 /// Deserializes a value, skipping `metadata.managedFields` and anything nested too deep. serde_json can skip a value of
 /// any depth.
 #[derive(Clone, Copy)]
-struct Pruned {
+struct Pruner {
     depth: usize,
 }
 
-impl<'de> DeserializeSeed<'de> for Pruned {
+impl<'de> DeserializeSeed<'de> for Pruner {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
@@ -108,7 +108,7 @@ impl<'de> DeserializeSeed<'de> for Pruned {
     }
 }
 
-impl<'de> Visitor<'de> for Pruned {
+impl<'de> Visitor<'de> for Pruner {
     type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -169,17 +169,17 @@ mod tests {
     }
 
     #[test]
-    fn an_object_that_is_too_deep_or_does_not_fit_its_type_costs_no_other() {
+    fn an_undecodable_or_too_deep_object_does_not_affect_others() {
         let deep = format!("{}1{}", r#"{"a":"#.repeat(5_000), "}".repeat(5_000));
         let spec = r#"{"containers": [{"name": "c"}], "priority": -1, "hostIPC": true, "hostname": null}"#;
         let pods = [pod("deep-fields", &deep, spec), pod("deep-spec", "{}", &format!(r#"{{"nodeName": {deep}}}"#))];
         let list = format!(r#"{{"metadata": {{}}, "items": [{}]}}"#, pods.join(","));
-        let listed = serde_json::from_str::<ObjectList<Watched<Pod>>>(&list).unwrap().items;
+        let listed = serde_json::from_str::<ObjectList<MaybeDecoded<Pod>>>(&list).unwrap().items;
         let specs: Vec<_> = listed.iter().map(|pod| pod.readable().and_then(|pod| pod.spec.clone())).collect();
         assert_eq!(specs, [Some(serde_json::from_str(spec).unwrap()), None]);
         for (pod, name) in pods.iter().zip(["deep-fields", "deep-spec"]) {
             let event = serde_json::from_str(&format!(r#"{{"type": "ADDED", "object": {pod}}}"#)).unwrap();
-            let WatchEvent::<Watched<Pod>>::Added(pod) = event else { panic!("another event") };
+            let WatchEvent::<MaybeDecoded<Pod>>::Added(pod) = event else { panic!("another event") };
             assert_eq!((pod.meta().name.as_deref(), &pod.meta().managed_fields), (Some(name), &None));
         }
     }

@@ -10,72 +10,72 @@ use ringmaster_ring::frames::ReplyFramer;
 /// How much of the start of each message is stored. Setup requests are shorter than this.
 const HEAD_BYTES_MAX: usize = 4 << 10;
 /// The most setup requests (such as `AUTH` or `SELECT`) that are stored.
-const GREETING_MAX: usize = 64;
+const SETUP_REQUESTS_MAX: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct Conversation {
     requests: Messages,
     replies: Messages,
     /// The requests that await a reply. Only setup requests have their bytes stored.
-    owed: VecDeque<Option<Vec<u8>>>,
+    pending: VecDeque<Option<Vec<u8>>>,
     /// The successful requests that set up the connection.
-    greeting: Vec<Vec<u8>>,
+    setup_requests: Vec<Vec<u8>>,
     in_transaction: bool,
     watches_keys: bool,
     /// The member holds state for this client that cannot be recreated elsewhere.
-    is_bound: bool,
+    is_pinned: bool,
 }
 
 impl Conversation {
-    pub(super) fn note_requests(&mut self, bytes: &[u8]) {
-        if self.is_bound {
+    pub(super) fn record_requests(&mut self, bytes: &[u8]) {
+        if self.is_pinned {
             return;
         }
-        match self.requests.take(bytes) {
-            Some(heads) => heads.into_iter().for_each(|head| self.note_request(head)),
-            None => self.is_bound = true,
+        match self.requests.feed(bytes) {
+            Some(heads) => heads.into_iter().for_each(|head| self.record_request(head)),
+            None => self.is_pinned = true,
         }
     }
 
-    pub(super) fn note_replies(&mut self, bytes: &[u8]) {
-        if self.is_bound {
+    pub(super) fn record_replies(&mut self, bytes: &[u8]) {
+        if self.is_pinned {
             return;
         }
-        let Some(heads) = self.replies.take(bytes) else { return self.is_bound = true };
+        let Some(heads) = self.replies.feed(bytes) else { return self.is_pinned = true };
         for head in heads {
-            match self.owed.pop_front() {
-                Some(request) => self.greeting.extend(request.filter(|_| !is_error(&head))),
-                None => self.is_bound = true,
+            match self.pending.pop_front() {
+                Some(request) => self.setup_requests.extend(request.filter(|_| !is_error(&head))),
+                None => self.is_pinned = true,
             }
         }
-        self.is_bound |= self.greeting.len() > GREETING_MAX;
+        self.is_pinned |= self.setup_requests.len() > SETUP_REQUESTS_MAX;
     }
 
     /// The requests to replay on another member to move the connection there. `None` while it cannot be moved.
-    pub(super) fn greeting(&self) -> Option<&[Vec<u8>]> {
-        let is_busy = !self.owed.is_empty() || self.requests.is_amid() || self.replies.is_amid();
-        (!(is_busy || self.in_transaction || self.watches_keys || self.is_bound)).then_some(&self.greeting)
+    pub(super) fn setup_requests(&self) -> Option<&[Vec<u8>]> {
+        let is_busy = !self.pending.is_empty() || self.requests.is_mid_message() || self.replies.is_mid_message();
+        (!(is_busy || self.in_transaction || self.watches_keys || self.is_pinned)).then_some(&self.setup_requests)
     }
 
-    fn note_request(&mut self, head: Vec<u8>) {
+    fn record_request(&mut self, head: Vec<u8>) {
         // In RESP, each argument follows a line with its length.
         let mut words = head.split(|byte| *byte == b'\n').skip(2).step_by(2);
         let [name, sub] = [(); 2].map(|()| words.next().unwrap_or_default().trim_ascii().to_ascii_lowercase());
-        let mut greets = false;
+        let mut is_setup = false;
         match (name.as_slice(), sub.as_slice()) {
             (b"auth" | b"hello" | b"select" | b"readonly" | b"readwrite", _)
-            | (b"client", b"setname" | b"setinfo" | b"no-evict" | b"no-touch") => greets = true,
+            | (b"client", b"setname" | b"setinfo" | b"no-evict" | b"no-touch") => is_setup = true,
             (b"multi", _) => self.in_transaction = true,
             (b"exec" | b"discard", _) if self.in_transaction => {
                 (self.in_transaction, self.watches_keys) = (false, false)
             }
             (b"watch", _) => self.watches_keys = true,
             (b"unwatch", _) if !self.in_transaction => self.watches_keys = false,
-            (b"monitor" | b"reset", _) | (b"client", b"reply" | b"tracking") => self.is_bound = true,
-            _ => self.is_bound |= name.ends_with(b"subscribe"),
+            (b"monitor" | b"reset", _) | (b"client", b"reply" | b"tracking") => self.is_pinned = true,
+            _ => self.is_pinned |= name.ends_with(b"subscribe"),
         }
-        self.is_bound |= greets && (self.in_transaction || head.len() >= HEAD_BYTES_MAX);
-        self.owed.push_back(greets.then_some(head));
+        self.is_pinned |= is_setup && (self.in_transaction || head.len() >= HEAD_BYTES_MAX);
+        self.pending.push_back(is_setup.then_some(head));
     }
 }
 
@@ -95,7 +95,7 @@ pub(super) struct Messages {
 
 impl Messages {
     /// Consumes `bytes`, and returns the start of each message that they complete. `None` if they are not RESP.
-    pub(super) fn take(&mut self, bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
+    pub(super) fn feed(&mut self, bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
         self.rest.extend_from_slice(bytes);
         let (mut heads, mut rest) = (Vec::new(), self.rest.as_slice());
         while let Some(piece) = self.frames.next(rest).ok()? {
@@ -110,7 +110,7 @@ impl Messages {
         (self.rest.len() <= HEAD_BYTES_MAX).then_some(heads)
     }
 
-    fn is_amid(&self) -> bool {
+    fn is_mid_message(&self) -> bool {
         !self.rest.is_empty() || !self.head.is_empty()
     }
 }
@@ -130,21 +130,21 @@ pub(super) mod tests {
         let mut conversation = Conversation::default();
         for (line, reply) in exchanges {
             for byte in request(line) {
-                conversation.note_requests(&[byte]);
-                assert_eq!(conversation.greeting(), None);
+                conversation.record_requests(&[byte]);
+                assert_eq!(conversation.setup_requests(), None);
             }
             for byte in reply.bytes() {
-                assert_eq!(conversation.greeting(), None);
-                conversation.note_replies(&[byte]);
+                assert_eq!(conversation.setup_requests(), None);
+                conversation.record_replies(&[byte]);
             }
         }
-        conversation.greeting().map(<[_]>::to_vec)
+        conversation.setup_requests().map(<[_]>::to_vec)
     }
 
     const OK: &str = "+OK\r\n";
 
     #[test]
-    fn the_greeting_is_what_has_set_up_the_connection() {
+    fn only_successful_setup_requests_are_replayed() {
         let exchanges = [
             ("AUTH wrong", "-WRONGPASS\r\n"),
             ("HELLO 3 AUTH shop right", "%1\r\n+proto\r\n:3\r\n"),
@@ -158,7 +158,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_a_member_holds_of_a_client_binds_it() {
+    fn state_on_the_member_pins_the_client() {
         for lines in
             [&["MULTI"][..], &["WATCH a", "EXEC"], &["PSUBSCRIBE *"], &["MONITOR"], &["MULTI", "SELECT 0", "EXEC"]]
         {
@@ -166,9 +166,9 @@ pub(super) mod tests {
         }
         for unknown in [&b"PING\r\n"[..], b"\x16\x03\x01\n"] {
             let mut conversation = Conversation::default();
-            conversation.note_requests(unknown);
-            conversation.note_replies(OK.as_bytes());
-            assert_eq!(conversation.greeting(), None);
+            conversation.record_requests(unknown);
+            conversation.record_replies(OK.as_bytes());
+            assert_eq!(conversation.setup_requests(), None);
         }
     }
 }

@@ -18,7 +18,7 @@ use super::conversation::{Conversation, Messages, is_error};
 const READ_BYTES: usize = 16 << 10;
 /// The client waits while the connection to the next member is set up. After this timeout it stays with its current
 /// member.
-const GREETED_WITHIN: Duration = Duration::from_secs(5);
+const SETUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Proxies a connection until either side closes. `newest` is the port of the member that clients should use.
 pub(super) async fn relay(mut client: TcpStream, mut newest: watch::Receiver<Option<u16>>) -> io::Result<()> {
@@ -26,12 +26,12 @@ pub(super) async fn relay(mut client: TcpStream, mut newest: watch::Receiver<Opt
     let mut member = connect(tried).await?;
     client.set_nodelay(true)?;
     let conversation = Mutex::new(Conversation::default());
-    while let Some((next, greeting)) =
-        pass_until_rest((&mut client, &mut member), &conversation, &mut newest, tried).await?
+    while let Some((next, setup)) =
+        proxy_until_idle((&mut client, &mut member), &conversation, &mut newest, tried).await?
     {
         tried = next;
-        if let Ok(Ok(greeted)) = tokio::time::timeout(GREETED_WITHIN, greet(next, &greeting)).await {
-            member = greeted;
+        if let Ok(Ok(connection)) = tokio::time::timeout(SETUP_TIMEOUT, connect_with_setup(next, &setup)).await {
+            member = connection;
         }
     }
     Ok(())
@@ -39,7 +39,7 @@ pub(super) async fn relay(mut client: TcpStream, mut newest: watch::Receiver<Opt
 
 /// Copies bytes both ways until there is a newer member than the one last `tried` and the connection is idle. Returns
 /// that member's port and the setup requests to replay, or `None` once the connection has closed.
-async fn pass_until_rest(
+async fn proxy_until_idle(
     (client, member): (&mut TcpStream, &mut TcpStream),
     conversation: &Mutex<Conversation>,
     newest: &mut watch::Receiver<Option<u16>>,
@@ -50,10 +50,10 @@ async fn pass_until_rest(
     // Requests are recorded before they are forwarded and replies afterwards, so no byte is in flight when the
     // conversation looks idle.
     let requests = async {
-        let mut room = vec![0; READ_BYTES];
-        while let count @ 1.. = from_client.read(&mut room).await? {
-            let bytes = room.get(..count).unwrap_or_default();
-            lock(conversation).note_requests(bytes);
+        let mut buffer = vec![0; READ_BYTES];
+        while let count @ 1.. = from_client.read(&mut buffer).await? {
+            let bytes = buffer.get(..count).unwrap_or_default();
+            lock(conversation).record_requests(bytes);
             to_member.write_all(bytes).await?;
         }
         // The member answers the requests that it has received, and then closes too.
@@ -61,19 +61,19 @@ async fn pass_until_rest(
         std::future::pending().await
     };
     let replies = async {
-        let mut room = vec![0; READ_BYTES];
-        while let count @ 1.. = from_member.read(&mut room).await? {
-            let bytes = room.get(..count).unwrap_or_default();
+        let mut buffer = vec![0; READ_BYTES];
+        while let count @ 1.. = from_member.read(&mut buffer).await? {
+            let bytes = buffer.get(..count).unwrap_or_default();
             to_client.write_all(bytes).await?;
-            lock(conversation).note_replies(bytes);
+            lock(conversation).record_replies(bytes);
             replied.notify_one();
         }
         Ok(None)
     };
-    let rest = async {
+    let idle = async {
         loop {
             let next = newest.borrow_and_update().filter(|next| *next != tried);
-            if let Some(found) = next.and_then(|next| Some((next, lock(conversation).greeting()?.to_vec()))) {
+            if let Some(found) = next.and_then(|next| Some((next, lock(conversation).setup_requests()?.to_vec()))) {
                 return found;
             }
             tokio::select! {
@@ -85,25 +85,25 @@ async fn pass_until_rest(
     tokio::select! {
         // Check for an idle connection before reading the client's next request.
         biased;
-        found = rest => Ok(Some(found)),
+        found = idle => Ok(Some(found)),
         ended = replies => ended,
         failed = requests => failed,
     }
 }
 
 /// Connects to a member and replays the client's setup requests.
-async fn greet(port: u16, greeting: &[Vec<u8>]) -> io::Result<TcpStream> {
+async fn connect_with_setup(port: u16, setup: &[Vec<u8>]) -> io::Result<TcpStream> {
     let mut member = connect(port).await?;
     // A forwarded port accepts connections even if its pod is gone. Any reply to the PING proves that the pod is there.
-    member.write_all(&[&greeting.concat(), &b"*1\r\n$4\r\nPING\r\n"[..]].concat()).await?;
-    let (mut messages, mut replies, mut room) = (Messages::default(), Vec::new(), vec![0; READ_BYTES]);
-    while replies.len() <= greeting.len() {
-        let count = member.read(&mut room).await?;
-        let heads = room.get(..count).filter(|_| count > 0).and_then(|bytes| messages.take(bytes));
+    member.write_all(&[&setup.concat(), &b"*1\r\n$4\r\nPING\r\n"[..]].concat()).await?;
+    let (mut messages, mut replies, mut buffer) = (Messages::default(), Vec::new(), vec![0; READ_BYTES]);
+    while replies.len() <= setup.len() {
+        let count = member.read(&mut buffer).await?;
+        let heads = buffer.get(..count).filter(|_| count > 0).and_then(|bytes| messages.feed(bytes));
         replies.extend(heads.ok_or(io::ErrorKind::UnexpectedEof)?);
     }
     // The client's password may have been revoked. The client then keeps its current connection.
-    let is_refused = replies.iter().take(greeting.len()).any(|reply| is_error(reply));
+    let is_refused = replies.iter().take(setup.len()).any(|reply| is_error(reply));
     if is_refused { Err(io::ErrorKind::PermissionDenied.into()) } else { Ok(member) }
 }
 
@@ -125,36 +125,35 @@ mod tests {
         (listener, port)
     }
 
-    async fn hear(stream: &mut TcpStream, expected: &[u8]) {
-        let mut heard = vec![0; expected.len()];
-        stream.read_exact(&mut heard).await.unwrap();
-        assert_eq!(heard.escape_ascii().to_string(), expected.escape_ascii().to_string());
+    async fn expect_bytes(stream: &mut TcpStream, expected: &[u8]) {
+        let mut received = vec![0; expected.len()];
+        stream.read_exact(&mut received).await.unwrap();
+        assert_eq!(received.escape_ascii().to_string(), expected.escape_ascii().to_string());
     }
 
     async fn pass(from: &mut TcpStream, to: &mut TcpStream, bytes: &[u8]) {
         from.write_all(bytes).await.unwrap();
-        hear(to, bytes).await;
+        expect_bytes(to, bytes).await;
     }
 
     /// The test plays the members. The Kubernetes test `outside` covers real ones.
     #[tokio::test]
-    async fn a_client_goes_on_at_the_next_member_that_takes_its_password_once_it_has_its_reply() {
-        let (entrance, first, refusing, last) =
-            (listener().await, listener().await, listener().await, listener().await);
-        let (lead, newest) = watch::channel(Some(first.1));
-        let mut client = TcpStream::connect((HOST, entrance.1)).await.unwrap();
-        tokio::spawn(relay(entrance.0.accept().await.unwrap().0, newest));
+    async fn after_its_reply_a_client_moves_to_the_next_member_that_accepts_its_password() {
+        let (proxy, first, refusing, last) = (listener().await, listener().await, listener().await, listener().await);
+        let (route, newest) = watch::channel(Some(first.1));
+        let mut client = TcpStream::connect((HOST, proxy.1)).await.unwrap();
+        tokio::spawn(relay(proxy.0.accept().await.unwrap().0, newest));
         let mut old = first.0.accept().await.unwrap().0;
         pass(&mut client, &mut old, &request("AUTH right")).await;
         pass(&mut old, &mut client, b"+OK\r\n").await;
-        let greeting = [request("AUTH right"), request("PING")].concat();
+        let setup = [request("AUTH right"), request("PING")].concat();
         let mut next = None;
         for ((listener, port), replies) in [(refusing, "-WRONGPASS\r\n-NOAUTH\r\n"), (last, "+OK\r\n+PONG\r\n")] {
             pass(&mut client, &mut old, &request("INCR a")).await;
-            lead.send_replace(Some(port));
+            route.send_replace(Some(port));
             pass(&mut old, &mut client, b":1\r\n").await;
             let next = next.insert(listener.accept().await.unwrap().0);
-            hear(next, &greeting).await;
+            expect_bytes(next, &setup).await;
             next.write_all(replies.as_bytes()).await.unwrap();
         }
         let mut next = next.unwrap();

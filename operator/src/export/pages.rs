@@ -23,7 +23,7 @@ const PAGE_BYTES: u64 = 16 << 20;
 /// A larger page, caused by a very large slot, is spooled to a temporary file.
 const MEMORY_BYTES_MAX: usize = 32 << 20;
 /// Generous, because a member sends nothing while it counts keys or copies a large key.
-const SILENT_MAX: Duration = Duration::from_secs(120);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The pauses between attempts grow by this step. They add up to a minute, which outlasts a failover.
 const PAUSE_STEP: Duration = Duration::from_millis(300);
 const ATTEMPTS: u32 = 20;
@@ -50,7 +50,7 @@ impl<C: Cluster> Pages<C> {
     /// Creates a reader for `db` and its sibling databases.
     pub(super) fn new(cluster: C, ring: Arc<Ring>, db: Database, pads_lengths: bool) -> Self {
         let members = Members::new();
-        members.note_level(cluster.token(), ring.feature_level);
+        members.record_level(cluster.token(), ring.feature_level);
         Self { cluster, members, ring, db, pads_lengths }
     }
 
@@ -62,15 +62,15 @@ impl<C: Cluster> Pages<C> {
     ) -> anyhow::Result<Summary> {
         let all = self.db.slot().map_or(SlotRange::ALL, |slot| SlotRange { first: slot, last: slot });
         let mut progress = Progress::new(if version.is_some() { "Exporting" } else { "Checking" });
-        let (mut left, mut summary, mut failures) = (Some(all), Summary::default(), 0);
-        while let Some(slots) = left {
+        let (mut remaining, mut summary, mut failures) = (Some(all), Summary::default(), 0);
+        while let Some(slots) = remaining {
             progress.percent = 100 - (100 * slots.count()).div_ceil(all.count());
             match self.read_page(slots, version, &mut progress).await {
                 Ok(mut page) => {
                     summary.merge(page.summary);
                     (progress.keys, progress.bytes) = (summary.keys, progress.bytes + page.entries.limit());
                     take(&mut page.entries, &summary)?;
-                    (left, failures) = (SlotRange::new(page.last.number() + 1, all.last.number()), 0);
+                    (remaining, failures) = (SlotRange::new(page.last.number() + 1, all.last.number()), 0);
                 }
                 Err(error) => {
                     progress.clear();
@@ -94,13 +94,13 @@ impl<C: Cluster> Pages<C> {
 
     async fn read_page(
         &mut self,
-        left: SlotRange,
+        remaining: SlotRange,
         version: Option<RdbVersion>,
         progress: &mut Progress,
     ) -> anyhow::Result<Page> {
         let mut owned = self.ring.shards.values().flat_map(|shard| shard.slots.iter().map(move |range| (shard, range)));
-        let (shard, range) = owned.find(|(_, range)| range.contains(left.first)).context("a slot has no shard")?;
-        let (member, slots) = (shard.primary.member, SlotRange { last: range.last.min(left.last), ..left });
+        let (shard, range) = owned.find(|(_, range)| range.contains(remaining.first)).context("a slot has no shard")?;
+        let (member, slots) = (shard.primary.member, SlotRange { last: range.last.min(remaining.last), ..remaining });
         let endpoint = self.cluster.connect(&self.ring, member).await?;
         let request = ExportRequest {
             slots,
@@ -124,11 +124,11 @@ impl<C: Cluster> Pages<C> {
             .header(header::CONTENT_TYPE, "application/json")
             .header(header::AUTHORIZATION, format!("Bearer {token}"))
             .body(serde_json::to_vec(&request)?.into())?;
-        let response = timeout(SILENT_MAX, self.members.send_directly(endpoint, Some(token), request));
+        let response = timeout(IDLE_TIMEOUT, self.members.send_directly(endpoint, Some(token), request));
         let mut response = response.await.context("no response")??;
         ensure!(response.status().is_success(), "it responded with {}", response.status());
         let (mut spool, mut received) = (SpooledTempFile::new(MEMORY_BYTES_MAX), 0);
-        while let Some(frame) = timeout(SILENT_MAX, response.frame()).await.context("the response stalled")? {
+        while let Some(frame) = timeout(IDLE_TIMEOUT, response.frame()).await.context("the response stalled")? {
             progress.show(received);
             let bytes = frame?.into_data().unwrap_or_default();
             spool.write_all(&bytes).map_err(SpoolFailed)?;

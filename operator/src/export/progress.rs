@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use ringmaster_plan::backups::size;
 
-const TERMINAL_EVERY: Duration = Duration::from_millis(200);
-const LOG_EVERY: Duration = Duration::from_secs(5);
+const TERMINAL_INTERVAL: Duration = Duration::from_millis(200);
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
 const CLEAR_LINE: &str = "\r\x1b[K";
 
 pub(super) struct Progress {
@@ -25,9 +25,9 @@ impl Progress {
 
     /// `pending_bytes` is how much of the current page has arrived.
     pub(super) fn show(&mut self, pending_bytes: u64) {
-        let (every, start, end) =
-            if self.is_terminal { (TERMINAL_EVERY, CLEAR_LINE, "") } else { (LOG_EVERY, "", "\n") };
-        if self.shown_at.elapsed() >= every {
+        let (interval, start, end) =
+            if self.is_terminal { (TERMINAL_INTERVAL, CLEAR_LINE, "") } else { (LOG_INTERVAL, "", "\n") };
+        if self.shown_at.elapsed() >= interval {
             self.shown_at = Instant::now();
             let bytes = self.bytes + pending_bytes;
             let bytes = if bytes == 0 { String::new() } else { format!(", {}", size(bytes)) };

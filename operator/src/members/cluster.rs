@@ -17,7 +17,7 @@ pub(crate) trait Cluster {
 }
 
 #[cfg(feature = "node")]
-impl Cluster for crate::backup::Reach {
+impl Cluster for crate::backup::RingClient {
     fn token(&self) -> &str {
         &self.token
     }

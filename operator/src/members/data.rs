@@ -18,7 +18,7 @@ use super::{BODY_BYTES_MAX, Endpoint, MemberError, Members, PROPOSE_TIMEOUT, une
 
 /// A member that sends nothing for this long may have been lost with its node. The timeout is generous because a script
 /// may block the scan.
-const SILENT_MAX: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for sending one piece. The member's own timeout is shorter.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -33,8 +33,10 @@ pub(crate) struct SnapshotBody {
 impl SnapshotBody {
     /// The next bytes, or `None` once the member has confirmed that the snapshot is complete.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, MemberError> {
-        let broken =
-            |why: &dyn std::fmt::Display| MemberError::BrokeOff { endpoint: self.from.clone(), why: why.to_string() };
+        let broken = |why: &dyn std::fmt::Display| MemberError::SnapshotInterrupted {
+            endpoint: self.from.clone(),
+            why: why.to_string(),
+        };
         let end = |outcome: Option<&[u8]>| match outcome.map(String::from_utf8_lossy).as_deref() {
             Some(WHOLE) => Ok(None),
             outcome => Err(broken(&outcome.unwrap_or("the response ended early"))),
@@ -43,7 +45,7 @@ impl SnapshotBody {
             if let Some(bytes) = self.frames.as_mut().and_then(Frames::data) {
                 return Ok(Some(bytes));
             }
-            let frame = tokio::time::timeout(SILENT_MAX, self.body.frame()).await;
+            let frame = tokio::time::timeout(IDLE_TIMEOUT, self.body.frame()).await;
             let frame = frame.map_err(|_| MemberError::Timeout(self.from.clone()))?;
             let frame = frame.transpose().map_err(|error| broken(&error))?;
             match (frame.map(Frame::into_data), &mut self.frames) {
@@ -83,8 +85,8 @@ impl Members {
                 let is_framed = head.headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind == FRAMED);
                 return Ok(SnapshotBody { from: from.clone(), body, frames: is_framed.then(Frames::default) });
             }
-            let said = Limited::new(body, BODY_BYTES_MAX).collect().await.unwrap_or_default();
-            Err(unexpected(endpoint, head.status, &said.to_bytes()))
+            let reply = Limited::new(body, BODY_BYTES_MAX).collect().await.unwrap_or_default();
+            Err(unexpected(endpoint, head.status, &reply.to_bytes()))
         };
         tokio::time::timeout(PROPOSE_TIMEOUT, answer).await.map_err(|_| MemberError::Timeout(from.clone()))?
     }

@@ -37,7 +37,7 @@ pub(super) struct RingsWithTls {
 }
 
 impl RingsWithTls {
-    pub(super) fn note(&self, token: &str) {
+    pub(super) fn record(&self, token: &str) {
         self.tokens.lock().unwrap_or_else(PoisonError::into_inner).insert(self.hasher.hash_one(token));
     }
 
@@ -52,18 +52,18 @@ pub(super) async fn send(
     mut request: Request<Bytes>,
 ) -> Result<Response<Incoming>, TlsFailure> {
     let secrets = Secrets::parse(token).ok_or(TlsFailure::OtherSecret)?;
-    let socket = tokio::time::timeout(READ_TIMEOUT, TcpStream::connect(address)).await.map_err(broken)??;
+    let socket = tokio::time::timeout(READ_TIMEOUT, TcpStream::connect(address)).await.map_err(to_failure)??;
     socket.set_nodelay(true)?;
     let stream = TokioIo::new(connect_over_tls(socket, &secrets).await?);
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.map_err(broken)?;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.map_err(to_failure)?;
     // The task ends once the response has been read or dropped.
     tokio::spawn(connection);
     *request.uri_mut() = request.uri().path_and_query().cloned().map(Uri::from).unwrap_or_default();
-    request.headers_mut().insert(HOST, HeaderValue::from_str(address).map_err(broken)?);
-    sender.send_request(request.map(Full::new)).await.map_err(broken)
+    request.headers_mut().insert(HOST, HeaderValue::from_str(address).map_err(to_failure)?);
+    sender.send_request(request.map(Full::new)).await.map_err(to_failure)
 }
 
-fn broken(error: impl std::error::Error + Send + Sync + 'static) -> TlsFailure {
+fn to_failure(error: impl std::error::Error + Send + Sync + 'static) -> TlsFailure {
     std::io::Error::other(error).into()
 }
 
@@ -85,45 +85,48 @@ mod tests {
         (listener, endpoint)
     }
 
-    async fn ask(members: &Members, endpoint: &Endpoint, token: &str) -> Result<(), MemberError> {
-        members.begin_anew(endpoint, token, ringmaster_ring::Generation(2)).await
+    async fn request(members: &Members, endpoint: &Endpoint, token: &str) -> Result<(), MemberError> {
+        members.restart_in_generation(endpoint, token, ringmaster_ring::Generation(2)).await
     }
 
     #[tokio::test]
-    async fn a_token_is_shown_over_tls_and_only_to_a_member_of_its_ring() {
+    async fn a_token_is_sent_over_tls_and_only_to_a_member_of_its_ring() {
         let ((listener, endpoint), members) = (listen().await, Members::new());
         let keys = MemberKeys::new(&Secrets::parse("token").unwrap()).unwrap();
-        let hear = async || {
+        let receive = async || {
             let mut stream = keys.handshake(listener.accept().await.unwrap().0, Side::Callee).await.ok()?;
-            let mut heard = String::new();
-            while !heard.ends_with('}') {
-                heard.push(stream.read_u8().await.unwrap().into());
+            let mut received = String::new();
+            while !received.ends_with('}') {
+                received.push(stream.read_u8().await.unwrap().into());
             }
             stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
             stream.shutdown().await.unwrap();
-            Some(heard)
+            Some(received)
         };
-        let (answer, heard) = tokio::join!(ask(&members, &endpoint, "token"), hear());
+        let (answer, received) = tokio::join!(request(&members, &endpoint, "token"), receive());
         answer.unwrap();
-        assert!(heard.is_some_and(|heard| heard.starts_with("POST /v1/recover ") && heard.contains("Bearer token")));
-        let (answer, heard) = tokio::join!(ask(&members, &endpoint, "other"), hear());
-        assert!(matches!((&answer, heard), (Err(MemberError::OtherToken(_)), None)), "{answer:?}");
+        assert!(
+            received
+                .is_some_and(|received| received.starts_with("POST /v1/recover ") && received.contains("Bearer token"))
+        );
+        let (answer, received) = tokio::join!(request(&members, &endpoint, "other"), receive());
+        assert!(matches!((&answer, received), (Err(MemberError::OtherToken(_)), None)), "{answer:?}");
     }
 
     #[tokio::test]
-    async fn an_older_member_is_asked_without_tls_until_its_ring_has_none_left() {
+    async fn plain_http_is_used_until_no_member_of_the_ring_is_too_old_for_tls() {
         let ((listener, endpoint), members) = (listen().await, Members::new());
         let older = axum::Router::new().route("/v1/recover", post(|| async { StatusCode::NO_CONTENT }));
         tokio::spawn(axum::serve(listener, older).into_future());
-        members.note_level("token", FeatureLevel(6));
-        ask(&members, &endpoint, "token").await.unwrap();
-        members.note_level("token", FeatureLevel(7));
-        let refused = ask(&members, &endpoint, "token").await.unwrap_err().to_string();
+        members.record_level("token", FeatureLevel(6));
+        request(&members, &endpoint, "token").await.unwrap();
+        members.record_level("token", FeatureLevel(7));
+        let refused = request(&members, &endpoint, "token").await.unwrap_err().to_string();
         assert!(refused.ends_with("it answers without TLS"), "{refused}");
     }
 
     #[test]
-    fn a_pod_tells_whether_its_member_has_a_certificate() {
+    fn the_pod_spec_shows_whether_its_member_has_a_certificate() {
         let pod = |argument: &str| {
             let spec =
                 serde_json::json!({"spec": {"containers": [{"name": "cache", "args": ["--member=1", argument]}]}});

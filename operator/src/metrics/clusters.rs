@@ -29,10 +29,10 @@ const REPLACEMENT_BUCKETS_S: [f64; 10] = [5.0, 10.0, 20.0, 40.0, 80.0, 160.0, 32
 
 /// The metrics of every managed cluster, by namespace and name.
 #[derive(Debug, Default)]
-pub(crate) struct Clusters(Mutex<BTreeMap<(String, String), Told>>);
+pub(crate) struct Clusters(Mutex<BTreeMap<(String, String), ClusterMetrics>>);
 
 #[derive(Debug)]
-struct Told {
+struct ClusterMetrics {
     numbers: [i64; 8],
     /// Each condition's type, reason, and whether its status is `True`.
     conditions: Vec<(String, String, bool)>,
@@ -50,7 +50,7 @@ type Outcome = &'static str;
 const DONE: Outcome = "done";
 const GIVEN_UP: Outcome = "given_up";
 
-impl Default for Told {
+impl Default for ClusterMetrics {
     fn default() -> Self {
         use ReplaceReason::{Differs, Lost, Misplaced, NodeCordoned, Outdated, Terminating};
         // Start every series at 0, because Prometheus sees no increase in a series that begins at 1.
@@ -81,7 +81,7 @@ const NUMBERS: [(&str, &str); 8] = [
 ];
 
 /// The name and help text of each of [`ClusterMetrics::backups`].
-const OF_BACKUPS: [(&str, &str); 4] = [
+const BACKUP_GAUGES: [(&str, &str); 4] = [
     ("backup_timestamp_seconds", "When the newest existing backup completed"),
     ("backup_bytes", "Size of that backup in object storage"),
     ("backup_failed", "1 if the most recently finished backup failed"),
@@ -90,7 +90,7 @@ const OF_BACKUPS: [(&str, &str); 4] = [
 
 impl Clusters {
     /// Updates the backup metrics from all of a cluster's backups.
-    pub(crate) fn note_backups(&self, cluster: &CacheCluster, backups: &[CacheBackup]) {
+    pub(crate) fn record_backups(&self, cluster: &CacheCluster, backups: &[CacheBackup]) {
         let statuses = backups.iter().filter_map(|backup| backup.status.as_ref());
         let statuses = statuses.filter(|status| status.reason != RESOURCE_RESTORED);
         let ended = statuses.filter_map(|status| Some((status.finished_at.as_ref()?.0.as_second(), status)));
@@ -106,24 +106,24 @@ impl Clusters {
 
     /// Records the status that a reconciliation produced, and counts the replacements that have ended since the
     /// previous status.
-    pub(crate) fn note_look(&self, observed: &Observed, status: &CacheClusterStatus, now: Timestamp) {
-        self.note(&observed.cluster, status, now);
+    pub(crate) fn record_reconciliation(&self, observed: &Observed, status: &CacheClusterStatus, now: Timestamp) {
+        self.record_status(&observed.cluster, status, now);
         self.count_replacements(observed, status, now);
         self.lock().entry(key(&observed.cluster)).or_default().has_wrong_certificate =
             observed.environment.certificate.is_some();
     }
 
     /// Records a new status. `cluster.status` is still the previous one.
-    pub(crate) fn note(&self, cluster: &CacheCluster, status: &CacheClusterStatus, now: Timestamp) {
+    pub(crate) fn record_status(&self, cluster: &CacheCluster, status: &CacheClusterStatus, now: Timestamp) {
         let mut clusters = self.lock();
-        let told = clusters.entry(key(cluster)).or_default();
+        let entry = clusters.entry(key(cluster)).or_default();
         // Also updated here, so that it is set even if backups cannot be listed: none is taken in that case.
-        let [newest, .., due] = &mut told.backups;
+        let [newest, .., due] = &mut entry.backups;
         *due = Schedule::completion_due(cluster, *newest);
         let CacheClusterStatus { shards, copies, replacing, conditions, .. } = status;
         let is_paused = conditions.iter().any(|condition| condition.reason == PAUSED);
         let is_aborted = status.canary.as_ref().map(|canary| canary.phase == CanaryPhase::Aborted);
-        told.numbers = [
+        entry.numbers = [
             shards.serving.into(),
             shards.wanted.into(),
             copies.fewest.into(),
@@ -134,12 +134,12 @@ impl Clusters {
             (is_aborted == Some(true)).into(),
         ];
         let conditions = conditions.iter().map(|it| (it.type_.clone(), it.reason.clone(), it.status == "True"));
-        told.conditions = conditions.collect();
+        entry.conditions = conditions.collect();
         let loss = status.conditions.iter().find(|it| it.type_ == "DataLost" && it.status == "True");
-        told.data_lost = match new_loss(cluster.status.as_ref(), status) {
+        entry.data_lost = match new_loss(cluster.status.as_ref(), status) {
             Some(_) => Some(now),
             // After an operator restart, use the time at which the condition became `True`.
-            None => loss.map(|loss| told.data_lost.unwrap_or(loss.last_transition_time.0)),
+            None => loss.map(|loss| entry.data_lost.unwrap_or(loss.last_transition_time.0)),
         };
     }
 
@@ -151,7 +151,7 @@ impl Clusters {
             return;
         }
         let mut clusters = self.lock();
-        let told = clusters.entry(key(&observed.cluster)).or_default();
+        let entry = clusters.entry(key(&observed.cluster)).or_default();
         for was in former.replacing.iter().filter(|was| !was.spare.is_empty()) {
             if status.replacing.iter().any(|is| is.member == was.member && is.spare == was.spare) {
                 continue;
@@ -160,12 +160,12 @@ impl Clusters {
                 status.members.iter().any(|report| report.name == member && report.role != MemberRole::Retired)
             };
             let outcome = if stays(&was.member) { GIVEN_UP } else { DONE };
-            let count = told.replacements.entry((was.reason.clone(), outcome)).or_default();
+            let count = entry.replacements.entry((was.reason.clone(), outcome)).or_default();
             *count = count.saturating_add(1);
             let name = observed.cluster.name_any();
             let spare = observed.workloads.iter().find(|(id, _)| names::member(&name, **id) == was.spare);
             if let Some(set) = spare.and_then(|(_, spare)| spare.set.as_ref()).filter(|_| outcome == DONE) {
-                told.replacement_seconds.observe(now.duration_since(set.created_at).as_secs_f64());
+                entry.replacement_seconds.observe(now.duration_since(set.created_at).as_secs_f64());
             }
         }
     }
@@ -180,7 +180,7 @@ impl Clusters {
         self.lock().clear();
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<(String, String), Told>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<(String, String), ClusterMetrics>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -193,30 +193,31 @@ impl Collector for Clusters {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
         let clusters = self.lock();
         let labelled = || {
-            clusters.iter().map(|((namespace, name), told)| {
-                ([("namespace", namespace.as_str()), ("cachecluster", name.as_str())], told)
+            clusters.iter().map(|((namespace, name), entry)| {
+                ([("namespace", namespace.as_str()), ("cachecluster", name.as_str())], entry)
             })
         };
-        for (place, (name, help)) in NUMBERS.into_iter().enumerate() {
+        for (index, (name, help)) in NUMBERS.into_iter().enumerate() {
             let name = format!("cachecluster_{name}");
             let mut family = encoder.encode_descriptor(&name, help, None, MetricType::Gauge)?;
-            for (labels, told) in labelled() {
-                let number = told.numbers.get(place).copied().unwrap_or_default();
+            for (labels, entry) in labelled() {
+                let number = entry.numbers.get(index).copied().unwrap_or_default();
                 family.encode_family(&labels)?.encode_gauge(&number)?;
             }
         }
-        for (place, (name, help)) in OF_BACKUPS.into_iter().enumerate() {
+        for (index, (name, help)) in BACKUP_GAUGES.into_iter().enumerate() {
             let name = format!("cachecluster_{name}");
             let mut family = encoder.encode_descriptor(&name, help, None, MetricType::Gauge)?;
-            for (labels, number) in labelled().filter_map(|(labels, told)| Some((labels, (*told.backups.get(place)?)?)))
+            for (labels, number) in
+                labelled().filter_map(|(labels, entry)| Some((labels, (*entry.backups.get(index)?)?)))
             {
                 family.encode_family(&labels)?.encode_gauge(&number)?;
             }
         }
         let help = "Whether a condition is True, with its current reason";
         let mut family = encoder.encode_descriptor("cachecluster_condition", help, None, MetricType::Gauge)?;
-        for ([namespace, cluster], told) in labelled() {
-            for (kind, reason, holds) in &told.conditions {
+        for ([namespace, cluster], entry) in labelled() {
+            for (kind, reason, holds) in &entry.conditions {
                 let labels = [namespace, cluster, ("type", kind.as_str()), ("reason", reason.as_str())];
                 family.encode_family(&labels)?.encode_gauge(&i64::from(*holds))?;
             }
@@ -224,28 +225,28 @@ impl Collector for Clusters {
         let (name, help) =
             ("cachecluster_certificate_wrong", "1 while the Secret in tls.secretName is missing or invalid");
         let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-        for (labels, told) in labelled() {
-            family.encode_family(&labels)?.encode_gauge(&i64::from(told.has_wrong_certificate))?;
+        for (labels, entry) in labelled() {
+            family.encode_family(&labels)?.encode_gauge(&i64::from(entry.has_wrong_certificate))?;
         }
         let (name, help) = ("cachecluster_data_lost_timestamp_seconds", "When a shard last lost all of its copies");
         let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-        for (labels, told) in labelled() {
-            if let Some(lost) = told.data_lost {
+        for (labels, entry) in labelled() {
+            if let Some(lost) = entry.data_lost {
                 family.encode_family(&labels)?.encode_gauge(&lost.as_second())?;
             }
         }
         let help = "Finished replacements of members, by reason and outcome";
         let mut family = encoder.encode_descriptor("replacements", help, None, MetricType::Counter)?;
-        for ([namespace, cluster], told) in labelled() {
-            for ((reason, outcome), count) in &told.replacements {
+        for ([namespace, cluster], entry) in labelled() {
+            for ((reason, outcome), count) in &entry.replacements {
                 let labels = [namespace, cluster, ("reason", reason.as_str()), ("outcome", outcome)];
                 family.encode_family(&labels)?.encode_counter::<NoLabelSet, u64, f64>(count, None)?;
             }
         }
         let help = "Time from the creation of a spare until it has replaced its member";
         let mut family = encoder.encode_descriptor("replacement_seconds", help, None, MetricType::Histogram)?;
-        for (labels, told) in labelled() {
-            told.replacement_seconds.encode(family.encode_family(&labels)?)?;
+        for (labels, entry) in labelled() {
+            entry.replacement_seconds.encode(family.encode_family(&labels)?)?;
         }
         Ok(())
     }
@@ -291,11 +292,11 @@ mod tests {
     #[test]
     fn a_status_becomes_numbers_and_conditions_until_its_cluster_is_deleted() {
         let metrics = Metrics::new();
-        let told = status(json!({
+        let current = status(json!({
             "shards": {"wanted": 3, "serving": 2}, "copies": {"wanted": 2, "fewest": 1},
             "conditions": [condition("Ready", "False", "ShardsNotServing", ""), condition("Progressing", "False", "Paused", "")],
         }));
-        metrics.clusters.note(&sessions(None), &told, time(100));
+        metrics.clusters.record_status(&sessions(None), &current, time(100));
         for (name, value) in [("shards", 2), ("shards_wanted", 3), ("copies", 1), ("copies_wanted", 2), ("paused", 1)] {
             assert_eq!(series(&metrics, &format!("cachecluster_{name}")), [format!("}} {value}")], "{name}");
         }
@@ -313,12 +314,12 @@ mod tests {
         };
         let metrics = Metrics::new();
         let name = "cachecluster_data_lost_timestamp_seconds";
-        metrics.clusters.note(&sessions(None), &status(json!({})), time(100));
+        metrics.clusters.record_status(&sessions(None), &status(json!({})), time(100));
         assert!(series(&metrics, name).is_empty());
-        metrics.clusters.note(&sessions(Some(lost(1))), &lost(1), time(200));
+        metrics.clusters.record_status(&sessions(Some(lost(1))), &lost(1), time(200));
         assert_eq!(series(&metrics, name), ["} 60"]);
-        metrics.clusters.note(&sessions(Some(lost(1))), &lost(2), time(300));
-        metrics.clusters.note(&sessions(Some(lost(2))), &lost(2), time(400));
+        metrics.clusters.record_status(&sessions(Some(lost(1))), &lost(2), time(300));
+        metrics.clusters.record_status(&sessions(Some(lost(2))), &lost(2), time(400));
         assert_eq!(series(&metrics, name), ["} 300"]);
     }
 
@@ -357,15 +358,15 @@ mod tests {
             environment: Default::default(),
         };
         let metrics = Metrics::new();
-        let look = |former: &CacheClusterStatus, now: &CacheClusterStatus| {
+        let count_between = |former: &CacheClusterStatus, now: &CacheClusterStatus| {
             metrics.clusters.count_replacements(&observed(former.clone()), now, time(130));
         };
         let (second, third) =
             (with(vec![replacing("sessions-2")], "Copy"), with(vec![replacing("sessions-3")], "Copy"));
-        look(&with(vec![replacing("")], "Copy"), &second);
-        look(&second, &second);
-        look(&second, &third);
-        look(&third, &with(Vec::new(), "Retired"));
+        count_between(&with(vec![replacing("")], "Copy"), &second);
+        count_between(&second, &second);
+        count_between(&second, &third);
+        count_between(&third, &with(Vec::new(), "Retired"));
         let counts = series(&metrics, "replacements_total");
         for (outcome, count) in [("done", 1), ("given_up", 1)] {
             let line = format!("reason=\"Outdated\",outcome=\"{outcome}\"}} {count}");

@@ -5,12 +5,12 @@ use serde_json::json;
 use super::*;
 
 /// A fake store that calls `operator` to update the status before each read.
-struct Scripted<F> {
+struct ScriptedStore<F> {
     cluster: RefCell<CacheCluster>,
     operator: F,
 }
 
-impl<F: Fn(&CacheCluster, &mut FollowStatus)> ClusterStore for Scripted<F> {
+impl<F: Fn(&CacheCluster, &mut FollowStatus)> ClusterStore for ScriptedStore<F> {
     async fn read(&self) -> anyhow::Result<CacheCluster> {
         let mut cluster = self.cluster.borrow().clone();
         let mut follow = FollowStatus { cut_over_pending: serve(&cluster) == Serve::Here, ..FollowStatus::default() };
@@ -36,9 +36,9 @@ const UNFENCED: CutOverOptions = CutOverOptions {
     wait: WAIT,
 };
 
-fn scripted<F: Fn(&CacheCluster, &mut FollowStatus)>(operator: F) -> Scripted<F> {
+fn scripted<F: Fn(&CacheCluster, &mut FollowStatus)>(operator: F) -> ScriptedStore<F> {
     let spec = serde_json::from_value(json!({"shards": 1, "copies": 1, "follow": {"url": "redis://old"}})).unwrap();
-    Scripted { cluster: RefCell::new(CacheCluster::new("sessions", spec)), operator }
+    ScriptedStore { cluster: RefCell::new(CacheCluster::new("sessions", spec)), operator }
 }
 
 fn serve(cluster: &CacheCluster) -> Serve {

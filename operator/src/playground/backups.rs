@@ -10,9 +10,9 @@ use ringmaster_ring::ClusterUuid;
 use rustix::process::{Pid, getpid, test_kill_process};
 use serde::{Deserialize, Serialize};
 
-use super::control::{self, Order};
+use super::control::{self, Request};
 use super::world::World;
-use crate::backup::{self, Credentials, Occasion, Reach};
+use crate::backup::{self, BackupTrigger, Credentials, RingClient};
 use crate::export::ExportOptions;
 use crate::manifest::Documents;
 use crate::top::{Measurement, TopOptions};
@@ -36,7 +36,7 @@ pub(super) struct BackupOptions {
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct WayToMembers {
+pub(super) struct MemberAccess {
     pub(super) name: String,
     pub(super) cluster: ClusterUuid,
     pub(super) token: String,
@@ -44,16 +44,16 @@ pub(super) struct WayToMembers {
     pub(super) has_tls: bool,
 }
 
-impl WayToMembers {
+impl MemberAccess {
     /// Asks the running playground how to reach its members. Slot migrations are held while `process` lives, unless it
     /// is 0.
-    async fn ask(process: i32) -> anyhow::Result<Self> {
-        let way = control::ask(&Order::Backup { process }).await?;
-        serde_json::from_str(&way).context("the running playground has a different version")
+    async fn fetch(process: i32) -> anyhow::Result<Self> {
+        let access = control::send(&Request::Backup { process }).await?;
+        serde_json::from_str(&access).context("the running playground has a different version")
     }
 
-    fn reach(self) -> Reach {
-        Reach::new(self.cluster, &self.token, self.members, self.has_tls)
+    fn reach(self) -> RingClient {
+        RingClient::new(self.cluster, &self.token, self.members, self.has_tls)
     }
 }
 
@@ -67,13 +67,13 @@ pub(super) async fn take(options: BackupOptions) -> anyhow::Result<()> {
         .without_time()
         .with_env_filter("ringmaster=info,object_store=info")
         .init();
-    let way = WayToMembers::ask(getpid().as_raw_nonzero().get()).await?;
+    let access = MemberAccess::fetch(getpid().as_raw_nonzero().get()).await?;
     let name = name.unwrap_or_else(|| Timestamp::now().strftime("%Y%m%d-%H%M%S").to_string());
-    let at: Location = to.child(&way.name).child(&name).to_string().parse()?;
-    let once = || Occasion::Once(format!("{:032x}", rand::random::<u128>()));
-    let occasion = keep.map_or_else(once, |keep| Occasion::Schedule { keep: keep.into() });
+    let at: Location = to.child(&access.name).child(&name).to_string().parse()?;
+    let once = || BackupTrigger::Manual(format!("{:032x}", rand::random::<u128>()));
+    let occasion = keep.map_or_else(once, |keep| BackupTrigger::Schedule { keep: keep.into() });
     let limit = Duration::from_secs(deadline_seconds.into());
-    let figures = backup::take(&way.reach(), &Credentials::of_environment(), &at, &occasion, limit).await?;
+    let figures = backup::take(&access.reach(), &Credentials::from_env(), &at, &occasion, limit).await?;
     println!(
         "{at} is complete and verified: {}, about {} keys. {}",
         size(figures.bytes),
@@ -84,43 +84,43 @@ pub(super) async fn take(options: BackupOptions) -> anyhow::Result<()> {
 }
 
 pub(super) async fn export(options: &ExportOptions) -> anyhow::Result<()> {
-    crate::export::run(WayToMembers::ask(0).await?.reach(), options).await
+    crate::export::run(MemberAccess::fetch(0).await?.reach(), options).await
 }
 
-pub(super) struct PlayedBackups {
+pub(super) struct PlaygroundBackups {
     /// The processes that are taking a backup. Slot migrations are held while any of them lives.
-    takers: Vec<Pid>,
+    processes: Vec<Pid>,
 }
 
-impl PlayedBackups {
+impl PlaygroundBackups {
     pub(super) fn of(manifest: &Documents) -> Self {
         let spec = &manifest.cluster.spec;
         if spec.backup.as_ref().is_some_and(|backup| !backup.schedule.is_empty()) {
             eprintln!("The playground ignores backup.schedule: take a backup with `ringmaster playground backup`.");
         }
-        Self { takers: Vec::new() }
+        Self { processes: Vec::new() }
     }
 
     /// Registers a backup process of the same user, and returns how to reach the members, as JSON.
     pub(super) fn admit(&mut self, process: i32, world: &World) -> Result<String, String> {
-        let way = world.way_to_members().ok_or("the playground has no ring yet")?;
-        self.takers.extend(Pid::from_raw(process.max(0)));
-        serde_json::to_string(&way).map_err(|error| error.to_string())
+        let access = world.member_access().ok_or("the playground has no ring yet")?;
+        self.processes.extend(Pid::from_raw(process.max(0)));
+        serde_json::to_string(&access).map_err(|error| error.to_string())
     }
 
     /// Records in `observed` whether a backup is running.
-    pub(super) fn follow(&mut self, observed: &mut Observed) {
-        self.takers.retain(|process| test_kill_process(*process).is_ok());
-        observed.environment.running_backup = self.takers.first().map(|process| format!("of process {process}"));
+    pub(super) fn observe(&mut self, observed: &mut Observed) {
+        self.processes.retain(|process| test_kill_process(*process).is_ok());
+        observed.environment.running_backup = self.processes.first().map(|process| format!("of process {process}"));
     }
 }
 
 pub(super) async fn top(options: TopOptions) -> anyhow::Result<Measurement> {
-    let way = WayToMembers::ask(0).await?;
-    crate::top::measure(move || way.clone().reach(), options).await
+    let access = MemberAccess::fetch(0).await?;
+    crate::top::measure(move || access.clone().reach(), options).await
 }
 
 pub(super) async fn check(options: crate::check::CheckOptions) -> anyhow::Result<()> {
-    let way = WayToMembers::ask(0).await?;
-    crate::check::run(|| way.clone().reach(), options).await
+    let access = MemberAccess::fetch(0).await?;
+    crate::check::run(|| access.clone().reach(), options).await
 }

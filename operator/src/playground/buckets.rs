@@ -11,16 +11,16 @@ use crate::cluster::new_password;
 use crate::loopback::HOST;
 use crate::manifest::Documents;
 
-pub(super) struct PlayedBuckets {
+pub(super) struct PlaygroundBuckets {
     wanted: Vec<DesiredBucket>,
     /// For each bucket, its generated password (which the user must be shown), and the last message printed about it.
-    drawn: Vec<Option<String>>,
-    said: Vec<String>,
+    generated: Vec<Option<String>>,
+    last_message: Vec<String>,
 }
 
-impl PlayedBuckets {
+impl PlaygroundBuckets {
     pub(super) fn of(manifest: &Documents) -> anyhow::Result<Self> {
-        let (mut wanted, mut drawn) = (Vec::<DesiredBucket>::new(), Vec::new());
+        let (mut wanted, mut generated) = (Vec::<DesiredBucket>::new(), Vec::new());
         for mut resource in manifest.buckets.iter().cloned() {
             let (name, cluster) = (resource.name_any(), manifest.cluster.name_any());
             ensure!(
@@ -33,7 +33,7 @@ impl PlayedBuckets {
                 "there are two CacheBuckets named {name}"
             );
             resource.metadata.uid = Some(format!("{:032x}", rand::random::<u128>()));
-            let given = manifest.held(&name, KEY_OF_PASSWORD);
+            let given = manifest.secret_value(&name, KEY_OF_PASSWORD);
             let new = given.is_none().then(new_password);
             let password = password_of(&given.or(new.clone().map(String::into_bytes)).unwrap_or_default());
             let message = format!("the key {KEY_OF_PASSWORD} of the Secret {name} is empty");
@@ -41,22 +41,23 @@ impl PlayedBuckets {
                 resource,
                 password: password.ok_or(Blocker { reason: "PasswordMissing".to_owned(), message }),
             });
-            drawn.push(new);
+            generated.push(new);
         }
-        Ok(Self { said: vec![String::new(); wanted.len()], wanted, drawn })
+        Ok(Self { last_message: vec![String::new(); wanted.len()], wanted, generated })
     }
 
     /// Returns the ring change that is due, and any new messages for the user. `ports` are the proxy port and one
     /// member's memcached port.
-    pub(super) fn follow(
+    pub(super) fn reconcile(
         &mut self,
         observed: &Observed,
         ports: Option<(u16, u16)>,
         now: Timestamp,
     ) -> (Option<Command>, Vec<String>) {
         let BucketsPlan { change, verdicts } = plan_buckets(observed, &self.wanted, &[], now);
-        let mut news = Vec::new();
-        for (((bucket, verdict), drawn), said) in self.wanted.iter().zip(verdicts).zip(&self.drawn).zip(&mut self.said)
+        let mut messages = Vec::new();
+        for (((bucket, verdict), generated), last_message) in
+            self.wanted.iter().zip(verdicts).zip(&self.generated).zip(&mut self.last_message)
         {
             let name = bucket.resource.name_any();
             let line = match ports {
@@ -67,16 +68,16 @@ impl PlayedBuckets {
                     let open = open.map(|bucket| memcached.saturating_add(bucket.db.into()));
                     let open =
                         open.map(|port| format!("\nOpen bucket {name}: memcached without a password at {HOST}:{port}"));
-                    let (password, open) = (drawn.as_deref().unwrap_or("PASSWORD"), open.unwrap_or_default());
+                    let (password, open) = (generated.as_deref().unwrap_or("PASSWORD"), open.unwrap_or_default());
                     format!("Bucket {name}: redis://{name}:{password}@{HOST}:{port}{open}")
                 }
                 _ => format!("Bucket {name} was rejected: {}", status(&bucket.resource, &verdict, None, now).message),
             };
-            if *said != line {
-                said.clone_from(&line);
-                news.extend(line.lines().map(str::to_owned));
+            if *last_message != line {
+                last_message.clone_from(&line);
+                messages.extend(line.lines().map(str::to_owned));
             }
         }
-        (change, news)
+        (change, messages)
     }
 }

@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use crate::migration::Edit;
-use crate::recovery::{Consent, Stale};
+use crate::recovery::{Consent, StaleChoice};
 
 /// The timeout for the playground's response, and for reading a client's request line.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -21,12 +21,12 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 const LINE_BYTES_MAX: u64 = 4_096;
 /// How many requests may be queued.
-const WAITING_MAX: usize = 16;
+const QUEUE_MAX: usize = 16;
 /// The pause after a failed `accept`, which usually means that file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Order {
+pub(super) enum Request {
     Cordon(String),
     Uncordon(String),
     Scale(i32),
@@ -44,7 +44,7 @@ pub(super) enum Order {
     Bridge,
 }
 
-impl Order {
+impl Request {
     fn to_line(&self) -> String {
         match self {
             Self::Cordon(node) => format!("cordon {node}\n"),
@@ -53,8 +53,8 @@ impl Order {
             Self::Recover(Consent { yes, stale_copies }) => {
                 let yes = if *yes { " yes" } else { "" };
                 let stale = match stale_copies {
-                    Some(Stale::Keep) => " keep",
-                    Some(Stale::Drop) => " drop",
+                    Some(StaleChoice::Keep) => " keep",
+                    Some(StaleChoice::Drop) => " drop",
                     None => "",
                 };
                 format!("recover{yes}{stale}\n")
@@ -76,9 +76,10 @@ impl Order {
     fn parse(line: &str) -> Option<Self> {
         let mut words = line.split_whitespace();
         if let Some(consent) = line.strip_prefix("recover") {
-            let said = |word| consent.split_whitespace().any(|said| said == word);
-            let stale_copies = said("keep").then_some(Stale::Keep).or(said("drop").then_some(Stale::Drop));
-            return Some(Self::Recover(Consent { yes: said("yes"), stale_copies }));
+            let given = |word| consent.split_whitespace().any(|given| given == word);
+            let stale_copies =
+                given("keep").then_some(StaleChoice::Keep).or(given("drop").then_some(StaleChoice::Drop));
+            return Some(Self::Recover(Consent { yes: given("yes"), stale_copies }));
         }
         match (words.next()?, words.next()) {
             ("cordon", Some(node)) => Some(Self::Cordon(node.to_owned())),
@@ -97,14 +98,14 @@ impl Order {
 }
 
 /// The playground's control socket. Dropping it removes the socket file.
-pub(super) struct Orders {
+pub(super) struct ControlSocket {
     /// Each request is read by its own task, so that waiting for the next one can be cancelled at any time.
-    asked: mpsc::Receiver<Asked>,
+    pending: mpsc::Receiver<PendingRequest>,
     accepting: JoinHandle<()>,
     path: PathBuf,
 }
 
-impl Drop for Orders {
+impl Drop for ControlSocket {
     fn drop(&mut self) {
         self.accepting.abort();
         drop(std::fs::remove_file(&self.path));
@@ -112,14 +113,14 @@ impl Drop for Orders {
 }
 
 /// A request, and the connection for its response.
-pub(super) struct Asked {
-    order: Order,
+pub(super) struct PendingRequest {
+    request: Request,
     stream: UnixStream,
 }
 
-impl Asked {
-    pub(super) fn order(&self) -> &Order {
-        &self.order
+impl PendingRequest {
+    pub(super) fn request(&self) -> &Request {
+        &self.request
     }
 
     /// Sends `+` and the result, or `-` and the error. The client may already have disconnected.
@@ -135,7 +136,7 @@ fn path() -> PathBuf {
     folder.join(format!("ringmaster-playground-{}.sock", rustix::process::getuid().as_raw()))
 }
 
-pub(super) fn listen() -> anyhow::Result<Orders> {
+pub(super) fn listen() -> anyhow::Result<ControlSocket> {
     let path = path();
     if std::os::unix::net::UnixStream::connect(&path).is_ok() {
         anyhow::bail!("a playground is already running ({})", path.display());
@@ -147,34 +148,34 @@ pub(super) fn listen() -> anyhow::Result<Orders> {
         Err(error) => return Err(error).context(path.display().to_string()),
     }
     let listener = UnixListener::bind(&path).with_context(|| path.display().to_string())?;
-    let (asks, asked) = mpsc::channel(WAITING_MAX);
+    let (sender, pending) = mpsc::channel(QUEUE_MAX);
     let accepting = tokio::spawn(async move {
         loop {
             let Ok((stream, _)) = listener.accept().await else {
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             };
-            let asks = asks.clone();
+            let sender = sender.clone();
             tokio::spawn(async move {
-                if let Some(asked) = read(stream).await {
+                if let Some(pending) = read(stream).await {
                     // Sending fails if the playground is exiting.
-                    drop(asks.send(asked).await);
+                    drop(sender.send(pending).await);
                 }
             });
         }
     });
-    Ok(Orders { asked, accepting, path })
+    Ok(ControlSocket { pending, accepting, path })
 }
 
 /// Reads one request. `None` if the line is not a valid request.
-async fn read(stream: UnixStream) -> Option<Asked> {
+async fn read(stream: UnixStream) -> Option<PendingRequest> {
     let mut reader = BufReader::new(stream.take(LINE_BYTES_MAX));
     let mut line = String::new();
     tokio::time::timeout(TIMEOUT, reader.read_line(&mut line)).await.ok()?.ok()?;
-    Some(Asked { order: Order::parse(&line)?, stream: reader.into_inner().into_inner() })
+    Some(PendingRequest { request: Request::parse(&line)?, stream: reader.into_inner().into_inner() })
 }
 
-impl Orders {
+impl ControlSocket {
     /// Waits for the next request that needs a reconciliation. `None` if `pause` elapses first.
     ///
     /// Status requests are answered meanwhile. If they triggered a reconciliation, a polling script would keep the
@@ -183,34 +184,34 @@ impl Orders {
         &mut self,
         pause: Duration,
         status: impl Fn() -> Result<String, String>,
-    ) -> Option<Asked> {
-        let mut over = pin!(tokio::time::sleep(pause));
+    ) -> Option<PendingRequest> {
+        let mut deadline = pin!(tokio::time::sleep(pause));
         loop {
-            let asked = tokio::select! {
+            let pending = tokio::select! {
                 // Status requests never delay the next reconciliation, however many there are.
                 biased;
-                () = &mut over => return None,
-                asked = self.asked.recv() => asked?,
+                () = &mut deadline => return None,
+                pending = self.pending.recv() => pending?,
             };
-            if asked.order != Order::Status {
-                return Some(asked);
+            if pending.request != Request::Status {
+                return Some(pending);
             }
-            asked.answer(status()).await;
+            pending.answer(status()).await;
         }
     }
 }
 
 /// Sends a request to the running playground, and returns its response.
-pub(super) async fn ask(order: &Order) -> anyhow::Result<String> {
+pub(super) async fn send(request: &Request) -> anyhow::Result<String> {
     let mut stream = UnixStream::connect(path())
         .await
         .context("no playground is running: start one with `ringmaster playground`")?;
     let mut answer = String::new();
     let talk = async {
-        stream.write_all(order.to_line().as_bytes()).await?;
+        stream.write_all(request.to_line().as_bytes()).await?;
         stream.read_to_string(&mut answer).await
     };
-    tokio::time::timeout(order.timeout(), talk).await.context("the playground does not respond")??;
+    tokio::time::timeout(request.timeout(), talk).await.context("the playground does not respond")??;
     match answer.split_at_checked(1) {
         Some(("+", text)) => Ok(text.to_owned()),
         Some((_, why)) => anyhow::bail!("{why}"),
@@ -223,42 +224,42 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_status_is_told_without_ending_the_pause() {
-        let (asks, asked) = mpsc::channel(WAITING_MAX);
-        let mut orders = Orders { asked, accepting: tokio::spawn(async {}), path: PathBuf::new() };
-        let [mut asking, _scaling] = [Order::Status, Order::Scale(5)].map(|order| {
+    async fn the_status_is_returned_without_ending_the_pause() {
+        let (sender, pending) = mpsc::channel(QUEUE_MAX);
+        let mut socket = ControlSocket { pending, accepting: tokio::spawn(async {}), path: PathBuf::new() };
+        let [mut asking, _scaling] = [Request::Status, Request::Scale(5)].map(|request| {
             let (stream, other_end) = UnixStream::pair().unwrap();
-            assert!(asks.try_send(Asked { order, stream }).is_ok());
+            assert!(sender.try_send(PendingRequest { request, stream }).is_ok());
             other_end
         });
         let status = || Ok("whole".to_owned());
-        assert_eq!(orders.next_change(Duration::from_secs(600), status).await.unwrap().order, Order::Scale(5));
+        assert_eq!(socket.next_change(Duration::from_secs(600), status).await.unwrap().request, Request::Scale(5));
         let mut answer = String::new();
         asking.read_to_string(&mut answer).await.unwrap();
         assert_eq!(answer, "+whole");
-        assert!(orders.next_change(Duration::from_millis(1), status).await.is_none());
+        assert!(socket.next_change(Duration::from_millis(1), status).await.is_none());
     }
 
     #[test]
-    fn orders_survive_their_line() {
-        let recover = |yes, stale_copies| Order::Recover(Consent { yes, stale_copies });
-        for order in [
-            Order::Cordon("node1".to_owned()),
-            Order::Uncordon("node2".to_owned()),
-            Order::Scale(5),
-            Order::Backup { process: 7 },
-            Order::Status,
-            Order::HitRatio,
-            Order::PowerCut,
-            Order::Resource,
-            Order::Bridge,
-            Order::Edit(Edit::Annotate { key: "a".to_owned(), value: Some("b c".to_owned()) }),
+    fn requests_round_trip_through_their_line_format() {
+        let recover = |yes, stale_copies| Request::Recover(Consent { yes, stale_copies });
+        for request in [
+            Request::Cordon("node1".to_owned()),
+            Request::Uncordon("node2".to_owned()),
+            Request::Scale(5),
+            Request::Backup { process: 7 },
+            Request::Status,
+            Request::HitRatio,
+            Request::PowerCut,
+            Request::Resource,
+            Request::Bridge,
+            Request::Edit(Edit::Annotate { key: "a".to_owned(), value: Some("b c".to_owned()) }),
             recover(false, None),
-            recover(true, Some(Stale::Keep)),
-            recover(true, Some(Stale::Drop)),
+            recover(true, Some(StaleChoice::Keep)),
+            recover(true, Some(StaleChoice::Drop)),
         ] {
-            assert_eq!(Order::parse(&order.to_line()), Some(order));
+            assert_eq!(Request::parse(&request.to_line()), Some(request));
         }
-        assert_eq!(Order::parse("uncordon"), None);
+        assert_eq!(Request::parse("uncordon"), None);
     }
 }

@@ -49,23 +49,23 @@ struct Member {
     zone: Option<String>,
     arguments: Vec<String>,
     environment: Vec<(&'static str, String)>,
-    pod: Option<PodOf>,
+    pod: Option<LocalPod>,
     /// Each volume is a folder that is removed with the member.
     volumes: Vec<VolumeClaim>,
 }
 
-struct PodOf {
+struct LocalPod {
     observed: Pod,
     ports: Ports,
     process: Option<Child>,
-    ended_at: Option<Instant>,
-    asked_to_end: bool,
+    exited_at: Option<Instant>,
+    sigterm_sent: bool,
 }
 
 #[derive(Clone, Copy)]
 struct Ports {
     client: u16,
-    outside: u16,
+    proxy: u16,
     memcached: u16,
     http_api: u16,
     sentinel: u16,
@@ -75,8 +75,8 @@ struct Ports {
 
 impl Ports {
     fn all(self) -> [u16; 7] {
-        let Self { client, outside, memcached, http_api, sentinel, peer, http } = self;
-        [client, outside, memcached, http_api, sentinel, peer, http]
+        let Self { client, proxy, memcached, http_api, sentinel, peer, http } = self;
+        [client, proxy, memcached, http_api, sentinel, peer, http]
     }
 }
 
@@ -109,8 +109,8 @@ impl Kubelet {
         let folder = |part| directory.join(if part == VolumePart::Log { "log-volume" } else { "data" });
         environment.extend(build::storage_folders(spec, new, |part| folder(part).display().to_string()));
         let volumes = VolumeClaim::created(spec, new);
-        let made = Member { set: Some(set), shard, generation, zone, arguments, environment, pod: None, volumes };
-        self.members.entry(member).or_insert(made);
+        let created = Member { set: Some(set), shard, generation, zone, arguments, environment, pod: None, volumes };
+        self.members.entry(member).or_insert(created);
     }
 
     pub(super) fn delete(&mut self, id: MemberId, uid: &str) {
@@ -127,8 +127,8 @@ impl Kubelet {
     }
 
     pub(super) fn change_volume(&mut self, step: &VolumeStep) {
-        let claims = self.members.get_mut(&step.member).into_iter().flat_map(|member| &mut member.volumes);
-        claims.filter(|claim| claim.uid == step.uid).for_each(|claim| claim.change(step.change));
+        let pvcs = self.members.get_mut(&step.member).into_iter().flat_map(|member| &mut member.volumes);
+        pvcs.filter(|claim| claim.uid == step.uid).for_each(|claim| claim.change(step.change));
     }
 
     pub(super) fn volumes(&self) -> BTreeMap<MemberId, Vec<VolumeClaim>> {
@@ -141,7 +141,7 @@ impl Kubelet {
         let pods = self.members.values_mut().filter_map(|member| member.pod.as_mut());
         let mut processes: Vec<Child> = Vec::new();
         for pod in pods {
-            pod.ended_at = pod.process.is_some().then(Instant::now).or(pod.ended_at);
+            pod.exited_at = pod.process.is_some().then(Instant::now).or(pod.exited_at);
             processes.extend(pod.process.take());
         }
         // Killing fails only if the process has already exited, in which case there is nothing to wait for.
@@ -180,8 +180,8 @@ impl Kubelet {
     }
 
     /// A member's proxy port, which serves all shards.
-    pub(super) fn outside_port(&self, id: MemberId) -> Option<u16> {
-        self.members.get(&id)?.pod.as_ref().map(|pod| pod.ports.outside)
+    pub(super) fn proxy_port(&self, id: MemberId) -> Option<u16> {
+        self.members.get(&id)?.pod.as_ref().map(|pod| pod.ports.proxy)
     }
 
     /// A member's ports for memcached, HTTP and Sentinel clients.
@@ -190,12 +190,12 @@ impl Kubelet {
     }
 
     /// Reconciles the running processes with the members that should exist.
-    pub(super) async fn tend(&mut self, nodes: &BTreeMap<String, Node>) {
+    pub(super) async fn reconcile(&mut self, nodes: &BTreeMap<String, Node>) {
         for id in self.members.keys().copied().collect::<Vec<_>>() {
             self.reap(id);
-            self.place(id, nodes);
+            self.schedule(id, nodes);
             self.start(id);
-            self.ask_to_end(id);
+            self.terminate(id);
         }
         let folder = &self.folder;
         self.members.retain(|id, member| {
@@ -209,7 +209,7 @@ impl Kubelet {
     }
 
     /// Updates each pod's readiness, as the readiness probe would.
-    pub(super) fn note_readiness(&mut self, statuses: &BTreeMap<MemberId, MemberStatus>, ring: Option<&Ring>) {
+    pub(super) fn update_readiness(&mut self, statuses: &BTreeMap<MemberId, MemberStatus>, ring: Option<&Ring>) {
         for (id, member) in &mut self.members {
             let Some(pod) = &mut member.pod else { continue };
             let holder = statuses.get(id).map(|status| Holder { member: *id, boot: status.presence.boot });
@@ -219,7 +219,7 @@ impl Kubelet {
     }
 
     /// Kills all processes.
-    pub(super) async fn end(&mut self) {
+    pub(super) async fn shut_down(&mut self) {
         let pods = self.members.values_mut().filter_map(|member| member.pod.as_mut());
         for process in pods.filter_map(|pod| pod.process.as_mut()) {
             // Killing fails only if the process has already exited, in which case there is nothing to wait for.
@@ -235,7 +235,7 @@ impl Kubelet {
         let Some(process) = &mut pod.process else { return };
         let Ok(Some(status)) = process.try_wait() else { return };
         pod.process = None;
-        pod.ended_at = Some(Instant::now());
+        pod.exited_at = Some(Instant::now());
         if member.set.is_none() {
             member.pod = None;
         } else {
@@ -248,7 +248,7 @@ impl Kubelet {
 
     /// Picks a node as the scheduler would under the members' placement rules: not the node of another copy, another
     /// zone if possible, and the emptiest of the remaining nodes.
-    fn place(&mut self, id: MemberId, nodes: &BTreeMap<String, Node>) {
+    fn schedule(&mut self, id: MemberId, nodes: &BTreeMap<String, Node>) {
         let is_new = self.members.get(&id).is_some_and(|member| member.set.is_some() && member.pod.is_none());
         if !is_new {
             return;
@@ -270,7 +270,7 @@ impl Kubelet {
         let Some(ports) = self.free_ports() else { return };
         let observed = Pod { node: Some(node.clone()), ..Pod::created(self.uid()) };
         if let Some(member) = self.members.get_mut(&id) {
-            member.pod = Some(PodOf { observed, ports, process: None, ended_at: None, asked_to_end: false });
+            member.pod = Some(LocalPod { observed, ports, process: None, exited_at: None, sigterm_sent: false });
         }
     }
 
@@ -286,7 +286,7 @@ impl Kubelet {
             .collect();
         let Some(member) = self.members.get_mut(&id) else { return };
         let Some(pod) = &mut member.pod else { return };
-        let waits = pod.ended_at.is_some_and(|at| at.elapsed() < RESTART_AFTER);
+        let waits = pod.exited_at.is_some_and(|at| at.elapsed() < RESTART_AFTER);
         if pod.process.is_some() || member.set.is_none() || waits {
             return;
         }
@@ -295,12 +295,12 @@ impl Kubelet {
         let own = (&member.arguments[..], &member.environment[..]);
         match spawn(&directory, own, pod.ports, &seeds.join(","), &node, &pod.observed.uid) {
             Ok(process) => {
-                pod.observed.restarts += u32::from(pod.ended_at.is_some());
+                pod.observed.restarts += u32::from(pod.exited_at.is_some());
                 pod.process = Some(process);
                 pod.observed.problem = None;
             }
             Err(error) => {
-                pod.ended_at = Some(Instant::now());
+                pod.exited_at = Some(Instant::now());
                 pod.observed.problem =
                     Some(PodProblem { reason: "CannotStart".to_owned(), message: error.to_string() });
             }
@@ -308,7 +308,7 @@ impl Kubelet {
     }
 
     /// Sends SIGTERM to a deleted member once, as the kubelet does when a pod is deleted.
-    fn ask_to_end(&mut self, id: MemberId) {
+    fn terminate(&mut self, id: MemberId) {
         let Some(member) = self.members.get_mut(&id) else { return };
         if member.set.is_some() {
             return;
@@ -317,8 +317,8 @@ impl Kubelet {
         pod.observed.delete(Timestamp::now());
         let running = pod.process.as_ref().and_then(Child::id).and_then(|id| i32::try_from(id).ok());
         match running.and_then(rustix::process::Pid::from_raw) {
-            Some(pid) if !pod.asked_to_end => {
-                pod.asked_to_end = rustix::process::kill_process(pid, rustix::process::Signal::TERM).is_ok();
+            Some(pid) if !pod.sigterm_sent => {
+                pod.sigterm_sent = rustix::process::kill_process(pid, rustix::process::Signal::TERM).is_ok();
             }
             Some(_) => {}
             None => member.pod = None,
@@ -355,14 +355,14 @@ impl Kubelet {
         let mut claim = |port: &u16| taken.insert(*port) && TcpListener::bind((HOST, *port)).is_ok();
         // An open bucket listens on the memcached port plus its database number, which is below 256. So each member
         // needs its own block of ports.
-        let apart = (self.port.saturating_add(4_000)..u16::MAX - 255).step_by(256).take(PORT_BLOCKS).find(&mut claim);
+        let block = (self.port.saturating_add(4_000)..u16::MAX - 255).step_by(256).take(PORT_BLOCKS).find(&mut claim);
         let mut next = |begin: u16| (begin.saturating_add(1)..begin.saturating_add(1_000)).find(&mut claim);
         Some(Ports {
             client: next(self.port)?,
             peer: next(self.port.saturating_add(1_000))?,
             http: next(self.port.saturating_add(2_000))?,
-            outside: next(self.port.saturating_add(3_000))?,
-            memcached: apart.or_else(|| next(self.port.saturating_add(3_300)))?,
+            proxy: next(self.port.saturating_add(3_000))?,
+            memcached: block.or_else(|| next(self.port.saturating_add(3_300)))?,
             http_api: next(self.port.saturating_add(3_600))?,
             sentinel: next(self.port.saturating_add(3_800))?,
         })
@@ -391,7 +391,7 @@ fn spawn(
         .args(arguments)
         .arg(format!("--data-dir={}", data.display()))
         .arg(format!("--client-port={}", ports.client))
-        .arg(format!("--outside-port={}", ports.outside))
+        .arg(format!("--outside-port={}", ports.proxy))
         .arg(format!("--memcached-port={}", ports.memcached))
         .arg(format!("--http-api-port={}", ports.http_api))
         .arg(format!("--peer-port={}", ports.peer))

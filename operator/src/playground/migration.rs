@@ -6,7 +6,7 @@ use ringmaster_plan::backups::RestoreOrigin;
 use ringmaster_plan::crd::{CacheCluster, CacheClusterSpec};
 use ringmaster_plan::names::ANNOTATION_ACCEPT_EMPTY;
 
-use super::control::{self, Order};
+use super::control::{self, Request};
 use crate::migration::{ClusterStore, Edit};
 
 #[derive(Debug, Args)]
@@ -36,20 +36,20 @@ pub(super) struct RunningPlayground;
 
 impl ClusterStore for RunningPlayground {
     async fn read(&self) -> anyhow::Result<CacheCluster> {
-        let answer = control::ask(&Order::Resource).await?;
+        let answer = control::send(&Request::Resource).await?;
         serde_json::from_str(&answer).context("the running playground has a different version")
     }
 
     async fn edit(&self, edit: Edit) -> anyhow::Result<()> {
-        control::ask(&Order::Edit(edit)).await.map(drop)
+        control::send(&Request::Edit(edit)).await.map(drop)
     }
 }
 
 /// Sets the annotation that the bridge's problem message asks for.
 pub(super) async fn accept_empty() -> anyhow::Result<()> {
     let problem = RunningPlayground.read().await?.status.and_then(|status| status.follow?.problem);
-    let asked = problem.as_ref().and_then(|problem| problem.message.split_once(&format!("{ANNOTATION_ACCEPT_EMPTY}=")));
-    let (_, rest) = asked.context("no source has come back empty, so there is nothing to accept")?;
+    let parts = problem.as_ref().and_then(|problem| problem.message.split_once(&format!("{ANNOTATION_ACCEPT_EMPTY}=")));
+    let (_, rest) = parts.context("no source has come back empty, so there is nothing to accept")?;
     let id = rest.split(' ').next().unwrap_or_default().trim_end_matches(|c: char| c.is_ascii_punctuation());
     RunningPlayground
         .edit(Edit::Annotate { key: ANNOTATION_ACCEPT_EMPTY.to_owned(), value: Some(id.to_owned()) })

@@ -17,10 +17,10 @@ use super::table::Display;
 use super::world::{SOURCE_SECRET, World};
 use crate::manifest::Documents;
 
-const AFTER_FAILURE: Duration = Duration::from_secs(3);
-const AFTER_CRASH: Duration = Duration::from_millis(500);
+const FAILURE_RESTART_DELAY: Duration = Duration::from_secs(3);
+const CRASH_RESTART_DELAY: Duration = Duration::from_millis(500);
 /// How long to wait for the process to exit once its work is done.
-const EXITS_WITHIN: Duration = Duration::from_secs(2);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// An import is abandoned after this many crashes.
 const CRASHES_MAX: u32 = 5;
 
@@ -71,7 +71,7 @@ impl RestoreJob {
     }
 
     /// Keeps the process running while the ring needs it, and reports its state to the planner and the user.
-    pub(super) async fn tend(
+    pub(super) async fn reconcile(
         &mut self,
         observed: &mut Observed,
         world: &World,
@@ -82,17 +82,17 @@ impl RestoreJob {
         let Ok(Some(task)) = RestoreTask::of(observed) else { return Ok(()) };
         self.show(&task.url, display);
         let is_needed = needs_restore_job(observed);
-        let wait = if is_needed || observed.ring.is_none() { Duration::ZERO } else { EXITS_WITHIN };
+        let wait = if is_needed || observed.ring.is_none() { Duration::ZERO } else { EXIT_TIMEOUT };
         if let Some(process) = &mut self.process
             && let Ok(exit) = tokio::time::timeout(wait, process.wait()).await
         {
             self.process = None;
-            display.note(&self.note_exit(exit?, &task.url, &folder(world))?);
+            display.log(&self.handle_exit(exit?, &task.url, &folder(world))?);
         }
         if is_needed && self.process.is_none() && self.restart_at.is_none_or(|at| at <= Instant::now()) {
             self.process = Some(self.spawn(&task, world).context("cannot start the restore")?);
             if self.restart_at.is_none() && self.stage.is_none() {
-                display.note(&format!("Restoring {}: clients get LOADING until it finishes.", task.url));
+                display.log(&format!("Restoring {}: clients get LOADING until it finishes.", task.url));
             }
         }
         if self.stage.is_some() && self.report.is_some() {
@@ -109,7 +109,7 @@ impl RestoreJob {
         format!("{}\n", serde_json::json!({"pid": pid, "stage": self.stage, "report": self.report}))
     }
 
-    pub(super) async fn end(self) {
+    pub(super) async fn shut_down(self) {
         if let Some(mut process) = self.process {
             // This fails only if the process has already exited.
             drop(process.kill().await);
@@ -127,13 +127,14 @@ impl RestoreJob {
         };
         let lines = report.warnings.iter().map(|warning| format!("Warning: {warning}")).chain(state).collect();
         let before = std::mem::replace(&mut self.shown, lines);
-        self.shown.difference(&before).for_each(|line| display.note(line));
+        self.shown.difference(&before).for_each(|line| display.log(line));
     }
 
     /// Handles the exit of the process, and returns a message for the user.
-    fn note_exit(&mut self, exit: ExitStatus, url: &str, folder: &Path) -> anyhow::Result<String> {
+    fn handle_exit(&mut self, exit: ExitStatus, url: &str, folder: &Path) -> anyhow::Result<String> {
         let result = std::fs::read(folder.join("result")).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        self.restart_at = Some(Instant::now() + if result.is_some() { AFTER_FAILURE } else { AFTER_CRASH });
+        self.restart_at =
+            Some(Instant::now() + if result.is_some() { FAILURE_RESTART_DELAY } else { CRASH_RESTART_DELAY });
         match result {
             Some(JobReport::Done(figures)) => {
                 Ok(format!("Restored about {} from {url}.", counted(figures.keys, "key")))
@@ -153,16 +154,16 @@ impl RestoreJob {
     }
 
     fn spawn(&self, task: &RestoreTask, world: &World) -> anyhow::Result<Child> {
-        let (way, folder) = (world.way_to_members().context("there is no ring")?, folder(world));
+        let (access, folder) = (world.member_access().context("there is no ring")?, folder(world));
         std::fs::create_dir_all(&folder)?;
         std::fs::write(folder.join("result"), "")?;
         let path = |option: &str, path: &Path| format!("--{option}={}", path.display());
         let mut command = own_program(&folder.join("log"))?;
         command
-            .args(["job", "--ends-with-parent", "--cluster", &way.cluster.to_string()])
-            .args(["--members", &way.members.join(",")])
+            .args(["job", "--ends-with-parent", "--cluster", &access.cluster.to_string()])
+            .args(["--members", &access.members.join(",")])
             .args([path("token-file", &world.folder().join("token")), path("report-file", &folder.join("result"))])
-            .args(way.has_tls.then_some("--tls"))
+            .args(access.has_tls.then_some("--tls"))
             .arg("restore")
             .args(&task.arguments)
             .args([path("spool-dir", &folder), path("secret-dir", &world.folder().join(SOURCE_SECRET))]);

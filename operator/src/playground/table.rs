@@ -13,7 +13,7 @@ use crate::view::Note;
 
 /// How many recent messages are shown below the table.
 const NOTES_MAX: usize = 12;
-const REDRAW_EVERY: Duration = Duration::from_millis(200);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
 pub(super) struct Display {
@@ -21,16 +21,16 @@ pub(super) struct Display {
     /// The line with the live page's URL.
     page: String,
     notes: VecDeque<Note>,
-    drawn: Option<Instant>,
+    drawn_at: Option<Instant>,
     announced: bool,
 }
 
 impl Display {
     pub(super) fn new(is_terminal: bool, page: String) -> Self {
-        Self { is_terminal, page, notes: VecDeque::new(), drawn: None, announced: false }
+        Self { is_terminal, page, notes: VecDeque::new(), drawn_at: None, announced: false }
     }
 
-    pub(super) fn note(&mut self, text: &str) {
+    pub(super) fn log(&mut self, text: &str) {
         // A step may be retried ten times a second, so a repeated message is shown only once.
         if self.notes.back().is_some_and(|last| last.text == text) {
             return;
@@ -48,32 +48,32 @@ impl Display {
         let status = world.status();
         let is_ready =
             status.conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True");
-        let entrance = world.entrance().filter(|_| is_ready);
-        let outside = world.outside().filter(|_| is_ready);
+        let client_port = world.client_port().filter(|_| is_ready);
+        let proxy_port = world.proxy_port().filter(|_| is_ready);
         let others = world.protocol_ports().filter(|_| is_ready);
         let sentinel = world.sentinel().filter(|_| is_ready);
         let logs = format!("members' logs: {}/*/log", world.folder().display());
         if !self.is_terminal {
-            if let Some(port) = entrance.filter(|_| !self.announced) {
-                let outside =
-                    outside.map(|port| format!("Without cluster support: 127.0.0.1:{port}\n")).unwrap_or_default();
+            if let Some(port) = client_port.filter(|_| !self.announced) {
+                let proxy_line =
+                    proxy_port.map(|port| format!("Without cluster support: 127.0.0.1:{port}\n")).unwrap_or_default();
                 let others = others
                     .map(|(memcached, http)| format!("memcached: 127.0.0.1:{memcached}\nHTTP API: 127.0.0.1:{http}\n"));
                 let sentinel = sentinel.map(|port| format!("Sentinel: 127.0.0.1:{port}\n"));
                 let others: String = others.into_iter().chain(sentinel).collect();
-                print(&format!("Ready: 127.0.0.1:{port}\n{outside}{}\n{others}{logs}\n", self.page));
+                print(&format!("Ready: 127.0.0.1:{port}\n{proxy_line}{}\n{others}{logs}\n", self.page));
                 self.announced = true;
             }
             return;
         }
-        if self.drawn.is_some_and(|drawn| drawn.elapsed() < REDRAW_EVERY) {
+        if self.drawn_at.is_some_and(|drawn_at| drawn_at.elapsed() < REDRAW_INTERVAL) {
             return;
         }
-        self.drawn = Some(Instant::now());
+        self.drawn_at = Some(Instant::now());
         let mut text = CLEAR.to_owned();
-        match entrance {
+        match client_port {
             Some(port) => {
-                let password = if world.asks_for_password() { " --askpass" } else { "" };
+                let password = if world.requires_password() { " --askpass" } else { "" };
                 // The suggested command skips certificate verification, which is safe on loopback.
                 let tls = world.tls_options();
                 let client = format!("redis-cli{tls}{password} -c -p {port}");
@@ -81,7 +81,7 @@ impl Display {
             }
             None => line(&mut text, "starting"),
         }
-        if let Some(port) = outside {
+        if let Some(port) = proxy_port {
             line(&mut text, &format!("127.0.0.1:{port}   for clients without cluster support"));
         }
         if let Some((memcached, http)) = others {
@@ -147,8 +147,8 @@ fn table(world: &World, status: &CacheClusterStatus) -> String {
         line(&mut text, &format!("moving {moved}"));
     }
     text.push_str(&crate::migration::describe(world.cluster()));
-    let is_news = |condition: &&Condition| condition.type_ == "Progressing" && condition.reason != SETTLED;
-    if let Some(progressing) = status.conditions.iter().find(is_news) {
+    let is_unsettled = |condition: &&Condition| condition.type_ == "Progressing" && condition.reason != SETTLED;
+    if let Some(progressing) = status.conditions.iter().find(is_unsettled) {
         line(&mut text, &format!("{}: {}", progressing.reason, progressing.message));
     }
     if let Some(Condition { reason, message, .. }) = status.conditions.iter().find(|it| it.type_ == "CopiesDiffer") {
@@ -173,7 +173,7 @@ fn cells(world: &World, member: &MemberReport) -> [String; 10] {
         member.shard.map(|shard| shard.to_string()).unwrap_or_default(),
         format!("{:?}", member.role),
         format!("{:?}", member.state),
-        world.part_in_ring(&member.name).to_owned(),
+        world.raft_role(&member.name).to_owned(),
         port,
         pid,
         keys,

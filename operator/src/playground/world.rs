@@ -13,18 +13,18 @@ use ringmaster_plan::observed::{
 use ringmaster_plan::{Observed, Spec, Step, Timestamp, names};
 use ringmaster_ring::{BridgeReport, MemberId, MemberStatus, Ring};
 
-use super::backups::WayToMembers;
+use super::backups::MemberAccess;
 use super::kubelet::{Kubelet, SENTINEL_NAME};
 use crate::certificate::{self, CERTIFICATE, KEY};
-use crate::cluster::{bridge_report, misfits};
-use crate::entrance::Entrance;
+use crate::cluster::{bridge_report, validate_acl_and_config};
+use crate::entrance::LocalProxy;
 use crate::loopback::HOST;
 use crate::manifest::Documents;
-use crate::members::{Endpoint, Members, way_to_ring};
+use crate::members::{Endpoint, Members, proposal_endpoint};
 use crate::migration::Edit;
 use crate::recovery::{self, Consent, Site, Survey};
 use crate::traffic::Traffic;
-use crate::view::{NodeSeen, Note, PartInRing, Picture};
+use crate::view::{NodeView, Note, Picture, RaftRole};
 
 /// A placeholder image name for the program that runs the playground.
 pub(super) const IMAGE: &str = "this-program";
@@ -37,20 +37,20 @@ const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("no
 pub(super) struct World {
     cluster: CacheCluster,
     identity: Option<Identity>,
-    birth: Option<BootstrapRecord>,
+    bootstrap: Option<BootstrapRecord>,
     /// The bootstrap records of generations that are not formed yet.
-    next_births: Vec<BootstrapRecord>,
+    next_bootstraps: Vec<BootstrapRecord>,
     token: String,
     nodes: BTreeMap<String, Node>,
     kubelet: Kubelet,
-    entrance: Entrance,
+    client_proxy: LocalProxy,
     /// The local proxy to the members' proxy port, for clients without cluster support.
-    outside: Entrance,
+    all_shards: LocalProxy,
     /// The local proxies for memcached and HTTP clients.
-    memcached: Entrance,
-    http_api: Entrance,
+    memcached: LocalProxy,
+    http_api: LocalProxy,
     /// The local proxy for Sentinel clients. Only with `spec.sentinel`.
-    sentinel: Option<Entrance>,
+    sentinel: Option<LocalProxy>,
     members: Members,
     passwords_of_users: BTreeMap<String, Result<PasswordDigests, PasswordProblem>>,
     /// The members' statuses and the ring, as last observed.
@@ -61,14 +61,14 @@ pub(super) struct World {
 
 impl World {
     pub(super) fn new(manifest: Documents, tls: &[PathBuf], port: u16) -> anyhow::Result<Self> {
-        let entrance = Entrance::open(port)?;
+        let client_proxy = LocalProxy::open(port)?;
         // One below the client port, like 6378 on Kubernetes.
-        let outside = Entrance::open(port.saturating_sub(1))?;
+        let all_shards = LocalProxy::open(port.saturating_sub(1))?;
         // Not 11211 and 8080, where developers often run their own servers.
-        let memcached = Entrance::open(port.saturating_sub(2))?;
-        let http_api = Entrance::open(port.saturating_sub(3))?;
+        let memcached = LocalProxy::open(port.saturating_sub(2))?;
+        let http_api = LocalProxy::open(port.saturating_sub(3))?;
         let sentinel = manifest.cluster.spec.sentinel.as_ref();
-        let sentinel = sentinel.map(|_| Entrance::open(port.saturating_sub(4))).transpose()?;
+        let sentinel = sentinel.map(|_| LocalProxy::open(port.saturating_sub(4))).transpose()?;
         let folder = std::env::temp_dir().join(format!("ringmaster-playground-{}", std::process::id()));
         private_folder(&folder)?;
         let token: [u8; 32] = rand::thread_rng().r#gen();
@@ -116,13 +116,13 @@ impl World {
         });
         Ok(Self {
             identity: None,
-            birth: None,
-            next_births: Vec::new(),
+            bootstrap: None,
+            next_bootstraps: Vec::new(),
             token,
             nodes: nodes.collect(),
             kubelet: Kubelet::new(folder.clone(), token_file, password_file, certificate_files, port),
-            entrance,
-            outside,
+            client_proxy,
+            all_shards,
             memcached,
             http_api,
             sentinel,
@@ -140,22 +140,22 @@ impl World {
         let endpoints = self.kubelet.endpoints();
         self.statuses = self.members.statuses(&endpoints).await;
         self.ring = self.members.newest_ring(&endpoints, &self.statuses, Some(&self.token)).await;
-        let member = self.lasting_member();
-        self.entrance.lead_to(member.map(|(_, port)| port));
-        self.outside.lead_to(member.and_then(|(id, _)| self.kubelet.outside_port(id)));
+        let member = self.preferred_member();
+        self.client_proxy.route_to(member.map(|(_, port)| port));
+        self.all_shards.route_to(member.and_then(|(id, _)| self.kubelet.proxy_port(id)));
         let ports = member.and_then(|(id, _)| self.kubelet.protocol_ports(id));
-        self.memcached.lead_to(ports.map(|[port, ..]| port));
-        self.http_api.lead_to(ports.map(|[_, port, _]| port));
+        self.memcached.route_to(ports.map(|[port, ..]| port));
+        self.http_api.route_to(ports.map(|[_, port, _]| port));
         if let Some(sentinel) = &self.sentinel {
-            sentinel.lead_to(ports.map(|[.., port]| port));
+            sentinel.route_to(ports.map(|[.., port]| port));
         }
-        self.kubelet.tend(&self.nodes).await;
-        self.kubelet.note_readiness(&self.statuses, self.ring.as_ref());
+        self.kubelet.reconcile(&self.nodes).await;
+        self.kubelet.update_readiness(&self.statuses, self.ring.as_ref());
         Observed {
             cluster: self.cluster.clone(),
             defaults: Defaults { image: IMAGE.to_owned() },
             identity: self.identity.clone(),
-            bootstrap: self.birth,
+            bootstrap: self.bootstrap,
             workloads: self.kubelet.workloads(),
             volumes: self.kubelet.volumes(),
             nodes: self.nodes.clone(),
@@ -167,7 +167,7 @@ impl World {
                 certificate: self
                     .kubelet
                     .certificate_files()
-                    .and_then(|files| certificate::of_files(files, NAME_OVER_TLS, Timestamp::now())),
+                    .and_then(|files| certificate::check_files(files, NAME_OVER_TLS, Timestamp::now())),
                 user_passwords: Some(self.passwords_of_users.clone()),
                 ..Environment::default()
             },
@@ -175,16 +175,16 @@ impl World {
     }
 
     /// Executes a step of a plan that was computed for `spec`.
-    pub(super) async fn take(&mut self, step: &Step, spec: &Spec) -> anyhow::Result<()> {
+    pub(super) async fn execute(&mut self, step: &Step, spec: &Spec) -> anyhow::Result<()> {
         match step {
             Step::CreateIdentity(identity) => {
                 if self.identity.as_ref().is_none_or(|present| present.generation < identity.generation) {
                     self.identity = Some(identity.clone());
-                    self.birth = None;
+                    self.bootstrap = None;
                 }
             }
             Step::RecordBootstrap(birth) => {
-                self.birth.get_or_insert(*birth);
+                self.bootstrap.get_or_insert(*birth);
             }
             Step::CreateMember(new) => self.kubelet.create(spec, new, self.migration_variables(), Timestamp::now()),
             Step::ResizePod { .. }
@@ -213,9 +213,9 @@ impl World {
     /// Recovers from the surviving copies. Returns a message for the user.
     pub(super) async fn recover(&mut self, consent: Consent) -> Result<String, String> {
         let members = self.members.clone();
-        let mut told = String::new();
-        let done = recovery::carry_out(self, &members, consent, |text| told.push_str(text)).await;
-        done.map(|()| told.clone()).map_err(|error| format!("{told}{error:#}"))
+        let mut output = String::new();
+        let done = recovery::run(self, &members, consent, |text| output.push_str(text)).await;
+        done.map(|()| output.clone()).map_err(|error| format!("{output}{error:#}"))
     }
 
     /// Kills all members at once. Returns a message for the user.
@@ -269,7 +269,7 @@ impl World {
         let mut variables = Vec::from_iter(secret.map(|folder| ("RINGMASTER_SOURCE_SECRET_DIR", folder)));
         if let Some(sentinel) = &spec.sentinel {
             let host = if spec.tls.is_some() { NAME_OVER_TLS } else { HOST };
-            let port = if spec.cluster_mode { self.outside.local_port() } else { self.entrance.local_port() };
+            let port = if spec.cluster_mode { self.all_shards.local_port() } else { self.client_proxy.local_port() };
             variables.push((SENTINEL_NAME, sentinel.name.clone()));
             variables.push(("RINGMASTER_SENTINEL_ANNOUNCE", format!("{host}:{port}")));
         }
@@ -277,8 +277,8 @@ impl World {
     }
 
     /// How a backup or a restore reaches the members. `None` until there is a ring.
-    pub(super) fn way_to_members(&self) -> Option<WayToMembers> {
-        Some(WayToMembers {
+    pub(super) fn member_access(&self) -> Option<MemberAccess> {
+        Some(MemberAccess {
             name: self.cluster.metadata.name.clone()?,
             cluster: self.ring.as_ref()?.cluster,
             token: self.token.clone(),
@@ -287,7 +287,7 @@ impl World {
         })
     }
 
-    pub(super) fn asks_for_password(&self) -> bool {
+    pub(super) fn requires_password(&self) -> bool {
         self.cluster.spec.auth.password_secret.is_some()
     }
 
@@ -304,7 +304,7 @@ impl World {
         self.nodes.get(node).is_some_and(|node| node.unschedulable)
     }
 
-    pub(super) fn show_status(&mut self, status: CacheClusterStatus) {
+    pub(super) fn set_status(&mut self, status: CacheClusterStatus) {
         self.cluster.status = Some(status);
     }
 
@@ -326,16 +326,16 @@ impl World {
     }
 
     /// A member's Raft role, for the table.
-    pub(super) fn part_in_ring(&self, name: &str) -> &'static str {
+    pub(super) fn raft_role(&self, name: &str) -> &'static str {
         let Some(ring) = &self.ring else { return "" };
         let Some(status) = self.member_status(name) else {
             let voter = self.process(name).and(self.member_named(name)).and_then(|id| ring.members.get(&id)?.voter());
             return if voter.is_some_and(|voter| ring.voters.contains(&voter)) { "votes" } else { "" };
         };
-        match PartInRing::of(status.member, status.presence.voter, ring, &self.statuses) {
-            PartInRing::Leads => "leads",
-            PartInRing::Votes => "votes",
-            PartInRing::None => "",
+        match RaftRole::of(status.member, status.presence.voter, ring, &self.statuses) {
+            RaftRole::Leads => "leads",
+            RaftRole::Votes => "votes",
+            RaftRole::None => "",
         }
     }
 
@@ -355,14 +355,14 @@ impl World {
     /// The data for the live page.
     pub(super) fn picture(&self, notes: impl Iterator<Item = Note>) -> Picture {
         let spread = &self.cluster.spec.placement.spread;
-        let nodes = self.nodes.iter().map(|(name, node)| NodeSeen {
+        let nodes = self.nodes.iter().map(|(name, node)| NodeView {
             name: name.clone(),
             zone: node.labels.get(spread).cloned().unwrap_or_default(),
             cordoned: node.unschedulable,
         });
         let picture = Picture {
             name: self.cluster.metadata.name.clone().unwrap_or_default(),
-            address: self.entrance().map(|port| format!("{HOST}:{port}")).unwrap_or_default(),
+            address: self.client_port().map(|port| format!("{HOST}:{port}")).unwrap_or_default(),
             nodes: nodes.collect(),
             status: self.status(),
             notes: notes.collect(),
@@ -372,13 +372,13 @@ impl World {
     }
 
     /// The port that clients connect to.
-    pub(super) fn entrance(&self) -> Option<u16> {
-        self.entrance.port()
+    pub(super) fn client_port(&self) -> Option<u16> {
+        self.client_proxy.port()
     }
 
     /// The port for clients without cluster support.
-    pub(super) fn outside(&self) -> Option<u16> {
-        self.outside.port()
+    pub(super) fn proxy_port(&self) -> Option<u16> {
+        self.all_shards.port()
     }
 
     /// The ports for memcached and HTTP clients.
@@ -393,11 +393,11 @@ impl World {
 
     /// The memcached port of one member. An open bucket listens on this port plus its database number.
     pub(super) fn memcached_port_of_member(&self) -> Option<u16> {
-        self.kubelet.protocol_ports(self.lasting_member()?.0).map(|[port, ..]| port)
+        self.kubelet.protocol_ports(self.preferred_member()?.0).map(|[port, ..]| port)
     }
 
     /// A ready member and its client port. A member that is leaving is chosen only if there is no other.
-    fn lasting_member(&self) -> Option<(MemberId, u16)> {
+    fn preferred_member(&self) -> Option<(MemberId, u16)> {
         let ring = self.ring.as_ref()?;
         let ready = ring.members.iter().filter(|(id, member)| {
             let is_ready = |boot| ring.is_ready(ringmaster_ring::Holder { member: **id, boot });
@@ -411,35 +411,35 @@ impl World {
     }
 
     /// Kills all processes, and removes the playground's folder.
-    pub(super) async fn end(mut self) {
-        self.kubelet.end().await;
+    pub(super) async fn shut_down(mut self) {
+        self.kubelet.shut_down().await;
         if let Err(error) = std::fs::remove_dir_all(&self.folder) {
             eprintln!("{}: {error}", self.folder.display());
         }
     }
 
     fn leader(&self) -> Option<Endpoint> {
-        way_to_ring(&self.statuses, &self.kubelet.endpoints()).cloned()
+        proposal_endpoint(&self.statuses, &self.kubelet.endpoints()).cloned()
     }
 }
 
 impl Site for World {
-    async fn look(&mut self) -> anyhow::Result<Survey> {
+    async fn survey(&mut self) -> anyhow::Result<Survey> {
         let observed = self.observe().await;
-        let (endpoints, births) = (self.kubelet.endpoints(), self.next_births.clone());
-        Ok(Survey { observed, endpoints, token: self.token.clone(), births })
+        let (endpoints, births) = (self.kubelet.endpoints(), self.next_bootstraps.clone());
+        Ok(Survey { observed, endpoints, token: self.token.clone(), bootstraps: births })
     }
 
-    async fn record_birth(&mut self, birth: BootstrapRecord) -> anyhow::Result<()> {
-        if self.next_births.iter().all(|present| present.generation != birth.generation) {
-            self.next_births.push(birth);
+    async fn record_bootstrap(&mut self, birth: BootstrapRecord) -> anyhow::Result<()> {
+        if self.next_bootstraps.iter().all(|present| present.generation != birth.generation) {
+            self.next_bootstraps.push(birth);
         }
         Ok(())
     }
 
     async fn write_identity(&mut self, identity: Identity, _token: &str) -> anyhow::Result<()> {
-        self.birth = self.next_births.iter().find(|birth| birth.generation == identity.generation).copied();
-        self.next_births.clear();
+        self.bootstrap = self.next_bootstraps.iter().find(|birth| birth.generation == identity.generation).copied();
+        self.next_bootstraps.clear();
         self.identity = Some(identity);
         Ok(())
     }
@@ -448,7 +448,7 @@ impl Site for World {
 /// Validates a spec. The error lists its problems.
 pub(super) fn check(cluster: &CacheCluster) -> Result<(), String> {
     let mut problems = Spec::of(cluster, IMAGE).err().unwrap_or_default();
-    problems.extend(misfits(cluster));
+    problems.extend(validate_acl_and_config(cluster));
     let list: Vec<String> = problems.iter().map(ToString::to_string).collect();
     if list.is_empty() { Ok(()) } else { Err(list.join("; ")) }
 }
@@ -473,7 +473,7 @@ fn certificate_files(
     let (certificate, key) = files.read()?;
     Certificate::parse(&certificate, &key)?;
     if let Some(name) = manifest.cluster.spec.tls.as_ref().and_then(Tls::client_ca_secret) {
-        let bundle = manifest.held(name, certificate::CA);
+        let bundle = manifest.secret_value(name, certificate::CA);
         let bundle = bundle.with_context(|| {
             format!(
                 "the Secret {name} in tls.clientCertificates.caSecretName is not in the file, or lacks the key ca.crt"
@@ -488,6 +488,6 @@ fn certificate_files(
 /// Creates a folder that only this user can access, because it holds the ring's token.
 fn private_folder(folder: &Path) -> anyhow::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
-    let made = std::fs::DirBuilder::new().mode(0o700).recursive(false).create(folder);
-    made.with_context(|| folder.display().to_string())
+    let created = std::fs::DirBuilder::new().mode(0o700).recursive(false).create(folder);
+    created.with_context(|| folder.display().to_string())
 }

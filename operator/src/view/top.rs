@@ -11,7 +11,7 @@ use axum::response::{IntoResponse, Response};
 use futures::future::BoxFuture;
 use tokio::sync::Mutex;
 
-use super::names_this_machine;
+use super::is_local_host;
 use crate::top::{KeyNames, Measurement};
 
 /// Browsers do not let other sites send this header, so other sites cannot start a measurement.
@@ -26,7 +26,7 @@ pub(super) struct TopSource {
 }
 
 pub(super) async fn top(State(source): State<Arc<TopSource>>, headers: HeaderMap) -> Response {
-    let Some(given) = headers.get(SECRET_HEADER).filter(|_| names_this_machine(&headers)) else {
+    let Some(given) = headers.get(SECRET_HEADER).filter(|_| is_local_host(&headers)) else {
         return (StatusCode::FORBIDDEN, "only the live page may ask for this").into_response();
     };
     let given = given.to_str().ok().and_then(|given| u128::from_str_radix(given, 16).ok());

@@ -100,13 +100,13 @@ impl Cluster {
             disk: None,
         };
         self.members.insert(id, (presence.at_level(FeatureLevel::SUPPORTED), shard));
-        self.go_on();
+        self.converge();
         host
     }
 
     /// Does what members do by themselves: announce themselves, raise the feature level, join in-sync sets, and move
     /// votes.
-    fn go_on(&mut self) {
+    fn converge(&mut self) {
         let Some(mut ring) = self.ring.take() else { return };
         for (id, (presence, _)) in &self.members {
             let presence = presence.clone().at_level(ring.feature_level);
@@ -119,7 +119,7 @@ impl Cluster {
         if is_complete && ring.feature_level < FeatureLevel::SUPPORTED {
             ring = ring.apply(&Command::RaiseFeatureLevel { to: FeatureLevel::SUPPORTED }).unwrap();
             self.ring = Some(ring);
-            return self.go_on();
+            return self.converge();
         }
         for shard in ring.shards.keys().copied().collect::<Vec<_>>() {
             let members: Vec<_> = ring.members_of(shard).filter_map(|(id, it)| Some((id, it.boot()?))).collect();
@@ -145,7 +145,7 @@ impl Cluster {
             Ok(ring) => {
                 let ring_epoch = ring.epoch;
                 self.ring = Some(ring);
-                self.go_on();
+                self.converge();
                 Json(ProposalSuccess { ring_epoch }).into_response()
             }
             Err(rejection) => {

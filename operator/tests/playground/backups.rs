@@ -10,7 +10,7 @@ use super::s3::{S3, http};
 use super::*;
 
 /// A Unix time in the year 2100, in milliseconds.
-const FAR: u64 = 4_102_444_800_000;
+const FAR_FUTURE_MS: u64 = 4_102_444_800_000;
 
 fn manifest(shards: u16, mut spec: Value, others: &[Value]) -> String {
     spec["shards"] = json!(shards);
@@ -54,12 +54,12 @@ fn succeeds(command: &mut Command) -> String {
 
 fn fails(command: &mut Command, cause: &[&str]) {
     let output = command.output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && cause.iter().all(|words| said.contains(words)), "no {cause:?} in: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && cause.iter().all(|words| stderr.contains(words)), "no {cause:?} in: {stderr}");
 }
 
 fn index(s3: &S3, name: &str) -> BackupIndex {
-    BackupIndex::decode(&s3.ask("GET", &format!("playground/{name}/backup.json"), b"")).unwrap()
+    BackupIndex::decode(&s3.request("GET", &format!("playground/{name}/backup.json"), b"")).unwrap()
 }
 
 fn primaries(playground: &Playground) -> Vec<Member> {
@@ -69,14 +69,14 @@ fn primaries(playground: &Playground) -> Vec<Member> {
     primaries
 }
 
-fn ask_member(member: &Member, path: &str) -> Value {
+fn get_json(member: &Member, path: &str) -> Value {
     serde_json::from_slice(&http(member.port + 2_000, "GET", path, b"")).unwrap()
 }
 
 /// The digests of the non-empty slots, from the members with this role.
 fn digests(playground: &Playground, role: &str) -> BTreeMap<String, Value> {
     let members = playground.members().into_iter().filter(|member| member.role == role);
-    members.flat_map(|member| ask_member(&member, "/v1/digests")["digests"].as_object().unwrap().clone()).collect()
+    members.flat_map(|member| get_json(&member, "/v1/digests")["digests"].as_object().unwrap().clone()).collect()
 }
 
 fn wait_for_text(playground: &Playground, text: &str) {
@@ -146,13 +146,13 @@ impl ShardWriter {
         let (large, element) = (&self.tags[large..], format!("{:024}", self.random.gen_range(0..12_000)));
         match self.random.gen_range(0..12) {
             0 => format!("INCR {tag}count"),
-            1 => format!("SET {tag}text {number} PXAT {}", FAR + number as u64),
+            1 => format!("SET {tag}text {number} PXAT {}", FAR_FUTURE_MS + number as u64),
             2 => format!("APPEND {tag}text {number}"),
             3 => format!("DEL {tag}text"),
             4 => format!("LPUSH {}RPUSH {number}", large[0]),
             5 => format!("LPOP {}RPUSH", large[0]),
             6 => format!("HSET {}HSET {element} {number}", large[1]),
-            7 => format!("HPEXPIREAT {}HSET {FAR} FIELDS 1 {element}", large[1]),
+            7 => format!("HPEXPIREAT {}HSET {FAR_FUTURE_MS} FIELDS 1 {element}", large[1]),
             8 => format!("ZINCRBY {}ZADD 1 {element}", large[2]),
             9 => format!("SREM {}SADD {element}", large[3]),
             10 => format!("XADD {tag}stream {number}-1 field {number}"),
@@ -218,9 +218,9 @@ fn a_backup_under_2000_writes_a_second_is_restored_into_twice_the_shards_as_of_i
 #[test]
 fn with_tls_and_a_password_buckets_tags_and_functions_come_back_although_members_are_killed_meanwhile() {
     let s3 = S3::start();
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let secrets = [
-        secret("tls", json!({"tls.crt": made.cert.pem(), "tls.key": made.signing_key.serialize_pem()})),
+        secret("tls", json!({"tls.crt": generated.cert.pem(), "tls.key": generated.signing_key.serialize_pem()})),
         secret("s3", json!(s3.credentials())),
     ];
     let with = |shards, mut spec: Value, buckets: &[&str]| {
@@ -234,7 +234,7 @@ fn with_tls_and_a_password_buckets_tags_and_functions_come_back_although_members
         manifest(shards, spec, &secrets.iter().cloned().chain(passwords).chain(buckets).collect::<Vec<_>>())
     };
     let connect = |playground: &Playground, name: &str| {
-        playground.wait_until_all_say("+OK", &format!("AUTH {name} {name}"));
+        playground.wait_until_all_reply("+OK", &format!("AUTH {name} {name}"));
         playground.cluster_for(&format!("{name}:{name}@")).get_connection().unwrap()
     };
     let source = Playground::start_from(&with(3, json!({}), &["blog", "gone", "shop"]));
@@ -263,12 +263,12 @@ fn with_tls_and_a_password_buckets_tags_and_functions_come_back_although_members
     let is_victim = |member: &Member| [("0", "Copy"), ("1", "Primary")].contains(&(&*member.shard, &*member.role));
     let victims: Vec<Member> = source.members().into_iter().filter(is_victim).collect();
     let mut taking = backup(&source, &s3, "all").stderr(Stdio::piped()).spawn().unwrap();
-    let mut said = BufReader::new(taking.stderr.take().unwrap()).lines().map(Result::unwrap);
-    assert!(said.any(|line| line.contains("copying shard 0")));
+    let mut log = BufReader::new(taking.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(log.any(|line| line.contains("copying shard 0")));
     victims.iter().for_each(|member| signal(member.pid, Signal::KILL));
-    let said: Vec<String> = said.collect();
-    assert!(taking.wait().unwrap().success(), "{said:#?}");
-    println!("{said:#?}");
+    let log: Vec<String> = log.collect();
+    assert!(taking.wait().unwrap().success(), "{log:#?}");
+    println!("{log:#?}");
     assert_eq!(s3.list("playground/all").len(), 2 + index(&s3, "all").parts().count());
     drop(source);
 
@@ -279,12 +279,12 @@ fn with_tls_and_a_password_buckets_tags_and_functions_come_back_although_members
     let target = Playground::begin_from(&with(2, spec, &["a-shop", "blog", "new"]));
     target.wait_for_shards_to_load(2);
     let first = primaries(&target).remove(0);
-    let ask = |request| answers(first.port, &["AUTH default", request]).unwrap();
-    target.wait("LOADING", |_| ask("GET 2").contains("-LOADING"));
-    assert!(ask("SET 2 early").contains("-LOADING") && ask("INFO persistence").contains("\nloading:1"));
+    let query = |request| raw_replies(first.port, &["AUTH default", request]).unwrap();
+    target.wait("LOADING", |_| query("GET 2").contains("-LOADING"));
+    assert!(query("SET 2 early").contains("-LOADING") && query("INFO persistence").contains("\nloading:1"));
     s3.signal(Signal::CONT);
     let began = Instant::now();
-    while ask_member(&first, "/v1/status")["keys"] == 0 {
+    while get_json(&first, "/v1/status")["keys"] == 0 {
         assert!(began.elapsed() < PATIENCE, "{}", target.order(&["status"]));
     }
     signal(first.pid, Signal::KILL);
@@ -305,7 +305,7 @@ fn with_tls_and_a_password_buckets_tags_and_functions_come_back_although_members
 }
 
 #[test]
-fn keep_deletes_only_its_own_and_what_is_wrong_with_credentials_or_a_backup_is_named() {
+fn keep_deletes_only_its_own_backups_and_bad_credentials_or_backups_are_reported() {
     let s3 = S3::start();
     let small = |mut spec: Value| {
         (spec["copies"], spec["memory"]) = (json!(1), json!({"max": "16Mi"}));
@@ -314,7 +314,7 @@ fn keep_deletes_only_its_own_and_what_is_wrong_with_credentials_or_a_backup_is_n
     let source = Playground::start_from(&manifest(1, json!({"copies": 1}), &[]));
     // A member that is alone in its shard keeps a log only during a backup.
     let ledger = Ledger::begin(&source);
-    ledger.goes_on();
+    ledger.wait_for_progress();
     fails(
         backup(&source, &s3, "x").env("AWS_SECRET_ACCESS_KEY", "wrong"),
         &["CredentialsRefused", "SignatureDoesNotMatch"],
@@ -323,14 +323,14 @@ fn keep_deletes_only_its_own_and_what_is_wrong_with_credentials_or_a_backup_is_n
     fails(elsewhere.envs(s3.credentials()).args(["backup", "--to", "s3://absent"]), &["NoSuchBucket", "absent"]);
 
     let foreign = json!({"cluster": format!("{:032x}", 1), "run": "schedule"}).to_string();
-    s3.ask("PUT", "playground/0-namesake/begun.json", foreign.as_bytes());
+    s3.request("PUT", "playground/0-namesake/begun.json", foreign.as_bytes());
     succeeds(&mut backup(&source, &s3, "0-by-hand"));
     fails(&mut backup(&source, &s3, "0-by-hand"), &["AlreadyExists"]);
     for name in ["1", "2", "3"] {
         succeeds(backup(&source, &s3, name).args(["--keep", "3"]));
     }
-    s3.ask("PUT", "playground/1/notes.txt", b"somebody's");
-    s3.ask("DELETE", "playground/3/backup.json", b"");
+    s3.request("PUT", "playground/1/notes.txt", b"somebody's");
+    s3.request("DELETE", "playground/3/backup.json", b"");
     fails(&mut verify(&s3, "3"), &["BackupIncomplete"]);
     succeeds(backup(&source, &s3, "4").args(["--keep", "2"]));
     let left = ["0-namesake", "0-by-hand", "1", "2", "3", "4"].map(|name| s3.list(&format!("playground/{name}")).len());
@@ -345,15 +345,15 @@ fn keep_deletes_only_its_own_and_what_is_wrong_with_credentials_or_a_backup_is_n
     drop(source);
 
     let part = format!("playground/4/{}", index(&s3, "4").shards[0].parts[0].name);
-    let whole = s3.ask("GET", &part, b"");
-    s3.ask("PUT", &part, &whole[1..]);
+    let whole = s3.request("GET", &part, b"");
+    s3.request("PUT", &part, &whole[1..]);
     fails(&mut verify(&s3, "4"), &["BackupDamaged", &part, "bytes instead of"]);
-    s3.ask("PUT", &part, &whole.iter().rev().copied().collect::<Vec<u8>>());
+    s3.request("PUT", &part, &whole.iter().rev().copied().collect::<Vec<u8>>());
     let target = Playground::begin_from(&small(restored_from("4")));
     wait_for_text(&target, "BackupDamaged: the restore from s3://backups/playground/4 failed");
-    target.wait_until_all_say("-LOADING", "GET ledger-1");
-    s3.ask("PUT", &part, &whole);
-    target.wait_until_all_say("$1\r\n1", "GET ledger-1");
+    target.wait_until_all_reply("-LOADING", "GET ledger-1");
+    s3.request("PUT", &part, &whole);
+    target.wait_until_all_reply("$1\r\n1", "GET ledger-1");
     drop(target);
 
     wait_for_text(&Playground::begin_from(&small(restored_from("large"))), "TooLittleMemory");

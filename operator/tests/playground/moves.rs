@@ -21,7 +21,7 @@ fn shards_are_added_and_removed_under_writes_without_an_error() {
     for shards in ["5", "3"] {
         playground.order(&["scale", shards]);
         playground.wait_for_shards(shards.parse().unwrap());
-        ledger.goes_on();
+        ledger.wait_for_progress();
     }
     let (count, errors) = ledger.verify(&playground);
     assert!(errors.is_empty(), "{errors:?} in {count} writes");
@@ -37,7 +37,7 @@ fn a_number_of_shards_that_is_changed_back_while_slots_move_costs_nothing() {
     playground.wait_for_a_move();
     playground.order(&["scale", "3"]);
     playground.wait_for_shards(3);
-    ledger.goes_on();
+    ledger.wait_for_progress();
     let (count, errors) = ledger.verify(&playground);
     assert!(errors.is_empty(), "{errors:?} in {count} writes");
     values.verify(&playground);
@@ -46,23 +46,23 @@ fn a_number_of_shards_that_is_changed_back_while_slots_move_costs_nothing() {
 
 #[test]
 fn a_primary_that_is_killed_while_its_slots_leave_loses_no_acknowledged_write() {
-    kill_in_a_move(|(from, _)| from);
+    kill_during_migration(|(from, _)| from);
 }
 
 #[test]
 fn a_primary_that_is_killed_while_slots_come_to_it_loses_no_acknowledged_write() {
-    kill_in_a_move(|(_, to)| to);
+    kill_during_migration(|(_, to)| to);
 }
 
 /// Kills one shard's primary with SIGKILL during a slot migration, both when scaling up and when scaling back down.
-fn kill_in_a_move(of_shard: fn(&(String, String)) -> &String) {
+fn kill_during_migration(of_shard: fn(&(String, String)) -> &String) {
     let (playground, values) = with_values(Playground::start_from(SLOW_CLUSTER));
     let ledger = Ledger::begin(&playground);
     for shards in ["4", "3"] {
         playground.order(&["scale", shards]);
-        signal(stop_in_a_move(&playground, of_shard), Signal::KILL);
+        signal(stop_during_migration(&playground, of_shard), Signal::KILL);
         playground.wait_for_shards(shards.parse().unwrap());
-        ledger.goes_on();
+        ledger.wait_for_progress();
     }
     ledger.verify(&playground);
     values.verify(&playground);
@@ -71,7 +71,7 @@ fn kill_in_a_move(of_shard: fn(&(String, String)) -> &String) {
 
 /// Stops the primary of one of a migration's shards, and returns its PID. Retries if the migration had finished before
 /// the stop.
-fn stop_in_a_move(playground: &Playground, of_shard: fn(&(String, String)) -> &String) -> i32 {
+fn stop_during_migration(playground: &Playground, of_shard: fn(&(String, String)) -> &String) -> i32 {
     let begin = Instant::now();
     loop {
         assert!(begin.elapsed() < PATIENCE, "no primary was stopped in a move");

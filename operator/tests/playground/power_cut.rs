@@ -17,8 +17,8 @@ fn wait_for_line(playground: &Playground, beginning: &str) {
 /// Returns once the same members are in sync again, each as a new process.
 fn cut_power(playground: &Playground) {
     let before = playground.members();
-    let said = playground.order(&["power-cut"]);
-    assert!(said.starts_with("Killed 6 members"), "{said}");
+    let output = playground.order(&["power-cut"]);
+    assert!(output.starts_with("Killed 6 members"), "{output}");
     // The table shows the last reconciliation, which may predate the cut. New PIDs prove that it is a later one.
     playground.wait("the same members to be back", |members| {
         let is_back = |old: &Member| {
@@ -34,20 +34,20 @@ fn with_sync_always_two_power_cuts_under_writes_lose_nothing_acknowledged() {
     let playground = with_storage("{type: Volume, sync: always, logVolume: {}}");
     let ledger = Ledger::begin(&playground);
     for _ in 0..2 {
-        ledger.goes_on();
+        ledger.wait_for_progress();
         cut_power(&playground);
     }
-    ledger.goes_on();
+    ledger.wait_for_progress();
     ledger.verify(&playground);
     wait_for_line(&playground, "DataLost=False");
     playground.ends_without_a_trace();
 }
 
 #[test]
-fn with_sync_every_second_what_was_written_in_time_is_back_and_the_status_tells_of_the_rest() {
+fn with_sync_every_second_synced_writes_survive_and_the_status_reports_possible_loss() {
     let playground = with_storage("{type: Volume}");
     let ledger = Ledger::begin(&playground);
-    ledger.goes_on();
+    ledger.wait_for_progress();
     ledger.stop.store(true, Ordering::Relaxed);
     // A spare takes over only once all data is on its disk, so the replacements for node1's members restart from
     // snapshots.
@@ -56,7 +56,7 @@ fn with_sync_every_second_what_was_written_in_time_is_back_and_the_status_tells_
         members.len() == 6 && members.iter().all(|member| member.node != "(cordoned)")
     });
     let has_synced = |member: &Member| {
-        answers(member.port, &["INFO persistence"]).is_some_and(|info| info.contains("storage_unsynced_ms:0\r\n"))
+        raw_replies(member.port, &["INFO persistence"]).is_some_and(|info| info.contains("storage_unsynced_ms:0\r\n"))
     };
     playground
         .wait("every write to be synced", |members| ledger.writer.is_finished() && members.iter().all(has_synced));
@@ -70,13 +70,13 @@ fn with_sync_every_second_what_was_written_in_time_is_back_and_the_status_tells_
 }
 
 #[test]
-fn buckets_and_tags_come_back_from_snapshots_and_logs_and_what_was_flushed_stays_away() {
+fn buckets_and_tags_are_restored_from_snapshots_and_logs_without_flushed_keys() {
     let stored = "  shards: 3\n  storage: {type: Volume, sync: always}";
     let playground =
         Playground::start_from(&include_str!("../../../docs/examples/buckets.yaml").replace("  shards: 2", stored));
     wait_for_line(&playground, "Persistent=True");
     let connect = |name: &str| {
-        playground.wait_until_all_say("+OK", &format!("AUTH {name} {name}-password"));
+        playground.wait_until_all_reply("+OK", &format!("AUTH {name} {name}-password"));
         playground.cluster_for(&format!("{name}:{name}-password@")).get_connection().unwrap()
     };
     let (mut shop, mut blog) = (connect("shop"), connect("blog"));
@@ -87,9 +87,9 @@ fn buckets_and_tags_come_back_from_snapshots_and_logs_and_what_was_flushed_stays
     }
     flush(&mut shop, 0);
     for member in playground.members() {
-        let ask = |request| answers(member.port, &["AUTH admin-password", request]).unwrap();
-        assert!(ask("BGSAVE").ends_with("+Background saving started\r\n"));
-        playground.wait("the snapshot", |_| ask("INFO persistence").contains("rdb_bgsave_in_progress:0\r\n"));
+        let query = |request| raw_replies(member.port, &["AUTH admin-password", request]).unwrap();
+        assert!(query("BGSAVE").ends_with("+Background saving started\r\n"));
+        playground.wait("the snapshot", |_| query("INFO persistence").contains("rdb_bgsave_in_progress:0\r\n"));
     }
     flush(&mut shop, 1);
     redis::cmd("FLUSHDB").exec(&mut blog).unwrap();
@@ -106,7 +106,7 @@ fn buckets_and_tags_come_back_from_snapshots_and_logs_and_what_was_flushed_stays
 }
 
 #[test]
-fn a_log_that_has_lost_synced_writes_does_not_win_against_the_whole_one() {
+fn a_log_that_has_lost_synced_writes_does_not_win_against_the_complete_one() {
     let cluster = PATIENT_CLUSTER.replace("shards: 3", "shards: 1, storage: {type: Volume, sync: always}");
     for role in ["Primary", "Copy"] {
         let playground = Playground::start_from(&cluster);

@@ -59,7 +59,7 @@ impl S3 {
             assert!(began.elapsed() < PATIENCE, "the S3 server does not start");
             thread::sleep(Duration::from_millis(100));
         }
-        s3.ask("POST", "", b"");
+        s3.request("POST", "", b"");
         s3
     }
 
@@ -74,13 +74,14 @@ impl S3 {
     }
 
     /// Sends a request for an object or a folder in the bucket.
-    pub fn ask(&self, method: &str, path: &str, body: &[u8]) -> Vec<u8> {
+    pub fn request(&self, method: &str, path: &str, body: &[u8]) -> Vec<u8> {
         http(self.port + 2, method, &format!("/buckets/backups/{path}"), body)
     }
 
     /// The names in a folder.
     pub fn list(&self, folder: &str) -> Vec<String> {
-        let listed: Value = serde_json::from_slice(&self.ask("GET", &format!("{folder}/"), b"")).unwrap_or_default();
+        let listed: Value =
+            serde_json::from_slice(&self.request("GET", &format!("{folder}/"), b"")).unwrap_or_default();
         let entries = listed["Entries"].as_array().into_iter().flatten();
         entries.map(|entry| entry["FullPath"].as_str().unwrap().rsplit('/').next().unwrap().to_owned()).collect()
     }

@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::reservation::Reservation;
 
 /// Generous, because the test machine may be busy. Other tests measure how long things take.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Skips the operator's waits for clients to learn of a new member. The longest is 35 s, with TLS.
 pub const SKIP_WAITS: (&str, &str) = ("RINGMASTER_PLAYGROUND_READY_AGO_S", "60");
@@ -40,7 +40,7 @@ pub struct Member {
 }
 
 /// Like the playground's default cluster, but a member that stalls on a busy machine is not replaced.
-pub const PATIENT_CLUSTER: &str = "
+pub const SLOW_REPAIR_CLUSTER: &str = "
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheCluster
 metadata: {name: playground}
@@ -138,7 +138,7 @@ impl Playground {
             .unwrap()
     }
 
-    pub fn order(&self, words: &[&str]) -> String {
+    pub fn run(&self, words: &[&str]) -> String {
         let output = command(&self.scratch).args(words).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()
@@ -146,7 +146,7 @@ impl Playground {
 
     /// Parses the rows of the table that show members in the ring.
     pub fn members(&self) -> Vec<Member> {
-        let table = self.order(&["status"]);
+        let table = self.run(&["status"]);
         let rows = table.lines().skip(1).map(|line| line.split_whitespace().collect::<Vec<_>>());
         let members = rows.filter(|words| words.len() >= 8 && words[0].starts_with("playground-"));
         members
@@ -174,7 +174,7 @@ impl Playground {
             if !members.is_empty() && holds(&members) {
                 return members;
             }
-            assert!(begin.elapsed() < PATIENCE, "waited in vain for {what}:\n{}", self.order(&["status"]));
+            assert!(begin.elapsed() < TIMEOUT, "waited in vain for {what}:\n{}", self.run(&["status"]));
             thread::sleep(Duration::from_millis(100));
         }
     }
@@ -190,29 +190,29 @@ impl Playground {
 
     /// Waits for `wanted` shards with all their copies, and for no operation to be in progress.
     pub fn wait_for_shards(&self, wanted: usize) {
-        let has_news = |line: &str| !line.starts_with("MEMBER") && !line.starts_with("playground-");
+        let is_extra_line = |line: &str| !line.starts_with("MEMBER") && !line.starts_with("playground-");
         self.wait(&format!("{wanted} shards"), |members| {
             let shards: BTreeSet<&String> = members.iter().map(|member| &member.shard).collect();
             let are_whole = members.len() == 2 * wanted && members.iter().all(|member| member.state == "InSync");
-            are_whole && shards.len() == wanted && !self.order(&["status"]).lines().any(has_news)
+            are_whole && shards.len() == wanted && !self.run(&["status"]).lines().any(is_extra_line)
         });
     }
 
     /// Waits for a slot migration, and returns its source and target shards.
-    pub fn wait_for_a_move(&self) -> (String, String) {
+    pub fn wait_for_migration(&self) -> (String, String) {
         let begin = Instant::now();
         loop {
-            let status = self.order(&["status"]);
+            let status = self.run(&["status"]);
             let moved = status.lines().find_map(|line| line.strip_prefix("moving slots ")?.split_once(" from shard "));
             if let Some((from, to)) = moved.and_then(|(_, shards)| shards.split_once(" to shard ")) {
                 return (from.to_owned(), to.split(' ').next().unwrap().to_owned());
             }
-            assert!(begin.elapsed() < PATIENCE, "no slots move:\n{status}");
+            assert!(begin.elapsed() < TIMEOUT, "no slots move:\n{status}");
             thread::sleep(Duration::from_millis(20));
         }
     }
 
-    pub fn ends_without_a_trace(mut self) {
+    pub fn assert_clean_exit(mut self) {
         let pids: Vec<i32> = self.members().iter().map(|member| member.pid).filter(|pid| *pid > 0).collect();
         assert!(pids.len() >= 6, "three shards of two copies run in {pids:?}");
         signal(i32::try_from(self.process.id()).unwrap(), Signal::INT);
@@ -228,17 +228,17 @@ impl Playground {
 
 impl Drop for Playground {
     fn drop(&mut self) {
-        end(&mut self.process);
+        shut_down(&mut self.process);
     }
 }
 
 /// Stops a playground with SIGINT. The playground waits for its members, so their ports are free for the next test.
-pub fn end(process: &mut Child) {
+pub fn shut_down(process: &mut Child) {
     let began = Instant::now();
     while matches!(process.try_wait(), Ok(None)) {
         signal(
             i32::try_from(process.id()).unwrap(),
-            if began.elapsed() < PATIENCE { Signal::INT } else { Signal::KILL },
+            if began.elapsed() < TIMEOUT { Signal::INT } else { Signal::KILL },
         );
         thread::sleep(Duration::from_millis(20));
     }

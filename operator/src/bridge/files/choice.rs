@@ -7,8 +7,8 @@ use ringmaster_engine::{BadRdb, ParseLimits, ParseStatus, RequestParser};
 
 use super::format;
 use super::listing::{self, File, Listing};
-use crate::backup::{Failure, is_data_name, plain_name};
-use crate::bridge::check::listed;
+use crate::backup::{Failure, is_data_name, normalized_name};
+use crate::bridge::check::format_list;
 use crate::bridge::loader::blocking;
 use crate::bridge::{Bridge, Origin};
 
@@ -17,20 +17,20 @@ const MANIFEST_BYTES_MAX: u64 = 1 << 20;
 /// is turned off. Copying a folder, which changes modification times, takes less than this.
 const OUTDATED_AFTER_S: i64 = 3_600;
 /// The suffixes of files in a server's folder that hold no data.
-const WITHOUT_DATA: [&str; 9] =
+const NON_DATA_SUFFIXES: [&str; 9] =
     [".acl", ".conf", ".log", ".md5", ".pid", ".sha256", ".sock", ".ds_store", "lost+found"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Role {
+pub(super) enum FileRole {
     /// The user named this file, so its contents decide how it is read.
-    Named,
+    Explicit,
     Snapshot,
     /// An append-only file, or a part of one.
     AppendOnly,
 }
 
 /// Returns the files to import, at least one. A warning lists the files that are left out.
-pub(super) async fn choose(bridge: &Bridge) -> Result<(Role, Vec<File>), Failure> {
+pub(super) async fn choose(bridge: &Bridge) -> Result<(FileRole, Vec<File>), Failure> {
     let origin = &bridge.task.origin;
     let path = match origin {
         Origin::Local(path) => path.display().to_string(),
@@ -41,37 +41,38 @@ pub(super) async fn choose(bridge: &Bridge) -> Result<(Role, Vec<File>), Failure
     if let [file] = &files[..]
         && file.name == path
     {
-        if plain_name(&path).ends_with(".incr.aof") {
-            return Err(format::part_of_append_only());
+        if normalized_name(&path).ends_with(".incr.aof") {
+            return Err(format::partial_aof_error());
         }
         if !is_manifest(file) {
-            return Ok((Role::Named, files));
+            return Ok((FileRole::Explicit, files));
         }
         let folder = Some(folder_of(file)).filter(|folder| !folder.is_empty()).unwrap_or("./");
-        let mut beside = listing::list(origin, folder).await?.files;
-        return Ok((Role::AppendOnly, take_parts(file, folder, &mut beside).await?));
+        let mut siblings = listing::list(origin, folder).await?.files;
+        return Ok((FileRole::AppendOnly, take_parts(file, folder, &mut siblings).await?));
     }
-    let (role, chosen) = take_data(&path, &mut files).await?;
-    let left = files.into_iter().filter(|file| file.bytes > 0).map(|file| file.name).chain(other_folders);
-    let left = left.filter(|name| !WITHOUT_DATA.iter().any(|end| plain_name(name).ends_with(end)));
-    if let Some(left) = listed(left) {
-        let what = if role == Role::AppendOnly { "append-only file" } else { "RDB files" };
-        bridge.warn(format!("The import reads the folder's {what}, and leaves out: {left}."));
+    let (role, chosen) = take_data_files(&path, &mut files).await?;
+    let ignored = files.into_iter().filter(|file| file.bytes > 0).map(|file| file.name).chain(other_folders);
+    let ignored =
+        ignored.filter(|name| !NON_DATA_SUFFIXES.iter().any(|suffix| normalized_name(name).ends_with(suffix)));
+    if let Some(ignored) = format_list(ignored) {
+        let kind = if role == FileRole::AppendOnly { "append-only file" } else { "RDB files" };
+        bridge.warn(format!("The import reads the folder's {kind}, and leaves out: {ignored}."));
     }
     Ok((role, chosen))
 }
 
 /// Removes the files to import from a folder's `files`, and returns them.
-async fn take_data(folder: &str, files: &mut Vec<File>) -> Result<(Role, Vec<File>), Failure> {
+async fn take_data_files(folder: &str, files: &mut Vec<File>) -> Result<(FileRole, Vec<File>), Failure> {
     let mut logs = Vec::new();
     for manifest in files.extract_if(.., |file| is_manifest(file)).collect::<Vec<_>>() {
         logs.push(take_parts(&manifest, folder_of(&manifest), files).await?);
     }
     if logs.is_empty() && files.iter().any(|file| is_data_name(&file.name) && is_part_name(&file.name)) {
-        return Err(format::part_of_append_only());
+        return Err(format::partial_aof_error());
     }
-    let is_whole = |file: &File, end| {
-        is_data_name(&file.name) && plain_name(&file.name).ends_with(end) && !is_part_name(&file.name)
+    let is_whole = |file: &File, suffix| {
+        is_data_name(&file.name) && normalized_name(&file.name).ends_with(suffix) && !is_part_name(&file.name)
     };
     logs.extend(files.extract_if(.., |file| is_whole(file, ".aof") && file.bytes > 0).map(|file| vec![file]));
     let snapshots = || files.iter().filter(|file| is_whole(file, ".rdb"));
@@ -83,8 +84,8 @@ async fn take_data(folder: &str, files: &mut Vec<File>) -> Result<(Role, Vec<Fil
             let message = format!("{folder} is neither a file nor a folder with RDB files or an append-only file");
             Err(Failure::new("RdbMissing", message))
         }
-        (None, ..) => Ok((Role::Snapshot, files.extract_if(.., |file| is_whole(file, ".rdb")).collect())),
-        (Some(parts), 0, 0 | 1) if is_log_current => Ok((Role::AppendOnly, parts)),
+        (None, ..) => Ok((FileRole::Snapshot, files.extract_if(.., |file| is_whole(file, ".rdb")).collect())),
+        (Some(parts), 0, 0 | 1) if is_log_current => Ok((FileRole::AppendOnly, parts)),
         // Several servers' files cannot be combined with an append-only file. Replaying one server's flush, or its
         // deletion of a key that it had migrated, would erase another server's keys.
         (Some(_), ..) => {
@@ -103,13 +104,13 @@ fn folder_of(file: &File) -> &str {
 
 /// Servers name the parts of an append-only file `NAME.SEQUENCE.base.rdb`, `.base.aof` and `.incr.aof`.
 fn is_part_name(path: &str) -> bool {
-    let name = plain_name(path);
-    let stem = [".base.rdb", ".base.aof", ".incr.aof"].iter().find_map(|end| name.strip_suffix(end));
+    let name = normalized_name(path);
+    let stem = [".base.rdb", ".base.aof", ".incr.aof"].iter().find_map(|suffix| name.strip_suffix(suffix));
     stem.and_then(|stem| stem.rsplit_once('.')).is_some_and(|(_, sequence)| sequence.parse::<u64>().is_ok())
 }
 
 fn is_manifest(file: &File) -> bool {
-    is_data_name(&file.name) && plain_name(&file.name).ends_with(".manifest")
+    is_data_name(&file.name) && normalized_name(&file.name).ends_with(".manifest")
 }
 
 /// Removes the files that a manifest lists from `files`, and returns them. They may have been compressed since.
@@ -117,15 +118,16 @@ async fn take_parts(manifest: &File, folder: &str, files: &mut Vec<File>) -> Res
     let (input, download) = manifest.open().await?;
     let read = blocking(move || {
         let mut text = Vec::new();
-        format::unpack(input)?.take(MANIFEST_BYTES_MAX).read_to_end(&mut text).map_err(BadRdb::Io)?;
+        format::decompress(input)?.take(MANIFEST_BYTES_MAX).read_to_end(&mut text).map_err(BadRdb::Io)?;
         Ok(part_names(&text))
     });
     let unreadable = || Failure::new("RdbDamaged", format!("{} is no manifest of an append-only file", manifest.name));
     let names = tokio::try_join!(download, read)?.1.ok_or_else(unreadable)?;
     let take = |name: String| {
         let path = format!("{folder}{name}");
-        let at =
-            files.iter().position(|file| file.name.starts_with(&path) && plain_name(&file.name) == plain_name(&path));
+        let at = files
+            .iter()
+            .position(|file| file.name.starts_with(&path) && normalized_name(&file.name) == normalized_name(&path));
         let message = || format!("{path} is missing, which is a part of the append-only file {}", manifest.name);
         at.map(|at| files.remove(at)).ok_or_else(|| Failure::new("RdbMissing", message()))
     };
@@ -166,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_names_its_base_first_and_garbage_names_no_more_than_its_lines() {
+    fn a_manifest_lists_its_base_first_and_garbage_yields_at_most_one_name_per_line() {
         let manifest = b"# a comment\r\nfile old seq 1 type h\r\nfile \"a b.incr\" seq 2 type i startoffset 7\nfile base seq 2 type b";
         assert_eq!(part_names(manifest).unwrap(), ["base", "a b.incr"]);
         assert_eq!([part_names(b""), part_names(b"file a seq 1")], [None, None]);

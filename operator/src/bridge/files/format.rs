@@ -21,7 +21,7 @@ const ARCHIVES: [(&str, usize, &[u8]); 5] = [
     ("zip", 0, b"PK\x03\x04"),
 ];
 
-pub(super) fn unpack<'a>(input: impl Read + 'a) -> Result<Box<dyn BufRead + 'a>, Failure> {
+pub(super) fn decompress<'a>(input: impl Read + 'a) -> Result<Box<dyn BufRead + 'a>, Failure> {
     let mut input = buffered(input);
     let mut input = match input.fill_buf().map_err(BadRdb::Io)? {
         [0x1f, 0x8b, ..] => buffered(flate2::bufread::MultiGzDecoder::new(input)),
@@ -58,7 +58,7 @@ pub(super) fn check_end(input: impl Read, offset: u64) -> Result<(), Failure> {
     }
 }
 
-pub(super) fn part_of_append_only() -> Failure {
+pub(super) fn partial_aof_error() -> Failure {
     let message = "this is only a part of an append-only file (AOF): import its whole folder, with the manifest";
     Failure::new("NotRdb", message)
 }

@@ -18,10 +18,10 @@ pub(super) struct File {
     pub(super) bytes: u64,
     /// The modification time, in seconds since the Unix epoch.
     pub(super) modified_s: i64,
-    place: Place,
+    location: FileLocation,
 }
 
-enum Place {
+enum FileLocation {
     Local(PathBuf),
     Bucket(RdbObject),
 }
@@ -38,10 +38,10 @@ pub(super) async fn list(origin: &Origin, path: &str) -> Result<Listing, Failure
     let (mut files, other_folders) = match origin {
         Origin::Bucket(_, credentials) => {
             let file = |object: RdbObject| File {
-                name: object.at.to_string(),
+                name: object.location.to_string(),
                 bytes: object.bytes(),
                 modified_s: object.modified_s(),
-                place: Place::Bucket(object),
+                location: FileLocation::Bucket(object),
             };
             let (objects, folders) = RdbObject::find(path, credentials).await?;
             (objects.into_iter().map(file).collect(), folders)
@@ -70,12 +70,13 @@ fn list_local(root: &Path) -> Result<(Vec<File>, Vec<String>), Failure> {
     }
     let file = |path: PathBuf| {
         // A dangling symlink is an error only if it is opened.
-        let about = path.metadata().or_else(|_| path.symlink_metadata()).map_err(|error| unreadable(&path, &error))?;
+        let metadata =
+            path.metadata().or_else(|_| path.symlink_metadata()).map_err(|error| unreadable(&path, &error))?;
         Ok(File {
             name: path.display().to_string(),
-            bytes: about.len(),
-            modified_s: about.mtime(),
-            place: Place::Local(path),
+            bytes: metadata.len(),
+            modified_s: metadata.mtime(),
+            location: FileLocation::Local(path),
         })
     };
     Ok((paths.into_iter().map(file).collect::<Result<_, Failure>>()?, others))
@@ -94,14 +95,14 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
 impl File {
     /// Returns a reader for the contents, and a download future that must be polled while the reader is used.
     pub(super) async fn open(&self) -> Result<(Box<dyn Read + Send>, BoxFuture<'_, Result<(), Failure>>), Failure> {
-        match &self.place {
-            Place::Local(path) => {
+        match &self.location {
+            FileLocation::Local(path) => {
                 let file = tokio::fs::File::open(path).await.map_err(|error| unreadable(path, &error))?;
                 Ok((Box::new(file.into_std().await), future::ok(()).boxed()))
             }
-            Place::Bucket(object) => {
+            FileLocation::Bucket(object) => {
                 let (sender, ranges) = mpsc::channel(1);
-                Ok((Box::new(Downloaded { ranges, current: Bytes::new() }), download(object, sender).boxed()))
+                Ok((Box::new(DownloadReader { ranges, current: Bytes::new() }), download(object, sender).boxed()))
             }
         }
     }
@@ -118,12 +119,12 @@ async fn download(object: &RdbObject, sender: mpsc::Sender<Bytes>) -> Result<(),
     Ok(())
 }
 
-struct Downloaded {
+struct DownloadReader {
     ranges: mpsc::Receiver<Bytes>,
     current: Bytes,
 }
 
-impl Read for Downloaded {
+impl Read for DownloadReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.current.is_empty() {
             self.current = self.ranges.blocking_recv().unwrap_or_default();

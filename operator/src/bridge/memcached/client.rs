@@ -12,13 +12,13 @@ use tokio::net::TcpStream;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for a busy LRU crawler, and how often to retry.
-const BUSY_MAX: Duration = Duration::from_secs(300);
-const BUSY_PAUSE: Duration = Duration::from_millis(250);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(300);
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(250);
 const LINE_BYTES_MAX: u64 = 4 << 10;
 /// memcached's own limits. The key limit also applies to a key's base64 form.
 const KEY_BYTES_MAX: usize = 250;
 const VALUE_BYTES_MAX: usize = 1 << 30;
-const SHOWN_BYTES: usize = 80;
+const EXCERPT_BYTES: usize = 80;
 
 pub(super) struct Client {
     stream: BufReader<TcpStream>,
@@ -45,19 +45,19 @@ impl Client {
             stream.set_nodelay(true)?;
             Ok((stream.peer_addr()?, BufReader::new(stream)))
         };
-        let (peer, stream) = in_time(address, open).await?;
+        let (peer, stream) = with_timeout(address, open).await?;
         let mut client = Self { stream, address: address.to_owned(), peer, items: 0 };
         // Probe first: a login is sent as a `set`, which a server without authentication would store as an item.
-        let mut reply = client.ask(b"mn\r\n").await?;
+        let mut reply = client.call(b"mn\r\n").await?;
         if let Some(login) = login.filter(|_| reply.starts_with(b"CLIENT_ERROR")).map(|login| login.join(&b' ')) {
             reply = client
-                .ask(&[format!("set login 0 0 {}\r\n", login.len()).as_bytes(), &login, b"\r\n"].concat())
+                .call(&[format!("set login 0 0 {}\r\n", login.len()).as_bytes(), &login, b"\r\n"].concat())
                 .await?;
         }
         match &reply[..] {
             b"MN" | b"STORED" => client.count_items().await?,
             denied if denied.starts_with(b"CLIENT_ERROR") => {
-                return Err(SourceError::Denied { address: client.address, why: shown(denied), key: "password" });
+                return Err(SourceError::Denied { address: client.address, why: excerpt(denied), key: "password" });
             }
             other => return Err(client.unexpected(other)),
         }
@@ -65,51 +65,53 @@ impl Client {
     }
 
     async fn count_items(&mut self) -> Result<(), SourceError> {
-        let mut line = self.ask(b"stats\r\n").await?;
+        let mut line = self.call(b"stats\r\n").await?;
         while line.starts_with(b"STAT ") {
             if let Some(count) = line.strip_prefix(b"STAT curr_items ") {
                 self.items = String::from_utf8_lossy(count).parse().unwrap_or(0);
             }
-            line = self.line().await?;
+            line = self.read_line().await?;
         }
         Ok(())
     }
 
     /// Starts listing the server's keys. Returns the first one, percent-encoded.
     pub(super) async fn begin_listing(&mut self) -> Result<Option<Vec<u8>>, SourceError> {
-        let (began, mut scope) = (Instant::now(), "hash");
+        let (started, mut scope) = (Instant::now(), "hash");
         loop {
-            match self.ask(format!("lru_crawler metadump {scope}\r\n").as_bytes()).await? {
+            match self.call(format!("lru_crawler metadump {scope}\r\n").as_bytes()).await? {
                 // Older servers can only scan their LRU lists, and so miss items that move during the scan.
                 line if line.starts_with(b"BADCLASS") && scope == "hash" => scope = "all",
-                line if is_busy(&line) && began.elapsed() < BUSY_MAX => tokio::time::sleep(BUSY_PAUSE).await,
-                line => return self.listed(&line),
+                line if is_busy(&line) && started.elapsed() < BUSY_TIMEOUT => {
+                    tokio::time::sleep(BUSY_RETRY_DELAY).await
+                }
+                line => return self.parse_key(&line),
             }
         }
     }
 
-    pub(super) async fn next_listed(&mut self) -> Result<Option<Vec<u8>>, SourceError> {
-        let line = self.line().await?;
-        self.listed(&line)
+    pub(super) async fn next_key(&mut self) -> Result<Option<Vec<u8>>, SourceError> {
+        let line = self.read_line().await?;
+        self.parse_key(&line)
     }
 
-    fn listed(&self, line: &[u8]) -> Result<Option<Vec<u8>>, SourceError> {
+    fn parse_key(&self, line: &[u8]) -> Result<Option<Vec<u8>>, SourceError> {
         match line.strip_prefix(b"key=") {
             Some(rest) => Ok(rest.split(|byte| *byte == b' ').next().map(<[u8]>::to_vec)),
             None if line == b"END" => Ok(None),
             None => Err(SourceError::Unsuitable {
                 address: self.address.clone(),
-                why: format!("does not list its keys ({}): it must allow `lru_crawler metadump`", shown(line)),
+                why: format!("does not list its keys ({}): it must allow `lru_crawler metadump`", excerpt(line)),
             }),
         }
     }
 
     /// Returns the subset of `keys` that the server has.
-    pub(super) async fn present(&mut self, keys: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, SourceError> {
+    pub(super) async fn existing_keys(&mut self, keys: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, SourceError> {
         self.request(keys, "u").await?;
         let mut present = Vec::new();
         for key in keys {
-            match &self.line().await?[..] {
+            match &self.read_line().await?[..] {
                 b"EN" => {}
                 [b'H', b'D', ..] | [b'O', b'K', ..] => present.push(key.clone()),
                 other => return Err(self.unexpected(other)),
@@ -125,14 +127,14 @@ impl Client {
 
     /// `None` if the item is gone or outdated.
     pub(super) async fn next_item(&mut self) -> Result<Option<Item>, SourceError> {
-        let line = self.line().await?;
+        let line = self.read_line().await?;
         if line == b"EN" {
             return Ok(None);
         }
         let (length, mut item) = parse_header(&line).ok_or_else(|| self.unexpected(&line))?;
         item.value = vec![0; length];
-        in_time(&self.address, self.stream.read_exact(&mut item.value)).await?;
-        match self.line().await?.is_empty() {
+        with_timeout(&self.address, self.stream.read_exact(&mut item.value)).await?;
+        match self.read_line().await?.is_empty() {
             true => Ok(Some(item).filter(|item| !item.is_outdated)),
             false => Err(self.unexpected(&line)),
         }
@@ -144,17 +146,17 @@ impl Client {
             let name = if is_plain(key) { key.clone() } else { (BASE64_STANDARD.encode(key) + " b").into_bytes() };
             requests.extend([b"mg ", &name[..], b" ", flags.as_bytes(), b"\r\n"].concat());
         }
-        in_time(&self.address, self.stream.write_all(&requests)).await
+        with_timeout(&self.address, self.stream.write_all(&requests)).await
     }
 
-    async fn ask(&mut self, request: &[u8]) -> Result<Vec<u8>, SourceError> {
-        in_time(&self.address, self.stream.write_all(request)).await?;
-        self.line().await
+    async fn call(&mut self, request: &[u8]) -> Result<Vec<u8>, SourceError> {
+        with_timeout(&self.address, self.stream.write_all(request)).await?;
+        self.read_line().await
     }
 
-    async fn line(&mut self) -> Result<Vec<u8>, SourceError> {
+    async fn read_line(&mut self) -> Result<Vec<u8>, SourceError> {
         let mut line = Vec::new();
-        in_time(&self.address, (&mut self.stream).take(LINE_BYTES_MAX).read_until(b'\n', &mut line)).await?;
+        with_timeout(&self.address, (&mut self.stream).take(LINE_BYTES_MAX).read_until(b'\n', &mut line)).await?;
         match line.last() {
             Some(b'\n') => Ok(line.trim_ascii_end().to_vec()),
             Some(_) => Err(self.unexpected(&line)),
@@ -163,7 +165,7 @@ impl Client {
     }
 
     fn unexpected(&self, line: &[u8]) -> SourceError {
-        let why = format!("does not answer like memcached 1.6 or newer: {}", shown(line));
+        let why = format!("does not answer like memcached 1.6 or newer: {}", excerpt(line));
         SourceError::Unsuitable { address: self.address.clone(), why }
     }
 }
@@ -196,8 +198,8 @@ fn parse_header(line: &[u8]) -> Option<(usize, Item)> {
     Some((length, item))
 }
 
-async fn in_time<T>(address: &str, work: impl Future<Output = io::Result<T>>) -> Result<T, SourceError> {
-    let done = tokio::time::timeout(TIMEOUT, work).await.unwrap_or_else(|late| Err(late.into()));
+async fn with_timeout<T>(address: &str, work: impl Future<Output = io::Result<T>>) -> Result<T, SourceError> {
+    let done = tokio::time::timeout(TIMEOUT, work).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
     done.map_err(|error| unreachable(address, &error))
 }
 
@@ -205,8 +207,8 @@ fn unreachable(address: &str, why: &impl ToString) -> SourceError {
     SourceError::Unreachable { address: address.to_owned(), why: why.to_string() }
 }
 
-fn shown(line: &[u8]) -> String {
-    line.get(..SHOWN_BYTES).unwrap_or(line).escape_ascii().to_string()
+fn excerpt(line: &[u8]) -> String {
+    line.get(..EXCERPT_BYTES).unwrap_or(line).escape_ascii().to_string()
 }
 
 #[cfg(test)]

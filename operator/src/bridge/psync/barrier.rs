@@ -11,14 +11,14 @@ use ringmaster_ring::{ShardId, SlotRange};
 use ringmaster_source::Connection;
 
 use super::Follower;
-use super::stream::{Point, Status, Stream};
+use super::stream::{ReplicationStream, SourceOffset, StreamStatus};
 use crate::backup::Failure;
 use crate::bridge::server::Info;
 use crate::bridge::{Barrier, Bridge, sink};
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn answer(follower: Arc<Follower>, streams: Vec<Arc<Stream>>, request: Barrier) {
+pub(super) async fn answer(follower: Arc<Follower>, streams: Vec<Arc<ReplicationStream>>, request: Barrier) {
     let Barrier { is_exact, repairs, mut reached } = request;
     for stream in &streams {
         let own = repairs.iter().filter(|key| stream.shard.has_key(&key.name)).cloned();
@@ -34,7 +34,7 @@ pub(super) async fn answer(follower: Arc<Follower>, streams: Vec<Arc<Stream>>, r
     }
 }
 
-async fn prove(follower: &Follower, streams: &[Arc<Stream>], is_exact: bool) -> Result<(), Failure> {
+async fn prove(follower: &Follower, streams: &[Arc<ReplicationStream>], is_exact: bool) -> Result<(), Failure> {
     // Check the topology too, because after a failover the old primary still reports its role for some seconds.
     let is_current = async {
         let shards = if is_exact { follower.source.discover().await?.shards } else { Vec::new() };
@@ -43,44 +43,45 @@ async fn prove(follower: &Follower, streams: &[Arc<Stream>], is_exact: bool) -> 
             "the topology has changed",
         )
     };
-    let (points, ()) =
+    let (targets, ()) =
         tokio::try_join!(try_join_all(streams.iter().map(|stream| catch_up(stream, is_exact))), is_current)?;
-    let shards = sink::parts(&follower.bridge.ring(), &[SlotRange::ALL]);
-    let asked = shards.into_iter().map(|(shard, slots)| confirm(&follower.bridge, shard, slots, &points));
-    try_join_all(asked).await.map(drop)
+    let shards = sink::slots_by_shard(&follower.bridge.ring(), &[SlotRange::ALL]);
+    let confirmations = shards.into_iter().map(|(shard, slots)| confirm(&follower.bridge, shard, slots, &targets));
+    try_join_all(confirmations).await.map(drop)
 }
 
 /// Waits until the stream has passed the source primary's offset. The offset is read only once, because pings keep
 /// raising it.
-async fn catch_up(stream: &Stream, is_exact: bool) -> Result<(Vec<SlotRange>, Point), Failure> {
-    let point = read_point(stream, is_exact).await?;
-    let is_behind = |at: &Point| at.history == point.history && at.offset < point.offset;
-    let is_done = |status: &Status| status.repairs.is_empty() && !status.reached.as_ref().is_some_and(is_behind);
+async fn catch_up(stream: &ReplicationStream, is_exact: bool) -> Result<(Vec<SlotRange>, SourceOffset), Failure> {
+    let target = read_offset(stream, is_exact).await?;
+    let is_behind = |at: &SourceOffset| at.replication_id == target.replication_id && at.offset < target.offset;
+    let is_done =
+        |status: &StreamStatus| status.repairs.is_empty() && !status.committed.as_ref().is_some_and(is_behind);
     drop(stream.status.subscribe().wait_for(is_done).await);
-    Ok((stream.shard.slots.clone(), point))
+    Ok((stream.shard.slots.clone(), target))
 }
 
-async fn read_point(stream: &Stream, is_exact: bool) -> Result<Point, Failure> {
+async fn read_offset(stream: &ReplicationStream, is_exact: bool) -> Result<SourceOffset, Failure> {
     // An exact barrier reconnects, because the address may be a DNS name that now resolves to another server.
-    let kept = stream.control.lock().await.take().filter(|_| !is_exact);
-    let mut connection = match kept {
+    let cached = stream.control.lock().await.take().filter(|_| !is_exact);
+    let mut connection = match cached {
         Some(connection) => connection,
         None => stream.follower.source.connect(&stream.shard.primary).await?,
     };
     connection.set_response_timeout(REPLY_TIMEOUT);
     let server = Info::read(&connection, &["replication"]).await?;
-    let settled = check_slots(stream, &mut connection).await;
+    let slots_checked = check_slots(stream, &mut connection).await;
     stream.status.send_modify(|status| {
-        if status.reached.is_some() {
-            status.problem = settled.clone().err();
+        if status.committed.is_some() {
+            status.problem = slots_checked.clone().err();
         }
     });
-    settled?;
-    let history = server.text("master_replid").unwrap_or_default().to_owned();
-    let is_followed = stream.status.borrow().reached.as_ref().is_some_and(|at| at.history == history);
+    slots_checked?;
+    let replication_id = server.text("master_replid").unwrap_or_default().to_owned();
+    let is_followed = stream.status.borrow().committed.as_ref().is_some_and(|at| at.replication_id == replication_id);
     require(is_followed && server.text("role") == Some("master"), "the source has failed over")?;
     *stream.control.lock().await = Some(connection);
-    Ok(Point { history, offset: server.number("master_repl_offset").unwrap_or(u64::MAX) })
+    Ok(SourceOffset { replication_id, offset: server.number("master_repl_offset").unwrap_or(u64::MAX) })
 }
 
 /// Checks the position that our shard itself reports, because it may have lost pieces since it acknowledged them.
@@ -88,18 +89,19 @@ async fn confirm(
     bridge: &Bridge,
     shard: ShardId,
     slots: Vec<SlotRange>,
-    points: &[(Vec<SlotRange>, Point)],
+    targets: &[(Vec<SlotRange>, SourceOffset)],
 ) -> Result<(), Failure> {
     let current_slots = |at: &SourcePosition| {
-        let reached = points.iter().filter(|(_, point)| at.history == point.history && at.offset >= point.offset);
-        reached.flat_map(|(slots, _)| sink::common(&at.slots, slots)).collect()
+        let reached =
+            targets.iter().filter(|(_, target)| at.history == target.replication_id && at.offset >= target.offset);
+        reached.flat_map(|(slots, _)| sink::intersection(&at.slots, slots)).collect()
     };
     require(sink::has_copy(bridge, shard, slots, current_slots).await?, "a shard lacks a part of the stream")
 }
 
 /// Fails while a primary of a Redis Cluster is migrating slots. The keys that it has already sent are then covered by
 /// neither primary's stream.
-pub(super) async fn check_slots(stream: &Stream, connection: &mut Connection) -> Result<(), Failure> {
+pub(super) async fn check_slots(stream: &ReplicationStream, connection: &mut Connection) -> Result<(), Failure> {
     if !stream.is_cluster {
         return Ok(());
     }
@@ -123,8 +125,8 @@ fn own_slots(nodes: &str) -> Option<Vec<SlotRange>> {
     Some(SlotRange::union(&ranges.collect::<Option<Vec<_>>>()?, &[]))
 }
 
-fn require(holds: bool, otherwise: &str) -> Result<(), Failure> {
-    if holds { Ok(()) } else { Err(Failure::new("NotCaughtUp", otherwise)) }
+fn require(condition: bool, message: &str) -> Result<(), Failure> {
+    if condition { Ok(()) } else { Err(Failure::new("NotCaughtUp", message)) }
 }
 
 #[cfg(test)]

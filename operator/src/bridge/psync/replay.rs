@@ -5,7 +5,7 @@ use std::sync::Arc;
 use ringmaster_engine::{FollowSteps, SourcePosition, SourceState};
 use ringmaster_ring::SlotRange;
 
-use super::rewrite::Rules;
+use super::rewrite::Rewriter;
 use super::router::Router;
 use crate::backup::Failure;
 use crate::bridge::Bridge;
@@ -22,10 +22,12 @@ impl Replay {
         // A random offset ensures that a delayed piece from an earlier attempt does not match.
         let (mut sinks, offset) = (Sink::open_all(bridge, &[SlotRange::ALL]).await?, rand::random::<u64>() >> 1);
         for sink in &mut sinks {
-            let (slots, state) = (sink.at.slots.clone(), SourceState::Copying);
-            sink.jump(FollowSteps::default(), SourcePosition { slots, state, offset, ..Default::default() }).await?;
+            let (slots, state) = (sink.position.slots.clone(), SourceState::Copying);
+            sink.reset_to(FollowSteps::default(), SourcePosition { slots, state, offset, ..Default::default() })
+                .await?;
         }
-        let router = Router::new(Rules::of(bridge, &sinks), sinks.iter().map(|sink| sink.at.clone()).collect());
+        let router =
+            Router::new(Rewriter::of(bridge, &sinks), sinks.iter().map(|sink| sink.position.clone()).collect());
         Ok(Self { router, sinks })
     }
 

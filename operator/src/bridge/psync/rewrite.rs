@@ -11,10 +11,10 @@ use crate::bridge::sink::{COMMAND_FAILED, Sink};
 
 pub(super) const NEEDS_ONE_SERVER: &str = "NeedsOneServer";
 const LIBRARIES_BYTES_MAX: usize = 64 << 20;
-const SHOWN_BYTES_MAX: usize = 100;
-const SHOWN_NAME_BYTES: usize = 5;
+const EXCERPT_BYTES: usize = 100;
+const NAME_PREFIX_BYTES: usize = 5;
 
-pub(super) struct Rules {
+pub(super) struct Rewriter {
     pub(super) skip_keys: Vec<String>,
     pub(super) cluster_mode: bool,
 }
@@ -31,11 +31,11 @@ pub(super) enum Action<'a> {
     Libraries(LibraryChange),
 }
 
-impl Rules {
+impl Rewriter {
     pub(super) fn of(bridge: &Bridge, sinks: &[Sink]) -> Self {
         Self {
             skip_keys: bridge.task.skip_keys.clone(),
-            cluster_mode: sinks.iter().any(|sink| sink.found.cluster_mode),
+            cluster_mode: sinks.iter().any(|sink| sink.initial.cluster_mode),
         }
     }
 
@@ -45,8 +45,10 @@ impl Rules {
         let action = match (&name.to_ascii_lowercase()[..], rest) {
             (b"flushall", _) => Some(Action::Flush(None, vec![SlotRange::ALL])),
             (b"flushdb", _) => db.map(|db| Action::Flush(Some(db), vec![SlotRange::ALL])),
-            (b"trimslots", [_, _, ends @ ..]) | (b"sflush", ends) => Some(Action::Flush(None, ranges(ends))),
-            (b"cluster", [what, slot, ..]) if is(what, "flushslot") => Some(Action::Flush(None, ranges(&[slot, slot]))),
+            (b"trimslots", [_, _, ends @ ..]) | (b"sflush", ends) => Some(Action::Flush(None, parse_ranges(ends))),
+            (b"cluster", [subcommand, slot, ..]) if is_keyword(subcommand, "flushslot") => {
+                Some(Action::Flush(None, parse_ranges(&[slot, slot])))
+            }
             (b"function", _) => Some(Action::Libraries(library_change(rest).map_err(|why| failed(args, &why))?)),
             (b"swapdb", _) if self.cluster_mode => return Err(needs_one_server(args, "needs all slots")),
             // PFCOUNT is replicated only because it updates its cached count.
@@ -73,7 +75,7 @@ impl Rules {
     ) -> Result<Vec<Action<'a>>, Failure> {
         let keys: Vec<&[u8]> = spec.keys_of(args).map_err(|_| failed(args, "its keys cannot be found"))?.collect();
         let skipped = keys.iter().filter(|key| self.skips(key)).count();
-        let written = destination(spec.name).and_then(|index| keys.get(index));
+        let written = destination_index(spec.name).and_then(|index| keys.get(index));
         if skipped > 0 && (skipped == keys.len() || written.is_some_and(|key| self.skips(key))) {
             return Ok(Vec::new());
         }
@@ -101,7 +103,7 @@ impl Rules {
 }
 
 /// For a command that stores a result in one key and only reads the others, returns the index of that destination key.
-pub(super) fn destination(name: &str) -> Option<usize> {
+pub(super) fn destination_index(name: &str) -> Option<usize> {
     match name {
         "copy" | "sort" | "georadius" | "georadiusbymember" => Some(1),
         "bitop" | "pfmerge" => Some(0),
@@ -120,7 +122,8 @@ fn split<'a>(name: &str, args: &[&'a [u8]], keys: usize) -> Option<Vec<Vec<&'a [
         _ => return None,
     };
     let (groups, options) = rest.split_at_checked(keys * width)?;
-    let options: Vec<_> = options.iter().copied().filter(|word| !is(word, "nx") && !is(word, "xx")).collect();
+    let options: Vec<_> =
+        options.iter().copied().filter(|word| !is_keyword(word, "nx") && !is_keyword(word, "xx")).collect();
     Some(groups.chunks(width).map(|group| [&[part], group, &options].concat()).collect())
 }
 
@@ -149,7 +152,7 @@ fn with_fields_last<'a>(name: &str, mut args: Vec<&'a [u8]>) -> Vec<&'a [u8]> {
         "hgetex" | "hexpire" | "hpexpire" | "hexpireat" | "hpexpireat" => 1,
         _ => return args,
     };
-    let start = args.iter().skip(2).position(|word| is(word, "fields")).map(|at| at + 2);
+    let start = args.iter().skip(2).position(|word| is_keyword(word, "fields")).map(|at| at + 2);
     if let Some(rest @ [_, _, ..]) = start.and_then(|start| args.get_mut(start..)) {
         let count = rest.get(1).and_then(|count| usize::try_from(parse_int(count)?).ok()).unwrap_or(usize::MAX);
         rest.rotate_left(count.saturating_mul(width).saturating_add(2).min(rest.len()));
@@ -159,13 +162,13 @@ fn with_fields_last<'a>(name: &str, mut args: Vec<&'a [u8]>) -> Vec<&'a [u8]> {
 
 fn library_change(args: &[&[u8]]) -> Result<LibraryChange, String> {
     let (codes, flush) = match args {
-        [what, ..] if is(what, "flush") => return Ok(LibraryChange::Flush),
-        [what, name] if is(what, "delete") => {
+        [subcommand, ..] if is_keyword(subcommand, "flush") => return Ok(LibraryChange::Flush),
+        [subcommand, name] if is_keyword(subcommand, "delete") => {
             return Ok(LibraryChange::Delete { name: String::from_utf8_lossy(name).into() });
         }
-        [what, .., code] if is(what, "load") => (vec![code.to_vec()], false),
-        [what, payload, policy @ ..] if is(what, "restore") => {
-            (read_libraries(payload, LIBRARIES_BYTES_MAX)?, policy.iter().any(|word| is(word, "flush")))
+        [subcommand, .., code] if is_keyword(subcommand, "load") => (vec![code.to_vec()], false),
+        [subcommand, payload, policy @ ..] if is_keyword(subcommand, "restore") => {
+            (read_libraries(payload, LIBRARIES_BYTES_MAX)?, policy.iter().any(|word| is_keyword(word, "flush")))
         }
         _ => return Err("Ringmaster does not have this subcommand".to_owned()),
     };
@@ -174,23 +177,23 @@ fn library_change(args: &[&[u8]]) -> Result<LibraryChange, String> {
 }
 
 /// Reads pairs of first and last slots, up to the first option.
-fn ranges(ends: &[&[u8]]) -> Vec<SlotRange> {
+fn parse_ranges(ends: &[&[u8]]) -> Vec<SlotRange> {
     let slot = |word| u16::try_from(parse_int(word)?).ok();
     ends.as_chunks().0.iter().map_while(|[first, last]| SlotRange::new(slot(first)?, slot(last)?)).collect()
 }
 
-fn is(word: &[u8], name: &str) -> bool {
+fn is_keyword(word: &[u8], name: &str) -> bool {
     word.eq_ignore_ascii_case(name.as_bytes())
 }
 
 fn failed(args: &[&[u8]], why: &str) -> Failure {
-    Failure::new(COMMAND_FAILED, format!("{} failed: {why}", shown(args)))
+    Failure::new(COMMAND_FAILED, format!("{} failed: {why}", excerpt(args)))
 }
 
 /// The error for an unknown command. The name of a renamed command is a secret, so only its prefix is shown.
 fn unknown(args: &[&[u8]]) -> Failure {
     let name = args.first().copied().unwrap_or_default();
-    let short = name.get(..SHOWN_NAME_BYTES).filter(|start| *start != name).map(|start| [start, b"..."].concat());
+    let short = name.get(..NAME_PREFIX_BYTES).filter(|start| *start != name).map(|start| [start, b"..."].concat());
     let args: Vec<&[u8]> = [short.as_deref().unwrap_or(name)].into_iter().chain(args.get(1).copied()).collect();
     failed(&args, "Ringmaster lacks this command, or the source has renamed it")
 }
@@ -198,12 +201,12 @@ fn unknown(args: &[&[u8]]) -> Failure {
 fn needs_one_server(args: &[&[u8]], why: &str) -> Failure {
     Failure::new(
         NEEDS_ONE_SERVER,
-        format!("{} {why}, which only a cluster with clusterMode: false allows", shown(args)),
+        format!("{} {why}, which only a cluster with clusterMode: false allows", excerpt(args)),
     )
 }
 
 /// Formats a command's name and first argument for a message, without any values.
-fn shown(args: &[&[u8]]) -> String {
-    let words = args.iter().take(2).map(|word| word.get(..SHOWN_BYTES_MAX).unwrap_or(word).escape_ascii().to_string());
+fn excerpt(args: &[&[u8]]) -> String {
+    let words = args.iter().take(2).map(|word| word.get(..EXCERPT_BYTES).unwrap_or(word).escape_ascii().to_string());
     words.collect::<Vec<_>>().join(" ")
 }

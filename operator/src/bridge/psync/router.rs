@@ -8,11 +8,11 @@ use futures::future::join_all;
 use ringmaster_engine::{FollowSteps, ParseLimits, ParseStatus, RequestParser, SourcePosition, parse_int};
 use ringmaster_ring::Slot;
 
-use super::rewrite::{Action, Rules, destination};
+use super::rewrite::{Action, Rewriter, destination_index};
 use super::scores::with_decimal_scores;
 use crate::backup::Failure;
 use crate::bridge::loader::blocking;
-use crate::bridge::sink::{COMMAND_FAILED, Sink, common};
+use crate::bridge::sink::{COMMAND_FAILED, Sink, intersection};
 
 /// The maximum number of commands such as `RENAME` in one piece. A piece becomes one log record, which holds the whole
 /// value that each of them stores.
@@ -29,14 +29,14 @@ pub(super) struct Router {
 }
 
 struct State {
-    rules: Rules,
+    rewriter: Rewriter,
     targets: Vec<Target>,
     offset: u64,
     db: u64,
     transaction: Option<Transaction>,
     stored_values: usize,
     /// The commands that have spanned several slots since the last call of `take_warnings`.
-    split: BTreeSet<&'static str>,
+    cross_slot: BTreeSet<&'static str>,
 }
 
 struct Transaction {
@@ -46,20 +46,21 @@ struct Transaction {
 
 struct Target {
     /// The shard's position after the steps in `ready`.
-    at: SourcePosition,
+    position: SourcePosition,
     ready: FollowSteps,
     /// The steps of the current command or transaction.
-    open: FollowSteps,
+    pending: FollowSteps,
 }
 
 impl Router {
     /// The stream starts at the lowest of the positions. Shards that are further ahead skip the commands that they
     /// already have.
-    pub(super) fn new(rules: Rules, positions: Vec<SourcePosition>) -> Self {
-        let (offset, db) = positions.iter().map(|at| (at.offset, at.db)).min().unwrap_or_default();
-        let target = |at| Target { at, ready: FollowSteps::default(), open: FollowSteps::default() };
+    pub(super) fn new(rewriter: Rewriter, positions: Vec<SourcePosition>) -> Self {
+        let (offset, db) = positions.iter().map(|position| (position.offset, position.db)).min().unwrap_or_default();
+        let target = |position| Target { position, ready: FollowSteps::default(), pending: FollowSteps::default() };
         let targets = positions.into_iter().map(target).collect();
-        let state = State { rules, targets, offset, db, transaction: None, stored_values: 0, split: BTreeSet::new() };
+        let state =
+            State { rewriter, targets, offset, db, transaction: None, stored_values: 0, cross_slot: BTreeSet::new() };
         Self { parser: RequestParser::new(), buffer: BytesMut::new(), has_more: false, stop_at: None, state }
     }
 
@@ -86,7 +87,7 @@ impl Router {
         let (pieces, router) = blocking(move || Ok((self.next_pieces()?, self))).await?;
         let mut sent = Vec::new();
         for (sink, (steps, to)) in sinks.iter_mut().zip(pieces) {
-            sent.extend((sink.at != to).then(|| sink.advance(steps, to)));
+            sent.extend((sink.position != to).then(|| sink.advance(steps, to)));
         }
         join_all(sent).await.into_iter().collect::<Result<(), _>>().map(|()| router)
     }
@@ -100,7 +101,7 @@ impl Router {
                 parser.advance(buffer, &ParseLimits::AUTHENTICATED).map_err(unreadable)?
         {
             state.offset += consumed as u64;
-            state.take(&parser.args(buffer).collect::<Vec<_>>())?;
+            state.route(&parser.args(buffer).collect::<Vec<_>>())?;
             buffer.advance(consumed);
             *has_more = state.stored_values >= STORED_VALUES_MAX || Some(state.offset) == *stop_at;
         }
@@ -110,7 +111,11 @@ impl Router {
         } else if buffer.len() as u64 > TRANSACTION_BYTES_MAX {
             return Err(unreadable("a command is larger than 1 GiB"));
         }
-        Ok(state.targets.iter_mut().map(|target| (std::mem::take(&mut target.ready), target.at.clone())).collect())
+        Ok(state
+            .targets
+            .iter_mut()
+            .map(|target| (std::mem::take(&mut target.ready), target.position.clone()))
+            .collect())
     }
 
     pub(super) fn take_warnings(&mut self) -> Vec<String> {
@@ -120,12 +125,12 @@ impl Router {
                 "The source receives {name} with keys in several slots. It is copied, but cluster mode may refuse it."
             )
         };
-        std::mem::take(&mut self.state.split).into_iter().map(warning).collect()
+        std::mem::take(&mut self.state.cross_slot).into_iter().map(warning).collect()
     }
 }
 
 impl State {
-    fn take(&mut self, args: &[&[u8]]) -> Result<(), Failure> {
+    fn route(&mut self, args: &[&[u8]]) -> Result<(), Failure> {
         match args {
             [] => {}
             // A timestamp in an append-only file.
@@ -141,9 +146,9 @@ impl State {
                 let mut first_slot = None;
                 let decimal = with_decimal_scores(args);
                 let decimal: Option<Vec<&[u8]>> = decimal.as_ref().map(|args| args.iter().map(Vec::as_slice).collect());
-                for action in self.rules.rewrite(self.db, decimal.as_deref().unwrap_or(args))? {
+                for action in self.rewriter.rewrite(self.db, decimal.as_deref().unwrap_or(args))? {
                     self.count(&action, &mut first_slot);
-                    let behind = self.targets.iter_mut().filter(|target| target.at.offset < self.offset);
+                    let behind = self.targets.iter_mut().filter(|target| target.position.offset < self.offset);
                     behind.for_each(|target| target.add(&action));
                 }
             }
@@ -153,7 +158,7 @@ impl State {
                 return Err(unreadable("a transaction is larger than 1 GiB"));
             }
             Some(_) => {}
-            None => self.targets.iter_mut().for_each(|target| target.reach(self.offset, self.db)),
+            None => self.targets.iter_mut().for_each(|target| target.advance_to(self.offset, self.db)),
         }
         Ok(())
     }
@@ -162,17 +167,17 @@ impl State {
     fn count(&mut self, action: &Action<'_>, first_slot: &mut Option<Slot>) {
         let Action::Command { name, slot: Some(slot), .. } = *action else { return };
         self.stored_values +=
-            usize::from(destination(name).is_some() || matches!(name, "rename" | "renamenx" | "move"));
-        if !self.rules.cluster_mode {
+            usize::from(destination_index(name).is_some() || matches!(name, "rename" | "renamenx" | "move"));
+        if !self.rewriter.cluster_mode {
             return;
         }
         if *first_slot.get_or_insert(slot) != slot {
-            self.split.insert(name);
+            self.cross_slot.insert(name);
         }
         // The source adds the deletions of expired and evicted keys to any transaction.
         let open = self.transaction.as_mut().filter(|_| !matches!(name, "del" | "unlink" | "hdel"));
         if open.is_some_and(|open| *open.slot.get_or_insert(slot) != slot) {
-            self.split.insert("multi/eval");
+            self.cross_slot.insert("multi/eval");
         }
     }
 }
@@ -183,22 +188,22 @@ impl Target {
     fn add(&mut self, action: &Action<'_>) {
         match action {
             Action::Command { db, slot, args, .. } => {
-                if slot.is_none_or(|slot| self.at.slots.iter().any(|range| range.contains(slot))) {
-                    self.open.push_command(*db, args);
+                if slot.is_none_or(|slot| self.position.slots.iter().any(|range| range.contains(slot))) {
+                    self.pending.push_command(*db, args);
                 }
             }
-            Action::Flush(db, slots) => self.open.push_flush(*db, &common(&self.at.slots, slots)),
-            Action::Libraries(change) => self.open.push_libraries(change),
+            Action::Flush(db, slots) => self.pending.push_flush(*db, &intersection(&self.position.slots, slots)),
+            Action::Libraries(change) => self.pending.push_libraries(change),
         }
     }
 
-    fn reach(&mut self, offset: u64, db: u64) {
-        if !self.open.is_empty() {
-            self.ready.append(&mut self.open);
-            self.at.written = offset;
+    fn advance_to(&mut self, offset: u64, db: u64) {
+        if !self.pending.is_empty() {
+            self.ready.append(&mut self.pending);
+            self.position.written = offset;
         }
-        if self.at.offset < offset {
-            (self.at.offset, self.at.db) = (offset, db);
+        if self.position.offset < offset {
+            (self.position.offset, self.position.db) = (offset, db);
         }
     }
 }

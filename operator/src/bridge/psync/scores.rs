@@ -8,7 +8,7 @@ pub(super) fn with_decimal_scores(args: &[&[u8]]) -> Option<Vec<Vec<u8>>> {
     let (positions, step) = score_positions(args)?;
     let mut rewritten: Option<Vec<Vec<u8>>> = None;
     for at in positions.step_by(step) {
-        if let Some(score) = args.get(at).and_then(|word| decimal(word)) {
+        if let Some(score) = args.get(at).and_then(|word| hex_to_decimal(word)) {
             *rewritten.get_or_insert_with(|| args.iter().map(|word| word.to_vec()).collect()).get_mut(at)? = score;
         }
     }
@@ -34,7 +34,7 @@ fn score_positions(args: &[&[u8]]) -> Option<(Range<usize>, usize)> {
 }
 
 /// Converts a number such as `0x10` or `-0x1.8p3` to decimal. The leading parenthesis of an exclusive bound is kept.
-fn decimal(word: &[u8]) -> Option<Vec<u8>> {
+fn hex_to_decimal(word: &[u8]) -> Option<Vec<u8>> {
     let at = word.iter().position(|byte| !b"(+-".contains(byte))?;
     let (prefix, [b'0', b'x' | b'X', number @ ..]) = word.split_at(at) else { return None };
     let number = str::from_utf8(number).ok()?;

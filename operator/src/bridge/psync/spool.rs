@@ -37,7 +37,7 @@ impl Spool {
     /// Waits while the spool is full.
     pub(super) async fn write(&self, mut bytes: Bytes) -> Result<(), Failure> {
         while !bytes.is_empty() {
-            let Queue { mut start, len, .. } = self.until(|queue| queue.len < self.capacity).await;
+            let Queue { mut start, len, .. } = self.wait_until(|queue| queue.len < self.capacity).await;
             if len == 0 {
                 // Restart at offset 0, so that the file grows only as far as the reader lags.
                 start = 0;
@@ -58,7 +58,7 @@ impl Spool {
 
     /// Returns once [`read`](Self::read) would not wait for the writer.
     pub(super) async fn readable(&self) {
-        self.until(|queue| queue.len > 0 || queue.is_closed).await;
+        self.wait_until(|queue| queue.len > 0 || queue.is_closed).await;
     }
 
     /// Returns `None` once the spool is closed and empty.
@@ -72,8 +72,8 @@ impl Spool {
         Ok((count > 0).then_some(bytes))
     }
 
-    async fn until(&self, holds: impl FnMut(&Queue) -> bool) -> Queue {
-        self.queue.subscribe().wait_for(holds).await.map(|queue| *queue).unwrap_or_default()
+    async fn wait_until(&self, condition: impl FnMut(&Queue) -> bool) -> Queue {
+        self.queue.subscribe().wait_for(condition).await.map(|queue| *queue).unwrap_or_default()
     }
 
     async fn with_file<T: Send + 'static>(
@@ -81,7 +81,7 @@ impl Spool {
         work: impl FnOnce(&File) -> io::Result<T> + Send + 'static,
     ) -> Result<T, Failure> {
         let file = Arc::clone(&self.file);
-        tokio::task::spawn_blocking(move || work(&file)).await.map_err(super::crashed)?.map_err(failed)
+        tokio::task::spawn_blocking(move || work(&file)).await.map_err(super::task_failure)?.map_err(failed)
     }
 }
 

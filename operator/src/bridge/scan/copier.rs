@@ -16,15 +16,15 @@ use super::subscription::Subscription;
 use super::writer::Writer;
 use crate::backup::Failure;
 use crate::bridge::Bridge;
-use crate::bridge::server::{Cursor, Dump, PAGE_KEYS, Room, Server, shown};
-use crate::bridge::sink::ShownProblem;
+use crate::bridge::server::{Cursor, Dump, DumpLimits, PAGE_KEYS, Server, describe_key};
+use crate::bridge::sink::ProblemGuard;
 
 /// Dumping a key blocks the source. A key of this size is therefore copied at most once per `LARGE_KEY_INTERVAL`,
 /// except for an exact barrier.
-const LARGE_BYTES: u64 = 1 << 20;
-const LARGE_EVERY: Duration = Duration::from_secs(10);
-const ROOM_CHECK_EVERY: Duration = Duration::from_secs(1);
-const LARGE_NAMED_MAX: usize = 3;
+const LARGE_KEY_BYTES: u64 = 1 << 20;
+const LARGE_KEY_INTERVAL: Duration = Duration::from_secs(10);
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const LARGE_KEY_WARNINGS_MAX: usize = 3;
 /// Copying more streams than this takes a noticeable part of the time for which a cut-over holds requests.
 const MANY_STREAMS: usize = 10_000;
 /// The first byte of a stream's dump, in each version of its format.
@@ -36,13 +36,13 @@ pub(super) struct Copier {
     pub(super) writer: Writer,
     cursor: Cursor,
     /// `None` for a one-time import.
-    live: Option<(Subscription, Counters)>,
+    change_feed: Option<(Subscription, Counters)>,
     /// Keys that have changed since they were copied.
     pub(super) stale: BTreeSet<KeyName>,
     streams_with_groups: BTreeSet<KeyName>,
     /// When each large key was copied.
-    large: BTreeMap<KeyName, Instant>,
-    named: BTreeSet<KeyName>,
+    large_keys: BTreeMap<KeyName, Instant>,
+    warned_keys: BTreeSet<KeyName>,
 }
 
 impl Copier {
@@ -52,14 +52,14 @@ impl Copier {
         // connection.
         let server = Server::connect(source, &shard.primary).await?;
         let writer = Writer::open(bridge, source, shard).await?;
-        let mut live = None;
+        let mut change_feed = None;
         if bridge.ring().settings.following.is_some() {
             let subscription = probe::subscribe(bridge, source, &server, shard).await?;
-            live = Some((subscription, Counters::new(bridge, &server.info().await?)));
+            change_feed = Some((subscription, Counters::new(bridge, &server.info().await?)));
         }
         let (bridge, cursor) = (Arc::clone(bridge), server.begin_scan().await?);
-        let (stale, streams_with_groups, large, named) = Default::default();
-        Ok(Self { bridge, server, writer, cursor, live, stale, streams_with_groups, large, named })
+        let (stale, streams_with_groups, large_keys, warned_keys) = Default::default();
+        Ok(Self { bridge, server, writer, cursor, change_feed, stale, streams_with_groups, large_keys, warned_keys })
     }
 
     /// Copies the changed keys and the next page of the scan. Returns whether the scan has more pages.
@@ -71,7 +71,7 @@ impl Copier {
         };
         keys.retain(|key| !self.bridge.skips(&key.name));
         let bytes = self.copy(&keys, false).await?;
-        self.bridge.report(|report| {
+        self.bridge.update_report(|report| {
             report.keys_done += keys.len() as u64;
             report.bytes_done += bytes;
         });
@@ -81,11 +81,11 @@ impl Copier {
     /// Copies every write that the source had acknowledged before the call. It only reads from the source, whose writes
     /// may be paused.
     pub(super) async fn catch_up(&mut self, is_exact: bool) -> Result<(), Failure> {
-        if let Some((subscription, counters)) = &mut self.live {
-            let heard_before = subscription.heard();
+        if let Some((subscription, counters)) = &mut self.change_feed {
+            let received_before = subscription.received();
             let info = self.server.info().await?;
             subscription.sync(&self.server).await?;
-            counters.update(&info, heard_before..subscription.heard())?;
+            counters.update(&info, received_before..subscription.received())?;
             if is_exact {
                 probe::check_setting(&self.server).await?;
                 if counters.take_group_changes() {
@@ -98,10 +98,11 @@ impl Copier {
     }
 
     pub(super) async fn copy_changes(&mut self, with_large: bool) -> Result<(), Failure> {
-        let Some((subscription, _)) = &self.live else { return Ok(()) };
+        let Some((subscription, _)) = &self.change_feed else { return Ok(()) };
         self.stale.append(&mut subscription.take()?);
         self.warn_of_long_hold();
-        let is_due = |key: &KeyName| with_large || self.large.get(key).is_none_or(|at| at.elapsed() > LARGE_EVERY);
+        let is_due =
+            |key: &KeyName| with_large || self.large_keys.get(key).is_none_or(|at| at.elapsed() > LARGE_KEY_INTERVAL);
         let due: Vec<KeyName> = self.stale.extract_if(.., is_due).collect();
         for keys in due.chunks(PAGE_KEYS) {
             self.copy(keys, true).await?;
@@ -111,18 +112,18 @@ impl Copier {
 
     /// Copies the keys, and returns the total size of their dumps.
     async fn copy(&mut self, keys: &[KeyName], is_atomic: bool) -> Result<u64, Failure> {
-        let (room, sizes) = self.wait_for_room(keys).await?;
+        let (limits, sizes) = self.wait_for_memory(keys).await?;
         let (mut bytes, mut estimates) = (0, sizes.iter());
-        for batch in room.batches(keys, &sizes) {
+        for batch in limits.batches(keys, &sizes) {
             let dumps: Vec<_> = batch.iter().cloned().zip(self.server.dump(batch).await?).collect();
             for ((key, dump), estimate) in dumps.iter().zip(&mut estimates) {
                 let length = payload(dump.as_ref()).len() as u64;
                 bytes += length;
                 // A dump is compressed, but the time that it takes depends on the value's uncompressed size.
-                self.note_size(key, length.max(*estimate));
+                self.record_size(key, length.max(*estimate));
             }
-            if self.live.is_some() {
-                self.note_groups(&dumps).await?;
+            if self.change_feed.is_some() {
+                self.record_groups(&dumps).await?;
             }
             self.writer.replace(dumps, is_atomic).await?;
         }
@@ -131,37 +132,37 @@ impl Copier {
 
     /// Waits until the source can dump the largest of these keys without evicting others. Returns the source's limits
     /// and the keys' sizes.
-    async fn wait_for_room(&self, keys: &[KeyName]) -> Result<(Room, Vec<u64>), Failure> {
-        let (mut problem, loss) = (ShownProblem::new(&self.bridge), Loss::SourceFull);
+    async fn wait_for_memory(&self, keys: &[KeyName]) -> Result<(DumpLimits, Vec<u64>), Failure> {
+        let (mut problem, loss) = (ProblemGuard::new(&self.bridge), Loss::SourceFull);
         loop {
             let sizes = self.server.sizes(keys).await?;
-            let room = self.server.room(&sizes).await?;
-            let too_large = keys.iter().zip(&sizes).find(|(_, bytes)| **bytes > room.value_bytes);
-            let Some((key, _)) = too_large.filter(|_| !self.bridge.accepts(loss)) else { return Ok((room, sizes)) };
+            let limits = self.server.dump_limits(&sizes).await?;
+            let too_large = keys.iter().zip(&sizes).find(|(_, bytes)| **bytes > limits.value_bytes);
+            let Some((key, _)) = too_large.filter(|_| !self.bridge.accepts(loss)) else { return Ok((limits, sizes)) };
             let message = format!(
                 "{} cannot be read without making the source evict keys or refuse writes: raise its maxmemory, or add the key to skipKeys",
-                shown(key)
+                describe_key(key)
             );
-            if self.live.is_none() {
+            if self.change_feed.is_none() {
                 return Err(Failure::new(loss.name(), message));
             }
             let message = format!("{message}, or add {} to follow.accept", loss.name());
             problem.set(Some(Failure::new(loss.name(), message)));
-            tokio::time::sleep(ROOM_CHECK_EVERY).await;
+            tokio::time::sleep(MEMORY_POLL_INTERVAL).await;
         }
     }
 
-    fn note_size(&mut self, key: &KeyName, bytes: u64) {
-        if bytes < LARGE_BYTES {
-            self.large.remove(key);
+    fn record_size(&mut self, key: &KeyName, bytes: u64) {
+        if bytes < LARGE_KEY_BYTES {
+            self.large_keys.remove(key);
         } else {
-            self.large.insert(key.clone(), Instant::now());
-            self.bridge.note_size(key.db, &key.name, bytes);
+            self.large_keys.insert(key.clone(), Instant::now());
+            self.bridge.record_size(key.db, &key.name, bytes);
         }
     }
 
     /// Records which keys are streams with consumer groups. Creating a group sends a notification, so none is missed.
-    async fn note_groups(&mut self, dumps: &[(KeyName, Option<Dump>)]) -> Result<(), Failure> {
+    async fn record_groups(&mut self, dumps: &[(KeyName, Option<Dump>)]) -> Result<(), Failure> {
         let mut streams = Vec::new();
         for (key, dump) in dumps {
             self.streams_with_groups.remove(key);
@@ -171,7 +172,7 @@ impl Copier {
         }
         let groups: Vec<Value> = self
             .server
-            .for_each(&streams, |pipeline, key| pipeline.ignore_errors().cmd("XINFO").arg("GROUPS").arg(key))
+            .query_each(&streams, |pipeline, key| pipeline.ignore_errors().cmd("XINFO").arg("GROUPS").arg(key))
             .await?;
         let with_groups = streams.into_iter().zip(groups).filter(|(_, groups)| *groups != Value::Array(Vec::new()));
         self.streams_with_groups.extend(with_groups.map(|(key, _)| key));
@@ -180,9 +181,10 @@ impl Copier {
 
     fn warn_of_long_hold(&mut self) {
         let remedy = "while it holds requests: raise spec.follow.holdSeconds if it runs out of time.";
-        for key in self.stale.iter().filter(|key| self.large.contains_key(key)) {
-            if self.named.len() < LARGE_NAMED_MAX && self.named.insert(key.clone()) {
-                self.bridge.warn(format!("{} is large and busy, so the cut-over copies it again {remedy}", shown(key)));
+        for key in self.stale.iter().filter(|key| self.large_keys.contains_key(key)) {
+            if self.warned_keys.len() < LARGE_KEY_WARNINGS_MAX && self.warned_keys.insert(key.clone()) {
+                self.bridge
+                    .warn(format!("{} is large and busy, so the cut-over copies it again {remedy}", describe_key(key)));
             }
         }
         if self.streams_with_groups.len() > MANY_STREAMS {

@@ -10,8 +10,8 @@ use redis::{RedisConnectionInfo, RedisError};
 use ringmaster_source::{BARRIER_CHANNEL, Source, SourceShard};
 use tokio::time::{sleep, timeout};
 
-use super::subscription::{Notification, REPLY_TIMEOUT, Subscription, arrived, broken};
-use super::{GATHER_FOR, NO_NOTIFICATIONS};
+use super::subscription::{Notification, REPLY_TIMEOUT, Subscription, broken, try_next};
+use super::{BATCH_INTERVAL, NO_NOTIFICATIONS};
 use crate::backup::Failure;
 use crate::bridge::Bridge;
 use crate::bridge::server::Server;
@@ -45,19 +45,19 @@ pub(super) async fn subscribe(
     let settings = RedisConnectionInfo::default().set_skip_set_lib_name();
     for (flag, pattern) in PATTERNS {
         let (mut sink, mut messages) = PubSub::new(&settings, source.open(&shard.primary).await?).await?.split();
-        let tried = async {
-            sink.psubscribe(pattern).await.map_err(refused)?;
+        let attempt = async {
+            sink.psubscribe(pattern).await.map_err(subscribe_failure)?;
             if server.is_ringmaster {
-                sink.subscribe(BARRIER_CHANNEL).await.map_err(refused)?;
+                sink.subscribe(BARRIER_CHANNEL).await.map_err(subscribe_failure)?;
                 return Ok(server.setting(SETTING).await?.is_some_and(|flags| flags.contains(flag)));
             }
-            probe(server, &key_in(shard), &mut sink, &mut messages).await
+            probe(server, &probe_key(shard), &mut sink, &mut messages).await
         };
-        if timeout(REPLY_TIMEOUT, tried).await.map_err(|_| broken())?? {
+        if timeout(REPLY_TIMEOUT, attempt).await.map_err(|_| broken())?? {
             return Ok(Subscription::new(Arc::clone(bridge), sink, messages));
         }
     }
-    Err(missing(server))
+    Err(notifications_off(server))
 }
 
 /// Checks `notify-keyspace-events`. Succeeds if the source does not allow reading the setting.
@@ -65,7 +65,7 @@ pub(super) async fn check_setting(server: &Server) -> Result<(), Failure> {
     let is_enough = |flags: String| {
         flags.contains(['E', 'K']) && (flags.contains('A') || CLASSES.chars().all(|class| flags.contains(class)))
     };
-    if server.setting(SETTING).await?.is_none_or(is_enough) { Ok(()) } else { Err(missing(server)) }
+    if server.setting(SETTING).await?.is_none_or(is_enough) { Ok(()) } else { Err(notifications_off(server)) }
 }
 
 /// Returns whether all of the probe's events arrive. Events for other keys are discarded, since the scan has yet to
@@ -85,21 +85,21 @@ async fn probe(
         |failure: Failure| Failure { message: format!("cannot write the probe key: {}", failure.message), ..failure };
     server.run::<()>(writes.atomic()).await.map_err(explain)?;
     while server.run::<(bool,)>(redis::pipe().cmd("EXISTS").arg(key)).await?.0 {
-        sleep(GATHER_FOR).await;
+        sleep(BATCH_INTERVAL).await;
     }
     sink.ping::<()>().await?;
     let mut awaited: BTreeSet<_> = WRITES.iter().map(|(event, _)| *event).chain(["del", "expired"]).collect();
-    while let Some(message) = arrived(messages).transpose()? {
+    while let Some(message) = try_next(messages).transpose()? {
         let channel: Vec<u8> = message.get_channel()?;
-        if let Some(heard) = Notification::parse(&channel, message.get_payload_bytes()) {
-            awaited.retain(|event| event.as_bytes() != heard.event);
+        if let Some(notification) = Notification::parse(&channel, message.get_payload_bytes()) {
+            awaited.retain(|event| event.as_bytes() != notification.event);
         }
     }
     Ok(awaited.is_empty())
 }
 
 /// A key in the shard's slots that no application uses.
-fn key_in(shard: &SourceShard) -> String {
+fn probe_key(shard: &SourceShard) -> String {
     loop {
         let key = format!("ringmaster:probe:{:032x}", rand::random::<u128>());
         if shard.has_key(key.as_bytes()) {
@@ -108,7 +108,7 @@ fn key_in(shard: &SourceShard) -> String {
     }
 }
 
-fn missing(server: &Server) -> Failure {
+fn notifications_off(server: &Server) -> Failure {
     let message = format!(
         "the source at {} does not send all keyspace notifications, which following needs without PSYNC: add the \
          flags EA to its setting notify-keyspace-events",
@@ -117,7 +117,7 @@ fn missing(server: &Server) -> Failure {
     Failure::new(NO_NOTIFICATIONS, message)
 }
 
-fn refused(error: RedisError) -> Failure {
+fn subscribe_failure(error: RedisError) -> Failure {
     let message = format!("cannot subscribe at the source ({error}): allow PSUBSCRIBE and all channels for the user");
     Failure::new(NO_NOTIFICATIONS, message)
 }

@@ -28,15 +28,15 @@ const HARMLESS: &[&str] = &[
 pub(super) struct Counters {
     /// The `run_id` of the server. It reveals a failover of a Ringmaster, whose address switches to the next primary
     /// without a disconnect.
-    process: Option<String>,
-    last: Reading,
+    run_id: Option<String>,
+    last: Sample,
     /// How many notifications had arrived before the last sample.
-    heard: u64,
+    received: u64,
     have_groups_changed: bool,
 }
 
 #[derive(Clone, Copy)]
-struct Reading {
+struct Sample {
     has_commandstats: bool,
     commands: Option<u64>,
     changes: Option<u64>,
@@ -45,7 +45,7 @@ struct Reading {
     harmless: u64,
 }
 
-impl Reading {
+impl Sample {
     fn of(info: &Info) -> Self {
         let all: Vec<_> = info.calls().collect();
         let calls = |names: &[&str]| all.iter().filter(|(name, _)| names.contains(name)).map(|(_, calls)| calls).sum();
@@ -63,21 +63,20 @@ impl Reading {
 
 impl Counters {
     pub(super) fn new(bridge: &Bridge, info: &Info) -> Self {
-        let last = Reading::of(info);
+        let last = Sample::of(info);
         if !last.has_commandstats {
             bridge.warn(
                 "Avoid FLUSHDB, FLUSHALL and SWAPDB until the cut-over: this source does not report them.".into(),
             );
         }
-        Self { process: info.text("run_id").map(str::to_owned), last, heard: 0, have_groups_changed: false }
+        Self { run_id: info.text("run_id").map(str::to_owned), last, received: 0, have_groups_changed: false }
     }
 
     /// Fails if the copy must start over. `received.start` is the number of notifications that had arrived before
     /// `info` was requested. `received.end` includes at least all that were sent before `info`.
-    pub(super) fn update(&mut self, info: &Info, heard: Range<u64>) -> Result<(), Failure> {
-        let (last, now) = (self.last, Reading::of(info));
-        if info.text("role") == Some("slave") || info.is_ringmaster() && info.text("run_id") != self.process.as_deref()
-        {
+    pub(super) fn update(&mut self, info: &Info, received: Range<u64>) -> Result<(), Failure> {
+        let (last, now) = (self.last, Sample::of(info));
+        if info.text("role") == Some("slave") || info.is_ringmaster() && info.text("run_id") != self.run_id.as_deref() {
             return Err(Failure::new("SourceChanged", "the source has failed over, so the copy starts over"));
         }
         // CONFIG RESETSTAT may hide a flush.
@@ -87,12 +86,15 @@ impl Counters {
             return Err(Failure::new(FLUSHED, message));
         }
         let may_groups_differ = !now.has_commandstats || now.group_changes != last.group_changes;
-        if now.changes > last.changes && heard.end == self.heard && !may_groups_differ && now.harmless == last.harmless
+        if now.changes > last.changes
+            && received.end == self.received
+            && !may_groups_differ
+            && now.harmless == last.harmless
         {
             let message = "the source has changed without a notification: keep notify-keyspace-events at EA";
             return Err(Failure::new(NO_NOTIFICATIONS, message));
         }
-        (self.last, self.heard) = (now, heard.start);
+        (self.last, self.received) = (now, received.start);
         self.have_groups_changed |= may_groups_differ;
         Ok(())
     }

@@ -11,7 +11,7 @@ use ringmaster_source::{BARRIER_CHANNEL, EVENTS_LOST};
 use tokio::task::coop::unconstrained;
 use tokio::time::{sleep, timeout};
 
-use super::GATHER_FOR;
+use super::BATCH_INTERVAL;
 use crate::backup::Failure;
 use crate::bridge::Bridge;
 use crate::bridge::server::Server;
@@ -34,7 +34,7 @@ struct Inbox {
     messages: Result<PubSubStream, Failure>,
     keys: BTreeSet<KeyName>,
     bytes: usize,
-    heard: u64,
+    received: u64,
     /// For a Ringmaster source: the token of the last barrier, and how many of its primaries have sent that token.
     barrier: (String, u64),
 }
@@ -48,9 +48,9 @@ pub(super) struct Notification<'a> {
 
 impl Subscription {
     pub(super) fn new(bridge: Arc<Bridge>, sink: PubSubSink, messages: PubSubStream) -> Self {
-        let (keys, bytes, heard, barrier) = Default::default();
-        let inbox = Arc::new(Mutex::new(Inbox { bridge, messages: Ok(messages), keys, bytes, heard, barrier }));
-        tokio::spawn(keep_collecting(Arc::downgrade(&inbox)));
+        let (keys, bytes, received, barrier) = Default::default();
+        let inbox = Arc::new(Mutex::new(Inbox { bridge, messages: Ok(messages), keys, bytes, received, barrier }));
+        tokio::spawn(drain_periodically(Arc::downgrade(&inbox)));
         Self { sink, inbox }
     }
 
@@ -60,12 +60,12 @@ impl Subscription {
             return timeout(REPLY_TIMEOUT, self.sink.ping::<()>()).await.ok().and_then(Result::ok).ok_or_else(broken);
         }
         // A Ringmaster's notifications pass through other threads and members, so a reply to PING could overtake them.
-        let (token, began) = (format!("{:x}", rand::random::<u128>()), Instant::now());
-        collected(&self.inbox).barrier = (token.clone(), 0);
+        let (token, started) = (format!("{:x}", rand::random::<u128>()), Instant::now());
+        lock_drained(&self.inbox).barrier = (token.clone(), 0);
         let primaries = server.barrier(Some(&token)).await?.number("primaries").ok_or_else(broken)?;
-        while collected(&self.inbox).barrier.1 < primaries {
-            collected(&self.inbox).messages.as_ref().map_err(Failure::clone)?;
-            if began.elapsed() > BARRIER_TIMEOUT {
+        while lock_drained(&self.inbox).barrier.1 < primaries {
+            lock_drained(&self.inbox).messages.as_ref().map_err(Failure::clone)?;
+            if started.elapsed() > BARRIER_TIMEOUT {
                 return Err(broken());
             }
             sleep(BARRIER_POLL).await;
@@ -75,28 +75,28 @@ impl Subscription {
 
     /// Returns the keys that notifications have named since the last call.
     pub(super) fn take(&self) -> Result<BTreeSet<KeyName>, Failure> {
-        let mut inbox = collected(&self.inbox);
+        let mut inbox = lock_drained(&self.inbox);
         inbox.messages.as_ref().map_err(Failure::clone)?;
         inbox.bytes = 0;
         Ok(std::mem::take(&mut inbox.keys))
     }
 
     /// How many notifications have arrived.
-    pub(super) fn heard(&self) -> u64 {
-        collected(&self.inbox).heard
+    pub(super) fn received(&self) -> u64 {
+        lock_drained(&self.inbox).received
     }
 }
 
 /// Drains the subscription periodically, because the client library queues messages without a limit.
-async fn keep_collecting(inbox: Weak<Mutex<Inbox>>) {
-    while inbox.upgrade().map(|inbox| drop(collected(&inbox))).is_some() {
-        sleep(GATHER_FOR).await;
+async fn drain_periodically(inbox: Weak<Mutex<Inbox>>) {
+    while inbox.upgrade().map(|inbox| drop(lock_drained(&inbox))).is_some() {
+        sleep(BATCH_INTERVAL).await;
     }
 }
 
-fn collected(inbox: &Mutex<Inbox>) -> MutexGuard<'_, Inbox> {
+fn lock_drained(inbox: &Mutex<Inbox>) -> MutexGuard<'_, Inbox> {
     let mut inbox = inbox.lock().unwrap_or_else(PoisonError::into_inner);
-    while let Some(next) = inbox.messages.as_mut().ok().and_then(arrived) {
+    while let Some(next) = inbox.messages.as_mut().ok().and_then(try_next) {
         if let Err(failure) = next.and_then(|message| inbox.add(&message)) {
             inbox.messages = Err(failure);
         }
@@ -106,7 +106,7 @@ fn collected(inbox: &Mutex<Inbox>) -> MutexGuard<'_, Inbox> {
 
 /// Returns the next message if it has already arrived. `unconstrained` keeps Tokio's scheduling budget from making the
 /// queue look empty.
-pub(super) fn arrived(messages: &mut PubSubStream) -> Option<Result<redis::Msg, Failure>> {
+pub(super) fn try_next(messages: &mut PubSubStream) -> Option<Result<redis::Msg, Failure>> {
     unconstrained(messages.next()).now_or_never().map(|message| message.ok_or_else(broken))
 }
 
@@ -125,7 +125,7 @@ impl Inbox {
         let Some(Notification { db, key, event }) = Notification::parse(&channel, message.get_payload_bytes()) else {
             return Ok(());
         };
-        self.heard += 1;
+        self.received += 1;
         if event != b"keymiss" && !self.bridge.skips(key) && self.keys.insert(KeyName { db, name: key.to_vec() }) {
             self.bytes += key.len() + OVERHEAD_BYTES;
         }

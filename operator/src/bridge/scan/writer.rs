@@ -16,18 +16,18 @@ use crate::bridge::{Bridge, empty};
 pub(super) struct Writer {
     sinks: Vec<Sink>,
     /// The `INFO` of the source's primary when the writer was opened.
-    pub(super) origin: Info,
+    pub(super) source_info: Info,
 }
 
 impl Writer {
     /// Fails if the source has lost data that our copy still has.
     pub(super) async fn open(bridge: &Arc<Bridge>, source: &Source, shard: &SourceShard) -> Result<Self, Failure> {
-        let origin = empty::guard(bridge, source, shard).await?;
-        Ok(Self { sinks: Sink::open_all(bridge, &shard.slots).await?, origin })
+        let source_info = empty::check_source(bridge, source, shard).await?;
+        Ok(Self { sinks: Sink::open_all(bridge, &shard.slots).await?, source_info })
     }
 
     pub(super) async fn erase(&mut self) -> Result<(), Failure> {
-        try_join_all(self.sinks.iter_mut().map(|sink| sink.begin_copy(&self.origin))).await.map(drop)
+        try_join_all(self.sinks.iter_mut().map(|sink| sink.begin_copy(&self.source_info))).await.map(drop)
     }
 
     /// Fails if a shard has lost a piece that it had acknowledged.
@@ -36,9 +36,9 @@ impl Writer {
     }
 
     /// Records that the scan has ended, so that the copy can serve if the source is lost.
-    pub(super) async fn complete(&mut self) -> Result<(), Failure> {
+    pub(super) async fn mark_complete(&mut self) -> Result<(), Failure> {
         let completed = self.sinks.iter_mut().map(|sink| {
-            let to = SourcePosition { state: SourceState::Following, written: sink::SCANNED, ..sink.at.clone() };
+            let to = SourcePosition { state: SourceState::Following, written: sink::SCANNED, ..sink.position.clone() };
             sink.advance(FollowSteps::default(), to)
         });
         try_join_all(completed).await.map(drop)
@@ -49,7 +49,7 @@ impl Writer {
     }
 
     pub(super) async fn set_libraries(&mut self, libraries: &[Library]) -> Result<(), Failure> {
-        let mut pieces = sink::pieces(&self.sinks);
+        let mut pieces = sink::new_pieces(&self.sinks);
         pieces.flush_libraries();
         libraries.iter().for_each(|library| pieces.put_library(library));
         sink::send_pieces(&mut self.sinks, pieces, true).await

@@ -40,7 +40,7 @@ impl Info {
 
     /// The commands that have succeeded, each with its count of calls. A subcommand is named like `function|load`.
     pub(crate) fn calls(&self) -> impl Iterator<Item = (&str, u64)> {
-        let count = |value, name| part(value, name).and_then(|count| count.parse().ok()).unwrap_or(0_u64);
+        let count = |value, name| subfield(value, name).and_then(|count| count.parse().ok()).unwrap_or(0_u64);
         let commands = self.fields().filter_map(|(field, value)| Some((field.strip_prefix("cmdstat_")?, value)));
         commands
             .map(move |(name, value)| (name, count(value, "calls").saturating_sub(count(value, "failed_calls"))))
@@ -62,12 +62,12 @@ impl Info {
     }
 
     pub(crate) fn modules(&self) -> impl Iterator<Item = &str> {
-        self.fields().filter(|(field, _)| *field == "module").filter_map(|(_, value)| part(value, "name"))
+        self.fields().filter(|(field, _)| *field == "module").filter_map(|(_, value)| subfield(value, "name"))
     }
 
     fn counts(&self, prefix: &str, name: &str) -> impl Iterator<Item = (&str, u64)> {
         self.fields()
-            .filter_map(move |(field, value)| Some((field.strip_prefix(prefix)?, part(value, name)?.parse().ok()?)))
+            .filter_map(move |(field, value)| Some((field.strip_prefix(prefix)?, subfield(value, name)?.parse().ok()?)))
             .filter(|(_, count)| *count > 0)
     }
 
@@ -77,7 +77,7 @@ impl Info {
 }
 
 /// Looks up `name` in a value like `keys=3,expires=0`.
-fn part<'a>(value: &'a str, name: &str) -> Option<&'a str> {
+fn subfield<'a>(value: &'a str, name: &str) -> Option<&'a str> {
     value.split(',').find_map(|part| part.strip_prefix(name)?.strip_prefix('='))
 }
 

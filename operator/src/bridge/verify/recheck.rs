@@ -12,9 +12,9 @@ use ringmaster_plan::names::VERIFY_REPAIR;
 use ringmaster_ring::BridgePhase;
 
 use super::{Verifier, differences, fingerprints};
-use crate::backup::{Failure, with_attempts};
+use crate::backup::{Failure, with_retries};
 use crate::bridge::inspect;
-use crate::bridge::server::{Server, now, shown};
+use crate::bridge::server::{Server, describe_key, now};
 
 /// A key that has changed in this many rounds counts as busy, and is not compared.
 const CHANGES_MAX: u8 = 6;
@@ -23,7 +23,7 @@ const CHANGES_MAX: u8 = 6;
 const MISMATCHES_MAX: u8 = 16;
 
 #[derive(Default)]
-struct History {
+struct SuspectState {
     changes: u8,
     mismatches: u8,
     is_watched: bool,
@@ -42,38 +42,44 @@ enum Outcome {
 impl Verifier<'_> {
     /// Classifies every suspect as equal, different or busy. If a repair was requested, a different key is copied once
     /// more and compared again.
-    pub(super) async fn settle(&mut self, server: &Server) -> Result<(), Failure> {
-        let mut open: Vec<_> =
-            std::mem::take(&mut self.suspects).into_iter().map(|key| (key, History::default())).collect();
-        while !open.is_empty() {
-            let watched: Vec<_> = open.iter().filter(|(_, seen)| seen.is_watched).map(|(key, _)| key.clone()).collect();
-            let keys: Vec<_> = open.iter().map(|(key, _)| key.clone()).collect();
-            let watch = server.for_each::<Value>(&watched, |pipeline, key| pipeline.cmd("WATCH").arg(key)).await;
-            let outcomes = with_attempts(|_| self.round(server, &keys)).await?;
+    pub(super) async fn recheck_suspects(&mut self, server: &Server) -> Result<(), Failure> {
+        let mut pending: Vec<_> =
+            std::mem::take(&mut self.suspects).into_iter().map(|key| (key, SuspectState::default())).collect();
+        while !pending.is_empty() {
+            let watched: Vec<_> =
+                pending.iter().filter(|(_, state)| state.is_watched).map(|(key, _)| key.clone()).collect();
+            let keys: Vec<_> = pending.iter().map(|(key, _)| key.clone()).collect();
+            let watch = server.query_each::<Value>(&watched, |pipeline, key| pipeline.cmd("WATCH").arg(key)).await;
+            let outcomes = with_retries(|_| self.round(server, &keys)).await?;
             let is_proven = !watched.is_empty() && end_watch(server).await && watch.is_ok();
             let mut repairs = Vec::new();
-            for ((key, seen), outcome) in std::mem::take(&mut open).into_iter().zip(outcomes) {
+            for ((key, state), outcome) in std::mem::take(&mut pending).into_iter().zip(outcomes) {
                 match outcome {
                     Outcome::Equal { exists } => self.result.equal += u64::from(exists),
-                    Outcome::Changed if seen.changes + 1 == CHANGES_MAX => self.note_busy(&key, "changes too often"),
+                    Outcome::Changed if state.changes + 1 == CHANGES_MAX => self.record_busy(&key, "changes too often"),
                     Outcome::Changed => {
-                        open.push((key, History { changes: seen.changes + 1, is_watched: false, ..seen }))
+                        pending.push((key, SuspectState { changes: state.changes + 1, is_watched: false, ..state }))
                     }
-                    Outcome::Mismatch(how) if seen.is_watched && is_proven || seen.mismatches + 1 == MISMATCHES_MAX => {
-                        match self.result.request.starts_with(VERIFY_REPAIR) && !seen.is_repaired {
+                    Outcome::Mismatch(how)
+                        if state.is_watched && is_proven || state.mismatches + 1 == MISMATCHES_MAX =>
+                    {
+                        match self.result.request.starts_with(VERIFY_REPAIR) && !state.is_repaired {
                             true => repairs.push(key),
-                            false => self.note_difference(format!("{} {how}.", shown(&key))),
+                            false => self.record_difference(format!("{} {how}.", describe_key(&key))),
                         }
                     }
                     Outcome::Mismatch(_) => {
-                        open.push((key, History { mismatches: seen.mismatches + 1, is_watched: true, ..seen }));
+                        pending
+                            .push((key, SuspectState { mismatches: state.mismatches + 1, is_watched: true, ..state }));
                     }
                 }
             }
             if !repairs.is_empty() {
                 self.barriers.repair(repairs.clone()).await?;
                 self.result.repaired += repairs.len() as u64;
-                open.extend(repairs.into_iter().map(|key| (key, History { is_repaired: true, ..History::default() })));
+                pending.extend(
+                    repairs.into_iter().map(|key| (key, SuspectState { is_repaired: true, ..SuspectState::default() })),
+                );
             }
         }
         Ok(())
@@ -83,13 +89,13 @@ impl Verifier<'_> {
         // A primary that was promoted after the barrier may lack data, so only the primaries of this ring may answer.
         let (ring, now) = (self.bridge.ring(), now());
         let sizes = server.sizes(keys).await?;
-        let before = fingerprints(server, server.room(&sizes).await?.batches(keys, &sizes), now).await?;
+        let before = fingerprints(server, server.dump_limits(&sizes).await?.batches(keys, &sizes), now).await?;
         self.catch_up().await?;
         let ours = inspect::fingerprints(self.bridge, &ring, keys, now).await?;
         if self.bridge.report.borrow().phase == BridgePhase::Copying {
             return Err(Failure::of_member(&"the bridge has begun a new copy"));
         }
-        let after = fingerprints(server, server.room(&sizes).await?.batches(keys, &sizes), now).await?;
+        let after = fingerprints(server, server.dump_limits(&sizes).await?.batches(keys, &sizes), now).await?;
         let outcomes = before.into_iter().zip(ours).zip(after).map(|((before, ours), after)| {
             let [from_before, from_after, changes] =
                 [(before, ours), (after, ours), (before, after)].map(|(one, other)| differences(server, one, other));

@@ -10,54 +10,54 @@ use kube::runtime::events::EventType;
 use ringmaster_plan::{Observed, Plan, build, names};
 use serde_json::json;
 
-use super::{RESTORED, network_policy, own_patch, publish};
+use super::{RESTORED, network_policy, patch_params, publish};
 use crate::cluster::observe::Handles;
 use crate::cluster::refusals::Refusals;
-use crate::cluster::{Context, addresses, guards, reference, within};
+use crate::cluster::{Context, addresses, guards, reference, with_timeout};
 
 /// Longer than the time between two reconciliations.
-const REMEMBERED_FOR: Duration = Duration::from_secs(3_600);
+const CACHE_TTL: Duration = Duration::from_secs(3_600);
 
 /// Returns whether it changed anything.
-pub(super) async fn keep(
+pub(super) async fn reconcile(
     context: &Context,
     (observed, handles): (&Observed, &Handles),
     plan: &Plan,
     refusals: &mut Refusals,
 ) -> bool {
-    let mut changed = plan.blocks_evictions && close_budgets(context, observed, &handles.budgets, refusals).await;
+    let mut changed = plan.blocks_evictions && close_pdbs(context, observed, &handles.pdbs, refusals).await;
     let Some((spec, wanted)) = &plan.desired else { return changed };
     let (client, uid, cluster) = (&context.client, spec.uid.as_str(), &observed.cluster);
     let budgets = if plan.blocks_evictions { Vec::new() } else { build::pdbs(spec, wanted) };
     let (mut services, mut applied) = (build::services(spec).to_vec(), Vec::new());
     if let Some(addresses) = &plan.addresses {
         services.extend(build::addresses(spec, addresses));
-        changed |= addresses::drop_others(client, uid, &services, &handles.services, refusals).await;
+        changed |= addresses::delete_unwanted(client, uid, &services, &handles.services, refusals).await;
         applied.extend(addresses::reclaim(client, uid, &services, observed).await);
     }
     services.extend(build::proxy_service(spec, observed.ring.as_ref()));
-    applied.extend(guards::keep(client, uid, &services, &handles.services, refusals).await);
+    applied.extend(guards::reconcile(client, uid, &services, &handles.services, refusals).await);
     if spec.expose.is_none() {
         let name = names::proxy_service(&spec.name);
         changed |= guards::remove(client, uid, &name, &handles.services, refusals).await;
     }
-    applied.extend(guards::keep(client, uid, &budgets, &handles.budgets, refusals).await);
+    applied.extend(guards::reconcile(client, uid, &budgets, &handles.pdbs, refusals).await);
 
     let mut hasher = DefaultHasher::new();
     json!([services, budgets]).to_string().hash(&mut hasher);
     // The same objects were up to date after the last reconciliation, so someone else has changed them.
-    let was_right = context.rendered.get(uid) == Some(hasher.finish());
-    for object in applied.iter().filter(|_| was_right) {
+    let was_up_to_date = context.rendered.get(uid) == Some(hasher.finish());
+    for object in applied.iter().filter(|_| was_up_to_date) {
         let note = format!(
             "Restored the {object}, which was edited or deleted. Change service, expose or maintenance in the CacheCluster instead."
         );
         publish(context, &reference(cluster), EventType::Warning, RESTORED, &note, object.replace(' ', "/")).await;
     }
-    context.rendered.insert(uid, if refusals.first().is_none() { hasher.finish() } else { 0 }, REMEMBERED_FOR);
-    network_policy::keep(client, cluster, spec, refusals).await || changed || !applied.is_empty()
+    context.rendered.insert(uid, if refusals.first().is_none() { hasher.finish() } else { 0 }, CACHE_TTL);
+    network_policy::reconcile(client, cluster, spec, refusals).await || changed || !applied.is_empty()
 }
 
-async fn close_budgets(
+async fn close_pdbs(
     context: &Context,
     observed: &Observed,
     budgets: &[PodDisruptionBudget],
@@ -69,10 +69,10 @@ async fn close_budgets(
         Api::namespaced(context.client.clone(), &cluster.namespace().unwrap_or_default());
     for budget in budgets.iter().filter(|budget| guards::belongs_to(*budget, &uid)) {
         let Some(patch) = build::block_evictions_patch(budget, ring) else { continue };
-        context.rendered.insert(&uid, 0, REMEMBERED_FOR);
-        match within("patch budget", api.patch(&budget.name_any(), &own_patch(), &Patch::Merge(patch))).await {
+        context.rendered.insert(&uid, 0, CACHE_TTL);
+        match with_timeout("patch budget", api.patch(&budget.name_any(), &patch_params(), &Patch::Merge(patch))).await {
             Ok(_) => changed = true,
-            Err(error) => refusals.note(&format!("Closing PodDisruptionBudget {}.", budget.name_any()), error),
+            Err(error) => refusals.record(&format!("Closing PodDisruptionBudget {}.", budget.name_any()), error),
         }
     }
     changed

@@ -9,23 +9,23 @@ use ringmaster_plan::{Bytes, KILL_GRACE_S, NewMember, Spec, build, names};
 use ringmaster_ring::{Feature, MemberId};
 use serde_json::json;
 
-use super::{Actor, NOTE_BYTES_MAX, Taken, own_patch, publish};
+use super::{Executor, NOTE_BYTES_MAX, StepOutcome, patch_params, publish};
 use crate::cluster::surroundings::{fit_job, limit_ranges};
-use crate::cluster::{ClusterError, reference, within};
+use crate::cluster::{ClusterError, reference, with_timeout};
 
-impl Actor<'_> {
+impl Executor<'_> {
     /// Creates a member's StatefulSet, with fewer placement rules if an admission policy rejects them.
-    pub(super) async fn create_member(&self, spec: &Spec, new: &NewMember) -> Result<Taken, ClusterError> {
+    pub(super) async fn create_member(&self, spec: &Spec, new: &NewMember) -> Result<StepOutcome, ClusterError> {
         let ranges = limit_ranges(&self.context.client, &spec.namespace).await;
-        let mut result = self.create(spec, self.completed(build::stateful_set(spec, new), &ranges)).await;
+        let mut result = self.create(spec, self.customize(build::stateful_set(spec, new), &ranges)).await;
         let Some(rejection) = rejected_affinity(&result) else { return result };
         let mut note = format!("Created {} with fewer placement rules: {rejection}", spec.member_name(new.member));
         for set in Vec::from(build::with_less_affinity(spec, new)) {
             if rejected_affinity(&result).is_some() {
-                result = self.create(spec, self.completed(set, &ranges)).await;
+                result = self.create(spec, self.customize(set, &ranges)).await;
             }
         }
-        if matches!(result, Ok(Taken::Done)) {
+        if matches!(result, Ok(StepOutcome::Done)) {
             note.truncate(note.floor_char_boundary(NOTE_BYTES_MAX));
             let (cluster, action) = (reference(&self.observed.cluster), format!("Member{}", new.member));
             publish(self.context, &cluster, EventType::Warning, "AffinityRejected", &note, action).await;
@@ -33,38 +33,55 @@ impl Actor<'_> {
         result
     }
 
-    pub(super) async fn delete_member(&self, spec: &Spec, member: MemberId, uid: &str) -> Result<Taken, ClusterError> {
+    pub(super) async fn delete_member(
+        &self,
+        spec: &Spec,
+        member: MemberId,
+        uid: &str,
+    ) -> Result<StepOutcome, ClusterError> {
         let api: Api<StatefulSet> = Api::namespaced(self.context.client.clone(), &spec.namespace);
         let params = DeleteParams::background().preconditions(with_uid(uid));
-        unless_gone(within("delete statefulset", api.delete(&spec.member_name(member), &params)).await)
+        ignore_gone(with_timeout("delete statefulset", api.delete(&spec.member_name(member), &params)).await)
     }
 
-    pub(super) async fn reset_replicas(&self, spec: &Spec, member: MemberId, uid: &str) -> Result<Taken, ClusterError> {
+    pub(super) async fn reset_replicas(
+        &self,
+        spec: &Spec,
+        member: MemberId,
+        uid: &str,
+    ) -> Result<StepOutcome, ClusterError> {
         let api: Api<StatefulSet> = Api::namespaced(self.context.client.clone(), &spec.namespace);
         let patch = Patch::Merge(json!({"metadata": {"uid": uid}, "spec": {"replicas": 1}}));
-        unless_gone(within("patch statefulset", api.patch(&spec.member_name(member), &own_patch(), &patch)).await)
+        ignore_gone(
+            with_timeout("patch statefulset", api.patch(&spec.member_name(member), &patch_params(), &patch)).await,
+        )
     }
 
     /// A kubelet does not shorten a running grace period, so a terminating pod is force-deleted. This frees its
     /// resources on the node at once, and its process exits once the ring has retired the member.
-    pub(super) async fn kill_pod(&self, spec: &Spec, member: MemberId, uid: &str) -> Result<Taken, ClusterError> {
+    pub(super) async fn kill_pod(&self, spec: &Spec, member: MemberId, uid: &str) -> Result<StepOutcome, ClusterError> {
         let api: Api<Pod> = Api::namespaced(self.context.client.clone(), &spec.namespace);
         let pod = self.observed.workloads.get(&member).and_then(|workload| workload.pod.as_ref());
         let grace_s = if pod.is_some_and(|pod| pod.is_deleting()) { 0 } else { KILL_GRACE_S as u32 };
         let params = DeleteParams::default().grace_period(grace_s).preconditions(with_uid(uid));
-        unless_gone(within("delete pod", api.delete(&names::pod(&spec.name, member), &params)).await)
+        ignore_gone(with_timeout("delete pod", api.delete(&names::pod(&spec.name, member), &params)).await)
     }
 
-    pub(super) async fn check_room(&self, spec: &Spec, like: &NewMember, class: &str) -> Result<Taken, ClusterError> {
+    pub(super) async fn check_room(
+        &self,
+        spec: &Spec,
+        like: &NewMember,
+        class: &str,
+    ) -> Result<StepOutcome, ClusterError> {
         let mut job = build::room_check(spec, like, class);
         fit_job(&self.context.client, &mut job).await;
         self.create(spec, job).await
     }
 
-    pub(super) async fn cancel_room_check(&self, spec: &Spec, member: MemberId) -> Result<Taken, ClusterError> {
+    pub(super) async fn cancel_room_check(&self, spec: &Spec, member: MemberId) -> Result<StepOutcome, ClusterError> {
         let api: Api<Job> = Api::namespaced(self.context.client.clone(), &spec.namespace);
         let name = names::room_check(&spec.name, member);
-        unless_gone(within("delete job", api.delete(&name, &DeleteParams::background())).await)
+        ignore_gone(with_timeout("delete job", api.delete(&name, &DeleteParams::background())).await)
     }
 
     pub(super) async fn resize_pod(
@@ -73,16 +90,16 @@ impl Actor<'_> {
         member: MemberId,
         uid: &str,
         limit: Bytes,
-    ) -> Result<Taken, ClusterError> {
+    ) -> Result<StepOutcome, ClusterError> {
         let api: Api<Pod> = Api::namespaced(self.context.client.clone(), &spec.namespace);
         let (name, patch) = (
             names::pod(&spec.name, member),
             Patch::Strategic(build::resized_pod(spec, uid, limit, self.guards_memory())),
         );
-        match within("resize pod", api.patch_subresource("resize", &name, &own_patch(), &patch)).await {
-            Ok(_) => Ok(Taken::Done),
+        match with_timeout("resize pod", api.patch_subresource("resize", &name, &patch_params(), &patch)).await {
+            Ok(_) => Ok(StepOutcome::Done),
             // It is not an error if Kubernetes cannot resize the pod: the member is replaced instead.
-            Err(ClusterError::Api(kube::Error::Api(status))) => Ok(Taken::Refused(status.message.clone())),
+            Err(ClusterError::Api(kube::Error::Api(status))) => Ok(StepOutcome::Refused(status.message.clone())),
             Err(error) => Err(error),
         }
     }
@@ -93,18 +110,20 @@ impl Actor<'_> {
         member: MemberId,
         uid: &str,
         limit: Option<Bytes>,
-    ) -> Result<Taken, ClusterError> {
+    ) -> Result<StepOutcome, ClusterError> {
         let api: Api<StatefulSet> = Api::namespaced(self.context.client.clone(), &spec.namespace);
         let name = spec.member_name(member);
-        let set = within("get statefulset", api.get_opt(&name)).await?;
-        let Some(set) = set.filter(|set| set.metadata.uid.as_deref() == Some(uid)) else { return Ok(Taken::Already) };
+        let set = with_timeout("get statefulset", api.get_opt(&name)).await?;
+        let Some(set) = set.filter(|set| set.metadata.uid.as_deref() == Some(uid)) else {
+            return Ok(StepOutcome::AlreadyDone);
+        };
         let patch = Patch::Strategic(build::resized_stateful_set(spec, &set, limit, self.guards_memory()));
-        within("patch statefulset", api.patch(&name, &own_patch(), &patch)).await.map(|_| Taken::Done)
+        with_timeout("patch statefulset", api.patch(&name, &patch_params(), &patch)).await.map(|_| StepOutcome::Done)
     }
 
     /// Fits a member to the namespace's LimitRanges, and gives it the operator's log format. The format is set in an
     /// environment variable, because older images reject unknown options.
-    fn completed(&self, mut set: StatefulSet, ranges: &[LimitRange]) -> StatefulSet {
+    fn customize(&self, mut set: StatefulSet, ranges: &[LimitRange]) -> StatefulSet {
         let Some(pod) = set.spec.as_mut().and_then(|spec| spec.template.spec.as_mut()) else { return set };
         build::fit_limit_ranges(pod, ranges);
         if self.context.jobs.logs_json {
@@ -129,16 +148,18 @@ fn with_uid(uid: &str) -> Preconditions {
     Preconditions { uid: Some(uid.to_owned()), resource_version: None }
 }
 
-fn unless_gone<T>(result: Result<T, ClusterError>) -> Result<Taken, ClusterError> {
+fn ignore_gone<T>(result: Result<T, ClusterError>) -> Result<StepOutcome, ClusterError> {
     match result {
         // The object was deleted, or was replaced by another with the same name.
-        Err(ClusterError::Api(kube::Error::Api(status))) if [404, 409].contains(&status.code) => Ok(Taken::Already),
-        result => result.map(|_| Taken::Done),
+        Err(ClusterError::Api(kube::Error::Api(status))) if [404, 409].contains(&status.code) => {
+            Ok(StepOutcome::AlreadyDone)
+        }
+        result => result.map(|_| StepOutcome::Done),
     }
 }
 
 /// The message with which an admission webhook or policy denied an object for its affinity.
-fn rejected_affinity(result: &Result<Taken, ClusterError>) -> Option<&str> {
+fn rejected_affinity(result: &Result<StepOutcome, ClusterError>) -> Option<&str> {
     let Err(ClusterError::Api(kube::Error::Api(status))) = result else { return None };
     let message = status.message.to_lowercase();
     (message.contains("denied") && message.contains("affinity")).then_some(&status.message)

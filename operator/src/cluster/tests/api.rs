@@ -16,10 +16,10 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 #[derive(Clone, Default)]
-pub(super) struct FakeApi(Arc<Mutex<Kept>>, watch::Sender<()>);
+pub(super) struct FakeApi(Arc<Mutex<Storage>>, watch::Sender<()>);
 
 #[derive(Default)]
-struct Kept {
+struct Storage {
     objects: BTreeMap<String, Value>,
     /// The methods and path fragments of requests to reject.
     refused: Vec<(Method, String)>,
@@ -28,7 +28,7 @@ struct Kept {
     /// How often each path was read.
     reads: BTreeMap<String, usize>,
     /// Whether Services are assigned a cluster IP, as by a real API server.
-    gives_addresses: bool,
+    assigns_ips: bool,
     /// How many requests were answered.
     requests: u64,
     version: u64,
@@ -61,34 +61,34 @@ impl FakeApi {
     }
 
     pub(super) fn put(&self, path: &str, object: Value) {
-        self.kept().keep(path, object);
+        self.storage().store(path, object);
         self.1.send_replace(());
     }
 
     /// Returns the changes from index `from` on, and advances `from` past them. Waits until there are some.
     pub(super) async fn changes(&self, from: &mut usize) -> Vec<Change> {
-        let mut news = self.1.subscribe();
+        let mut updates = self.1.subscribe();
         loop {
-            let changes = self.kept().changes.get(*from..).unwrap_or_default().to_vec();
+            let changes = self.storage().changes.get(*from..).unwrap_or_default().to_vec();
             if !changes.is_empty() {
                 *from += changes.len();
                 return changes;
             }
-            news.changed().await.unwrap();
+            updates.changed().await.unwrap();
         }
     }
 
     #[allow(dead_code, reason = "tests/many_clusters.rs counts")]
     pub(super) fn requests(&self) -> u64 {
-        self.kept().requests
+        self.storage().requests
     }
 
     pub(super) fn object(&self, path: &str) -> Value {
-        self.kept().objects.get(path).cloned().unwrap_or_default()
+        self.storage().objects.get(path).cloned().unwrap_or_default()
     }
 
     pub(super) fn remove(&self, path: &str) -> Value {
-        self.kept().objects.remove(path).unwrap()
+        self.storage().objects.remove(path).unwrap()
     }
 
     pub(super) fn change(&self, path: &str, change: impl FnOnce(&mut Value)) {
@@ -98,28 +98,28 @@ impl FakeApi {
     }
 
     pub(super) fn refuse(&self, method: Method, part_of_path: &str) {
-        self.kept().refused.push((method, part_of_path.to_owned()));
+        self.storage().refused.push((method, part_of_path.to_owned()));
     }
 
     #[allow(dead_code, reason = "the test of many clusters uses it")]
-    pub(super) fn give_addresses(&self) {
-        self.kept().gives_addresses = true;
+    pub(super) fn assign_ips(&self) {
+        self.storage().assigns_ips = true;
     }
 
     pub(super) fn refuse_nothing(&self) {
-        self.kept().refused.clear();
+        self.storage().refused.clear();
     }
 
     pub(super) fn take_writes(&self) -> Vec<String> {
-        std::mem::take(&mut self.kept().writes)
+        std::mem::take(&mut self.storage().writes)
     }
 
     #[allow(dead_code, reason = "only the unit tests use it")]
     pub(super) fn take_reads(&self, path: &str) -> usize {
-        self.kept().reads.remove(path).unwrap_or(0)
+        self.storage().reads.remove(path).unwrap_or(0)
     }
 
-    fn kept(&self) -> MutexGuard<'_, Kept> {
+    fn storage(&self) -> MutexGuard<'_, Storage> {
         self.0.lock().unwrap()
     }
 }
@@ -130,9 +130,9 @@ async fn answer(State(api): State<FakeApi>, request: Request<Body>) -> Response 
     let body: Value = serde_json::from_slice(&body).unwrap_or_default();
     let (path, query) = (parts.uri.path().to_owned(), parts.uri.query().unwrap_or_default().to_owned());
     if query.split('&').any(|part| part == "watch=true") {
-        return watched(api, path, query).into_response();
+        return watch_stream(api, path, query).into_response();
     }
-    let (status, answer) = api.kept().answer(&parts.method, &path, &query, body);
+    let (status, answer) = api.storage().answer(&parts.method, &path, &query, body);
     if parts.method != Method::GET {
         api.1.send_replace(());
     }
@@ -140,7 +140,7 @@ async fn answer(State(api): State<FakeApi>, request: Request<Body>) -> Response 
 }
 
 /// Streams a collection's changes after the listed resource version, one per line.
-fn watched(api: FakeApi, path: String, query: String) -> Body {
+fn watch_stream(api: FakeApi, path: String, query: String) -> Body {
     let since = query.split('&').find_map(|part| part.strip_prefix("resourceVersion=")?.parse().ok()).unwrap_or(0);
     let lines = futures::stream::unfold(0, move |mut from| {
         let (api, selector, path) = (api.clone(), Selector::of(&query), path.clone());
@@ -155,7 +155,7 @@ fn watched(api: FakeApi, path: String, query: String) -> Body {
     Body::from_stream(lines)
 }
 
-impl Kept {
+impl Storage {
     fn answer(&mut self, method: &Method, path: &str, query: &str, body: Value) -> (StatusCode, Value) {
         if self.refused.iter().any(|(refused, part)| refused == method && path.contains(part)) {
             return failure(StatusCode::FORBIDDEN, "Forbidden", "exceeded quota: small");
@@ -184,10 +184,10 @@ impl Kept {
     }
 
     /// Stores an object with the next resource version.
-    fn keep(&mut self, path: &str, mut object: Value) -> Value {
+    fn store(&mut self, path: &str, mut object: Value) -> Value {
         self.version += 1;
         object["metadata"]["resourceVersion"] = json!(self.version.to_string());
-        if self.gives_addresses && path.contains("/services/") && object["spec"]["clusterIP"].is_null() {
+        if self.assigns_ips && path.contains("/services/") && object["spec"]["clusterIP"].is_null() {
             let [.., a, b, c] = self.version.to_be_bytes();
             object["spec"]["clusterIP"] = json!(format!("10.{a}.{b}.{c}"));
         }
@@ -220,16 +220,18 @@ impl Kept {
             return failure(StatusCode::CONFLICT, "AlreadyExists", "there is one");
         }
         object["metadata"]["uid"] = json!(format!("uid-{}", self.version));
-        (StatusCode::CREATED, self.keep(&path, object))
+        (StatusCode::CREATED, self.store(&path, object))
     }
 
     /// Rejects an object that is based on an outdated resource version.
     fn replace(&mut self, path: &str, object: Value) -> (StatusCode, Value) {
         let version = |object: &Value| object["metadata"]["resourceVersion"].clone();
-        if !version(&object).is_null() && self.objects.get(path).is_some_and(|kept| version(kept) != version(&object)) {
+        if !version(&object).is_null()
+            && self.objects.get(path).is_some_and(|stored| version(stored) != version(&object))
+        {
             return failure(StatusCode::CONFLICT, "Conflict", "the object has been modified");
         }
-        (StatusCode::OK, self.keep(path, object))
+        (StatusCode::OK, self.store(path, object))
     }
 
     fn apply(&mut self, path: &str, wanted: &Value) -> (StatusCode, Value) {
@@ -242,7 +244,7 @@ impl Kept {
             true => after["status"] = wanted["status"].clone(),
             false => merge(&mut after, wanted),
         }
-        (StatusCode::OK, if after == before { after } else { self.keep(path, after) })
+        (StatusCode::OK, if after == before { after } else { self.store(path, after) })
     }
 }
 

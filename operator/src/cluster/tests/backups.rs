@@ -8,7 +8,7 @@ use ringmaster_ring::{FeatureLevel, Ring};
 use serde_json::{Value, json};
 
 use super::super::{ActOutcome, Context, backups, observe, read, reconcile};
-use super::{CLUSTER, FakeApi, bed, look};
+use super::{CLUSTER, FakeApi, fixture, reconcile_once};
 
 const BACKUPS: &str = "/apis/cache.ringmaster.dev/v1alpha1/namespaces/shop/cachebackups";
 const JOBS: &str = "/apis/batch/v1/namespaces/shop/jobs";
@@ -19,7 +19,7 @@ fn apply_backup(api: &FakeApi, context: &Context, cluster: &str) -> String {
     let metadata = json!({"name": "now", "namespace": "shop", "uid": "uid-now", "creationTimestamp": created});
     let backup = json!({"apiVersion": "cache.ringmaster.dev/v1alpha1", "kind": "CacheBackup", "metadata": metadata, "spec": {"cluster": cluster, "to": "s3://b"}});
     api.put(&format!("{BACKUPS}/now"), backup.clone());
-    context.backups.note("shop", cluster);
+    context.backups.record("shop", cluster);
     format!("{JOBS}/{}", job_name(&serde_json::from_value(backup).unwrap()))
 }
 
@@ -28,7 +28,7 @@ fn status(api: &FakeApi) -> Value {
 }
 
 /// Reconciles the backups once, for a cluster that has a ring.
-async fn pass(context: &Context, restoring: Option<u32>) -> (Observed, ActOutcome) {
+async fn reconcile_backups(context: &Context, restoring: Option<u32>) -> (Observed, ActOutcome) {
     let cluster = read(&context.client, "shop", "sessions").await.unwrap().unwrap();
     let Context { client, members, nodes, passwords, defaults, .. } = context;
     let (mut observed, _) = observe(client, members, nodes, passwords, cluster, defaults.clone()).await.unwrap();
@@ -36,11 +36,11 @@ async fn pass(context: &Context, restoring: Option<u32>) -> (Observed, ActOutcom
     (ring.feature_level, ring.settings.restoring) = (FeatureLevel::SUPPORTED, restoring);
     observed.ring = Some(ring);
     let (present, mut outcome) = (backups::observe(context, &mut observed).await, ActOutcome::default());
-    backups::follow(context, (&observed, &plan(&observed, Timestamp::now())), present, &mut outcome).await;
+    backups::reconcile(context, (&observed, &plan(&observed, Timestamp::now())), present, &mut outcome).await;
     (observed, outcome)
 }
 
-fn end_pod_of(api: &FakeApi, job: &str, report: &Value) {
+fn finish_job_pod(api: &FakeApi, job: &str, report: &Value) {
     let labels = json!({"batch.kubernetes.io/controller-uid": api.object(job)["metadata"]["uid"]});
     let state = json!({"terminated": {"exitCode": 0, "message": report.to_string()}});
     let container =
@@ -50,29 +50,29 @@ fn end_pod_of(api: &FakeApi, job: &str, report: &Value) {
 }
 
 #[tokio::test]
-async fn a_cluster_without_backups_asks_for_none() {
-    let (api, context) = bed().await;
+async fn a_cluster_without_backups_does_not_list_them() {
+    let (api, context) = fixture().await;
     ["cachebackups", "jobs"].iter().for_each(|kind| api.refuse(Method::GET, kind));
-    let outcome = look(&context).await;
+    let outcome = reconcile_once(&context).await;
     assert_eq!((outcome.failed, outcome.due_in), (None, None));
 }
 
 #[tokio::test]
-async fn a_backup_gets_one_job_and_its_status_and_the_metrics_say_what_came_of_it() {
-    let (api, context) = bed().await;
+async fn a_backup_gets_one_job_and_its_result_reaches_the_status_and_metrics() {
+    let (api, context) = fixture().await;
     let job = apply_backup(&api, &context, "sessions");
     api.refuse(Method::POST, "jobs");
-    pass(&context, None).await;
+    reconcile_backups(&context, None).await;
     assert!(status(&api)["phase"] == "Pending" && status(&api)["message"].as_str().unwrap().contains("exceeded quota"));
     api.refuse_nothing();
-    pass(&context, None).await;
+    reconcile_backups(&context, None).await;
     api.take_writes();
-    let (observed, outcome) = pass(&context, None).await;
+    let (observed, outcome) = reconcile_backups(&context, None).await;
     assert_eq!(api.take_writes(), Vec::<String>::new());
     assert!(observed.environment.running_backup.is_some() && outcome.due_in.is_some());
 
-    end_pod_of(&api, &job, &json!({"done": {"bytes": 2_048, "keys": 3}}));
-    assert_eq!(pass(&context, None).await.1.due_in, None);
+    finish_job_pod(&api, &job, &json!({"done": {"bytes": 2_048, "keys": 3}}));
+    assert_eq!(reconcile_backups(&context, None).await.1.due_in, None);
     assert_eq!(
         ["phase", "url", "size"].map(|field| status(&api)[field].clone()),
         ["Completed", "s3://b/sessions/now", "2.0Ki"]
@@ -86,39 +86,39 @@ async fn a_backup_gets_one_job_and_its_status_and_the_metrics_say_what_came_of_i
 }
 
 #[tokio::test]
-async fn without_the_right_on_jobs_a_backup_says_so_and_fails_at_its_deadline() {
-    let (api, context) = bed().await;
+async fn a_backup_reports_missing_job_permissions_and_fails_at_its_deadline() {
+    let (api, context) = fixture().await;
     apply_backup(&api, &context, "sessions");
     api.refuse(Method::GET, "jobs");
-    pass(&context, None).await;
+    reconcile_backups(&context, None).await;
     assert_eq!(["phase", "reason"].map(|field| status(&api)[field].clone()), ["Pending", "Forbidden"]);
     api.change(&format!("{BACKUPS}/now"), |it| it["metadata"]["creationTimestamp"] = json!("2020-01-01T00:00:00Z"));
-    pass(&context, None).await;
+    reconcile_backups(&context, None).await;
     assert!(status(&api)["phase"] == "Failed" && status(&api)["message"].as_str().unwrap().contains("rejected"));
 }
 
 #[tokio::test]
 async fn a_refused_list_of_pods_fails_no_backup_whose_job_has_succeeded() {
-    let (api, context) = bed().await;
+    let (api, context) = fixture().await;
     let job = apply_backup(&api, &context, "sessions");
-    let (mut observed, mut outcome) = pass(&context, None).await;
-    end_pod_of(&api, &job, &json!({"done": {}}));
+    let (mut observed, mut outcome) = reconcile_backups(&context, None).await;
+    finish_job_pod(&api, &job, &json!({"done": {}}));
     api.change(&format!("{BACKUPS}/now"), |it| it["metadata"]["creationTimestamp"] = json!("2020-01-01T00:00:00Z"));
     api.refuse(Method::GET, "pods");
     let present = backups::observe(&context, &mut observed).await;
-    backups::follow(&context, (&observed, &plan(&observed, Timestamp::now())), present, &mut outcome).await;
+    backups::reconcile(&context, (&observed, &plan(&observed, Timestamp::now())), present, &mut outcome).await;
     assert_eq!((outcome.failed, &status(&api)["phase"]), (Some("api"), &json!("Running")));
     api.refuse_nothing();
-    pass(&context, None).await;
+    reconcile_backups(&context, None).await;
     assert_eq!(status(&api)["phase"], "Completed");
 }
 
 #[tokio::test]
-async fn a_scheduled_resource_that_is_refused_is_told_and_keeps_no_other_backup_from_ending() {
-    let (api, context) = bed().await;
+async fn a_rejected_scheduled_backup_is_reported_and_does_not_block_others() {
+    let (api, context) = fixture().await;
     let job = apply_backup(&api, &context, "sessions");
-    pass(&context, None).await;
-    end_pod_of(&api, &job, &json!({"done": {}}));
+    reconcile_backups(&context, None).await;
+    finish_job_pod(&api, &job, &json!({"done": {}}));
     api.change(CLUSTER, |cluster| {
         cluster["metadata"]["creationTimestamp"] = json!("2020-01-01T00:00:00Z");
         cluster["spec"]["backup"] =
@@ -126,42 +126,45 @@ async fn a_scheduled_resource_that_is_refused_is_told_and_keeps_no_other_backup_
     });
     api.refuse(Method::POST, "cachebackups");
     api.take_writes();
-    assert_eq!(pass(&context, None).await.1.failed, Some("api"));
+    assert_eq!(reconcile_backups(&context, None).await.1.failed, Some("api"));
     assert_eq!(status(&api)["phase"], "Completed");
     // One event is the backup's, and the other one the cluster's.
     assert_eq!(api.take_writes().iter().filter(|write| write.ends_with("/events")).count(), 2);
 }
 
 #[tokio::test]
-async fn a_backup_of_no_cluster_says_so() {
-    let (api, context) = bed().await;
+async fn a_backup_reports_that_its_cluster_is_missing() {
+    let (api, context) = fixture().await;
     apply_backup(&api, &context, "other");
     reconcile(&context, "shop", "other").await.unwrap();
     assert_eq!(status(&api)["reason"], "ClusterMissing");
 }
 
 #[tokio::test]
-async fn a_restore_has_one_job_which_follows_the_specification_and_whose_failure_the_plan_is_told() {
-    let (api, context) = bed().await;
+async fn a_restore_has_one_job_that_follows_the_spec_and_whose_failure_reaches_the_plan() {
+    let (api, context) = fixture().await;
     let jobs = || api.take_writes().into_iter().filter(|write| write.contains("/jobs")).collect::<Vec<_>>();
     api.change(CLUSTER, |cluster| cluster["spec"]["restoreFrom"] = json!({"url": "s3://b/wrong"}));
-    pass(&context, None).await;
+    reconcile_backups(&context, None).await;
     assert!(jobs().is_empty());
-    let (observed, _) = pass(&context, Some(0)).await;
+    let (observed, _) = reconcile_backups(&context, Some(0)).await;
     assert_eq!(jobs(), [format!("POST {JOBS}")]);
     let name = ringmaster_plan::backups::restore_job(&observed, &context.jobs).unwrap().unwrap().metadata.name.unwrap();
-    end_pod_of(&api, &format!("{JOBS}/{name}"), &json!({"failed": {"reason": "BackupMissing", "message": ""}}));
-    assert_eq!(pass(&context, Some(0)).await.0.environment.restore_problem.unwrap().reason, "BackupMissing");
+    finish_job_pod(&api, &format!("{JOBS}/{name}"), &json!({"failed": {"reason": "BackupMissing", "message": ""}}));
+    assert_eq!(
+        reconcile_backups(&context, Some(0)).await.0.environment.restore_problem.unwrap().reason,
+        "BackupMissing"
+    );
     api.change(CLUSTER, |cluster| cluster["spec"]["restoreFrom"] = json!({"url": "s3://b/right"}));
-    assert_eq!(pass(&context, Some(0)).await.0.environment.restore_problem, None);
+    assert_eq!(reconcile_backups(&context, Some(0)).await.0.environment.restore_problem, None);
     assert_eq!(jobs(), [format!("DELETE {JOBS}/{name}"), format!("POST {JOBS}")]);
 }
 
 #[tokio::test]
 async fn a_backup_whose_node_is_lost_fails_and_releases_the_slots() {
-    let (api, mut context) = bed().await;
+    let (api, mut context) = fixture().await;
     let job = apply_backup(&api, &context, "sessions");
-    pass(&context, None).await;
+    reconcile_backups(&context, None).await;
     let labels = json!({"batch.kubernetes.io/controller-uid": api.object(&job)["metadata"]["uid"]});
     let metadata = json!({"name": "job", "labels": labels, "deletionTimestamp": "2020-01-01T00:00:00Z"});
     let pod =
@@ -171,33 +174,33 @@ async fn a_backup_whose_node_is_lost_fails_and_releases_the_slots() {
         let conditions = json!([{"type": "Ready", "status": ready}]);
         api.put("/api/v1/nodes/n", json!({"metadata": {"name": "n"}, "status": {"conditions": conditions}}));
         context.nodes = super::list_nodes(&context.client).await.unwrap();
-        pass(&context, None).await;
+        reconcile_backups(&context, None).await;
         assert_eq!(status(&api)["phase"], phase);
     }
     assert_eq!(status(&api)["reason"], "NodeLost");
-    assert_eq!(pass(&context, None).await.0.environment.running_backup, None);
+    assert_eq!(reconcile_backups(&context, None).await.0.environment.running_backup, None);
 }
 
 #[tokio::test]
 async fn a_restored_backup_resource_is_not_run_again_and_raises_no_alert() {
-    let (api, context) = bed().await;
+    let (api, context) = fixture().await;
     let job = apply_backup(&api, &context, "sessions");
     api.change(&format!("{BACKUPS}/now"), |it| it["metadata"]["labels"] = json!({"velero.io/restore-name": "r"}));
-    pass(&context, None).await;
+    reconcile_backups(&context, None).await;
     assert_eq!((api.object(&job), &status(&api)["reason"]), (Value::Null, &json!("ResourceRestored")));
     assert!(!context.metrics.text().unwrap().contains("backup_failed{"));
 }
 
 #[tokio::test]
-async fn the_metrics_say_when_a_scheduled_backup_is_overdue() {
+async fn the_metrics_show_when_a_scheduled_backup_is_overdue() {
     for (schedule, due) in [("0 3 1 1 *", "2020-01-01T04:00:00Z"), ("daily", "2020-01-01T00:00:00Z")] {
-        let (api, context) = bed().await;
+        let (api, context) = fixture().await;
         api.change(CLUSTER, |cluster| {
             cluster["metadata"]["creationTimestamp"] = json!("2020-01-01T00:00:00Z");
             cluster["spec"]["backup"] = json!({"to": "s3://b", "schedule": schedule});
         });
         api.refuse(Method::GET, "cachebackups");
-        look(&context).await;
+        reconcile_once(&context).await;
         let (metrics, due) = (context.metrics.text().unwrap(), due.parse::<Timestamp>().unwrap().as_second());
         let line = format!("backup_due_timestamp_seconds{{namespace=\"shop\",cachecluster=\"sessions\"}} {due}\n");
         assert!(metrics.contains(&line), "{metrics}");

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::super::observe::Handles;
 use super::super::{ActOutcome, Context, buckets, observe, read, reconcile};
-use super::{CLUSTER, FakeApi, bed, look};
+use super::{CLUSTER, FakeApi, fixture, reconcile_once};
 
 const BUCKET: &str = "/apis/cache.ringmaster.dev/v1alpha1/namespaces/shop/cachebuckets/cart";
 const SECRET: &str = "/api/v1/namespaces/shop/secrets/cart";
@@ -18,7 +18,7 @@ fn apply_bucket(api: &FakeApi, context: &Context, cluster: &str) {
     let metadata = json!({"name": "cart", "namespace": "shop", "uid": "uid-cart", "generation": 1});
     let spec = json!({"cluster": cluster});
     api.put(BUCKET, json!({"apiVersion": "cache.ringmaster.dev/v1alpha1", "kind": "CacheBucket", "metadata": metadata, "spec": spec}));
-    context.buckets.named.note("shop", cluster);
+    context.buckets.named.record("shop", cluster);
 }
 
 fn password(api: &FakeApi) -> Vec<u8> {
@@ -30,7 +30,7 @@ fn password(api: &FakeApi) -> Vec<u8> {
 async fn with_bucket_in_ring(api: &FakeApi, context: &Context) -> (Observed, Handles) {
     api.change(CLUSTER, |cluster| cluster["spec"]["auth"] = json!({"passwordSecret": {"name": "admin"}}));
     apply_bucket(api, context, "sessions");
-    look(context).await;
+    reconcile_once(context).await;
     let cluster = read(&context.client, "shop", "sessions").await.unwrap().unwrap();
     let Context { client, members, nodes, passwords, defaults, .. } = context;
     let (mut observed, handles) = observe(client, members, nodes, passwords, cluster, defaults.clone()).await.unwrap();
@@ -42,32 +42,32 @@ async fn with_bucket_in_ring(api: &FakeApi, context: &Context) -> (Observed, Han
     (observed, handles)
 }
 
-async fn follow(context: &Context, (observed, handles): &(Observed, Handles)) {
+async fn reconcile_buckets(context: &Context, (observed, handles): &(Observed, Handles)) {
     let mut outcome = ActOutcome::default();
-    buckets::follow(context, observed, handles, &mut outcome).await;
+    buckets::reconcile(context, observed, handles, &mut outcome).await;
     assert_eq!(outcome.failed, None);
 }
 
 #[tokio::test]
-async fn a_cluster_without_buckets_asks_for_none() {
-    let (api, context) = bed().await;
+async fn a_cluster_without_buckets_does_not_list_them() {
+    let (api, context) = fixture().await;
     api.refuse(Method::GET, "cachebuckets");
-    assert_eq!(look(&context).await.failed, None);
+    assert_eq!(reconcile_once(&context).await.failed, None);
 }
 
 #[tokio::test]
 async fn a_list_of_buckets_that_fails_does_not_count_as_empty() {
-    let (api, context) = bed().await;
+    let (api, context) = fixture().await;
     let (observed, handles) = with_bucket_in_ring(&api, &context).await;
     api.refuse(Method::GET, "cachebuckets");
     let mut outcome = ActOutcome::default();
-    buckets::follow(&context, &observed, &handles, &mut outcome).await;
+    buckets::reconcile(&context, &observed, &handles, &mut outcome).await;
     assert!(outcome.failed.is_some() && !outcome.changed && !outcome.busy);
 }
 
 #[tokio::test]
-async fn a_bucket_says_that_its_cluster_is_missing() {
-    let (api, context) = bed().await;
+async fn a_bucket_reports_that_its_cluster_is_missing() {
+    let (api, context) = fixture().await;
     apply_bucket(&api, &context, "sesions");
     reconcile(&context, "shop", "sesions").await.unwrap();
     assert_eq!(api.object(BUCKET)["status"]["message"], "there is no CacheCluster sesions in this namespace");
@@ -76,10 +76,10 @@ async fn a_bucket_says_that_its_cluster_is_missing() {
 
 #[tokio::test]
 async fn a_bucket_gets_its_objects_once_and_a_new_password_when_its_secret_is_deleted() {
-    let (api, context) = bed().await;
+    let (api, context) = fixture().await;
     let seen = with_bucket_in_ring(&api, &context).await;
     assert_eq!(api.object(BUCKET)["status"]["state"], "ClusterNotReady");
-    follow(&context, &seen).await;
+    reconcile_buckets(&context, &seen).await;
     let status = api.object(BUCKET)["status"].clone();
     assert_eq!(
         [&status["state"], &status["endpoint"], &status["binding"]["name"]],
@@ -89,14 +89,14 @@ async fn a_bucket_gets_its_objects_once_and_a_new_password_when_its_secret_is_de
         [SECRET, SERVICE].iter().all(|path| api.object(path)["metadata"]["ownerReferences"][0]["uid"] == "uid-cart")
     );
     api.take_writes();
-    follow(&context, &seen).await;
+    reconcile_buckets(&context, &seen).await;
     assert_eq!(api.take_writes(), Vec::<String>::new());
 
     let first = password(&api);
     let secrets = kube::Api::<k8s_openapi::api::core::v1::Secret>::namespaced(context.client.clone(), "shop");
     secrets.delete("cart", &Default::default()).await.unwrap();
     api.change(BUCKET, |bucket| bucket["metadata"]["annotations"] = json!({"exchanged": "1"}));
-    follow(&context, &seen).await;
+    reconcile_buckets(&context, &seen).await;
     assert!(password(&api).len() == 32 && password(&api) != first);
     assert_eq!(api.object(BUCKET)["status"]["state"], "Pending");
 }
@@ -104,40 +104,40 @@ async fn a_bucket_gets_its_objects_once_and_a_new_password_when_its_secret_is_de
 #[tokio::test]
 async fn objects_of_others_that_have_the_name_of_a_bucket_are_left_alone() {
     for (path, kind) in [(SECRET, "Secret"), (SERVICE, "Service")] {
-        let (api, context) = bed().await;
+        let (api, context) = fixture().await;
         let seen = with_bucket_in_ring(&api, &context).await;
         api.put(path, json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": "cart", "namespace": "shop"}}));
         api.change(BUCKET, |bucket| bucket["metadata"]["generation"] = json!(2));
         let theirs = api.object(path);
-        follow(&context, &seen).await;
-        let said = format!(
+        reconcile_buckets(&context, &seen).await;
+        let message = format!(
             "the {kind} cart already exists and does not belong to this bucket: delete it, or rename the bucket"
         );
-        assert_eq!((api.object(path), &api.object(BUCKET)["status"]["message"]), (theirs, &json!(said)));
+        assert_eq!((api.object(path), &api.object(BUCKET)["status"]["message"]), (theirs, &json!(message)));
     }
 }
 
 #[tokio::test]
-async fn no_database_is_given_while_nobody_knows_where_services_lead() {
-    let (api, context) = bed().await;
+async fn no_database_is_assigned_while_services_cannot_be_listed() {
+    let (api, context) = fixture().await;
     let (mut observed, handles) = with_bucket_in_ring(&api, &context).await;
     observed.ring.as_mut().unwrap().buckets = Default::default();
     api.refuse(Method::GET, "services");
     let mut outcome = ActOutcome::default();
-    buckets::follow(&context, &observed, &handles, &mut outcome).await;
+    buckets::reconcile(&context, &observed, &handles, &mut outcome).await;
     assert!(outcome.failed.is_some() && !outcome.changed);
 }
 
 #[tokio::test]
-async fn a_deleted_secret_is_made_anew_in_a_pause() {
-    let (api, context) = bed().await;
+async fn a_deleted_secret_is_recreated_while_paused() {
+    let (api, context) = fixture().await;
     let mut seen = with_bucket_in_ring(&api, &context).await;
-    follow(&context, &seen).await;
+    reconcile_buckets(&context, &seen).await;
     let first = password(&api);
     seen.0.cluster.spec.maintenance.paused = true;
     let secrets = kube::Api::<k8s_openapi::api::core::v1::Secret>::namespaced(context.client.clone(), "shop");
     secrets.delete("cart", &Default::default()).await.unwrap();
     api.change(BUCKET, |bucket| bucket["metadata"]["annotations"] = json!({"exchanged": "1"}));
-    follow(&context, &seen).await;
+    reconcile_buckets(&context, &seen).await;
     assert_ne!(password(&api), first);
 }

@@ -4,7 +4,7 @@ use axum::http::Method;
 use k8s_openapi::ByteString;
 use serde_json::{Value, json};
 
-use super::{CLUSTER, Context, FakeApi, SETS, bed, condition, look};
+use super::{CLUSTER, Context, FakeApi, SETS, condition, fixture, reconcile_once};
 
 const CONNECTION: &str = "/api/v1/namespaces/shop/secrets/sessions-connection";
 const PASSWORD: &str = "/api/v1/namespaces/shop/secrets/sessions-password";
@@ -26,13 +26,13 @@ async fn set_auth(api: &FakeApi, context: &Context, auth: Value) {
         cluster["spec"]["auth"] = auth;
         cluster["metadata"]["generation"] = json!(cluster["metadata"]["generation"].as_i64().unwrap() + 1);
     });
-    look(context).await;
-    look(context).await;
+    reconcile_once(context).await;
+    reconcile_once(context).await;
 }
 
 #[tokio::test]
 async fn a_password_is_generated_once_and_reaches_members_and_applications() {
-    let (api, context) = bed().await;
+    let (api, context) = fixture().await;
     set_auth(&api, &context, json!({"generatePassword": true})).await;
     let password = entry(&api, PASSWORD, "password").unwrap();
     assert_eq!(password.len(), 32);
@@ -47,7 +47,7 @@ async fn a_password_is_generated_once_and_reaches_members_and_applications() {
 
 #[tokio::test]
 async fn the_secret_follows_the_password_and_tls_and_keeps_what_others_added() {
-    let (api, context) = bed().await;
+    let (api, context) = fixture().await;
     set_auth(&api, &context, json!({})).await;
     assert_eq!(entry(&api, CONNECTION, "uri").unwrap(), "redis://sessions.shop.svc:6379");
     assert_eq!(entry(&api, CONNECTION, "password"), None);
@@ -63,7 +63,7 @@ async fn the_secret_follows_the_password_and_tls_and_keeps_what_others_added() {
 
 #[tokio::test]
 async fn a_removed_password_stays_while_members_require_it() {
-    let (api, context) = bed().await;
+    let (api, context) = fixture().await;
     set_auth(&api, &context, json!({"generatePassword": true})).await;
     set_auth(&api, &context, json!({})).await;
     assert!(entry(&api, CONNECTION, "password").is_some());
@@ -74,7 +74,7 @@ async fn a_removed_password_stays_while_members_require_it() {
 
 #[tokio::test]
 async fn another_password_is_not_published_before_a_member_has_it() {
-    let (api, context) = bed().await;
+    let (api, context) = fixture().await;
     put_foreign(&api, "/api/v1/namespaces/shop/secrets/old", "old");
     set_auth(&api, &context, json!({"passwordSecret": {"name": "old"}})).await;
     api.change(CLUSTER, |cluster| cluster["spec"]["maintenance"] = json!({"paused": true}));
@@ -85,7 +85,7 @@ async fn another_password_is_not_published_before_a_member_has_it() {
 
 #[tokio::test]
 async fn secrets_of_others_are_left_alone() {
-    let (api, context) = bed().await;
+    let (api, context) = fixture().await;
     let theirs = [CONNECTION, PASSWORD].map(|path| put_foreign(&api, path, "theirs"));
     set_auth(&api, &context, json!({"generatePassword": true})).await;
     assert_eq!([CONNECTION, PASSWORD].map(|path| api.object(path)), theirs);
@@ -97,7 +97,7 @@ async fn secrets_of_others_are_left_alone() {
 
 #[tokio::test]
 async fn a_forbidden_update_is_reported() {
-    let (api, context) = bed().await;
+    let (api, context) = fixture().await;
     set_auth(&api, &context, json!({})).await;
     api.refuse(Method::PUT, "secrets");
     set_auth(&api, &context, json!({"generatePassword": true})).await;

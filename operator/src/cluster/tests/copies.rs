@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{CLUSTER, SERVICE, SETS, bed, condition, look};
+use super::{CLUSTER, SERVICE, SETS, condition, fixture, reconcile_once};
 
 const FORMER: &str = "0dd00000-0000-4000-8000-000000000009";
 
@@ -13,7 +13,7 @@ fn former_labels() -> Value {
 /// Whether the operator tries to disband a pod of a former cluster. Disbanding reads the ring's token, and that read is
 /// made to fail here.
 async fn is_disbanded(seeds: &str, is_deleting: bool) -> bool {
-    let (api, context) = bed().await;
+    let (api, context) = fixture().await;
     let mut metadata = json!({"name": "sessions-7-0", "namespace": "shop", "labels": former_labels()});
     if is_deleting {
         metadata["deletionTimestamp"] = json!("2027-01-15T08:00:00Z");
@@ -34,13 +34,13 @@ async fn only_terminating_members_of_this_namespace_are_disbanded() {
 }
 
 #[tokio::test]
-async fn objects_of_an_earlier_cluster_are_named_once_with_their_cause() {
-    let (api, context) = bed().await;
+async fn objects_of_an_earlier_cluster_are_reported_once_with_their_cause() {
+    let (api, context) = fixture().await;
     for (path, name) in [(SERVICE.to_owned(), "sessions"), (format!("{SETS}/sessions-1"), "sessions-1")] {
         api.put(&path, json!({"metadata": {"name": name, "namespace": "shop", "labels": former_labels()}}));
     }
-    look(&context).await;
-    look(&context).await;
+    reconcile_once(&context).await;
+    reconcile_once(&context).await;
     let (_, reason, message) = condition(&api, "Degraded");
     assert_eq!(reason, "NameTaken");
     assert_eq!(message.matches("--cascade=orphan").count(), 1, "{message}");
@@ -49,10 +49,10 @@ async fn objects_of_an_earlier_cluster_are_named_once_with_their_cause() {
 
 #[tokio::test]
 async fn everything_that_the_operator_creates_is_excluded_from_velero_backups() {
-    let (api, context) = bed().await;
+    let (api, context) = fixture().await;
     api.take_writes();
-    look(&context).await;
-    look(&context).await;
+    reconcile_once(&context).await;
+    reconcile_once(&context).await;
     let changes = api.changes(&mut 0).await;
     let created: Vec<_> = changes.iter().filter(|it| it.path != CLUSTER && !it.path.contains("/events")).collect();
     assert!(created.len() >= 7, "{}", created.len());
@@ -63,12 +63,12 @@ async fn everything_that_the_operator_creates_is_excluded_from_velero_backups() 
 
 #[tokio::test]
 async fn a_deleted_cluster_is_disbanded_with_its_own_secret_but_not_with_a_copy() {
-    use crate::cluster::deletion::{Origin, read_token};
-    let (api, context) = bed().await;
-    look(&context).await;
+    use crate::cluster::deletion::{RingKey, read_token};
+    let (api, context) = fixture().await;
+    reconcile_once(&context).await;
     let uid = api.object(CLUSTER)["metadata"]["uid"].as_str().unwrap().to_owned();
     let generation = ringmaster_ring::Generation(1);
-    let origin = Origin { namespace: "shop".to_owned(), name: "sessions".to_owned(), uid, generation };
+    let origin = RingKey { namespace: "shop".to_owned(), name: "sessions".to_owned(), uid, generation };
     assert!(read_token(&context, &origin).await.unwrap().is_some());
     api.change(CLUSTER, |cluster| cluster["metadata"]["uid"] = json!(FORMER));
     assert!(read_token(&context, &origin).await.unwrap().is_some(), "the cluster was deleted and created again");

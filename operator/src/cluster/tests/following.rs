@@ -6,17 +6,17 @@ use ringmaster_ring::{FollowRequests, FollowSettings, FollowStage, Ring};
 use serde_json::json;
 
 use super::super::{Context, backups, observe, read, restore};
-use super::{CLUSTER, FakeApi, bed};
+use super::{CLUSTER, FakeApi, fixture};
 
 const JOBS: &str = "/apis/batch/v1/namespaces/shop/jobs";
 
-async fn following() -> (FakeApi, Context) {
-    let (api, context) = bed().await;
+async fn following_cluster() -> (FakeApi, Context) {
+    let (api, context) = fixture().await;
     api.change(CLUSTER, |cluster| cluster["spec"]["follow"] = json!({"url": "redis://old", "secretName": "old"}));
     (api, context)
 }
 
-async fn pass(context: &Context, stage: FollowStage) -> Observed {
+async fn reconcile_at(context: &Context, stage: FollowStage) -> Observed {
     let cluster = read(&context.client, "shop", "sessions").await.unwrap().unwrap();
     let Context { client, members, nodes, passwords, defaults, .. } = context;
     let (mut observed, _) = observe(client, members, nodes, passwords, cluster, defaults.clone()).await.unwrap();
@@ -32,13 +32,13 @@ async fn pass(context: &Context, stage: FollowStage) -> Observed {
 /// The HTTP methods of the writes that one reconciliation sends.
 async fn writes(api: &FakeApi, context: &Context, stage: FollowStage) -> String {
     api.take_writes();
-    pass(context, stage).await;
+    reconcile_at(context, stage).await;
     api.take_writes().iter().filter_map(|write| write.split(' ').next()).collect::<Vec<_>>().join(" ")
 }
 
 #[tokio::test]
 async fn the_bridge_runs_until_follow_is_removed_after_the_cut_over() {
-    let (api, context) = following().await;
+    let (api, context) = following_cluster().await;
     let serving = || FollowStage::Serving { writes: [].into() };
     assert_eq!(writes(&api, &context, FollowStage::Forwarding).await, "POST");
     assert_eq!(writes(&api, &context, serving()).await, "");
@@ -49,8 +49,8 @@ async fn the_bridge_runs_until_follow_is_removed_after_the_cut_over() {
 
 #[tokio::test]
 async fn an_evicted_bridge_gets_a_new_job_but_not_in_a_loop() {
-    let (api, context) = following().await;
-    let job = restore_job(&pass(&context, FollowStage::Forwarding).await, &context.jobs).unwrap().unwrap();
+    let (api, context) = following_cluster().await;
+    let job = restore_job(&reconcile_at(&context, FollowStage::Forwarding).await, &context.jobs).unwrap().unwrap();
     let path = format!("{JOBS}/{}", job.metadata.name.unwrap());
     let (old, new) = (Timestamp::UNIX_EPOCH.to_string(), "2999-01-01T00:00:00Z");
     for (created, active, expected) in [(new, 0, ""), (&old, 1, ""), (&old, 0, "DELETE POST")] {
@@ -63,9 +63,9 @@ async fn an_evicted_bridge_gets_a_new_job_but_not_in_a_loop() {
 }
 
 #[tokio::test]
-async fn a_missing_secret_is_named() {
-    let (api, context) = following().await;
-    let problem = async || pass(&context, FollowStage::Forwarding).await.environment.restore_problem;
+async fn a_missing_secret_is_reported() {
+    let (api, context) = following_cluster().await;
+    let problem = async || reconcile_at(&context, FollowStage::Forwarding).await.environment.restore_problem;
     assert_eq!(problem().await.unwrap().reason, "SecretMissing");
     api.put("/api/v1/namespaces/shop/secrets/old", json!({"metadata": {"name": "old"}}));
     assert_ne!(problem().await.map(|problem| problem.reason).as_deref(), Some("SecretMissing"));
@@ -73,7 +73,7 @@ async fn a_missing_secret_is_named() {
 
 #[tokio::test]
 async fn catching_up_and_cutting_over_are_one_event_each() {
-    let (api, context) = following().await;
+    let (api, context) = following_cluster().await;
     let mut cluster = read(&context.client, "shop", "sessions").await.unwrap().unwrap();
     let steps = [("False", "Copying", 0), ("True", "Following", 1), ("True", "Following", 0), ("True", "CutOver", 1)];
     for (holds, reason, events) in steps {
@@ -81,7 +81,7 @@ async fn catching_up_and_cutting_over_are_one_event_each() {
         let condition =
             json!({"type": "CaughtUp", "status": holds, "reason": reason, "message": "", "lastTransitionTime": at});
         let status = serde_json::from_value(json!({"conditions": [condition]})).unwrap();
-        restore::tell_of_milestone(&context, &cluster, &status).await;
+        restore::report_milestone(&context, &cluster, &status).await;
         assert_eq!(api.take_writes().len(), events, "{reason}");
         cluster.status = Some(status);
     }

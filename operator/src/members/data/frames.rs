@@ -11,7 +11,7 @@ pub(super) struct Frames {
     /// The bytes of the next frame's length that have arrived so far.
     length: Vec<u8>,
     /// How many bytes of the current frame are still to come.
-    left: usize,
+    remaining: usize,
     outcome: Option<Vec<u8>>,
 }
 
@@ -26,16 +26,16 @@ impl Frames {
             if let Some(outcome) = &mut self.outcome {
                 outcome.extend_from_slice(&std::mem::take(&mut self.unread));
                 outcome.truncate(OUTCOME_BYTES_MAX);
-            } else if self.left > 0 {
-                let data = self.unread.split_to(self.left.min(self.unread.len()));
-                self.left -= data.len();
+            } else if self.remaining > 0 {
+                let data = self.unread.split_to(self.remaining.min(self.unread.len()));
+                self.remaining -= data.len();
                 return Some(data);
             } else {
                 self.length.push(self.unread.get_u8());
                 if let Ok(length) = self.length.as_slice().try_into() {
-                    self.left = u32::from_be_bytes(length) as usize;
+                    self.remaining = u32::from_be_bytes(length) as usize;
                     self.length.clear();
-                    self.outcome = (self.left == 0).then(Vec::new);
+                    self.outcome = (self.remaining == 0).then(Vec::new);
                 }
             }
         }
