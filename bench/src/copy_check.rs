@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 
-use crate::accounts::cpu_percent;
+use crate::benchmarks::{Bench, fill};
 use crate::cpu::REPLICA;
 use crate::load::{Load, Request};
-use crate::pieces::{Bench, fill};
 use crate::results::Measure;
 use crate::servers::{Kind, ServerConfig, port_of};
+use crate::usage::cpu_percent;
 
 /// Each data set is large enough that the check's first pass outlasts the measurement.
 const DATA: [(&str, Load); 3] = [

@@ -2,12 +2,12 @@
 
 use std::time::Instant;
 
-use crate::accounts::cpu_ns;
+use crate::benchmarks::{Bench, CONNECTIONS, STANDALONE, STANDALONE_RESP, fill, interleave, per, seed};
 use crate::client::StopAfter;
 use crate::load::{Load, Request};
-use crate::pieces::{Bench, CONNECTIONS, STANDALONE, STANDALONE_RESP, fill, interleave, per, seed};
 use crate::results::{Comparison, Measure};
 use crate::servers::{Kind, MemoryLimit, Server, ServerConfig};
+use crate::usage::cpu_ns;
 
 pub(crate) const ROUNDS: usize = 7;
 /// The column name for the replica's own cost, with `acks: inSync`.

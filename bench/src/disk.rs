@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 
-use crate::accounts::cpu_ns;
+use crate::benchmarks::{Bench, CONNECTIONS, fill, interleave, per, seed};
 use crate::cpu::{self, ROUNDS};
 use crate::latency::quantile_us;
 use crate::load::{Load, Request};
-use crate::pieces::{Bench, CONNECTIONS, fill, interleave, per, seed};
 use crate::results::{Comparison, Measure};
 use crate::servers::{Kind, MemoryLimit, Server, ServerConfig, TIER_FACTOR};
+use crate::usage::cpu_ns;
 
 const VALUE_BYTES: usize = 1_000;
 /// The size of the data in the snapshot benchmark, and the memory limit in the tier benchmark.

@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use ringmaster_engine::Eviction;
 
+use crate::benchmarks::in_parallel;
 use crate::load::{append_command, decimal, numbered_key, scrambled};
-use crate::pieces::in_parallel;
 use crate::results::Measure;
 use crate::servers::{Kind, MemoryLimit, Programs, Server, ServerConfig};
 use crate::traces::{ValueSize, column_name};

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use redis::Commands as _;
 
-use crate::accounts::cpu_ns;
+use crate::benchmarks::{Bench, CONNECTIONS, STANDALONE_RESP, fill, in_parallel, interleave, per, seed};
 use crate::cpu::{ROUNDS, goal};
 use crate::load::{Load, Request, key_of, scrambled, value_of};
-use crate::pieces::{Bench, CONNECTIONS, STANDALONE_RESP, fill, in_parallel, interleave, per, seed};
 use crate::results::Measure;
 use crate::servers::{Server, ServerConfig};
+use crate::usage::cpu_ns;
 
 /// Approximate requests per second at pipeline depths 1 and 16. They are needed because `valkey-benchmark` takes a
 /// number of requests, not a duration.

@@ -2,9 +2,9 @@
 
 use anyhow::Context as _;
 
+use crate::benchmarks::{Bench, CONNECTIONS, STANDALONE, fill, interleave, seed};
 use crate::client::StopAfter;
 use crate::load::Request;
-use crate::pieces::{Bench, CONNECTIONS, STANDALONE, fill, interleave, seed};
 use crate::results::{Measure, Spread};
 use crate::servers::{Kind, ServerConfig};
 

@@ -10,7 +10,8 @@
 //! ```
 
 mod abuse;
-mod accounts;
+mod benchmarks;
+mod chart;
 mod client;
 mod copy_check;
 mod cpu;
@@ -21,8 +22,6 @@ mod latency;
 mod load;
 mod memory;
 mod one_address;
-mod picture;
-mod pieces;
 mod ports;
 mod report;
 mod results;
@@ -30,6 +29,7 @@ mod servers;
 mod stress;
 mod traces;
 mod training;
+mod usage;
 
 use std::fs;
 use std::path::{PathBuf, absolute};
@@ -38,7 +38,7 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use clap::builder::PossibleValuesParser;
 
-use pieces::{BENCHMARKS, Bench};
+use benchmarks::{BENCHMARKS, Bench};
 use results::Results;
 use servers::{Kind, Programs};
 

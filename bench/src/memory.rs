@@ -3,13 +3,13 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use crate::accounts::{cpu_percent, rss_bytes};
+use crate::benchmarks::{Bench, STANDALONE, in_parallel, per};
 use crate::client::StopAfter;
 use crate::cpu::{REPLICA, ROUNDS};
 use crate::load::Request;
-use crate::pieces::{Bench, STANDALONE, in_parallel, per};
 use crate::results::Measure;
 use crate::servers::{Kind, Server, ServerConfig};
+use crate::usage::{cpu_percent, rss_bytes};
 
 /// This many items are written and flushed before the measurement, so that code and buffers are already resident.
 const WARM_UP_ITEMS: u64 = 1_000;

@@ -10,9 +10,9 @@ use std::time::Instant;
 use anyhow::Context as _;
 
 use self::deployment::{Deployment, PASSWORD, Topology};
+use crate::benchmarks::{Bench, CONNECTIONS, interleave, per, seed};
 use crate::client::{Client, StopAfter};
 use crate::load::{Load, Protocol, Request};
-use crate::pieces::{Bench, CONNECTIONS, interleave, per, seed};
 use crate::results::Measure;
 
 const ROUNDS: usize = 5;

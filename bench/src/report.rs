@@ -9,8 +9,8 @@ use std::path::Path;
 
 use anyhow::Context as _;
 
+use crate::chart;
 use crate::cpu::REPLICA;
-use crate::picture;
 use crate::results::{Measure, Results, Spread};
 use crate::servers::Kind;
 
@@ -92,7 +92,7 @@ pub(crate) fn write_pages(folder: &Path, docs: &Path) -> anyhow::Result<()> {
     let charted = CHART_SECTIONS
         .map(|(title, benchmarks)| Some(rows(read(benchmarks)?).map(|row| (title, row)).collect::<Vec<_>>()));
     if let Some(charted) = charted.into_iter().collect::<Option<Vec<_>>>() {
-        fs::write(docs.join("benchmarks/ratios.svg"), picture::ratios(&charted.concat()))?;
+        fs::write(docs.join("benchmarks/ratios.svg"), chart::ratios(&charted.concat()))?;
     }
     Ok(())
 }

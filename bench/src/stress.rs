@@ -6,10 +6,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use anyhow::Context as _;
 
 use crate::abuse::{self, Abuse};
+use crate::benchmarks::{Bench, CONNECTIONS, fill, interleave, seed};
 use crate::client::StopAfter;
 use crate::latency::quantile_us;
 use crate::load::{Load, Request};
-use crate::pieces::{Bench, CONNECTIONS, fill, interleave, seed};
 use crate::results::Measure;
 use crate::servers::{Kind, ServerConfig};
 

@@ -15,9 +15,9 @@ use ringmaster_engine::Eviction;
 use ringmaster_ring::HitCurve;
 
 use self::engine::{Layout, Replay};
+use crate::benchmarks::{Bench, in_parallel};
 use crate::eviction::CacheClient;
 use crate::load::scrambled;
-use crate::pieces::{Bench, in_parallel};
 use crate::results::{Comparison, Measure};
 use crate::servers::{Kind, MemoryLimit, ServerConfig};
 

@@ -1,9 +1,9 @@
 //! The training loads for profile-guided optimization in `ci/guided`. Code that they never run is optimized for size
 //! rather than speed.
 
+use crate::benchmarks::{Bench, CONNECTIONS, fill, seed};
 use crate::client::StopAfter;
 use crate::load::{Load, Request};
-use crate::pieces::{Bench, CONNECTIONS, fill, seed};
 use crate::results::Measure;
 use crate::servers::{Kind, ServerConfig};
 

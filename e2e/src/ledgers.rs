@@ -19,8 +19,8 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::task::JoinHandle;
 
-use crate::bed::Fixture;
 use crate::figures::record;
+use crate::fixture::Fixture;
 use crate::settings::{NAMESPACE, Settings};
 use crate::tools::wait_for;
 

@@ -11,9 +11,9 @@
 #![allow(clippy::indexing_slicing)]
 
 pub mod applications;
-pub mod bed;
 pub mod cache;
 pub mod figures;
+pub mod fixture;
 pub mod kubernetes;
 pub mod ledgers;
 pub mod prometheus;

@@ -15,7 +15,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Child;
 use tokio::time::timeout;
 
-use crate::bed::Fixture;
+use crate::fixture::Fixture;
 use crate::settings::NAMESPACE;
 
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -10,9 +10,9 @@ use anyhow::{Context, Result, bail, ensure};
 use ringmaster_ring::ShardId;
 use serde_json::Value;
 
-use crate::bed::Fixture;
 use crate::cache::Cache;
 use crate::figures::record;
+use crate::fixture::Fixture;
 use crate::ledgers::{
     LIGHT_WRITERS, Ledgers, PLAIN_WRITERS, PROXY_WRITERS, PhaseFigures, Program, SMALL_WRITERS, WRITERS, Writer,
     WriterSummary,

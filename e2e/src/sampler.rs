@@ -3,10 +3,10 @@
 //!
 //! In: a host name that resolves to members, and phase names on standard input. Out: JSON lines, and a summary.
 
+mod checker;
 mod digests;
 mod http;
-mod judge;
-mod pulse;
+mod probe;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,10 +17,10 @@ use ringmaster_ring::{Address, MemberId, MemberStatus, Ring, RingEpoch, ShardId}
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+pub use checker::{Checker, PhaseSummary, Summary};
 pub use digests::compare_digests;
 pub use http::{Http, HttpError};
-pub use judge::{Checker, PhaseSummary, Summary};
-pub(crate) use pulse::first_slot_to_migrate;
+pub(crate) use probe::first_slot_to_migrate;
 
 /// How long a member may take to reply before it counts as unresponsive.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_000);
@@ -37,7 +37,7 @@ pub async fn watch(
     let first = find_ring(seed).await?;
     let shards: Vec<ShardId> = first.shards.keys().copied().collect();
     let rings = watch::Sender::new(first.clone());
-    let probes = shards.into_iter().map(|shard| pulse::run(shard, rings.subscribe(), Arc::clone(&checker)));
+    let probes = shards.into_iter().map(|shard| probe::run(shard, rings.subscribe(), Arc::clone(&checker)));
     let probes = futures::future::join_all(probes);
     let mut watcher = Watcher { checker, period, members: BTreeMap::new(), rings };
     watcher.update_members(&first);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde::Deserialize;
 
-use crate::bed::Fixture;
+use crate::fixture::Fixture;
 use crate::ledgers::{Ledgers, Program, WRITERS};
 use crate::settings::Settings;
 

@@ -28,7 +28,7 @@ impl Host for Nobody {
 
     fn tick(&mut self, _: usize) -> Tick {
         self.ticks += 1;
-        if self.ticks > 500 { Tick::End("ERR it takes long") } else { Tick::GoOn }
+        if self.ticks > 500 { Tick::Abort("ERR it takes long") } else { Tick::Continue }
     }
 }
 

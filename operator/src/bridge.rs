@@ -5,7 +5,6 @@
 mod check;
 mod clients;
 mod cut_over;
-mod empty;
 mod fence;
 mod files;
 mod following;
@@ -17,6 +16,7 @@ mod run;
 mod scan;
 mod server;
 mod sink;
+mod source_loss;
 mod verify;
 mod warnings;
 

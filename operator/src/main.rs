@@ -16,10 +16,10 @@ mod check;
 mod cluster;
 mod commands;
 mod controller;
-mod entrance;
 #[cfg(feature = "export")]
 mod export;
 mod lease;
+mod local_proxy;
 mod loopback;
 mod manifest;
 mod members;

@@ -491,7 +491,7 @@ impl World {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plot::ScriptedScenario;
+    use crate::scripted::ScriptedScenario;
     use crate::world::Options;
 
     fn world() -> World {

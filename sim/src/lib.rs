@@ -10,29 +10,29 @@
 //! machine's clock keeps advancing. The simulation advances time in steps of one millisecond. In each step, every
 //! process that has work gets a *turn*, in random order, and runs until all its tasks wait.
 
+mod admin;
 mod cache;
 mod checks;
 pub mod client;
 pub mod disk;
 pub mod env;
+mod fault_model;
 mod faults;
+mod final_checks;
 pub mod growth;
 mod kubernetes;
 pub mod ledger;
-mod majority;
 pub mod net;
 mod operator;
 mod outages;
-mod owner;
 mod panics;
-pub mod plot;
 pub mod process;
-mod rest;
+mod runtime;
 pub mod scenario;
+pub mod scripted;
 mod serve;
 pub mod time;
 pub mod trace;
-mod turns;
 pub mod violation;
 pub mod volume;
 pub mod world;

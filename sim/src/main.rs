@@ -10,8 +10,8 @@ use clap::Parser;
 use ringmaster_replica::{Mutations, Rule};
 use ringmaster_ring::SyncMode;
 use ringmaster_sim::growth::{self, Measurement};
-use ringmaster_sim::plot::ScriptedScenario;
 use ringmaster_sim::scenario::FaultProfile;
+use ringmaster_sim::scripted::ScriptedScenario;
 use ringmaster_sim::world::{Options, Report, run};
 use tracing_subscriber::EnvFilter;
 

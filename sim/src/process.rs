@@ -26,9 +26,9 @@ use crate::client::MEMBERS;
 use crate::disk::SimDisk;
 use crate::env::{Clock, Directory, EnvParts, SimEnv};
 use crate::net::{HostId, Net, ProcessId};
+use crate::runtime::SimRuntime;
 use crate::serve::{CLIENT_PORT, ClientState, Server};
 use crate::time::TrueTime;
-use crate::turns::SimRuntime;
 use crate::volume::Volume;
 
 pub(crate) const PEER_PORT: u16 = 7379;

@@ -24,12 +24,12 @@ use crate::ledger::Counts;
 use crate::net::{HostId, Latency, Net, ProcessId};
 use crate::operator::Operator;
 use crate::panics;
-use crate::plot::ScriptedScenario;
 use crate::process::{Machine, MemberSettings, PEER_PORT, Process, StartOptions};
+use crate::runtime::SimRuntime;
 use crate::scenario::{Fault, FaultProfile, Scenario};
+use crate::scripted::ScriptedScenario;
 use crate::time::TrueTime;
 use crate::trace::Trace;
-use crate::turns::SimRuntime;
 use crate::violation::{Invariant, Violation};
 use crate::volume::Volume;
 

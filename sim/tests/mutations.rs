@@ -4,8 +4,8 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use ringmaster_replica::{Mutations, Rule};
-use ringmaster_sim::plot::ScriptedScenario;
 use ringmaster_sim::scenario::FaultProfile;
+use ringmaster_sim::scripted::ScriptedScenario;
 use ringmaster_sim::violation::{Invariant, Violation};
 use ringmaster_sim::world::{Options, run};
 

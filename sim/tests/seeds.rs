@@ -1,8 +1,8 @@
 //! The seeds that every change has to pass.
 
 use ringmaster_ring::SyncMode;
-use ringmaster_sim::plot::ScriptedScenario;
 use ringmaster_sim::scenario::{DiskLoss, Fault, FaultProfile};
+use ringmaster_sim::scripted::ScriptedScenario;
 use ringmaster_sim::world::{Options, Report, run};
 
 fn assert_passes(options: &Options) -> Report {

@@ -12,7 +12,7 @@ use anyhow::Context;
 use ringmaster_engine::Protocol;
 use ringmaster_ring::{Command, Holder, Shard, ShardChange, ShardId};
 
-use crate::follower::ClusterClient;
+use crate::cluster_client::ClusterClient;
 use crate::playground::Playground;
 use crate::target::Endpoint;
 

@@ -15,9 +15,9 @@
 #![allow(clippy::indexing_slicing, reason = "a test tool ends where its claim does")]
 
 mod cluster;
+mod cluster_client;
 mod coverage;
 mod effects;
-mod follower;
 mod sequence;
 mod table;
 mod tally;

@@ -9,8 +9,8 @@ use rand::rngs::StdRng;
 use ringmaster_engine::Protocol;
 
 use crate::cluster::{Cluster, Route};
+use crate::cluster_client::ClusterClient;
 use crate::effects::{self, Observer};
-use crate::follower::ClusterClient;
 use crate::generate::{Generator, OTHER_DATABASE, TargetProfile};
 use crate::grammar::{Grammar, Templates};
 use crate::node::{Node, wall_clock};

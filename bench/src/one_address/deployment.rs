@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 
 use super::Entry;
-use crate::accounts::cpu_ns;
 use crate::load::Protocol;
 use crate::ports::free_port;
 use crate::servers::{Process, Programs, members_of, port_of};
+use crate::usage::cpu_ns;
 
 /// The password of every user.
 pub(super) const PASSWORD: &str = "bench";

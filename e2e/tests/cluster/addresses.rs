@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use ringmaster_e2e::applications::{Application, Network};
-use ringmaster_e2e::bed::{Fixture, LINGER_S};
 use ringmaster_e2e::cache::Cache;
 use ringmaster_e2e::figures::record;
+use ringmaster_e2e::fixture::{Fixture, LINGER_S};
 use ringmaster_e2e::kubernetes::node_of;
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, node_tool, wait_for};

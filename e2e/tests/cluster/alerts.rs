@@ -4,8 +4,8 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
-use ringmaster_e2e::bed::{COPIES, Fixture, ROLLOUT_TIMEOUT};
 use ringmaster_e2e::cache::Cache;
+use ringmaster_e2e::fixture::{COPIES, Fixture, ROLLOUT_TIMEOUT};
 use ringmaster_e2e::prometheus::{AlertDelay, Prometheus};
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::settings::{NAMESPACE, OPERATOR_NAMESPACE};

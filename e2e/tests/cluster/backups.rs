@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use ringmaster_e2e::bed::Fixture;
 use ringmaster_e2e::cache::{Cache, condition};
 use ringmaster_e2e::figures::record;
+use ringmaster_e2e::fixture::Fixture;
 use ringmaster_e2e::kubernetes::processes;
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, plugin, run, wait_for};

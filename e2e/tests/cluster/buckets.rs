@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::core::v1::Secret;
-use ringmaster_e2e::bed::Fixture;
 use ringmaster_e2e::cache::Cache;
 use ringmaster_e2e::figures::record;
+use ringmaster_e2e::fixture::Fixture;
 use ringmaster_e2e::kubernetes::processes;
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, run_with_input, wait_for};

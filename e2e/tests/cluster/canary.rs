@@ -4,9 +4,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use ringmaster_e2e::bed::{COPIES, Fixture, LINGER_S};
 use ringmaster_e2e::cache::Cache;
 use ringmaster_e2e::figures::record;
+use ringmaster_e2e::fixture::{COPIES, Fixture, LINGER_S};
 use ringmaster_e2e::kubernetes::processes;
 use ringmaster_e2e::prometheus::{AlertDelay, Prometheus};
 use ringmaster_e2e::run::Run;

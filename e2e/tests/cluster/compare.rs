@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::core::v1::Pod;
-use ringmaster_e2e::bed::{COPIES, Fixture};
 use ringmaster_e2e::figures::record;
+use ringmaster_e2e::fixture::{COPIES, Fixture};
 use ringmaster_e2e::kubernetes::{node_of, restarts_of};
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, wait_for};

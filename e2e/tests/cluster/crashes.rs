@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use ringmaster_e2e::bed::{COPIES, Fixture};
 use ringmaster_e2e::figures::record;
+use ringmaster_e2e::fixture::{COPIES, Fixture};
 use ringmaster_e2e::kubernetes::node_of;
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::settings::NAMESPACE;

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use ringmaster_e2e::bed::{COPIES, Fixture};
 use ringmaster_e2e::figures::record;
+use ringmaster_e2e::fixture::{COPIES, Fixture};
 use ringmaster_e2e::kubernetes::node_of;
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::tools::{kubectl, wait_for};

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use ringmaster_e2e::bed::Fixture;
 use ringmaster_e2e::cache::Cache;
+use ringmaster_e2e::fixture::Fixture;
 use ringmaster_e2e::kubernetes::processes;
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, run_with_input, wait_for};

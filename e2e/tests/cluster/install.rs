@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
-use ringmaster_e2e::bed::{COPIES, Fixture, SHARDS};
+use ringmaster_e2e::fixture::{COPIES, Fixture, SHARDS};
 use ringmaster_e2e::kubernetes::node_of;
 use ringmaster_e2e::run::Run;
 

@@ -7,7 +7,7 @@ mod stored;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use ringmaster_e2e::bed::{COPIES, Fixture, LINGER_S, ROLLOUT_TIMEOUT, SKIPPED};
+use ringmaster_e2e::fixture::{COPIES, Fixture, LINGER_S, ROLLOUT_TIMEOUT, SKIPPED};
 use ringmaster_e2e::kubernetes::processes;
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::settings::{NAMESPACE, Release};

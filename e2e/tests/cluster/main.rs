@@ -45,7 +45,7 @@ mod zones;
 use std::io::Write;
 
 use anyhow::Result;
-use ringmaster_e2e::bed::{Fixture, SKIPPED};
+use ringmaster_e2e::fixture::{Fixture, SKIPPED};
 
 /// Runs one test with a fixture, and prints diagnostics if it fails.
 fn run_test<F>(name: &str, body: impl FnOnce(Fixture) -> F)

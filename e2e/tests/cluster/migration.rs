@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use guide::Guide;
-use ringmaster_e2e::bed::{Fixture, ROLLOUT_TIMEOUT};
 use ringmaster_e2e::figures::record;
+use ringmaster_e2e::fixture::{Fixture, ROLLOUT_TIMEOUT};
 use ringmaster_e2e::ledgers::UnsampledLedgers;
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, wait_for};

@@ -4,9 +4,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use ringmaster_e2e::bed::Fixture;
 use ringmaster_e2e::cache::Cache;
 use ringmaster_e2e::figures::record;
+use ringmaster_e2e::fixture::Fixture;
 use ringmaster_e2e::kubernetes::processes;
 use ringmaster_e2e::settings::{NAMESPACE, OPERATOR_NAMESPACE};
 use ringmaster_e2e::tools::{kubectl, run_with_input, try_run, wait_for};

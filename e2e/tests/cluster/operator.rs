@@ -6,9 +6,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use ringmaster_e2e::bed::{COPIES, LINGER_S};
 use ringmaster_e2e::cache::Cache;
 use ringmaster_e2e::figures::record;
+use ringmaster_e2e::fixture::{COPIES, LINGER_S};
 use ringmaster_e2e::kubernetes::processes;
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::settings::{NAMESPACE, OPERATOR_NAMESPACE};

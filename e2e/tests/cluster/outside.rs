@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use ringmaster_e2e::applications::{Application, CONTROL_PLANE, Network};
-use ringmaster_e2e::bed::{COPIES, Fixture};
 use ringmaster_e2e::figures::record;
+use ringmaster_e2e::fixture::{COPIES, Fixture};
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, plugin, wait_for};

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use ringmaster_e2e::bed::{COPIES, Fixture, LINGER_S};
 use ringmaster_e2e::cache::Cache;
 use ringmaster_e2e::figures::record;
+use ringmaster_e2e::fixture::{COPIES, Fixture, LINGER_S};
 use ringmaster_e2e::kubernetes::node_of;
 use ringmaster_e2e::run::{Run, RunOutcome};
 use ringmaster_e2e::settings::NAMESPACE;

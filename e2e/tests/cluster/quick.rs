@@ -4,9 +4,9 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use ringmaster_e2e::bed::{COPIES, Fixture, SHARDS};
 use ringmaster_e2e::cache::Cache;
 use ringmaster_e2e::figures::record;
+use ringmaster_e2e::fixture::{COPIES, Fixture, SHARDS};
 use ringmaster_e2e::kubernetes::node_of;
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::settings::NAMESPACE;

@@ -1,7 +1,7 @@
 //! Runs the commands of `docs/quickstart.md`, and compares their output with the page.
 
 use anyhow::{Context, Result, ensure};
-use ringmaster_e2e::bed::Fixture;
+use ringmaster_e2e::fixture::Fixture;
 use ringmaster_e2e::tools::{kubectl, run};
 
 use crate::run_test;

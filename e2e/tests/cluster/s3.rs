@@ -1,7 +1,7 @@
 //! Runs a real S3 server in a pod, defined in `s3/server.yaml`.
 
 use anyhow::Result;
-use ringmaster_e2e::bed::Fixture;
+use ringmaster_e2e::fixture::Fixture;
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, run_with_input};
 use serde_json::json;

@@ -5,8 +5,8 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use ringmaster_e2e::bed::Fixture;
 use ringmaster_e2e::cache::Cache;
+use ringmaster_e2e::fixture::Fixture;
 use ringmaster_e2e::kubernetes::restarts_of;
 use ringmaster_e2e::settings::{NAMESPACE, OPERATOR_NAMESPACE};
 use ringmaster_e2e::tools::{kubectl, wait_for};

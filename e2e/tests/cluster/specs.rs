@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use ringmaster_e2e::bed::COPIES;
 use ringmaster_e2e::cache::Cache;
 use ringmaster_e2e::figures::record;
+use ringmaster_e2e::fixture::COPIES;
 use ringmaster_e2e::kubernetes::processes;
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::settings::NAMESPACE;

@@ -5,8 +5,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use ringmaster_e2e::bed::{COPIES, Fixture, SHARDS};
 use ringmaster_e2e::figures::{Distribution, record};
+use ringmaster_e2e::fixture::{COPIES, Fixture, SHARDS};
 use ringmaster_e2e::kubernetes::restarts_of;
 use ringmaster_e2e::proposer::Proposer;
 use ringmaster_e2e::run::Run;

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use ringmaster_e2e::bed::{Fixture, LINGER_S};
 use ringmaster_e2e::cache::{Cache, condition};
+use ringmaster_e2e::fixture::{Fixture, LINGER_S};
 use ringmaster_e2e::settings::OPERATOR_NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, run, run_with_input, try_run, wait_for};
 use serde_json::{Value, json};

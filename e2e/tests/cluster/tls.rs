@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use ringmaster_e2e::bed::{COPIES, Fixture, ROLLOUT_TIMEOUT};
+use ringmaster_e2e::fixture::{COPIES, Fixture, ROLLOUT_TIMEOUT};
 use ringmaster_e2e::kubernetes::node_of;
 use ringmaster_e2e::ledgers::UnsampledLedgers;
 use ringmaster_e2e::run::Run;

@@ -4,9 +4,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
-use ringmaster_e2e::bed::{COPIES, LINGER_S, SHARDS, SKIPPED};
 use ringmaster_e2e::cache::{Cache, condition};
 use ringmaster_e2e::figures::record;
+use ringmaster_e2e::fixture::{COPIES, LINGER_S, SHARDS, SKIPPED};
 use ringmaster_e2e::kubernetes::processes;
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::tools::wait_for;

@@ -2,8 +2,8 @@
 //! change must apply to all members at once, and no other client may notice.
 
 use anyhow::{Context, Result, ensure};
-use ringmaster_e2e::bed::{COPIES, Fixture, ROLLOUT_TIMEOUT};
 use ringmaster_e2e::figures::record;
+use ringmaster_e2e::fixture::{COPIES, Fixture, ROLLOUT_TIMEOUT};
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, run_with_input};

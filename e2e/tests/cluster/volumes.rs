@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Result;
-use ringmaster_e2e::bed::Fixture;
 use ringmaster_e2e::cache::Cache;
+use ringmaster_e2e::fixture::Fixture;
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, node_tool, run_with_input, wait_for};
 use serde_json::json;

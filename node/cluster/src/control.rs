@@ -6,15 +6,15 @@
 
 mod broadcast;
 mod driver;
-mod errands;
 mod flushes;
 mod handle;
 mod handler;
 mod hold;
 mod leader;
-mod lost;
+mod leader_loss;
 mod membership;
 mod moves;
+mod ring_requests;
 mod route;
 mod seeds;
 mod status;

@@ -3,7 +3,7 @@
 //! Owns the data that clients read and write. In: requests as bytes ([`RequestParser`]), executed by
 //! [`Engine::execute`] with the time and a permit; on replicas, records ([`Engine::apply`]). Out: encoded replies
 //! ([`ReplyBuf`]), records in one sequence per shard ([`ShardLog`]), and keyspace scans for a full sync
-//! ([`Engine::walk`]) or a slot migration ([`Engine::walk_slots`]).
+//! ([`Engine::keyspace_scan`]) or a slot migration ([`Engine::walk_slots`]).
 //!
 //! The crate is pure: it has no threads, sockets, files or clock. The time, the hash seed and the permission to execute
 //! are arguments. Its locks guard the data: one per lane and one for the log, always taken in that order.
@@ -19,6 +19,7 @@ mod commands;
 mod engine;
 mod hyperloglog;
 mod keyspace;
+mod keyspace_scan;
 mod listeners;
 mod log;
 pub mod memcached;
@@ -29,7 +30,6 @@ mod slots;
 mod stream_change;
 mod table;
 mod time;
-mod walk;
 
 pub use commands::{
     ClusterCursor, DATABASES, DataCommand, matches_glob, matches_glob_any_case, parse_database, slot_of_scan,
@@ -48,6 +48,7 @@ pub use engine::{ColdStore, Fetch, Fetches, OffloadBatch, ReadAhead, TierConfig,
 pub use engine::{Fingerprint, KeySize, SlotSize};
 pub use engine::{FollowError, FollowPiece, FollowSteps, SourcePosition, SourceProgress, SourceState};
 pub use keyspace::{DefragPass, HintCursor, Locator, OutgoingValue, Page, Segment, SparsePages, Tag, tag_of};
+pub use keyspace_scan::{ChunkInfo, Cursor, PendingChunk, Scan, ScanError, ScanScope, ScanStep};
 pub use log::{Batch, HeldThrough, Lag, ShardLog, Trimmed};
 pub use rdb::export;
 pub use rdb::{BadRdb, Pieces, RdbKey, RdbReader, dump_libraries, read_libraries};
@@ -64,4 +65,3 @@ pub use table::{
     write_command_list,
 };
 pub use time::UnixMs;
-pub use walk::{ChunkInfo, Cursor, PendingChunk, Scan, ScanError, ScanScope, ScanStep};

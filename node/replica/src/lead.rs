@@ -19,8 +19,8 @@ use ringmaster_ring::{
 use self::grants::{Grants, LeaseRequest, LeaseRequests};
 use self::recover::{RecoveryPlan, plan_recovery};
 use self::watch::{FailureDetector, Timeouts};
+use crate::proposals::Proposals;
 use crate::time::millis;
-use crate::wanted::Proposals;
 use crate::{AskId, Mono};
 
 pub use io::*;

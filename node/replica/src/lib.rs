@@ -19,8 +19,8 @@ mod gate;
 mod history;
 mod lead;
 mod member;
+mod proposals;
 mod time;
-mod wanted;
 
 pub use gaps::*;
 pub use gate::*;

@@ -17,7 +17,6 @@
 //! | `leave` | a terminating process |
 //! | `status` | read-only status for tools and users |
 
-mod books;
 mod disk;
 mod follow;
 mod grants;
@@ -27,6 +26,7 @@ mod lease;
 mod leave;
 mod log;
 mod moves;
+mod progress;
 mod replica;
 mod serve;
 mod slots;
@@ -41,7 +41,6 @@ use ringmaster_ring::{
     ShardId,
 };
 
-use self::books::ReplicaProgress;
 use self::disk::OwnDisk;
 use self::follow::Follower;
 use self::grants::Grants;
@@ -50,10 +49,11 @@ use self::lease::Lease;
 use self::leave::Termination;
 use self::log::{Data, Log};
 use self::moves::{SlotRequest, Source};
+use self::progress::ReplicaProgress;
 use self::serve::Subscription;
 use self::slots::{DepartedSlots, SharesKey, StaleSlots};
+use crate::proposals::Proposals;
 use crate::time::millis;
-use crate::wanted::Proposals;
 use crate::{GateState, History, Mono, Phase};
 
 pub use disk::{DiskAck, DiskDuty};

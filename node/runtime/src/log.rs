@@ -35,9 +35,18 @@ const MOVED_MODULES: [(&str, &str); 4] = [
     ("serve", "ringmaster_server"),
 ];
 
+/// Inner modules that existing log filters may name, with their current names.
+const RENAMED_MODULES: [(&str, &str); 4] = [
+    ("::control::errands", "::control::ring_requests"),
+    ("::control::lost", "::control::leader_loss"),
+    ("::ring_config::owed", "::ring_config::pending"),
+    ("::tier::quick", "::tier::async_reads"),
+];
+
 /// Extends a log filter, so that `ringmaster_node` stands for all of the node's crates.
 #[must_use]
 pub fn in_all_crates(filter: &str) -> String {
+    let filter = RENAMED_MODULES.iter().fold(filter.to_owned(), |filter, (old, new)| filter.replace(old, new));
     let mut added = String::new();
     for rest in filter.split(',').filter_map(|directive| directive.strip_prefix("ringmaster_node")) {
         let (path, level) = rest.split_at(rest.find(['[', '=']).unwrap_or(rest.len()));
@@ -46,7 +55,7 @@ pub fn in_all_crates(filter: &str) -> String {
             None => added.extend(["runtime", "cluster", "server"].map(|name| format!("ringmaster_{name}{rest},"))),
         }
     }
-    added + filter
+    added + &filter
 }
 
 #[cfg(test)]
@@ -59,5 +68,6 @@ mod tests {
         assert!(in_all_crates("ringmaster_node=debug").contains("ringmaster_server=debug,"));
         assert!(in_all_crates("warn,ringmaster_node::control=info").contains("ringmaster_cluster::control=info,"));
         assert!(in_all_crates("ringmaster_node::link=trace").starts_with("ringmaster_cluster::replication=trace,"));
+        assert_eq!(in_all_crates("ringmaster_cluster::control::lost"), "ringmaster_cluster::control::leader_loss");
     }
 }

@@ -2,10 +2,10 @@
 
 pub(crate) mod blocked;
 pub(crate) mod counting;
-pub(crate) mod detours;
 pub(crate) mod dispatch;
 pub(crate) mod pending;
 pub(crate) mod proxying;
 pub(crate) mod rate_limit;
 pub(crate) mod sentinel;
 pub(crate) mod session;
+pub(crate) mod temp_forwarding;

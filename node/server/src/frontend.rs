@@ -6,6 +6,6 @@ pub(crate) mod handshake;
 pub(crate) mod http_api;
 pub(crate) mod listener;
 pub(crate) mod memcached;
-pub(crate) mod news;
 pub(crate) mod ports;
+pub(crate) mod ring_updates;
 pub(crate) mod sentinel;

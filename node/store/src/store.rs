@@ -12,7 +12,7 @@
 //! Every method may be retried after an error. The log then ends at [`Store::end`], which may have moved back to the
 //! last durable record.
 
-mod found;
+mod open;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -27,7 +27,7 @@ use crate::header::{FileHeader, FileKind};
 use crate::manifest::{ListedBoot, LogFile, Manifest, SnapshotFile, file_name, serials};
 use crate::{FileWriter, Files, Logs, Origin, SnapshotEnd, SnapshotWriter, StoreError, Volumes};
 
-pub use found::OpenedStore;
+pub use open::OpenedStore;
 
 #[derive(Clone, Debug)]
 pub struct StoreConfig {

@@ -9,7 +9,7 @@ use ringmaster_ring::{FeatureLevel, Ring, ShardId};
 
 use super::forwarding::{Pair, until};
 use super::harness::{Client, ME, Node};
-use super::places::with_stable_addresses;
+use super::stable_addresses::with_stable_addresses;
 
 const MOVING: &str = "[MOVING 1 0 nil]";
 

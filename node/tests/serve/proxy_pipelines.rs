@@ -6,7 +6,7 @@ use ringmaster_node::serve::ProxyPort;
 use ringmaster_ring::{FeatureLevel, Seq, ShardId};
 
 use super::harness::{Client, Node};
-use super::outside::cluster;
+use super::proxy_port::cluster;
 
 /// A primary that forwards the requests of its proxy port to itself, all on one connection.
 fn proxying_node() -> Node {

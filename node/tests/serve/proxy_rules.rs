@@ -4,7 +4,7 @@ use ringmaster_ring::{Acks, Command, Settings, ShardId};
 
 use super::forwarding::{Pair, until};
 use super::harness::Client;
-use super::outside::{clients, cluster};
+use super::proxy_port::{clients, cluster};
 
 /// Runs `requests` in a transaction, and returns the reply to EXEC.
 fn exec(client: &mut Client, requests: &[&str]) -> String {

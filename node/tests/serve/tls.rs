@@ -16,7 +16,7 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 use super::forwarding::{Pair, until};
 use super::harness::{Client, Node, TIMEOUT, parse};
-use super::places::with_stable_addresses;
+use super::stable_addresses::with_stable_addresses;
 
 const HOST: &str = "cache-{member}.members.test";
 

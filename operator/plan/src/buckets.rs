@@ -4,8 +4,8 @@
 //! one ring change, and a verdict for each bucket. A bucket stays in the ring as long as its resource exists, even if
 //! the resource is invalid, because removing it would delete its keys.
 
+mod capacity;
 mod objects;
-mod room;
 mod status;
 
 use std::collections::BTreeMap;
@@ -21,8 +21,8 @@ use crate::crd::{CacheBucket, CacheBucketSpec, CacheCluster, CacheClusterSpec, M
 use crate::observed::PasswordDigests;
 use crate::{Blocker, Bytes, Observed, Timestamp};
 
+pub(crate) use capacity::{quota_capacity, reserved_bytes};
 pub use objects::{KEY_OF_PASSWORD, LABEL_SELECTOR, secret, service};
-pub(crate) use room::{quota_capacity, reserved_bytes};
 pub use status::{BucketVerdict, status, usage};
 
 /// How long the old password stays valid after the Secret has changed.
@@ -228,7 +228,7 @@ fn admit(
     }
     if grows {
         let others: Vec<&Bucket> = others.values().filter(|other| other.db != bucket.db).collect();
-        room::check_shards(ring, Bytes::parse(&cluster.memory.max).unwrap_or_default(), &others, &bucket)?;
+        capacity::check_shards(ring, Bytes::parse(&cluster.memory.max).unwrap_or_default(), &others, &bucket)?;
     }
     Ok(bucket)
 }

@@ -5,11 +5,11 @@
 
 mod addresses;
 mod arguments;
-mod budgets;
 mod limit_ranges;
 mod migration;
 mod network_policy;
-mod outside;
+mod pdbs;
+mod proxy_service;
 mod resize;
 mod resources;
 mod room_check;
@@ -27,11 +27,11 @@ use crate::{Spec, names};
 
 pub use addresses::addresses;
 pub use arguments::{member_arguments, member_environment};
-pub use budgets::{block_evictions_patch, pdbs};
 pub use limit_ranges::fit_limit_ranges;
 pub(crate) use migration::{SOURCE_SECRET_DIR, source_volume};
 pub use network_policy::network_policy;
-pub use outside::proxy_service;
+pub use pdbs::{block_evictions_patch, pdbs};
+pub use proxy_service::proxy_service;
 pub(crate) use resize::has_grace_for;
 pub use resize::{resized_pod, resized_stateful_set};
 pub use resources::MemberMemory;

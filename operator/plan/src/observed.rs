@@ -2,7 +2,7 @@
 //! table. Each field is one source's report at one point in time. Nothing here is derived from other fields.
 
 mod affinity;
-mod own_clock;
+mod local_clock;
 mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 use crate::build::GRACE_S;
 use crate::crd::CacheCluster;
 use crate::{Blocker, Bytes, NewMember, Spec, SpecProblem, Timestamp};
-pub use own_clock::LocalClock;
+pub use local_clock::LocalClock;
 pub use volumes::VolumeClaim;
 
 #[derive(Clone, Debug, PartialEq)]

@@ -9,7 +9,8 @@
 mod addresses;
 mod adoption;
 mod backups;
-mod birth;
+mod bootstrap;
+mod cleanup;
 mod copies;
 mod differences;
 mod disks;
@@ -17,21 +18,20 @@ mod draft;
 mod following;
 pub(crate) mod health;
 mod image;
+mod last_status;
 mod loss;
 mod oom;
 mod ownership;
-mod place;
+mod placement;
 mod pods;
 mod preemption;
+mod reachability;
 mod reasons;
 mod recovery;
-mod remains;
-mod remembered;
 mod replace;
 mod resize;
 mod settings;
 mod shards;
-mod silence;
 mod status;
 mod tls;
 mod users;
@@ -54,9 +54,9 @@ pub use draft::Blocker;
 use draft::Draft;
 pub(crate) use following::is_forwarding;
 pub use following::{CAUGHT_UP, progress};
+use last_status::LastStatus;
 pub use oom::{OOM_KILLED, oom_report};
 pub use recovery::{Recovery, RecoveryStep, StaleCopies, recover};
-use remembered::LastStatus;
 pub use replace::{KILL_GRACE_S, URGENT_MAX};
 pub(crate) use status::whole_seconds;
 pub use status::{IDLE_REASONS, ROLL_ABORTED, SETTLED, blocked_status, is_same_loss};
@@ -236,7 +236,7 @@ pub fn plan(observed: &Observed, now: Timestamp) -> Plan {
 #[must_use]
 pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) -> Plan {
     let resized = resize::with_current_templates(observed);
-    let observed = &*birth::with_record(&resized);
+    let observed = &*bootstrap::with_record(&resized);
     let last_status = LastStatus::new(&observed.cluster, observed.bootstrap.is_some(), now);
     let cluster = tls::effective_cluster(observed);
     let spec = match Spec::of(&cluster, default_image(observed, last_status)) {
@@ -251,21 +251,23 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
     let mut draft = Draft::new(view.ring);
     if observed.cluster.metadata.deletion_timestamp.is_none() {
         match view.ring {
-            None => birth::reconcile(&view, &mut draft),
-            Some(ring) if birth::is_identity_missing(&view, ring) => birth::report_missing_identity(&view, &mut draft),
-            Some(ring) if loss::is_total_loss(&view, ring) => birth::start_over(&view, &mut draft),
+            None => bootstrap::reconcile(&view, &mut draft),
+            Some(ring) if bootstrap::is_identity_missing(&view, ring) => {
+                bootstrap::report_missing_identity(&view, &mut draft)
+            }
+            Some(ring) if loss::is_total_loss(&view, ring) => bootstrap::start_over(&view, &mut draft),
             Some(ring) => {
                 settings::reconcile(&view, ring, &mut draft);
                 users::reconcile(&view, ring, &mut draft);
                 addresses::reconcile(&view, ring, &mut draft);
-                remains::declare_gone(&view, ring, &mut draft);
+                cleanup::declare_gone(&view, ring, &mut draft);
                 replace::advance(&view, ring, &mut draft);
                 copies::reconcile(&view, ring, &mut draft);
                 shards::reconcile(&view, ring, &mut draft);
                 resize::reconcile(&view, ring, &mut draft);
                 replace::begin(&view, ring, &mut draft);
                 replace::make_room(&view, ring, &mut draft);
-                remains::reconcile(&view, ring, &mut draft);
+                cleanup::reconcile(&view, ring, &mut draft);
                 loss::report(&view, ring, &mut draft);
             }
         }
@@ -273,7 +275,7 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
         volumes::reconcile(&view, &mut draft);
     }
     replace::tell_of_canary(&view, &mut draft);
-    silence::report(&view, &mut draft);
+    reachability::report(&view, &mut draft);
     disks::report(&view, &mut draft);
     backups::report_progress(&view, &mut draft);
     following::report_progress(&view, &mut draft);
@@ -288,7 +290,7 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
     draft.blockers.extend(refused);
     if spec.paused {
         draft.pause();
-        draft.steps.extend(remains::gone_steps(observed));
+        draft.steps.extend(cleanup::gone_steps(observed));
     }
     let status = status::report(&view, &draft);
     let targets = match view.ring {
@@ -306,7 +308,7 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
         Some(ring) => Some(addresses::desired(&view, ring)),
         None => addresses::at_bootstrap(&view).filter(|_| is_new_cluster(observed)),
     };
-    let blocks_evictions = spec.paused || view.ring.is_some_and(|ring| birth::is_identity_missing(&view, ring));
+    let blocks_evictions = spec.paused || view.ring.is_some_and(|ring| bootstrap::is_identity_missing(&view, ring));
     let (desired, paused) = if spec.paused { (None, Some(spec)) } else { (Some((spec, targets)), None) };
     Plan { steps: draft.steps, status, busy, desired, addresses, blocks_evictions, paused }
 }
@@ -333,7 +335,7 @@ fn is_new_cluster(observed: &Observed) -> bool {
 /// The plan for an invalid resource: it only reports dead processes to the ring, and the problems in the status.
 fn plan_invalid(observed: &Observed, problems: &[SpecProblem], now: Timestamp) -> Plan {
     let status = status::invalid_spec(&observed.cluster, problems, now);
-    let steps = remains::gone_steps(observed);
+    let steps = cleanup::gone_steps(observed);
     Plan {
         busy: !steps.is_empty(),
         steps,

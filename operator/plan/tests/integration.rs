@@ -10,7 +10,7 @@
 
 mod addresses;
 mod backups;
-mod birth;
+mod bootstrap;
 mod buckets;
 mod canary;
 mod cases;
@@ -20,14 +20,14 @@ mod following;
 mod health;
 mod mistakes;
 mod objects;
-mod pace;
 mod pods;
 mod properties;
 mod recovery;
 mod refusals;
+mod replacement_rate;
 mod resize;
 mod retirement;
-mod sources;
+mod stale_inputs;
 mod storage;
 mod tls;
 mod users;

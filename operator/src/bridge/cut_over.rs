@@ -11,7 +11,7 @@ use ringmaster_source::Source;
 use tokio::time::{sleep, timeout};
 
 use super::fence::SourceServers;
-use super::{BarrierSender, Bridge, check, clients, empty, inspect, millis, sink};
+use super::{BarrierSender, Bridge, check, clients, inspect, millis, sink, source_loss};
 use crate::backup::Failure;
 use crate::migration::{CANNOT_FENCE, CLIENTS_AT_SOURCE};
 
@@ -98,7 +98,7 @@ impl CutOver<'_> {
         let problem = self.bridge.report.borrow().problem.clone();
         match problem.as_ref().map(|problem| problem.reason.as_str()) {
             _ if !self.wanted.accepts(Loss::SourceLost.name()) => false,
-            Some(empty::EMPTY | empty::REWOUND) => true,
+            Some(source_loss::EMPTY | source_loss::REWOUND) => true,
             // A broken connection to a running source has this reason too, so confirm it by connecting twice.
             Some("SourceUnreachable") if SourceServers::connect(self.source).await.is_err() => {
                 sleep(SOURCE_LOST_TIMEOUT).await;

@@ -5,9 +5,9 @@
 //!                          └─ commands ─── Replay ─────────┘
 //! ```
 
-mod choice;
 mod format;
 mod listing;
+mod selection;
 
 use std::io::{self, BufRead, Read};
 use std::sync::Arc;
@@ -18,8 +18,8 @@ use ringmaster_engine::{BadRdb, Pieces, RdbReader, UnixMs};
 use ringmaster_ring::{BridgePhase, ShardId, SlotRange};
 use tokio::sync::mpsc;
 
-use self::choice::FileRole;
 use self::listing::File;
+use self::selection::FileRole;
 use super::loader::{Loader, blocking, compile};
 use super::psync::Replay;
 use super::{Bridge, sink};
@@ -34,7 +34,7 @@ enum FileChunk {
 }
 
 pub(super) async fn import(bridge: &Arc<Bridge>) -> Result<(), Failure> {
-    let (role, files) = choice::choose(bridge).await?;
+    let (role, files) = selection::choose(bridge).await?;
     bridge.update_report(|report| {
         (report.phase, report.keys_done, report.bytes_done) = (BridgePhase::Copying, 0, 0);
         report.bytes_total = files.iter().map(|file| file.bytes).sum();

@@ -9,8 +9,8 @@
 //! failover in one source shard does not make the others overrun their backlogs.
 
 mod barrier;
+mod connection;
 mod copy;
-mod link;
 mod repair;
 mod replay;
 mod rewrite;

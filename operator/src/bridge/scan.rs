@@ -4,7 +4,7 @@
 
 mod copier;
 mod probe;
-mod silent;
+mod silent_writes;
 mod subscription;
 mod writer;
 

@@ -19,8 +19,8 @@ use ringmaster_plan::{Blocker, Observed, Timestamp};
 use ringmaster_ring::BucketPassword;
 
 use super::guards::{belongs_to, reconcile_one};
-use super::named::ReferencedClusters;
 use super::observe::Handles;
+use super::referenced::ReferencedClusters;
 use super::refusals::{describe, reason};
 use super::status::write_status;
 use super::users::{CACHE_TTL, CONCURRENT_READS};

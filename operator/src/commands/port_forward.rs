@@ -14,7 +14,7 @@ use ringmaster_plan::names::{self, PROXY_PORT};
 
 use super::forward::Forward;
 use super::{Target, blocking, client, read};
-use crate::entrance::LocalProxy;
+use crate::local_proxy::LocalProxy;
 use crate::loopback::HOST;
 
 #[derive(Debug, Args)]

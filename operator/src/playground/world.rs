@@ -17,7 +17,7 @@ use super::backups::MemberAccess;
 use super::kubelet::{Kubelet, SENTINEL_NAME};
 use crate::certificate::{self, CERTIFICATE, KEY};
 use crate::cluster::{bridge_report, validate_acl_and_config};
-use crate::entrance::LocalProxy;
+use crate::local_proxy::LocalProxy;
 use crate::loopback::HOST;
 use crate::manifest::Documents;
 use crate::members::{Endpoint, Members, proposal_endpoint};

@@ -2,8 +2,8 @@
 
 use anyhow::Result;
 use k8s_openapi::api::core::v1::Pod;
-use ringmaster_e2e::bed::{COPIES, Fixture, SHARDS};
 use ringmaster_e2e::cache::Cache;
+use ringmaster_e2e::fixture::{COPIES, Fixture, SHARDS};
 use serde_json::json;
 
 use super::{RECOVERY_TIMEOUT, System};

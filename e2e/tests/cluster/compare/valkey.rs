@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::ListParams;
-use ringmaster_e2e::bed::Fixture;
+use ringmaster_e2e::fixture::Fixture;
 use ringmaster_e2e::kubernetes::{Kubernetes, is_ready, node_of};
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, node_tool, run_with_input, wait_for};

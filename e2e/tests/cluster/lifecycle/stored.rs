@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use ringmaster_e2e::bed::{Fixture, LINGER_S};
 use ringmaster_e2e::cache::Cache;
+use ringmaster_e2e::fixture::{Fixture, LINGER_S};
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, wait_for};
 use serde_json::{Value, json};

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
-use ringmaster_e2e::bed::LINGER_S;
+use ringmaster_e2e::fixture::LINGER_S;
 use ringmaster_e2e::settings::{NAMESPACE, Settings};
 use ringmaster_e2e::tools::run;
 

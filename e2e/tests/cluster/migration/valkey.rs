@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use ringmaster_e2e::bed::Fixture;
+use ringmaster_e2e::fixture::Fixture;
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{run, run_with_input, wait_for};
 

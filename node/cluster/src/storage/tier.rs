@@ -4,7 +4,7 @@
 //! They live as long as the engine, which can span several generations of the ring. In: the engine's requests, through
 //! `ColdStore`. Out: segment files (`ringmaster-store`), and the state that [`Tier`] reports.
 
-mod quick;
+mod async_reads;
 mod reads;
 
 use std::io;
@@ -12,8 +12,8 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
+use async_reads::AsyncReads;
 use parking_lot::Mutex;
-use quick::AsyncReads;
 use reads::Reads;
 use ringmaster_engine::{ColdStore, Engine, Fetch, TierConfig, UnixMs};
 use ringmaster_ring::{StorageCause, StorageProblem};

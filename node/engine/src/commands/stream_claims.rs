@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use super::options::{int, is};
-use super::stream_copies::check_pending;
 use super::stream_groups::{group_of, touch_consumer};
+use super::stream_limits::check_pending;
 use super::stream_options::{id, interval_start, split_ids};
 use super::streams::{change, reply_entry, reply_id};
 use super::{CommandError, CommandResult};

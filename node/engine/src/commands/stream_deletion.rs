@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use super::options::{Words, is};
-use super::stream_copies::{check_pending, check_references};
+use super::stream_limits::{check_pending, check_references};
 use super::stream_options::{ReferencePolicy, Trim, id, split_ids};
 use super::streams::change;
 use super::{CommandError, CommandResult};

@@ -1,7 +1,7 @@
 //! Stream commands for consumer groups and their pending entries.
 
 use super::options::{int, is, reply_help};
-use super::stream_copies::{check_delivery, check_pending};
+use super::stream_limits::{check_delivery, check_pending};
 use super::stream_options::{id, id_or_end, interval_end, interval_start};
 use super::streams::{ReadRequest, begin_stream, begin_streams, change, reply_entry, reply_entry_with, reply_id};
 use super::{CommandError, CommandResult};

@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use super::options::{int, is};
-use super::stream_copies::check_references;
 use super::stream_deletion::trim;
+use super::stream_limits::check_references;
 use super::stream_options::{AddOrTrim, id, interval_end, interval_start};
 use super::{CommandError, CommandResult};
 use crate::engine::{Txn, WaitSpec};

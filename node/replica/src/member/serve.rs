@@ -2,7 +2,7 @@
 
 use ringmaster_ring::{Feature, Holder, Position, Ring, Rule, Seq, Shard, ShardEpoch};
 
-use super::books::ReplicaState;
+use super::progress::ReplicaState;
 use super::{DiskAck, MemberCore, Output, RefuseReason, StreamId, StreamStart};
 use crate::Mono;
 

@@ -18,12 +18,12 @@ use ringmaster_runtime::admission::admission_to_slot;
 use ringmaster_runtime::env::{boot_now, wall_now_ms};
 
 use super::counting::{DispatchResult, count_error, count_refusal};
-use super::detours::{keyless_forward_slot, should_forward};
 use super::proxying::proxy;
 use super::session::{
     Call, RequestOutcome, RerunKind, Session, following, is_immediate, is_internal, queue_command, scan_all_shards,
     unknown_command,
 };
+use super::temp_forwarding::{keyless_forward_slot, should_forward};
 use super::{blocked, rate_limit};
 use crate::proxy::upstream::{DONE, NOT_PRIMARY};
 use crate::routing::redirect_loop::would_loop;

@@ -18,8 +18,8 @@ use ringmaster_runtime::feed::Barrier;
 
 use super::session::Transaction;
 use crate::net::buffer_pool::{self, LONG_BYTES};
-use crate::proxy::exchange::{Progress, ProxiedRequest};
 use crate::proxy::pool::Pool;
+use crate::proxy::proxied::{Progress, ProxiedRequest};
 use crate::state::longest::LongestWrites;
 use crate::state::thread::Thread;
 

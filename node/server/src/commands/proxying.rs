@@ -14,9 +14,9 @@ use ringmaster_runtime::feed::Barrier;
 
 use super::dispatch::{Moment, NO_RING};
 use super::session::{Call, RequestOutcome, Session};
-use crate::proxy::exchange::{Caller, Part, ProxiedRequest, Target};
 use crate::proxy::merge::Join;
 use crate::proxy::pool::{ClientSettings, Pool};
+use crate::proxy::proxied::{Caller, Part, ProxiedRequest, Target};
 use crate::proxy::split;
 use crate::routing::{ClientMode, Route, route, slot_of};
 use crate::state::registry::Client;

@@ -52,9 +52,9 @@ pub(crate) use transaction::{Transaction, execute as execute_transaction, is_imm
 use super::blocked::BlockedRequest;
 use super::dispatch;
 use super::proxying::ProxyState;
-use crate::proxy::agreed::{ConnectionState, ReplyMode};
-use crate::proxy::exchange::ProxiedRequest;
+use crate::proxy::connection_state::{ConnectionState, ReplyMode};
 use crate::proxy::pinned::{ForwardingState, SessionTransfer};
+use crate::proxy::proxied::ProxiedRequest;
 use crate::proxy::source::relay::Relay;
 use crate::state::Shared;
 use crate::state::acl::{Acl, AclFileRequest};

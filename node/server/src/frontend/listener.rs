@@ -24,7 +24,7 @@ use tokio::task::{spawn_local, yield_now};
 
 use super::connection::Connection;
 use super::ports::ProtocolPorts;
-use super::{handshake, news};
+use super::{handshake, ring_updates};
 use crate::net::stream::ClientStream;
 use crate::proxy::source;
 use crate::state::command_log::Stopwatch;
@@ -242,7 +242,7 @@ impl ThreadArgs {
             if number == 0 {
                 spawn_local(finish_tier_reads(Rc::clone(&thread)));
                 spawn_local(sweep(Rc::clone(&thread)));
-                spawn_local(news::follow(Rc::clone(&thread)));
+                spawn_local(ring_updates::follow(Rc::clone(&thread)));
                 spawn_local(source::follow(Rc::clone(&thread)));
                 spawn_local(invalidate_moved_keys(Rc::clone(&thread)));
                 spawn_local(ring_config::follow(Rc::clone(&thread)));

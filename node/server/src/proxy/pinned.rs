@@ -19,11 +19,11 @@
 //!         └──────────── `sent[..answered]`        └──── `sent[..]` ────┘
 //! ```
 
-mod detour;
+mod effects;
 mod encryption;
 mod listening;
-mod meaning;
 mod overlap;
+mod temp_forwarding;
 pub(crate) mod time_left;
 
 use std::collections::VecDeque;
@@ -36,17 +36,17 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
-use detour::Failure;
-pub(crate) use detour::{ForwardingState, ResumedConnection, TempForwarding};
-use meaning::{Effect, Request};
+use effects::{Effect, Request};
 use overlap::{Overlap, Sender};
 use ringmaster_engine::{ParseLimits, Protocol};
 use ringmaster_replica::Mono;
 use ringmaster_ring::{Feature, Holder, Shard, Slot};
 use ringmaster_runtime::env::boot_now;
+use temp_forwarding::Failure;
+pub(crate) use temp_forwarding::{ForwardingState, ResumedConnection, TempForwarding};
 use tokio::time::Sleep;
 
-use super::agreed::{ConnectionState, ReplyMode};
+use super::connection_state::{ConnectionState, ReplyMode};
 use super::introduction::Introduction;
 use super::upstream::{
     self, BACKLOG_BYTES_MAX, DIAL_TIMEOUT, Destination, READ_AHEAD_BYTES_MAX, REPLY_TIMEOUT, RETRY, Reply,

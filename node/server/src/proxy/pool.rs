@@ -15,9 +15,9 @@ use ringmaster_engine::Protocol;
 use ringmaster_ring::{Holder, Ring};
 use tokio::sync::Notify;
 
-use super::agreed::ConnectionState;
-use super::exchange::{Caller, ProxiedRequest, SHARD_GONE, Target};
+use super::connection_state::ConnectionState;
 use super::introduction::Introduction;
+use super::proxied::{Caller, ProxiedRequest, SHARD_GONE, Target};
 use super::upstream::{
     self, DIAL_TIMEOUT, Destination, READ_AHEAD_BYTES_MAX, REPLY_TIMEOUT, RETRY, Reply, ReplyOptions, Upstream,
     UpstreamError, UpstreamEvent, lacks_tls, sleep_or_pending, tls_to_members,

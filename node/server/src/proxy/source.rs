@@ -3,9 +3,9 @@
 //! Each client has a [`relay`] for its requests, and each member has a [`listener`] for messages and invalidations.
 //! This file runs the member's side from the first ring to the cut-over.
 
+mod connection;
 pub(crate) mod cursor;
 pub(crate) mod keyspace;
-mod link;
 mod listener;
 pub(crate) mod relay;
 pub(crate) mod request;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use ringmaster_engine::{Keys, Merge, Routing, TxnCommand};
 use ringmaster_ring::Slot;
 
-use super::exchange::{Part, Target};
 use super::merge::Join;
+use super::proxied::{Part, Target};
 
 /// The arguments for each slot.
 type Pieces<'a> = Vec<(Slot, Vec<&'a [u8]>)>;

@@ -21,7 +21,7 @@ use ringmaster_runtime::peer::keys::MemberConnector;
 use tokio::net::TcpStream;
 use tokio::time::Sleep;
 
-use super::agreed::ConnectionState;
+use super::connection_state::ConnectionState;
 use crate::net::requests::Requests;
 use crate::net::stream::ClientStream;
 use crate::state::Shared;

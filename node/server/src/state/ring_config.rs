@@ -6,7 +6,7 @@
 //! other member. Changes in transactions are the exception ([`pending`]).
 
 mod bucket_events;
-mod owed;
+mod pending;
 mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,8 +14,8 @@ use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-pub(crate) use owed::propose_pending_settings;
 use parking_lot::Mutex;
+pub(crate) use pending::propose_pending_settings;
 use ringmaster_ring::{
     Author, Command, Config, ConfigChange, Feature, Generation, Rejection, Ring, RingEpoch, Users, Version,
 };

@@ -2,7 +2,7 @@
 
 use ringmaster_ring::{Member, MemberId, MemberStatus, ReplaceReason, Ring};
 
-use super::place::is_misplaced;
+use super::placement::is_misplaced;
 use super::view::{View, replaced_by};
 use super::{differences, disks};
 use crate::crd::OnCordon;

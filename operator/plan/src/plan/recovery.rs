@@ -17,7 +17,7 @@ use ringmaster_ring::{
     ShardId, SlotMove, StorageState, Succession, SurvivingData, Survivor, VoterId,
 };
 
-use super::remembered::LastStatus;
+use super::last_status::LastStatus;
 use super::view::View;
 use super::{default_image, following, image, volumes};
 use crate::observed::{BootstrapRecord, Identity, OUT_OF_SERVICE};
@@ -65,7 +65,7 @@ pub fn recover(
     now: Timestamp,
 ) -> Result<Recovery, String> {
     let resized = super::resize::with_current_templates(observed);
-    let observed = &*super::birth::with_record(&resized);
+    let observed = &*super::bootstrap::with_record(&resized);
     let last_status = LastStatus::new(&observed.cluster, observed.bootstrap.is_some(), now);
     let spec = Spec::of(&observed.cluster, default_image(observed, last_status)).map_err(|problems| {
         let list: Vec<String> = problems.iter().map(ToString::to_string).collect();

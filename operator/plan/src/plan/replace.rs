@@ -9,10 +9,10 @@ mod budget;
 mod canary;
 mod cancellation;
 mod deadline;
+mod in_place;
 mod memory;
 mod progress;
 mod retirement;
-mod room;
 mod successor;
 mod swap;
 
@@ -22,16 +22,16 @@ use super::draft::{Draft, Replacement};
 use super::image::{self, Trust};
 use super::reasons::{self, Urgency};
 use super::view::{View, replaced_by};
-use super::{NewMember, copies, disks, place, pods, preemption, tls, volumes};
+use super::{NewMember, copies, disks, placement, pods, preemption, tls, volumes};
 use crate::observed::Node;
 use budget::Budget;
 pub use budget::URGENT_MAX;
 pub(super) use canary::report as tell_of_canary;
 
+pub use in_place::KILL_GRACE_S;
+pub(super) use in_place::make_room;
 pub(super) use progress::{password_problem, problem, rounded, waiting_for};
 pub(super) use retirement::{RetirementBlocker, blocks_retirement};
-pub use room::KILL_GRACE_S;
-pub(super) use room::make_room;
 use swap::Swap;
 
 /// Takes the next step of each replacement in progress, and creates the members that the ring expects.
@@ -97,12 +97,12 @@ fn create_members(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
             }
             None => format!("Creating {name}."),
         };
-        let zone = replaced.and_then(|replaced| place::zone_for_spare(view, ring, replaced));
+        let zone = replaced.and_then(|replaced| placement::zone_for_spare(view, ring, replaced));
         let found_no_node = replaced.is_some_and(|replaced| reasons::has_placement_failed(view, replaced));
         // A spare that requires its own node can still share one with a copy that lacks this requirement, but not with
         // the member that it replaces.
         let shares =
-            found_no_node || replaced.is_some_and(|replaced| place::lacked_room_recently(view, ring, replaced));
+            found_no_node || replaced.is_some_and(|replaced| placement::lacked_room_recently(view, ring, replaced));
         let can_wait = member.shard.is_some() && replaced.is_some_and(|id| reasons::is_drained_later(view, ring, id));
         let shares = shares && !can_wait;
         let new = new_member(view, ring.generation, *id, member.shard);
@@ -118,7 +118,7 @@ fn create_members(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
         soft_avoid.extend(copies.filter(outlived).filter_map(|id| view.node_name(id)).map(str::to_owned));
         if shares && let Some(replaced) = replaced {
             // The spare has to share a node. Prefer the node of the departing member to that of a copy that stays.
-            soft_avoid.extend(place::nodes_of_others(view, ring, replaced));
+            soft_avoid.extend(placement::nodes_of_others(view, ring, replaced));
         }
         let soft_avoid = soft_avoid.iter().map(|node| view.hostname(node)).collect();
         let own_node_required = can_wait || new.own_node_required && !shares;
@@ -140,8 +140,8 @@ pub(super) fn new_member(
         own_node_required: shard.is_some() && view.has_nodes_to_spare(),
         may_share_node: view.observed.nodes.values().any(Node::is_karpenter),
         on_openshift: view.observed.nodes.values().any(Node::is_openshift),
-        hard_avoid: place::to_avoid(view),
-        ordinary_taints: place::ordinary_taints(view),
+        hard_avoid: placement::to_avoid(view),
+        ordinary_taints: placement::ordinary_taints(view),
         guards_memory: pods::guards_memory(view),
         data: memory::required_data_size(view, shard),
         ..NewMember::anywhere(member, shard, generation)

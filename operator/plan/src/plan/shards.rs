@@ -6,7 +6,7 @@
 
 mod balance;
 mod buckets;
-mod room;
+mod capacity;
 mod stall;
 
 use std::collections::BTreeSet;
@@ -19,11 +19,11 @@ use super::disks;
 use super::draft::Draft;
 use super::image;
 use super::reasons;
-use super::status::moves;
+use super::status::migrations;
 use super::view::{View, holder};
 use balance::Balance;
 pub(super) use balance::Migration;
-use room::{Capacity, EvictionScope, Shortage, room_without_eviction};
+use capacity::{Capacity, EvictionScope, Shortage, room_without_eviction};
 
 /// The shards of the ring, and those whose first members are being created.
 pub(super) fn all(ring: &Ring) -> BTreeSet<ShardId> {
@@ -163,7 +163,8 @@ fn move_slots(view: &View<'_>, ring: &Ring, staying: &BTreeSet<ShardId>, draft: 
         (_, None) => {}
     }
     if !moving.is_empty() {
-        let reports: Vec<String> = moving.iter().map(|moved| moves::of_move(view, ring, moved).to_string()).collect();
+        let reports: Vec<String> =
+            moving.iter().map(|moved| migrations::of_move(view, ring, moved).to_string()).collect();
         let evicts = moving.iter().any(|moved| room.evicts_for(moved));
         let evicts = if evicts { "; full shards evict keys to make room" } else { "" };
         draft.activities.push(format!("migrating {}{evicts}", reports.join(", ")));

@@ -1,6 +1,6 @@
 //! Builds the status of a cluster: counts, members, replacements, and conditions that the user can act on.
 
-pub(super) mod moves;
+pub(super) mod migrations;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,11 +8,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use ringmaster_ring::{Generation, Member, MemberId, Ring, ShardId, VoterId};
 
 use super::draft::{Blocker, Draft};
-use super::place::Separation;
-use super::remembered::LastStatus;
+use super::last_status::LastStatus;
+use super::placement::Separation;
 use super::replace::rounded;
 use super::view::{NO_RING, NOT_FORMED, NOT_SERVING, View, replaced_by};
-use super::{backups, differences, disks, following, health, loss, place, reasons, recovery, shards};
+use super::{backups, differences, disks, following, health, loss, placement, reasons, recovery, shards};
 use crate::counted;
 use crate::crd::{
     CacheCluster, CacheClusterStatus, CopyCount, MemberCondition, MemberReport, MemberRole, ReplacementReport,
@@ -64,7 +64,7 @@ pub(super) fn report(view: &View<'_>, draft: &Draft) -> CacheClusterStatus {
             summary: format!("{serving}/{}", spec.shards),
             selector: view.ring.map(|ring| primaries_selector(view, ring)).unwrap_or_default(),
         },
-        moves: view.ring.map(|ring| moves::report(view, ring)).unwrap_or_default(),
+        moves: view.ring.map(|ring| migrations::report(view, ring)).unwrap_or_default(),
         stalls: draft.stalls.clone(),
         members,
         follow: following::report(view),
@@ -230,7 +230,7 @@ fn is_unsettled(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member) -> 
     // Between two of its spares, a canary has no replacement reason of its own, but the next spare must still know why
     // the last one failed.
     replaced_by(ring, member).is_some()
-        || place::is_misplaced(view, ring, id, member)
+        || placement::is_misplaced(view, ring, id, member)
         || reasons::reason(view, ring, id, member).is_some()
 }
 
@@ -259,11 +259,11 @@ fn of_founder(view: &View<'_>, id: MemberId, shard: Option<ringmaster_ring::Shar
 /// Describes what is wrong with a member's placement, for example that it shares its node with an older copy of its
 /// shard, or its zone although there are enough zones.
 fn misplaced(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member) -> String {
-    let separation = place::separation_from_older(view, ring, id, member).filter(|_| member.is_active());
+    let separation = placement::separation_from_older(view, ring, id, member).filter(|_| member.is_active());
     let nodes = view.observed.nodes.iter().filter(|(name, node)| node.admits(name, &view.spec.placement));
     let zones: BTreeSet<&str> = nodes.map(|(_, node)| node.zone(&view.spec.placement)).collect();
     match separation {
-        _ if member.is_active() && place::must_spread_votes(view, ring, id) => {
+        _ if member.is_active() && placement::must_spread_votes(view, ring, id) => {
             "runs on a node whose loss would cost the ring its majority"
         }
         Some(Separation::SharesNode) => "shares its node with another copy of its shard",
@@ -515,7 +515,7 @@ fn degraded(view: &View<'_>, draft: &Draft) -> ConditionDraft {
         let crowded = ring.members.iter().filter(|(id, member)| {
             view.observed.nodes.len() > 1
                 && member.is_active()
-                && place::separation_from_older(view, ring, **id, member) == Some(Separation::SharesNode)
+                && placement::separation_from_older(view, ring, **id, member) == Some(Separation::SharesNode)
         });
         for (id, _) in crowded {
             let message = format!(

@@ -5,7 +5,7 @@ use ringmaster_ring::{
 };
 
 use super::image::{self, Trust};
-use super::remembered::LastStatus;
+use super::last_status::LastStatus;
 use super::{disks, shards};
 use crate::crd::OnNoRoom;
 use crate::observed::{BootstrapRecord, CertificateProblem, Node, Pod, StatefulSet, Workload};

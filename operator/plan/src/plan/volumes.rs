@@ -9,7 +9,7 @@ use ringmaster_ring::{Generation, MemberId};
 use super::draft::Draft;
 use super::replace::{new_member, problem};
 use super::view::View;
-use super::{NewMember, Step, adoption, birth, disks, recovery};
+use super::{NewMember, Step, adoption, bootstrap, disks, recovery};
 use crate::counted;
 use crate::crd::OnDelete;
 use crate::observed::{Identity, PodProblem, VolumeClaim};
@@ -164,7 +164,7 @@ pub(super) fn await_members(view: &View<'_>, identity: &Identity, draft: &mut Dr
     let Some(first) = awaited.first() else { return false };
     let count = awaited.len();
     draft.activities.push(format!("waiting for {} to restart from disk, including {first}", counted(count, "member")));
-    let is_overdue = |id: &MemberId| birth::is_ring_overdue(view, *id);
+    let is_overdue = |id: &MemberId| bootstrap::is_ring_overdue(view, *id);
     let is_reading = view.observed.statuses.values().any(disks::is_loading);
     if !is_reading && view.observed.statuses.keys().any(is_overdue) {
         let message = format!(

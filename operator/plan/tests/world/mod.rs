@@ -12,10 +12,10 @@
     reason = "a test's own world, used in part by each test"
 )]
 
+mod capacity;
 mod events;
 mod images;
-mod moves;
-mod pressure;
+mod migrations;
 mod ring;
 mod scheduler;
 mod sizes;

@@ -22,7 +22,7 @@ impl World {
         for id in pending {
             if self.workloads[&id].pod.is_none() && !self.refuses_pods && self.quota_admits(id) {
                 let (uid, priority) =
-                    (format!("pod-{}", self.random()), super::pressure::priority(&self.templates[&id]));
+                    (format!("pod-{}", self.random()), super::capacity::priority(&self.templates[&id]));
                 let workload = self.workloads.get_mut(&id).unwrap();
                 workload.pod = Some(Pod { priority, ..Pod::created(uid) });
             }

@@ -12,16 +12,16 @@ use ringmaster_source::{Connection, SourceShard, SourceTopology};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, sleep_until, timeout};
 
-use super::link::{FORBIDDEN, PsyncConnection};
+use super::connection::{FORBIDDEN, PsyncConnection};
 use super::repair::Repair;
 use super::rewrite::{NEEDS_ONE_SERVER, Rewriter};
 use super::router::Router;
 use super::spool::Spool;
 use super::{Follower, barrier, copy};
 use crate::backup::Failure;
-use crate::bridge::empty;
 use crate::bridge::server::Info;
 use crate::bridge::sink::{self, COMMAND_FAILED, Sink};
+use crate::bridge::source_loss;
 
 /// The total disk space for the RDB files of all streams. Their commands get the same amount again.
 const SPOOL_BYTES: usize = 1 << 30;
@@ -179,7 +179,7 @@ impl ReplicationStream {
         backoff: &mut CopyBackoff,
     ) -> Result<(PsyncConnection, Vec<Sink>, Option<(Info, u64)>), Failure> {
         let (Follower { bridge, source, .. }, address) = (&*self.follower, &self.shard.primary);
-        let server = empty::primary_info(source, address).await?;
+        let server = source_loss::primary_info(source, address).await?;
         check_version(address, &server)?;
         let mut sinks = Sink::open_all(bridge, &self.shard.slots).await?;
         let filter = sink::filter_digest(bridge);
@@ -213,7 +213,7 @@ impl ReplicationStream {
         };
         backoff.was_requested = true;
         // Check again, because only now is it certain which process sends the file.
-        let server = empty::check_source(bridge, source, &self.shard).await?;
+        let server = source_loss::check_source(bridge, source, &self.shard).await?;
         if server.text("master_replid") != Some(&reply.replication_id) {
             return Err(changed());
         }
@@ -235,7 +235,7 @@ impl ReplicationStream {
             sleep(SLOTS_SETTLE_DELAY).await;
         }
         barrier::check_slots(self, &mut source.connect(&self.shard.primary).await?).await?;
-        empty::check_source(bridge, source, &self.shard).await.map(drop)
+        source_loss::check_source(bridge, source, &self.shard).await.map(drop)
     }
 
     /// Applies spooled commands until the spool is closed and empty.

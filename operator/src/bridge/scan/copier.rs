@@ -11,7 +11,7 @@ use ringmaster_plan::crd::Loss;
 use ringmaster_source::{Source, SourceShard};
 
 use super::probe;
-use super::silent::Counters;
+use super::silent_writes::Counters;
 use super::subscription::Subscription;
 use super::writer::Writer;
 use crate::backup::Failure;

@@ -10,7 +10,7 @@ use ringmaster_source::{Source, SourceShard};
 use crate::backup::Failure;
 use crate::bridge::server::{Dump, Info};
 use crate::bridge::sink::{self, Sink};
-use crate::bridge::{Bridge, empty};
+use crate::bridge::{Bridge, source_loss};
 
 /// Every method returns once the shards have committed its effect.
 pub(super) struct Writer {
@@ -22,7 +22,7 @@ pub(super) struct Writer {
 impl Writer {
     /// Fails if the source has lost data that our copy still has.
     pub(super) async fn open(bridge: &Arc<Bridge>, source: &Source, shard: &SourceShard) -> Result<Self, Failure> {
-        let source_info = empty::check_source(bridge, source, shard).await?;
+        let source_info = source_loss::check_source(bridge, source, shard).await?;
         Ok(Self { sinks: Sink::open_all(bridge, &shard.slots).await?, source_info })
     }
 

@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::summary::quote_name;
 use super::{Export, ExportError, RdbVersion, STEP_BYTES, live_value};
 use crate::keyspace::{Key, Lane};
+use crate::keyspace_scan::{Cursor, Scan, ScanError, ScanStep};
 use crate::rdb::write::Piece;
 use crate::record::{self, BadRecord, Change, Effect};
 use crate::time::UnixMs;
-use crate::walk::{Cursor, Scan, ScanError, ScanStep};
 
 impl Export<'_> {
     pub(super) fn write_large(&mut self, key: &Key<'_>, bytes: usize, version: RdbVersion) -> Result<(), ExportError> {

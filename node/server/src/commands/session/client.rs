@@ -8,7 +8,7 @@ use ringmaster_ring::Feature;
 
 use super::{Call, RequestOutcome, client_filter, is_valid_name, parse, set_name, tracking};
 use crate::commands::dispatch::{NEEDS_AUTH, reply_not_primary};
-use crate::proxy::agreed::ReplyMode;
+use crate::proxy::connection_state::ReplyMode;
 use crate::proxy::introduction::Introduction;
 use crate::routing::is_primary;
 use crate::state::registry::Client;

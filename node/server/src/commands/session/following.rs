@@ -21,7 +21,7 @@ use super::transaction::forwarded;
 use super::{Call, RequestOutcome, Session};
 use crate::commands::dispatch;
 use crate::commands::proxying::client_settings;
-use crate::proxy::exchange::ProxiedRequest;
+use crate::proxy::proxied::ProxiedRequest;
 use crate::proxy::source::keyspace::{Action, KeyspaceCommand};
 use crate::proxy::source::relay::{Job, Operation, Relay};
 use crate::proxy::source::request::Request;

@@ -12,7 +12,7 @@ use ringmaster_runtime::feed::Barrier;
 
 use super::{Call, RequestOutcome, Session, subcommand};
 use crate::commands::dispatch;
-use crate::proxy::agreed::ReplyMode;
+use crate::proxy::connection_state::ReplyMode;
 use crate::routing;
 use crate::state::last_call;
 use crate::state::pubsub::{Kind, PubSub, Subscriptions, View, is_keyspace_channel};

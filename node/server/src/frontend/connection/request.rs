@@ -10,7 +10,7 @@ use super::{ALARM_SLACK, Connection, Front, WaitCommand};
 use crate::commands::dispatch::{self, Moment};
 use crate::commands::pending::RerunSource;
 use crate::commands::session::{RequestOutcome, RerunKind, Session};
-use crate::proxy::agreed::ReplyMode;
+use crate::proxy::connection_state::ReplyMode;
 
 /// A request of up to this many arguments is executed without an allocation.
 const ARGS_INLINE: usize = 16;

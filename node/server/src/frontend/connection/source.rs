@@ -8,8 +8,8 @@ use super::request::is_silent;
 use super::{Connection, Front};
 use crate::commands::blocked::UNBLOCKED_BY_CLIENT;
 use crate::commands::session::following::{NextStep, SourceWait};
-use crate::proxy::exchange::Progress;
 use crate::proxy::merge::is_error;
+use crate::proxy::proxied::Progress;
 use crate::proxy::source::request::{error, is_null};
 use crate::state::unblock::UnblockMode;
 

@@ -7,7 +7,7 @@ use ringmaster_engine::Flags;
 
 use super::overlap::{Overlap, Sender};
 use super::{PinnedConnection, Protocol};
-use crate::proxy::agreed::push_head;
+use crate::proxy::connection_state::push_head;
 use crate::proxy::upstream::{Reply, ReplyOptions, Upstream, UpstreamEvent, pass};
 
 impl PinnedConnection {

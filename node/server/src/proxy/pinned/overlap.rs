@@ -14,7 +14,7 @@ use ringmaster_replica::Mono;
 use ringmaster_runtime::env::boot_now;
 use tokio::time::Sleep;
 
-use crate::proxy::agreed::push_head;
+use crate::proxy::connection_state::push_head;
 use crate::proxy::upstream::Upstream;
 use crate::state::pubsub::{Subscriptions, is_keyspace_channel};
 

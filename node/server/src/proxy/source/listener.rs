@@ -16,7 +16,7 @@ use ringmaster_ring::Slot;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
-use super::link::SourceConnection;
+use super::connection::SourceConnection;
 use super::request::is_null;
 use crate::proxy::merge::{elements, is_error, text};
 use crate::routing::is_primary;

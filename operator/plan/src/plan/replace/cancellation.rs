@@ -6,7 +6,7 @@ use super::swap::Swap;
 use super::{blocks_retirement, problem};
 use crate::plan::draft::Draft;
 use crate::plan::reasons::{self, Urgency};
-use crate::plan::{copies, disks, image, place, pods};
+use crate::plan::{copies, disks, image, placement, pods};
 
 /// How long a spare may wait for a better node than its member's, or for a node without another copy.
 const PLACEMENT_TIMEOUT_S: i64 = 120;
@@ -137,7 +137,7 @@ fn no_better_placement(swap: &Swap<'_>) -> Option<Cancellation> {
     if reasons::reason(view, ring, member_id, member) != Some(ReplaceReason::Misplaced) {
         return None;
     }
-    if let Some(is_improved) = place::is_improved(view, ring, member_id, spare_id) {
+    if let Some(is_improved) = placement::is_improved(view, ring, member_id, spare_id) {
         return (!is_improved).then_some(Cancellation::NoBetterPlacement);
     }
     is_placement_overdue(swap).then_some(Cancellation::Unschedulable)

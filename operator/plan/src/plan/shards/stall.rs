@@ -7,10 +7,10 @@
 use ringmaster_ring::{Command, Ring, ShardId, Slot};
 
 use super::balance::Migration;
-use super::room::{Capacity, EvictionScope, Shortage};
+use super::capacity::{Capacity, EvictionScope, Shortage};
 use crate::crd::StallReport;
 use crate::plan::draft::Draft;
-use crate::plan::status::{moves, whole_seconds};
+use crate::plan::status::{migrations, whole_seconds};
 use crate::plan::view::View;
 
 /// How long a migration to a full target may make no progress. The target's eviction may lag, or keys may be about to
@@ -76,7 +76,7 @@ fn measure(
     moved: &Migration,
     former: Option<&StallReport>,
 ) -> StallReport {
-    let (arrived, total) = moves::progress(view, ring, moved).map_or((0, 0), |it| (it.bytes_done, it.bytes_total));
+    let (arrived, total) = migrations::progress(view, ring, moved).map_or((0, 0), |it| (it.bytes_done, it.bytes_total));
     let at_least = match former {
         // The last estimate was too low, because the migration was retried with it and stalled again. Data is smaller
         // in transit than in memory.

@@ -10,8 +10,8 @@ use ringmaster_ring::{Database, SlotRange};
 
 use super::{SendError, own_slots, send, translate};
 use crate::commands::session::{Call, RequestOutcome, parse};
-use crate::proxy::exchange::ProxiedRequest;
 use crate::proxy::pinned::time_left::{Unit, timeout_of};
+use crate::proxy::proxied::ProxiedRequest;
 use crate::proxy::source::relay::Operation;
 use crate::proxy::source::request::Request;
 use crate::proxy::source::waits::{ReplicaWait, SLICE};

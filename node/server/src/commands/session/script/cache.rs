@@ -7,9 +7,9 @@ use ringmaster_replica::Access;
 use ringmaster_script::{Interpreter, Script};
 
 use super::NO_SCRIPT;
-use crate::commands::detours::keyless_forward_slot;
 use crate::commands::dispatch::{self, Moment};
 use crate::commands::session::{Call, RequestOutcome, Session, client};
+use crate::commands::temp_forwarding::keyless_forward_slot;
 use crate::state::scripts::{KillError, TimeSlices};
 use crate::state::thread::Thread;
 

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::{Context, PendingRequest};
 use crate::proxy::merge::is_error;
-use crate::proxy::source::link::{REPLY_TOO_LARGE, SourceConnection};
+use crate::proxy::source::connection::{REPLY_TOO_LARGE, SourceConnection};
 use crate::proxy::source::request::{Request, Watch, encode};
 use crate::state::following::Servers;
 

@@ -16,11 +16,11 @@ use ringmaster_ring::{Database, Holder, Slot};
 use ringmaster_runtime::env::boot_now;
 
 use super::PinnedConnection;
-use super::meaning::Effect;
+use super::effects::Effect;
 use crate::net::input::Input;
 use crate::net::requests::Requests;
 use crate::net::stream::ClientStream;
-use crate::proxy::agreed::ConnectionState;
+use crate::proxy::connection_state::ConnectionState;
 use crate::proxy::upstream::Upstream;
 use crate::routing::{ClientMode, Route, route};
 use crate::state::handovers::forwarding_duration;

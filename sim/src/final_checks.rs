@@ -155,7 +155,7 @@ mod tests {
     use ringmaster_engine::{Ctx, Protocol, ReplyBuf, UnixMs, lookup};
 
     use super::*;
-    use crate::plot::ScriptedScenario;
+    use crate::scripted::ScriptedScenario;
     use crate::world::Options;
 
     #[test]

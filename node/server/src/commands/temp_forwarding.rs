@@ -8,7 +8,7 @@ use ringmaster_ring::Slot;
 use ringmaster_runtime::env::boot_now;
 
 use super::session::Session;
-use crate::proxy::agreed::ReplyMode;
+use crate::proxy::connection_state::ReplyMode;
 use crate::proxy::pinned::TempForwarding;
 use crate::state::handovers::{forwarding_duration, record_ring};
 use crate::state::thread::Thread;

@@ -116,7 +116,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::entrance::conversation::tests::request;
+    use crate::local_proxy::conversation::tests::request;
     use crate::loopback::HOST;
 
     async fn listener() -> (TcpListener, u16) {

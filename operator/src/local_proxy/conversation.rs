@@ -119,7 +119,7 @@ impl Messages {
 pub(super) mod tests {
     use super::*;
 
-    pub(in crate::entrance) fn request(line: &str) -> Vec<u8> {
+    pub(in crate::local_proxy) fn request(line: &str) -> Vec<u8> {
         redis::cmd(line.split(' ').next().unwrap())
             .arg(line.split(' ').skip(1).collect::<Vec<_>>())
             .get_packed_command()

@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::judge::Checker;
+use super::checker::Checker;
 use super::lock;
 
 /// The pause between a reply and the next write.

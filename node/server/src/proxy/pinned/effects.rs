@@ -12,7 +12,7 @@ use ringmaster_runtime::env::boot_now;
 use super::time_left::end_of_wait;
 use super::{PinnedConnection, SENT_MAX};
 use crate::net::requests::Requests;
-use crate::proxy::agreed::{ConnectionState, ReplyMode};
+use crate::proxy::connection_state::{ConnectionState, ReplyMode};
 use crate::routing::scope::is_subscription_command;
 use crate::state::retirement::closes_at_ping;
 use crate::state::retirement::moving::{Notifications, push_before};
