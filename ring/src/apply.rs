@@ -174,7 +174,7 @@ impl Ring {
         Ok(())
     }
 
-    /// Inserts the member under the next serial, and returns that serial.
+    /// Inserts the member under the next member number, and returns that number.
     pub(crate) fn add_member(&mut self, member: Member) -> MemberId {
         let serial = self.next_serial;
         self.members.insert(serial, member);
@@ -183,10 +183,10 @@ impl Ring {
     }
 
     /// Whether the ring refuses a process because its member's in-sync copy runs in another pod. One of the two pods
-    /// was deleted, and only the operator knows which. The operator then declares that pod's process gone.
+    /// was deleted, and only the operator knows which. The operator then declares the deleted pod's process gone.
     ///
-    /// A process with the same voter ID is accepted: it holds the lock on the copy's volume, so the copy's process has
-    /// exited.
+    /// A new process with the same voter ID as the in-sync copy is accepted: it holds the lock on that copy's volume,
+    /// so the earlier process has exited.
     #[must_use]
     pub fn would_displace_copy(&self, id: MemberId, presence: &Presence) -> bool {
         let Some(copy) = self.members.get(&id).and_then(|member| member.present.as_ref()) else { return false };
@@ -252,7 +252,7 @@ impl Ring {
         if member.voter().is_some_and(|voter| self.voters.contains(&voter)) {
             return Err(Rejection::IsVoter { member: id });
         }
-        // If the member's shard has not been founded yet, there is nothing to check.
+        // If the member's shard has not been created yet, there is nothing to check.
         if let Some(shard_id) = member.shard
             && let Some(shard) = self.shards.get_mut(&shard_id)
         {
@@ -269,7 +269,7 @@ impl Ring {
                     return Err(Rejection::TooFewCopies { shard: shard_id, left, wanted });
                 }
             }
-            // Raising the version makes any pending addition of this member fail.
+            // Raising the version invalidates any pending proposal to add this member to the in-sync set.
             shard.version = shard.version.next();
         }
         self.active_mut(id)?.state = MemberState::Retired;
@@ -292,7 +292,7 @@ impl Ring {
 
     fn mark_gone(&mut self, holder: Holder) -> Result<(), Rejection> {
         let member = self.active_mut(holder.member)?;
-        // An older boot is already superseded, and needs no mark.
+        // An older process is already known to be gone, because a newer one has announced itself.
         if member.boot() == Some(holder.boot) {
             member.gone = Some(holder.boot);
         }
@@ -453,7 +453,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Starts the next epoch with `on` as the only copy. Every in-sync process must be proven gone.
+    /// Starts the shard's next epoch with `on` as the only copy. Every in-sync process must be proven gone.
     fn begin_after_loss(
         &mut self,
         members: &BTreeMap<MemberId, Member>,
@@ -470,8 +470,8 @@ impl Shard {
         self.begin_epoch(on)
     }
 
-    /// Starts the next epoch with the data of one disk. A complete disk is as good as a replica in a failover. For any
-    /// other disk, every in-sync process must be proven gone (rule D4).
+    /// Starts the shard's next epoch with the data of one disk. A disk that has every acknowledged write is as good as
+    /// a replica in a failover. For any other disk, every in-sync process must be proven gone (rule D4).
     fn begin_from_disk(
         &mut self,
         members: &BTreeMap<MemberId, Member>,

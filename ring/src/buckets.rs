@@ -120,7 +120,7 @@ impl Bucket {
         Database::of_bucket(self.db, self.placement)
     }
 
-    /// Whether the bucket uses fields that need [`Feature::OneServer`].
+    /// Whether the bucket uses settings that require [`Feature::OneServer`].
     #[must_use]
     pub const fn needs_one_server(&self) -> bool {
         !self.placement.is_spread() || self.rejects_when_full
@@ -176,8 +176,8 @@ impl Buckets {
             if !BUCKET_DATABASES.contains(&bucket.db) || !used.insert(bucket.db) {
                 return bad("needs a database of its own, from 16 to 215");
             }
-            // Members must see a number unused before another bucket gets it, because only then do they delete the old
-            // keys.
+            // A bucket number must be unused in at least one ring version before another bucket gets it, because only
+            // then do members delete the old bucket's keys.
             let is_adopted = |former: &Bucket| level.has(Feature::AdoptedBuckets) && former.db == bucket.db;
             let existing = self.buckets.get(name).filter(|former| former.uid == bucket.uid || is_adopted(former));
             if existing.map_or(self.has_database(bucket.db), |former| former.db != bucket.db) {

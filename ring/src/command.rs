@@ -17,29 +17,30 @@ use crate::{
 pub enum Command {
     /// Creates the first ring. Refused if a ring exists.
     Form(Box<Formation>),
-    /// Creates the first ring of a new generation from the survivors of an earlier one. Refused if a ring exists.
+    /// Creates a new ring from the members that survived a permanent loss of quorum. Refused if a ring exists.
     Succeed(Box<Succession>),
-    /// Allocates a serial for a member that is about to be created.
+    /// Allocates a member number for a member that is about to be created.
     ReserveMember(ReserveMember),
     /// Records the zone and node on which a member runs.
     Place { member: MemberId, placement: Placement },
-    /// Registers a process as the member's current one. It does not inherit the roles of the previous boot.
+    /// Registers a process as the member's current one. It does not inherit the roles of the member's previous process.
     Announce { member: MemberId, if_version: Version, presence: Presence },
     /// The process was asked to exit, and waits to be replaced.
     Leave(Holder),
     /// Cancels [`Command::Leave`]: the process keeps running.
     Stay(Holder),
-    /// The process will never again give or accept a grant for a lease. Only that process may propose this.
+    /// The process will never again give or accept a lease renewal. Only that process may propose this.
     EndGrants(Holder),
     /// Permanently removes all roles from a member.
     Retire { member: MemberId, if_version: Version },
     /// Deletes a retired member from the ring.
     Forget { member: MemberId, if_version: Version },
-    /// The operator saw that this boot's pod no longer exists.
+    /// The operator saw that this process's pod no longer exists.
     Gone(Holder),
     /// Changes the settings.
     Configure { if_version: Version, settings: Settings },
-    /// Stops following the source. Every primary has paused its requests, and its shard has all of the source's writes.
+    /// Switches from the source to the cluster's own data. Every primary has paused its requests, and its shard has all
+    /// of the source's writes.
     CutOver { if_version: Version, if_epochs: BTreeMap<ShardId, ShardEpoch>, writes: crate::SourceWrites },
     /// Changes the cluster-wide `CONFIG SET` parameters.
     Config(ConfigChange),
@@ -55,16 +56,16 @@ pub enum Command {
     Shard { shard: ShardId, if_epoch: ShardEpoch, if_version: Version, change: ShardChange },
     /// Creates a shard with one member and no slots.
     FoundShard { shard: ShardId, on: Holder },
-    /// Starts a slot migration. Repeating the command only raises the versions of both shards, which is how a source
-    /// ends its freeze.
+    /// Starts a slot migration. Repeating the command only raises the versions of both shards. The source shard does
+    /// that to resume serving slots that it had paused for the transfer.
     MoveSlots { slots: SlotRange, from: ShardId, to: ShardId },
     /// Aborts the migration of exactly these slots. They keep their owner.
     AbortMove { slots: SlotRange },
-    /// Transfers migrating slots to the target shard. The target proposes this once it has all of their data.
+    /// Transfers migrating slots to the target shard. The target shard proposes this once it has all of their data.
     TakeSlots { slots: SlotRange, from: ShardCondition, to: ShardCondition },
     /// Removes a shard that owns no slots, and retires its members.
     DissolveShard { shard: ShardId, if_epoch: ShardEpoch, if_version: Version },
-    /// Marks a replica as differing from its primary, or clears the mark.
+    /// Records whether a replica's data differs from its primary's.
     RecordCheck(CheckResult),
 }
 
@@ -81,7 +82,7 @@ pub struct ShardCondition {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum ShardChange {
-    /// Adds a replica to the in-sync set. The primary has verified that the replica has every record up to the mark.
+    /// Adds a replica to the in-sync set. The primary has verified that the replica has caught up with its log.
     Add(Holder),
     /// Removes a replica from the in-sync set. If it is not in the set, this only raises the version.
     Remove(Holder),
@@ -89,21 +90,21 @@ pub enum ShardChange {
     Handover { to: Holder },
     /// Completes a handover. The new primary serves from `start`, and the whole in-sync set has every earlier record.
     HandoverDone { start: Position },
-    /// Makes `to` the primary of the next epoch, after all grants on the shard have expired. `drop_former` removes the
-    /// former primary from the in-sync set, and is set if its process is known to be dead.
+    /// Makes `to` the primary of the next epoch, after all leases that the leader issued for the shard have expired.
+    /// `drop_former` removes the former primary from the in-sync set, and is set if its process is known to be dead.
     Failover { to: Holder, drop_former: bool },
     /// No in-sync copy is left, so `on` starts the next epoch without data.
     StartEmpty { on: Holder },
-    /// `on` starts the next epoch with the data from its disk. All grants on the shard have expired, and either no
-    /// in-sync copy is left or that disk is complete.
+    /// `on` starts the next epoch with the data from its disk. All leases on the shard have expired, and either no
+    /// in-sync copy is left or that disk has every acknowledged write.
     Recover { on: Holder, position: Position },
 }
 
-/// A request to allocate a member's serial.
+/// A request to allocate a member number (a *serial*).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ReserveMember {
-    /// The serial that the proposer expects. Of two proposers that expect the same one, the second is refused.
+    /// The member number that the proposer expects. If two proposers expect the same number, the second is refused.
     pub if_next_serial: MemberId,
     /// None for a witness.
     pub shard: Option<ShardId>,
@@ -112,7 +113,7 @@ pub struct ReserveMember {
     pub reason: Option<ReplaceReason>,
 }
 
-/// The input from which a generation's first ring is created.
+/// The input from which a new, empty ring is created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Formation {
@@ -122,7 +123,7 @@ pub struct Formation {
     /// The founding members. They hold no data, so all are in sync. The first member of each shard is its primary.
     pub members: BTreeMap<MemberId, FoundingMember>,
     pub shards: BTreeMap<ShardId, Vec<SlotRange>>,
-    /// The serial of the next new member. It is above every serial that was ever allocated.
+    /// The number of the next new member. It is above every member number that was ever allocated.
     pub next_serial: MemberId,
     /// The users that the `CacheCluster` defines. Adding them later would let any client connect in the meantime.
     /// Requires [`Feature::FirstUsers`].
@@ -211,8 +212,8 @@ impl Command {
         }
     }
 
-    /// Resets the fields of levels above `level` to their defaults. The match lists every field of every command, so a
-    /// new field does not compile until it is gated here.
+    /// Resets fields that need a feature level above `level` to their defaults. The match lists every field of every
+    /// command, so a new field does not compile until it is handled here.
     #[must_use]
     pub fn at_level(self, level: FeatureLevel) -> Self {
         match self {
@@ -237,7 +238,8 @@ impl Command {
             | Self::Gone(Holder { member: _, boot: _ })
             | Self::Config(ConfigChange { if_version: _, author: _, settings: _ })
             | Self::RaiseFeatureLevel { to: _ } => self,
-            // These commands were introduced with all of their fields, or `Command::level` gates the later fields.
+            // These commands were introduced with all of their fields, or `Command::level` requires a higher feature
+            // level when a later field is set.
             Self::Users(UsersChange { if_version: _, author: _, users: _, deleted: _ })
             | Self::Buckets(crate::BucketsChange { if_version: _, buckets: _ })
             | Self::CutOver { if_version: _, if_epochs: _, writes: _ }
@@ -285,13 +287,13 @@ impl ShardChange {
 }
 
 impl Formation {
-    /// The feature level of the new ring: the highest that every founder supports.
+    /// The feature level of the new ring: the highest that every founding member supports.
     #[must_use]
     pub fn feature_level(&self) -> FeatureLevel {
         self.members.values().map(|founder| founder.presence.feature_level).min().unwrap_or(FeatureLevel::FIRST)
     }
 
-    /// Resets the fields of levels above `level` to their defaults.
+    /// Resets fields that need a feature level above `level` to their defaults.
     #[must_use]
     pub fn at_level(self, level: FeatureLevel) -> Self {
         let Self { cluster, generation, settings, members, shards, next_serial, users } = self;

@@ -46,7 +46,7 @@ pub enum Author {
 pub struct ConfigChange {
     pub if_version: Version,
     pub author: Author,
-    /// A client's settings are merged into the existing ones. The resource's settings replace all that the resource set
+    /// A client's settings are merged into the existing ones. The `CacheCluster`'s settings replace all that it set
     /// before.
     pub settings: BTreeMap<String, String>,
 }

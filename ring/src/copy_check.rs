@@ -5,12 +5,12 @@ use serde::{Deserialize, Serialize};
 use crate::apply::check_announced;
 use crate::{Holder, MemberId, Rejection, Ring, ShardEpoch, ShardId};
 
-/// A difference that survives this many replacements in a row comes from a bug, so another replacement would not fix
-/// it.
+/// If the data still differs after this many replacements of a replica in a row, the cause is a bug that another
+/// replacement would not fix.
 pub const REPAIRS_MAX: u8 = 3;
 
-/// A member's comparison state. It belongs to the member rather than its process, because a restarted process may load
-/// the differing data from its disk.
+/// The outcome of comparing a member's data with its primary's. It belongs to the member rather than its process,
+/// because a restarted process may load the differing data from its disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CopyCheck {
@@ -48,7 +48,7 @@ pub struct CheckResult {
 }
 
 impl Ring {
-    /// Whether an active member is marked as a copy that differs.
+    /// Whether this is an active member whose data was found to differ from its primary's.
     #[must_use]
     pub fn differs(&self, member: MemberId) -> bool {
         self.members.get(&member).is_some_and(|member| member.is_active() && member.check.differs)
@@ -67,7 +67,7 @@ impl Ring {
         let replica = self.active_mut(result.replica.member)?;
         if !result.differs {
             replica.check = CopyCheck::default();
-            // A primary is marked only if it took over in a failover. Its data is now the shard's reference.
+            // A primary has `differs` set only if it was promoted in a failover. Its data is now the shard's reference.
             self.active_mut(primary)?.check.differs = false;
         } else if !std::mem::replace(&mut replica.check.differs, true)
             && let Some(replaced) = replica.replaces.as_ref().map(|replaces| replaces.member)

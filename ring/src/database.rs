@@ -33,11 +33,12 @@ pub struct UnknownDatabase(pub u16);
 impl Database {
     /// The cluster's database 0.
     pub const ZERO: Self = Self { account: 0, detail: 0 };
-    /// Stands for all databases, including those of buckets, in the report of a flush. It holds no keys.
+    /// Stands for all databases, including those of buckets, when a flush is reported. It holds no keys.
     pub const ALL: Self = Self { account: u8::MAX, detail: 0 };
 
-    /// The database that one byte encodes: 0 to 15 are the cluster's, and 16 to 215 are database 0 of a spread bucket.
-    /// For a number that a client gave, use [`with_number`](Self::with_number), which stays in the client's bucket.
+    /// The database that one byte encodes: 0 to 15 are the cluster's, and 16 to 215 are database 0 of a bucket whose
+    /// keys are spread over all shards. For a number that a client gave, use [`with_number`](Self::with_number), which
+    /// stays in the client's bucket.
     #[must_use]
     pub const fn from_byte(byte: u8) -> Self {
         Self { account: byte, detail: 0 }
@@ -119,7 +120,7 @@ impl Database {
         self.slot().unwrap_or_else(|| Slot::of_key(key))
     }
 
-    /// The one or two bytes that encode this database in records and entries.
+    /// The one or two bytes that encode this database in log records and keyspace entries.
     #[inline]
     #[must_use]
     pub const fn encode(self) -> (u8, Option<u8>) {

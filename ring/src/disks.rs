@@ -15,8 +15,8 @@ use crate::{
     ShardId,
 };
 
-/// The most boots that a disk lists. When the list is full, a new process drops the second entry, because the first is
-/// the last boot that changed the files.
+/// The maximum number of earlier processes that a disk lists. When the list is full, a new process drops the second
+/// entry, because the first is the last process that changed the files.
 pub const DISK_BOOTS_MAX: usize = 32;
 /// How long a shard waits for a disk if [`Settings::disk_wait_s`] is not set.
 const DISK_WAIT_S: u32 = 60;
@@ -32,8 +32,8 @@ pub enum SyncMode {
     Always,
 }
 
-/// The data that a process found on its disk. Once loading has finished, the claim does not change for the life of the
-/// process.
+/// The data that a process found on its disk. Once loading has finished, this report does not change for the life of
+/// the process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DiskClaim {
@@ -70,7 +70,7 @@ pub struct ShardDisks {
     /// How often the shard recovered from a disk that may have lacked the last acknowledged writes. [`Shard::losses`]
     /// does not count these.
     pub tails_lost: u32,
-    /// The last epoch in which the shard started empty. Older data on its disks is invalid (rule D6).
+    /// The last epoch in which the shard restarted without data. Older data on its disks is invalid (rule D6).
     pub empty_since: ShardEpoch,
 }
 
@@ -99,7 +99,7 @@ pub struct EligibleDisk {
     pub written_ms: u64,
     /// The disk has every acknowledged write of the shard.
     pub is_complete: bool,
-    /// The disk's member is marked as differing from its primary.
+    /// The data of the disk's member was found to differ from its primary's.
     pub differs: bool,
 }
 
@@ -108,8 +108,8 @@ pub struct EligibleDisk {
 pub enum RecoveryOutlook {
     /// At least one in-sync process is not proven gone.
     MayLive,
-    /// The processes of these in-sync members are gone, but their disks may return or are being loaded. If none is
-    /// ready within [`Settings::disk_wait`], the shard recovers from `best`. Without a `best`,
+    /// The processes of these in-sync members are gone, but their disks may return or are being loaded. If no disk is
+    /// ready within [`Settings::disk_wait`], the shard recovers from `best`. If `best` is `None`,
     /// [`Settings::on_data_loss`] applies. The timer does not run [while a disk is loading](Ring::is_loading_disk).
     AwaitsDisks { members: Vec<MemberId>, best: Option<EligibleDisk> },
     /// The leader recovers the shard from this disk.
@@ -133,8 +133,8 @@ impl ShardDisks {
 }
 
 impl EligibleDisk {
-    /// A sort key; greater is better. A complete disk ranks first, because a disk with a higher position can only add
-    /// writes that were never acknowledged.
+    /// A sort key; greater is better. A disk with every acknowledged write ranks first, because a disk with a higher
+    /// log position can only add writes that were never acknowledged.
     #[must_use]
     pub fn rank(&self) -> impl Ord + use<> {
         let position = if Rule::RecoveryTakesGreatest.holds() { self.position } else { Position::default() };
@@ -158,8 +158,8 @@ impl Member {
 }
 
 impl Shard {
-    /// Returns the disk of `holder` if it is eligible: the in-sync set names one of its boots (rule D1), and no empty
-    /// start has invalidated its data (rule D6).
+    /// Returns the disk of `holder` if the shard may recover from it: a process that wrote the disk is in the in-sync
+    /// set (rule D1), and the shard has not restarted empty since the data was written (rule D6).
     #[must_use]
     pub fn eligible_disk(&self, holder: Holder, claim: &DiskClaim, acks: Acks) -> Option<EligibleDisk> {
         let DiskClaim { lasts: _, is_loading: _, boots, position, written_ms } = claim;
@@ -173,15 +173,15 @@ impl Shard {
         if self.has_in_sync(holder) || (is_older && Rule::EmptyVoidsDisks.holds()) {
             return None;
         }
-        // With `acks: primary`, replicas may lack acknowledged writes. So may a handover's successor before the
-        // release.
+        // With `acks: primary`, replicas may lack acknowledged writes. So may the new primary in a handover, until the
+        // old one reports that it has stopped executing.
         let had_all = acks == Acks::InSync || (self.primary.member == holder.member && self.pending_from.is_none());
         let is_complete = is_complete && had_all;
         Some(EligibleDisk { holder, position: *position, written_ms: *written_ms, is_complete, differs: false })
     }
 
-    /// Whether the in-sync process of `member` recovered the shard from its disk at `position`. A full or read-only
-    /// disk cannot record that process's boot.
+    /// Whether the in-sync process of `member` recovered the shard from its disk at `position`. This is needed because
+    /// a full or read-only disk cannot record that process's boot ID.
     fn has_recovered_from(&self, member: MemberId, position: Position) -> bool {
         self.disks.recovery.is_some_and(|from| {
             (from.member, from.position) == (member, position) && self.has_in_sync(Holder { member, boot: from.boot })
@@ -190,7 +190,8 @@ impl Shard {
 }
 
 impl Ring {
-    /// Returns the member's disk if it is eligible, and the process that loaded it is not known to be gone.
+    /// Returns the member's disk if its shard may recover from it, and the process that loaded it is not known to be
+    /// gone.
     #[must_use]
     pub fn eligible_disk(&self, id: MemberId) -> Option<EligibleDisk> {
         let member = self.members.get(&id).filter(|member| member.is_active())?;
@@ -238,7 +239,8 @@ impl Ring {
         shard.in_sync.keys().filter_map(|id| self.members.get(id)).any(Member::is_loading_disk)
     }
 
-    /// Whether the member's newest process is loading its disk, or is gone and has left a disk that may be eligible.
+    /// Whether the member's newest process is loading its disk, or is gone and has left a disk from which the shard
+    /// might recover.
     fn awaits_disk(&self, id: MemberId, shard: &Shard) -> bool {
         let Some(member) = self.members.get(&id) else { return false };
         if member.is_loading_disk() {
@@ -253,8 +255,8 @@ impl Ring {
         present.disk.as_ref().is_some_and(|claim| claim.lasts && (claim.is_loading || would_be_eligible(claim)))
     }
 
-    /// Applies `change` to a member. If that changes whether its disk is eligible or loading, the shard's version is
-    /// raised, so that earlier proposals are refused (rule D5).
+    /// Applies `change` to a member. If that changes whether its disk is loading or usable for recovery, the shard's
+    /// version is raised, so that earlier proposals are refused (rule D5).
     pub(crate) fn with_disk_tracking(
         &mut self,
         member: MemberId,

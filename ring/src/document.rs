@@ -17,7 +17,7 @@ use crate::{
 pub struct Ring {
     pub cluster: ClusterUuid,
     pub generation: Generation,
-    /// Counts commits. Within one generation, the ring with the greater epoch is newer.
+    /// Counts commits. Until the ring is formed again (a new `generation`), a greater epoch means a newer ring.
     pub epoch: RingEpoch,
     pub feature_level: FeatureLevel,
     pub settings: Settings,
@@ -41,7 +41,7 @@ pub struct Ring {
     pub moves: Vec<SlotMove>,
     /// The Raft voters, according to the latest membership entry.
     pub voters: BTreeSet<VoterId>,
-    /// The serial that the next member gets.
+    /// The number that the next member gets.
     pub next_serial: MemberId,
     /// The number of the next shard. `None` means one more than the highest existing number: see [`Ring::next_shard`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -60,7 +60,7 @@ pub struct Settings {
     pub on_data_loss: OnDataLoss,
     /// How long a primary may serve after it requested its lease.
     pub lease_ms: u32,
-    /// How long a primary or a pending successor may be silent before the leader replaces it.
+    /// How long a primary, or the new primary in a handover, may be silent before the leader replaces it.
     pub failover_after_ms: u32,
     /// How long writes wait for an in-sync replica to acknowledge them. After that, the replica is removed from the
     /// set.
@@ -79,12 +79,12 @@ pub struct Settings {
     /// How long a shard waits for disks: see [`Settings::disk_wait`]. Requires [`Feature::Storage`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_wait_s: Option<u32>,
-    /// Set while the cluster waits for a backup to be restored, and serves no data. Primaries accept pieces only from
-    /// the restore run with this number, so each run raises it first. A restore can start only when the ring is formed.
-    /// Requires [`Feature::Backups`].
+    /// Set while the cluster waits for a backup to be restored, and serves no data. Primaries accept restored data only
+    /// from the restore attempt with this number, so each attempt raises the number first. A restore can start only
+    /// when the ring is formed. Requires [`Feature::Backups`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restoring: Option<u32>,
-    /// The source that the cluster follows. Following can start only when the ring is formed. Requires
+    /// The source that the cluster is migrating from. Such a migration can start only when the ring is formed. Requires
     /// [`Feature::Following`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub following: Option<Box<crate::FollowSettings>>,
@@ -125,7 +125,7 @@ const QUICK_LINGER_S: u32 = 6;
 const QUICK_IDLE_S: u32 = 3;
 
 impl Settings {
-    /// Resets the fields of levels above `level` to their defaults.
+    /// Resets fields that need a feature level above `level` to their defaults.
     #[must_use]
     pub fn at_level(self, level: FeatureLevel) -> Self {
         let Self {
@@ -227,10 +227,11 @@ pub struct Member {
     pub present: Option<Presence>,
     /// The member's process was asked to exit, and waits for its replacement.
     pub leaving: bool,
-    /// A boot that is proven gone, because its pod no longer exists. Its disk may return if it [outlives the
-    /// pod](DiskClaim::lasts).
+    /// The boot ID of a process that is proven gone, because its pod no longer exists. Its disk may return if it
+    /// [outlives the pod](DiskClaim::lasts).
     pub gone: Option<BootId>,
-    /// Always clean below the level of [`Feature::CopyChecks`].
+    /// Whether the member's data differed from its primary's. Has its default value below the level of
+    /// [`Feature::CopyChecks`].
     #[serde(default, skip_serializing_if = "CopyCheck::is_clean")]
     pub check: CopyCheck,
 }
@@ -301,7 +302,7 @@ pub struct Presence {
 }
 
 impl Presence {
-    /// Resets the fields of levels above `level` to their defaults.
+    /// Resets fields that need a feature level above `level` to their defaults.
     #[must_use]
     pub fn at_level(self, level: FeatureLevel) -> Self {
         let Self { boot, voter, address, feature_level, pod, disk } = self;
@@ -321,7 +322,8 @@ pub struct Address {
     pub http_port: u16,
 }
 
-/// One process of a member, identified by serial and boot. Roles are assigned to holders, so a restart ends them.
+/// One process of a member, identified by member number and boot ID. Roles are assigned to processes, so a member loses
+/// its roles when it restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Holder {
@@ -336,18 +338,18 @@ pub struct Shard {
     pub slots: Vec<SlotRange>,
     pub epoch: ShardEpoch,
     pub version: Version,
-    /// The process that serves in this epoch. It is in the in-sync set under the same boot.
+    /// The process that serves in this epoch. `in_sync` lists it with the same boot ID.
     pub primary: Holder,
     /// The previous epoch's primary, while its handover is in progress.
     pub pending_from: Option<Holder>,
     pub in_sync: BTreeMap<MemberId, BootId>,
-    /// The position that the whole in-sync set had reached when this epoch's handover completed. The former primary
-    /// uses it to answer the commands that it executed, even if it is retired right away.
+    /// The log position that the whole in-sync set had reached when this epoch's handover completed. It tells the
+    /// former primary which of its pending replies are safe to send, even if that member is retired right away.
     pub kept_through: Option<Position>,
     /// How often this shard lost acknowledged writes: it started empty, or from a copy that was not in sync.
     pub losses: u32,
-    /// The position from which this epoch's primary starts after a loss. It is the recovered disk's position, or 0:0 to
-    /// discard any data that the primary still has.
+    /// The log position from which this epoch's primary starts after a data loss. It is the recovered disk's position,
+    /// or 0:0 to discard any data that the primary still has.
     pub recovered_at: Option<Position>,
     /// Has its default value until a member of the shard has a disk.
     #[serde(default, skip_serializing_if = "ShardDisks::is_untouched")]
@@ -364,8 +366,8 @@ pub struct SlotMove {
     pub slots: SlotRange,
     pub from: ShardId,
     pub to: ShardId,
-    /// The commit that started the migration. It identifies the migration, so that the target does not reuse data that
-    /// it imported for another one.
+    /// The ring epoch at which the migration started. It identifies the migration, so that the target shard does not
+    /// reuse data that it imported for another migration.
     #[serde(default)]
     pub begun: RingEpoch,
 }
@@ -461,7 +463,7 @@ impl Member {
         self.state == MemberState::Active
     }
 
-    /// The boot that the member announced last.
+    /// The boot ID of the process that the member announced last.
     #[must_use]
     pub fn boot(&self) -> Option<BootId> {
         self.present.as_ref().map(|p| p.boot)
@@ -478,7 +480,7 @@ impl Member {
         self.present.as_ref().is_some_and(|present| present.disk.is_some())
     }
 
-    /// Whether the process with this boot is proven gone.
+    /// Whether the process with this boot ID is proven gone.
     #[must_use]
     pub fn is_superseded(&self, boot: BootId) -> bool {
         self.boot().is_some_and(|now| now != boot) || self.gone == Some(boot)

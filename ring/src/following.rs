@@ -1,4 +1,5 @@
-//! The state of a cluster that follows a Redis or Valkey server (the *source*) until the cut-over.
+//! The state of a cluster that continuously copies (*follows*) a Redis or Valkey server, its source, until the
+//! cut-over.
 //!
 //! Following is an open-ended restore: [`Settings::restoring`] stays set until [`Command::CutOver`].
 //!
@@ -15,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Rejection, Ring, Settings, ShardEpoch, ShardId, Version};
 
-/// A former primary may still relay a reply from the source that arrives within this time after it last held its lease.
+/// A former primary may still relay a reply from the source for this long after it last held its lease.
 pub const LATE_REPLY_MAX: Duration = Duration::from_secs(4);
 /// A cut-over starts only after every primary has served this long in its epoch. By then, no former primary can relay a
 /// late reply.
@@ -34,14 +35,14 @@ pub struct FollowSettings {
 pub enum FollowStage {
     /// Primaries forward requests to the source.
     Forwarding,
-    /// Primaries park requests, for [`FollowRequests::hold_ms`] at most.
+    /// Primaries pause requests, for [`FollowRequests::hold_ms`] at most.
     Holding,
     /// The cluster serves its own data.
     Serving { writes: SourceWrites },
 }
 
 /// How many write commands each primary of the source had executed at the cut-over, by its `run_id`. The extra key
-/// `min-replicas-to-write` holds that setting's value from before the source was fenced.
+/// `min-replicas-to-write` holds that setting's value from before writes were blocked on the source.
 pub type SourceWrites = BTreeMap<String, u64>;
 
 /// The `CacheCluster`'s requests to the bridge. They travel in the ring, because the bridge has no access to the API
@@ -50,7 +51,7 @@ pub type SourceWrites = BTreeMap<String, u64>;
 #[serde(rename_all = "camelCase")]
 pub struct FollowRequests {
     pub cut_over: bool,
-    /// Cut over even if the source cannot be paused or fenced, or does not list its clients.
+    /// Cut over even if the source cannot be paused or made to refuse writes, or does not list its clients.
     pub unfenced: bool,
     /// Cut over even if applications are still connected to the source.
     pub ignore_clients: bool,
@@ -63,12 +64,12 @@ pub struct FollowRequests {
     pub words: String,
 }
 
-/// The prefix of the word in [`FollowRequests::words`] that requests a new full copy whenever it changes.
+/// The prefix of a word in [`FollowRequests::words`]. Each change of that word requests a new full copy.
 pub const COPY_REQUEST: &str = "copy=";
 
 impl FollowRequests {
-    /// Whether the user has accepted `loss`: the name of a kind of loss, or the ID of a source that may erase the
-    /// cluster's copy.
+    /// Whether the user has accepted `loss`: the name of a kind of data loss, or the ID of a source that is allowed to
+    /// erase the cluster's copy.
     #[must_use]
     pub fn accepts(&self, loss: &str) -> bool {
         self.words.split(' ').any(|word| word == loss)
@@ -107,7 +108,7 @@ impl Settings {
         Self { following, ..self.clone() }
     }
 
-    /// Refuses a settings change that would start following, skip the cut-over, or undo it.
+    /// Refuses a settings change that would start a migration from a source, skip the cut-over, or undo the cut-over.
     pub(crate) fn check_following(&self, next: &Self) -> Result<(), Rejection> {
         let is_allowed = match (self.stage(), next.stage()) {
             (None, after) => after.is_none(),
@@ -127,8 +128,8 @@ impl Ring {
         with_slots.map(|(id, shard)| (*id, shard.epoch)).collect()
     }
 
-    /// Commits the cut-over. A different settings version means that primaries may have resumed forwarding. A different
-    /// epoch means that a shard may lack data.
+    /// Commits the cut-over. Fails if the settings version has changed, since primaries may have resumed forwarding, or
+    /// if a shard's epoch has changed, since that shard may lack data.
     pub(crate) fn cut_over(
         &mut self,
         if_version: Version,

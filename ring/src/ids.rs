@@ -45,7 +45,7 @@ macro_rules! number {
 }
 
 number! {
-    /// A member's serial in its ring. Serials are never reused.
+    /// A member's number, also called its *serial*. Numbers are never reused.
     MemberId(u32)
 }
 number! {
@@ -136,7 +136,8 @@ random! {
     VoterId(u64, "16")
 }
 random! {
-    /// Generated randomly at each process start. Roles, in-sync membership and leases refer to it.
+    /// Identifies one process of a member, and is generated randomly at each start. Roles, in-sync membership and
+    /// leases refer to it.
     BootId(u64, "16")
 }
 random! {

@@ -1,5 +1,5 @@
-//! The ring's state for leases from replicas: which shards use them, and when a leader must wait for a long lease to
-//! expire.
+//! The ring's state for leases that replicas renew: which shards use them, and when a leader must wait for
+//! [`LONG_LEASE`] to expire. A renewal from a replica is called a *grant*.
 //!
 //! Rules L1 to L12 are in `docs/internals/leases.md`. All of this requires [`Feature::ReplicaLeases`].
 
@@ -10,15 +10,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Feature, Holder, Presence, Ring, Shard};
 
-/// How long a primary may serve on its replicas' grants after its last request to the leader. Like `leaseMs`, this must
-/// never shrink, or a new leader would wait for less time than its predecessor granted.
+/// How long after its last request to the leader a primary may keep serving on lease renewals from its replicas alone.
+/// Like `leaseMs`, this must never shrink, or a new leader would wait for less time than its predecessor granted.
 pub const LONG_LEASE: Duration = Duration::from_secs(90);
 
 /// A shard's lease state that must survive a change of leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ShardLeases {
-    /// Processes that will never give or accept another grant, because they are terminating or provably dead.
+    /// Processes that will never again give or accept a lease renewal, because they are terminating or provably dead.
     pub withdrawn: BTreeSet<Holder>,
     /// The cluster had several copies before it was reduced to one.
     pub was_replicated: bool,
@@ -31,8 +31,8 @@ impl ShardLeases {
 }
 
 impl Shard {
-    /// An in-sync process that has withdrawn from grants. One lease later, no primary can serve on a long lease (rule
-    /// L10).
+    /// An in-sync process that will never again give or accept a lease renewal. Once its last renewal has expired, no
+    /// primary can serve on renewals from replicas, so the leader need not wait for [`LONG_LEASE`] (rule L10).
     #[must_use]
     pub fn withdrawn_copy(&self) -> Option<Holder> {
         self.leases.withdrawn.iter().copied().find(|holder| self.has_in_sync(*holder))
@@ -49,13 +49,13 @@ impl Presence {
 }
 
 impl Ring {
-    /// Whether primaries ask their replicas for grants.
+    /// Whether primaries ask their replicas to renew their leases.
     #[must_use]
     pub fn has_replica_leases(&self) -> bool {
         self.has(Feature::ReplicaLeases) && self.settings.copies > 1
     }
 
-    /// Whether the shard works without the leader's short leases and probes. Its replicas then monitor the primary.
+    /// Whether the shard's replicas renew the primary's lease and monitor it, so that the leader need not do either.
     #[must_use]
     pub fn is_self_sufficient(&self, shard: &Shard) -> bool {
         self.has_replica_leases()
@@ -65,13 +65,13 @@ impl Ring {
             && crate::apply::live_members(&self.members, shard).count() == shard.in_sync.len()
     }
 
-    /// Whether any leader may have granted a long lease on the shard.
+    /// Whether any leader may have allowed the shard's primary to serve on its replicas' renewals, for [`LONG_LEASE`].
     #[must_use]
     pub fn may_have_long_lease(&self, shard: &Shard) -> bool {
         self.has_replica_leases() || shard.leases.was_replicated
     }
 
-    /// Records that a process has withdrawn from grants, if it is in sync.
+    /// Records that a process will never again give or accept a lease renewal. Does nothing unless it is in sync.
     pub(crate) fn record_withdrawal(&mut self, holder: Holder) {
         let id = self.members.get(&holder.member).and_then(|member| member.shard);
         if let Some(shard) = id.filter(|_| self.has(Feature::ReplicaLeases)).and_then(|id| self.shards.get_mut(&id)) {

@@ -12,7 +12,7 @@
 //!
 //! # How to add something
 //! Add a variant to [`Feature`], and raise [`FeatureLevel::SUPPORTED`] if `docs/internals/formats.md` lists a release
-//! with that level. Then gate the change according to its kind:
+//! with that level. Then make the change depend on the level, according to its kind:
 //!
 //! - **A rule of [`Ring::apply`]** applies only if [`Ring::has`] returns true. Below that level the old rule applies,
 //!   even if it was a bug.
@@ -44,20 +44,20 @@ use crate::{FeatureLevel, Ring};
 pub enum Feature {
     /// A process announces its pod: the field [`Presence::pod`](crate::Presence::pod).
     PodOfProcess,
-    /// After permanent quorum loss, the survivors form the next generation:
+    /// After permanent quorum loss, the surviving members form a new ring:
     /// [`Command::Succeed`](crate::Command::Succeed).
     Succession,
     /// `CONFIG SET` applies to all members: [`Command::Config`](crate::Command::Config).
     SharedConfig,
-    /// Hash fields can expire: a new operation in records.
+    /// Hash fields can expire: a new operation in log records.
     ExpiringFields,
-    /// Redis functions: a new operation in records.
+    /// Redis functions: a new operation in log records.
     Functions,
     /// Slots migrate between shards, and shards can be added and removed:
     /// [`Command::MoveSlots`](crate::Command::MoveSlots) and related commands, migration streams between primaries, and
     /// the records that import and empty slots.
     SlotMoves,
-    /// With cluster mode off, a primary marks the replies and messages for clients that are connected through another
+    /// With cluster mode off, a primary labels the replies and messages that it sends to clients through another
     /// member: `CLIENT FORWARDED MARKED`.
     ForwardedListeners,
     /// The ring records whether clients use TLS: the field [`Settings::tls`](crate::Settings::tls).
@@ -78,8 +78,8 @@ pub enum Feature {
     /// [`Presence::disk`](crate::Presence::disk) and [`Settings::disk_wait_s`](crate::Settings::disk_wait_s), the rules
     /// that use them, and the stream frames about disks.
     Storage,
-    /// Strings can have tags and memcached metadata, and keys can be flushed by tag: new operations in records, and a
-    /// request between members.
+    /// Strings can have tags and memcached metadata, and keys can be flushed by tag: new operations in log records, and
+    /// a request between members.
     Extensions,
     /// The ring lists buckets: [`Command::Buckets`](crate::Command::Buckets).
     Buckets,
@@ -98,12 +98,13 @@ pub enum Feature {
     /// The proxy port and buckets behave like one server: numbered databases, buckets on one shard, their scripts and
     /// channels, and events from all shards.
     OneServer,
-    /// A ring may follow a Redis or Valkey server: the field [`Settings::following`](crate::Settings::following),
-    /// [`Command::CutOver`](crate::Command::CutOver), and the source's position as an operation in records.
+    /// A cluster can migrate from a Redis or Valkey server: the field
+    /// [`Settings::following`](crate::Settings::following), [`Command::CutOver`](crate::Command::CutOver), and a log
+    /// operation that stores the source's replication position.
     Following,
-    /// A primary gets its lease from its in-sync replicas, within a long lease from the leader: new stream frames,
-    /// requests between members, [`Command::EndGrants`](crate::Command::EndGrants) and
-    /// [`Shard::leases`](crate::Shard::leases).
+    /// A primary's in-sync replicas renew its lease, for up to [`LONG_LEASE`](crate::LONG_LEASE) after its last request
+    /// to the leader: new stream frames, requests between members, [`Command::EndGrants`](crate::Command::EndGrants)
+    /// and [`Shard::leases`](crate::Shard::leases).
     ReplicaLeases,
     /// Traffic between members grows less than quadratically with their number: new requests between members.
     LargeRings,
@@ -114,11 +115,12 @@ pub enum Feature {
     /// Primaries compare their data with their replicas: new stream frames, and
     /// [`Command::RecordCheck`](crate::Command::RecordCheck) with its related rules.
     CopyChecks,
-    /// Every copy learns which keys are in use: a new operation in records, and new stream frames.
+    /// Every copy learns which keys are in use: a new operation in log records, and new stream frames.
     UsageHints,
     /// A bucket can get a new UID and keep its data, as long as its name and number stay the same.
     AdoptedBuckets,
-    /// Another cluster can follow this one: `INFO follow`, and the fence `min-replicas-to-write 99`.
+    /// This cluster can be the source for another cluster: `INFO follow`, and `min-replicas-to-write 99` to block
+    /// writes.
     Followed,
 }
 

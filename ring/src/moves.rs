@@ -34,7 +34,7 @@ impl Ring {
     }
 
     /// Checks that a member may be reserved for `shard`. The shard must exist, be the next one (whose number this
-    /// allocates), or have reserved members without being founded yet.
+    /// allocates), or have reserved members while it waits to be created.
     pub(crate) fn reserve_shard(&mut self, shard: ShardId) -> Result<(), Rejection> {
         if self.shards.contains_key(&shard) {
             return Ok(());
@@ -61,8 +61,8 @@ impl Ring {
         Ok(())
     }
 
-    /// Starts a migration. The versions rise even if the same migration is already in progress, which ends a freeze and
-    /// invalidates any earlier `TakeSlots` proposal.
+    /// Starts a migration. Both shards' versions rise even if the same migration is already in progress. That lets the
+    /// source shard resume serving slots that it had paused, and invalidates any earlier `TakeSlots` proposal.
     pub(crate) fn move_slots(&mut self, slots: SlotRange, from: ShardId, to: ShardId) -> Result<(), Rejection> {
         if from == to {
             return Err(Rejection::MoveToSelf { shard: to });
@@ -87,8 +87,8 @@ impl Ring {
         self.raise_versions(from, to, Rule::MovesRaiseVersions.holds())
     }
 
-    /// Transfers the slots to the target. The source froze them at the epoch and version in the command, and the target
-    /// has all of their data. So neither shard may have changed since.
+    /// Transfers the slots to the target shard. The command names the epoch and version at which the source shard
+    /// stopped serving them and the target shard had all of their data. So neither shard may have changed since.
     pub(crate) fn take_slots(
         &mut self,
         slots: SlotRange,

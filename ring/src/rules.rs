@@ -9,13 +9,13 @@
 /// describes what fails without it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {
-    /// A failover waits until every grant on the shard has expired.
+    /// A failover waits until every lease that the leader issued for the shard has expired.
     FailoverWaitsForGrants,
     /// A lease is timed from the request, not from the reply.
     LeaseRunsFromAsk,
-    /// A lease is shorter than its grant by the maximum drift between two clocks.
+    /// A primary treats its lease as shorter than the issuer does, by the maximum drift between two clocks.
     LeaseAllowsForDrift,
-    /// No lease is granted on a shard from the proposal of a failover to its outcome.
+    /// The leader issues no lease for a shard while a proposed failover of that shard is undecided.
     NoGrantsDuringFailover,
     /// A new leader promotes no replica until one lease length has passed.
     NewLeaderWaits,
@@ -23,13 +23,15 @@ pub enum Rule {
     QuorumAfterAsk,
     /// A removal from the in-sync set takes effect only once the primary sees its commit.
     RemovalSeenCommitted,
-    /// Once a primary has proposed an addition, it needs acknowledgements from both the old and the new set.
+    /// Once a primary has proposed to add a replica to the in-sync set, its writes need that replica's acknowledgement
+    /// too.
     AdditionNeedsUnion,
-    /// A timeout does not decide the outcome of an addition.
+    /// A primary does not assume that its proposal to add a replica has failed just because it timed out.
     AdditionHasNoTimeout,
-    /// An addition is proposed only once the replica has every record up to the mark.
+    /// A primary proposes to add a replica to the in-sync set only once the replica has reached a required log
+    /// position.
     AdditionNeedsMark,
-    /// An addition names the process that acknowledged.
+    /// The process that joins the in-sync set is the one that acknowledged the log, not a later process of its member.
     AdditionNamesBoot,
     /// A role belongs to one process of a member.
     RolesNameBoot,
@@ -39,76 +41,81 @@ pub enum Rule {
     ChangesAreConditional,
     /// A replica discards nothing while it is in the in-sync set.
     NoDiscardInSet,
-    /// A frozen primary unfreezes only after a ring commit.
+    /// A primary that has stopped executing for a handover resumes only after a ring commit.
     UnfreezeByCommit,
-    /// The successor in a handover waits for the release, or for the old primary's lease to expire.
+    /// In a handover, the new primary waits until the old one reports that it has stopped executing, or until the old
+    /// one's lease expires.
     SuccessorWaits,
-    /// A shard has one handover at a time, and only a member that served in the previous epoch may send the release.
+    /// A shard has one handover at a time, and only a member that served in the previous epoch may tell the new primary
+    /// to start serving.
     OneHandoverAtATime,
-    /// The leader reports the old lease as expired to a successor only once all other grants have expired and it has
-    /// led for one lease length.
+    /// The leader tells a new primary that the old lease has expired only once all other leases on the shard have
+    /// expired, and it has been leader for one lease length.
     PreviousOverMeansAllGrants,
-    /// A primary that has frozen for a handover sends the release, so that its successor need not wait for the lease to
-    /// expire. This rule is for latency, not safety: without it, clients wait.
+    /// In a handover, the old primary reports that it has stopped executing, so that the new one need not wait for the
+    /// lease to expire. This rule is for latency, not safety: without it, clients wait.
     StoppedReleases,
-    /// The successor honours a release only once it has the release's last sequence.
+    /// In a handover, the new primary starts serving only once it has the last record that the old primary reported.
     ReleaseNeedsTail,
     /// A former primary sends replies based on what its successor has committed, not merely received.
     FormerAnswersByMark,
-    /// A read is answered once everything that it may have seen is committed.
+    /// A read is answered only once every write that it may have seen is committed.
     ReadsAreGated,
     /// The lease is checked again when a reply is flushed.
     LeaseAtFlush,
     /// A retirement counts the in-sync copies at commit time.
     RetireCounts,
-    /// A replica's tail is compared by epoch, not by sequence alone.
+    /// A replica's last records are compared with the primary's log by epoch, not by sequence number alone.
     TailMatchesByEpoch,
 
-    /// The source freezes slots before the ring changes their owner.
+    /// The source shard stops serving (*freezes*) migrating slots before the ring changes their owner.
     FreezeBeforeTake,
-    /// The source serves frozen slots again only when it sees a higher version. Slots count as frozen only once no
-    /// command is running on them.
+    /// The source shard resumes serving paused slots only when it sees a higher shard version. Slots count as paused
+    /// only once no command is running on them.
     FreezeEndsByVersion,
-    /// A freeze stops reads, too.
+    /// Slots that are paused for migration serve no reads either.
     FreezeStopsReads,
-    /// The target takes slots only when it has the source's log up to the end of the freeze.
+    /// The target shard takes over slots only when it has the source shard's log up to the point where they were
+    /// paused.
     TakeNeedsLog,
-    /// The target takes slots only when its in-sync set holds them.
+    /// The target shard takes over slots only when all its in-sync copies hold their data.
     TakeNeedsCopies,
-    /// The source releases slots only when its in-sync set acknowledged everything in them, in this epoch.
+    /// The source shard gives up slots only when its in-sync set has acknowledged every write to them, in this epoch.
     ReleaseNeedsCopies,
-    /// Taking slots is conditional on the source's epoch and version.
+    /// Taking over slots is conditional on the source shard's epoch and version.
     TakeNamesSource,
-    /// Taking slots is conditional on the target's epoch and version.
+    /// Taking over slots is conditional on the target shard's epoch and version.
     TakeNamesTarget,
     /// Starting or aborting a migration raises the versions of both shards.
     MovesRaiseVersions,
-    /// While the target's `TakeSlots` may still commit, it writes nothing to the slots: it neither restarts the import
-    /// nor accepts data from the source.
+    /// While the target shard's `TakeSlots` may still commit, that shard writes nothing to the slots: it neither
+    /// restarts the import nor accepts data from the source shard.
     ImportStandsWhileTaking,
-    /// The target serves slots only once it sees that it owns them.
+    /// The target shard serves slots only once it sees that it owns them.
     ServeAfterTake,
-    /// The target resumes an import from a new source primary by comparing epochs, not only sequences.
+    /// When the source shard has a new primary, the target shard compares epochs, not only sequence numbers, to resume
+    /// its import.
     ImportMatchesByEpoch,
-    /// The progress of an import is stored in the target's log.
+    /// The progress of an import is stored in the target shard's log.
     ImportInLog,
     /// An import first empties the slots.
     ImportEmptiesFirst,
-    /// The source empties slots only once it sees that another shard owns them.
+    /// The source shard empties slots only once it sees that another shard owns them.
     EmptyAfterTake,
     /// A shard does not empty the slots that it imports.
     ImportsAreNoLeftovers,
     /// Slots are emptied by records in the primary's log, not by each member's own view of the ring.
     EmptyByLog,
-    /// A replica answers reads of emptied or imported slots only if its ring is at least as new as the ring of that
-    /// record's writer.
+    /// After the primary has emptied or imported slots, a replica serves reads of them only once its ring is at least
+    /// as new as the one that the primary had then.
     ReplicasGoByNoOlderRing,
-    /// A shard empties slots that it neither owns nor imports. For progress and memory, not for safety.
+    /// A shard empties slots that it neither owns nor imports. This rule ensures progress and frees memory; safety does
+    /// not depend on it.
     LeftoversAreEmptied,
 
-    /// A disk is eligible only if the in-sync set names one of its boots.
+    /// A shard recovers from a disk only if a process that wrote the disk is in the in-sync set.
     DiskNamesBoot,
-    /// A process does not replicate while the in-sync set names an earlier boot of its disk.
+    /// A process does not replicate while the in-sync set still lists an earlier process that wrote its disk.
     DiskStandsInSet,
     /// With `sync: always` a replica acknowledges only what its disk has.
     AcksFollowSync,
@@ -116,32 +123,35 @@ pub enum Rule {
     CommitFollowsSync,
     /// A replica joins the in-sync set only once its disk has caught up.
     AdditionNeedsDisk,
-    /// A sync of data that has since been discarded does not count.
+    /// An fsync does not count if the member has since discarded the data that it covered.
     SyncNamesLineage,
-    /// A shard recovers from an incomplete disk only once every in-sync process is proven gone.
+    /// A shard recovers from a disk that may lack acknowledged writes only once every in-sync process is proven gone.
     RecoveryWaitsForAll,
     /// A shard recovers from the disk with the highest position.
     RecoveryTakesGreatest,
-    /// When a disk becomes or stops being eligible, its shard's version rises.
+    /// When a disk becomes or stops being usable for recovery, its shard's version rises.
     DisksRaiseVersion,
     /// Once a shard has started empty, older data on its disks is invalid.
     EmptyVoidsDisks,
-    /// The target takes slots only when the disks of its in-sync set hold them.
+    /// The target shard takes over slots only when the disks of its in-sync copies hold their data.
     TakeNeedsDisks,
 
-    /// A primary needs the grants of all its in-sync replicas.
+    /// A primary needs lease renewals from all its in-sync replicas.
     AllReplicasGrant,
-    /// A primary also needs the grant of a replica that is being added.
+    /// A primary also needs a lease renewal from a replica that is joining the in-sync set.
     AdditionMustGrant,
-    /// A promoted replica waits for its own last grant to expire before it activates.
+    /// Before a promoted replica serves, it waits until the last lease renewal that it gave has expired.
     PromotedOutwaitsGrant,
-    /// Grants from replicas count only within a long lease.
+    /// Lease renewals from replicas count only for [`LONG_LEASE`](crate::LONG_LEASE) after the primary's last request
+    /// to the leader.
     GrantsNeedLongLease,
-    /// A shard starts empty, or from a disk, only after its long lease has expired.
+    /// A shard restarts empty, or from a disk, only after the [`LONG_LEASE`](crate::LONG_LEASE) that the leader issued
+    /// has expired.
     LossOutwaitsLongLease,
-    /// If a copy has withdrawn, an empty start or disk recovery still waits for that copy's last grant to expire.
+    /// Even if a copy has permanently stopped renewing leases, its shard restarts empty or from a disk only after that
+    /// copy's last renewal has expired.
     LossOutwaitsLastGrant,
-    /// A terminating process neither gives nor accepts grants.
+    /// A terminating process neither gives nor accepts lease renewals.
     LeavingEndsGrants,
 }
 
@@ -214,7 +224,7 @@ impl Rule {
         Self::TakeNeedsDisks,
     ];
 
-    /// The rules of leases from replicas.
+    /// The rules of leases that replicas renew.
     pub const OF_GRANTS: [Self; 7] = [
         Self::AllReplicasGrant,
         Self::AdditionMustGrant,

@@ -80,9 +80,9 @@ impl Ring {
     /// members than `copies` plus one spare, the others wait until an address is free. No proposal depends on this
     /// assignment, so the member's version is not raised.
     ///
-    /// A free address may still route to the retired member that last had it, which would redirect clients to itself.
-    /// So a running primary is not assigned one. Its clients keep using the address that they know, and it also serves
-    /// clients that arrive at an unassigned address.
+    /// A free address may still route to the retired member that last had it. If that address were given to a running
+    /// primary, the retired member would redirect clients back to itself, so such a primary gets none. Its clients keep
+    /// using the address that they know, and it also serves clients that arrive at an unassigned address.
     pub(crate) fn assign_addresses(&mut self) {
         if !self.has(Feature::StableAddresses) {
             return;

@@ -59,8 +59,8 @@ pub struct MemberStatus {
     /// The member does not vote in Raft, because its disk is full. It still serves clients.
     #[serde(default)]
     pub disk_full: bool,
-    /// Set if this process has restarted, with its data, for a generation that is not formed yet. Until then it reports
-    /// the previous ring, in which it had this boot.
+    /// Set if this process has restarted, keeping its data, to join a new ring that is not formed yet. Until then it
+    /// reports the previous ring, in which it had this boot ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former_boot: Option<BootId>,
     /// The voters according to this member's own Raft log, which outlives its process. A leader needs a majority of

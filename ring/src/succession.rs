@@ -1,4 +1,4 @@
-//! Recovery from permanent quorum loss: the surviving members form the next generation of the ring.
+//! Recovery from permanent quorum loss: the surviving members form a new ring, called the next *generation*.
 //!
 //! In: the newest ring that any survivor knows, and each survivor's data position. Out: the first ring of the next
 //! generation, in which each shard continues with its best remaining copy. The caller must have proven that the
@@ -15,7 +15,7 @@ use crate::{
     Rejection, Ring, RingEpoch, Shard, ShardEpoch, ShardId, ShardLeases, Version,
 };
 
-/// The input from which the next generation is formed.
+/// The input from which the surviving members form a new ring.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Succession {
@@ -30,15 +30,15 @@ pub struct Succession {
     pub takes_stale: bool,
     /// The template hash for the new members of shards that have no surviving data.
     pub template: String,
-    /// The serial of the next new member. It is above every serial that was ever allocated.
+    /// The number of the next new member. It is above every member number that was ever allocated.
     pub next_serial: MemberId,
 }
 
-/// A process that outlived its ring, and has restarted with a new boot for the next generation.
+/// A process that outlived its ring, and has restarted with a new boot ID to join the next ring.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Survivor {
-    /// The process's boot in the former ring.
+    /// The process's boot ID in the former ring.
     pub former_boot: BootId,
     pub presence: Presence,
     /// The position of the process's last record.
@@ -62,15 +62,15 @@ pub enum SurvivingData {
 
 /// How many epochs each shard skips, because the lost members may have started epochs that no survivor saw.
 const SKIPPED_SHARD_EPOCHS: u64 = 1_000;
-/// How many ring epochs the new generation skips, to pass any commits that no survivor saw. Records carry their
-/// writer's ring epoch, and a replica with an older ring does not answer reads of their slots.
+/// How many ring epochs the new ring skips, to get past any commits that no survivor saw. Log records carry their
+/// writer's ring epoch, and a replica whose ring has a lower epoch does not answer reads of the affected slots.
 const SKIPPED_RING_EPOCHS: u64 = 1_000_000;
-/// A placeholder boot for a lost copy. No real process has it.
+/// A placeholder boot ID for a lost copy. No real process has it.
 const NO_BOOT: BootId = BootId(0);
 
 impl Succession {
-    /// Resets the fields of levels above `level` to their defaults. The former ring already has no fields above its own
-    /// level.
+    /// Resets fields that need a feature level above `level` to their defaults. The former ring already has no fields
+    /// above its own level.
     #[must_use]
     pub fn at_level(self, level: FeatureLevel) -> Self {
         let Self { generation, former, is_former_outdated, survivors, takes_stale, template, next_serial } = self;
@@ -87,7 +87,7 @@ impl Succession {
             members.filter_map(|(member, _)| Some((member, self.survivors.get(&member)?)))
         };
         // At equal positions, prefer the former primary, since only it knows which requests it answered. Then prefer a
-        // copy that does not differ, and then the lowest serial.
+        // copy whose data was not found to differ, and then the lowest member number.
         let rank = |(member, survivor): &(MemberId, &Survivor)| {
             let is_equal = !self.former.differs(*member);
             (survivor.position, shard.primary.member == *member, is_equal, std::cmp::Reverse(*member))
@@ -120,8 +120,8 @@ impl Succession {
     }
 
     /// How long to wait after the last survivor has restarted. Until then, a primary of the former ring may still serve
-    /// a shard that the next ring would serve immediately (rule L11). For a shard that starts empty, the next leader
-    /// does the waiting.
+    /// a shard that the next ring would serve immediately (rule L11). For a shard that starts empty, the new ring's
+    /// leader waits instead.
     #[must_use]
     pub fn lease_wait(&self) -> Duration {
         let resumes = |id| match self.surviving_data(id) {
@@ -215,7 +215,7 @@ impl Survivor {
 }
 
 impl Ring {
-    /// Creates the first ring of the next generation.
+    /// Creates a new ring from the members that survived a permanent loss of quorum.
     ///
     /// A shard continues with its in-sync copies, as after a failover to the most advanced one, or else from its best
     /// disk. A shard without usable data gets a newly reserved member, and stays lost until

@@ -20,7 +20,7 @@ pub struct HitCurve {
     pub hit_ratio: f64,
     /// The estimated share with each of [`Self::MEMORY_FACTORS`]. `None` while there is too little traffic.
     pub estimates: Option<[f64; 3]>,
-    /// A larger cache would still have been filling, so it may do better in the end.
+    /// A larger cache would not be full yet, so its final hit ratio may exceed the estimate.
     pub is_warming: bool,
 }
 

@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 use crate::{Author, Rejection, Ring, Version};
 
 /// Limits on the number of users, and on the JSON size of a name, of one user's rules and of all users. They apply
-/// separately to the resource's users and to users that clients create. Every member stores the ring, and receives all
-/// of it after each change. A user with a password and a few rules takes about 150 bytes, so 3,000 users take half a
-/// megabyte.
+/// separately to the `CacheCluster`'s users and to users that clients create. Every member stores the ring, and
+/// receives all of it after each change. A user with a password and a few rules takes about 150 bytes, so 3,000 users
+/// take half a megabyte.
 const USERS_MAX: usize = 10_000;
 const NAME_BYTES_MAX: usize = 1 << 10;
 const RULES_BYTES_MAX: usize = 64 << 10;
@@ -59,8 +59,8 @@ impl fmt::Debug for UserRules {
 pub struct UsersChange {
     pub if_version: Version,
     pub author: Author,
-    /// A client's users are added, or replace users of the same name. The resource's users replace all that the
-    /// resource defined before.
+    /// A client's users are added, or replace users of the same name. The `CacheCluster`'s users replace all that it
+    /// defined before.
     pub users: BTreeMap<String, UserRules>,
     /// The users that a client deletes.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -126,7 +126,8 @@ impl Users {
     }
 }
 
-/// Checks the limits for one author's users only, so that users created by clients cannot crowd out the resource's.
+/// Checks the limits for one author's users only, so that users created by clients cannot crowd out the
+/// `CacheCluster`'s.
 fn check_size(users: &BTreeMap<String, RingUser>, author: Author) -> Result<(), Rejection> {
     let (mut count, mut bytes) = (0_usize, 0_usize);
     for (name, RingUser { rules, .. }) in users.iter().filter(|(_, user)| user.author == author) {

@@ -46,8 +46,8 @@ pub fn next_vote_move(ring: &Ring, leader: VoterId, is_alive: impl Fn(VoterId) -
     match (lost, to) {
         (Some(_), _) if !is_majority_alive => None,
         (Some(lost), Some(to)) => Some(VoteMove::Give { to, from: Some(*lost) }),
-        // No member can take the vote yet. Removing it does not enlarge the majority, and lets a lost spare be rolled
-        // back.
+        // No member can take the vote yet. Removing the unreachable voter does not raise the number of votes needed,
+        // and lets the operator roll back a lost spare.
         (Some(lost), None) => Some(VoteMove::Take { from: *lost }),
         (None, Some(to)) if !silent.is_empty() && is_majority_alive => {
             unwanted.iter().find(must_leave).map(|from| VoteMove::Give { to, from: Some(*from) })
@@ -136,8 +136,8 @@ pub fn wanted_voters(ring: &Ring) -> BTreeSet<VoterId> {
     chosen
 }
 
-/// How many members the ring has when none is being replaced: the copies of each shard, plus a witness if that makes
-/// two.
+/// How many members the ring has when none is being replaced: the copies of each shard, plus a witness if there are
+/// exactly two copies in total.
 fn members_when_settled(ring: &Ring) -> usize {
     let shards = ring.shards.values().filter(|shard| !shard.slots.is_empty()).count();
     match shards * usize::from(ring.settings.copies) {

@@ -1,4 +1,4 @@
-//! Only a cut-over ends following, and nothing undoes it.
+//! Tests that only a cut-over ends a migration from a source, and that nothing undoes a cut-over.
 
 use ringmaster_ring::*;
 

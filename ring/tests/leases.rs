@@ -1,4 +1,5 @@
-//! Tests of which shards get leases from replicas, and when a long lease must expire first.
+//! Tests of which shards have their leases renewed by replicas, and when `LONG_LEASE` must expire before a shard
+//! resumes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -59,7 +60,7 @@ fn withdrawn(ring: &Ring) -> Option<Holder> {
     ring.shards[&SHARD].withdrawn_copy()
 }
 
-/// Each survivor is given as its serial, its boot in the former ring, and its pod.
+/// Each survivor is given as its member number, its boot ID in the former ring, and its pod.
 fn succession(former: Ring, survivors: &[(u32, u64, &str)]) -> Succession {
     let position = Position { epoch: ShardEpoch(1), seq: Seq(1) };
     let survivors = survivors.iter().map(|&(member, boot, pod)| {

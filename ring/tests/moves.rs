@@ -148,7 +148,7 @@ fn only_slots_of_the_source_that_are_in_no_other_move_can_begin_to_move() {
     }
     let backwards = SlotRange { first: slots(9, 9).first, last: slots(3, 3).last };
     assert_eq!(refusal(backwards, FIRST, SECOND), Rejection::NotOwner { shard: FIRST, slots: backwards });
-    // Two moves at once, also in both directions.
+    // Two slot migrations at once, also in opposite directions.
     let back = Command::MoveSlots { slots: slots(9000, 9001), from: SECOND, to: FIRST };
     assert_eq!(after(&moving, &[begin(owned), back]).moves.len(), 3);
 }

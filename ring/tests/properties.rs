@@ -348,7 +348,7 @@ fn with_settled_voters(shards: u16, copies: u16) -> Ring {
     ring.with_voters(voters)
 }
 
-/// Restarts the voter's member on an empty disk, with a new boot and a new voter ID.
+/// Restarts the voter's member on an empty disk, with a new boot ID and a new voter ID.
 fn lose_disk(ring: &Ring, voter: VoterId) -> Ring {
     let (member, present) = ring.member_of_voter(voter).unwrap();
     let mut presence = present.present.clone().unwrap();

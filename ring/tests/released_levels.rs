@@ -47,7 +47,8 @@ impl Rng {
     }
 }
 
-/// A random presence. It includes fields of later levels, which the release drops when parsing.
+/// A random process announcement. It includes fields of later feature levels, which the released version drops when
+/// parsing.
 fn presence(rng: &mut Rng, member: u64, boot: u64, level: u64) -> Value {
     json!({
         "boot": format!("{boot:x}"),
@@ -79,7 +80,7 @@ fn formation(rng: &mut Rng, level: u64) -> Value {
     let founders = shards * (1 + rng.below(3)) + rng.below(2);
     let mut members = BTreeMap::new();
     for member in 0..founders {
-        // A founder beyond those that the shards need is a witness, and has no shard.
+        // A founding member beyond those that the shards need is a witness, and has no shard.
         let shard = if member / shards < founders / shards { Some(member % shards) } else { None };
         let shard = if rng.once_in(40) { Some(7) } else { shard };
         let supported = level + rng.below(2) * member;
@@ -105,7 +106,7 @@ fn formation(rng: &mut Rng, level: u64) -> Value {
     })
 }
 
-/// A random member, which may not exist, usually with the boot that it announced.
+/// A random member, which may not exist, usually with the boot ID that it announced.
 fn holder(rng: &mut Rng, ring: &Value) -> Value {
     let member = rng.below(ring["nextSerial"].as_u64().unwrap() + 1);
     let known = ring["members"][member.to_string()]["present"]["boot"].as_str().unwrap_or("1");
@@ -186,7 +187,7 @@ struct Step {
 }
 
 impl Step {
-    /// FNV-1a of the JSON, keys in order: 32 of its 64 bits.
+    /// 32 bits of the 64-bit FNV-1a hash of the JSON, with its keys in order.
     fn digest(&self) -> String {
         let (sign, json) = match &self.outcome {
             Ok(ring) => ('=', to_value(ring).unwrap()),

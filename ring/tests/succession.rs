@@ -1,4 +1,4 @@
-//! Tests of forming the next generation from the survivors of permanent quorum loss.
+//! Tests of forming a new ring from the survivors of permanent quorum loss.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ fn at(epoch: u64, seq: u64) -> Position {
     Position { epoch: ShardEpoch(epoch), seq: Seq(seq) }
 }
 
-/// Members 1 to 3 form the first shard, and 4 to 6 the second. Each member's boot equals its serial.
+/// Members 1 to 3 form the first shard, and 4 to 6 the second. Each member's boot ID equals its member number.
 fn former() -> Ring {
     let members = (1..=6).map(|member| {
         let shard = if member <= 3 { FIRST } else { SECOND };
@@ -48,8 +48,8 @@ fn change(ring: &Ring, shard: ShardId, change: ShardChange) -> Ring {
     ring.apply(&Command::on_shard(ring, shard, change).unwrap()).unwrap()
 }
 
-/// Each survivor is given as its serial, its boot in the former ring, and its position. Its new boot is its serial plus
-/// 100.
+/// Each survivor is given as its member number, its boot ID in the former ring, and its log position. Its new boot ID
+/// is its member number plus 100.
 fn succession(former: Ring, survivors: &[(u32, u64, Position)]) -> Succession {
     let survivors = survivors.iter().map(|(member, former_boot, position)| {
         let presence = presence(*member, u64::from(*member) + 100);
@@ -123,7 +123,7 @@ fn an_epoch_is_above_any_that_a_survivor_has_seen() {
 
 #[test]
 fn an_out_of_sync_copy_is_used_only_on_request_and_counts_as_a_loss() {
-    // Members 4 and 6 have restarted since the former ring recorded their boots.
+    // Members 4 and 6 have restarted since the former ring recorded their boot IDs.
     let mut succession = succession(former(), &[(1, 1, at(1, 9)), (4, 77, at(1, 3)), (6, 78, at(1, 4))]);
     assert_eq!(succession.surviving_data(SECOND), SurvivingData::Stale(MemberId(6)));
     let without = Ring::succeed(&succession).unwrap();

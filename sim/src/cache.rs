@@ -62,7 +62,7 @@ impl CacheClient {
         Self { env, workload, connections: BTreeMap::new(), servers: BTreeMap::new() }
     }
 
-    /// Follows the workload's mode, and finally reads every key once.
+    /// Sends requests as the workload's current phase requires, and finally reads every key once.
     pub(crate) async fn run(mut self) {
         loop {
             match self.workload.mode() {

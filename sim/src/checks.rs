@@ -42,7 +42,7 @@ impl<'a> Machines<'a> {
         self.present.values().chain(self.orphans)
     }
 
-    /// Which writes each remaining volume of the in-sync set must have kept.
+    /// The writes that each remaining volume of the in-sync set must have kept.
     fn required_writes(self, shard: &Shard) -> impl Iterator<Item = RequiredWrites> {
         shard
             .in_sync
@@ -77,7 +77,7 @@ pub(crate) struct Checks {
     primaries: BTreeMap<(Generation, ShardId, ShardEpoch), Holder>,
     /// Since when a primary has been accepting writes that it should refuse.
     accepting_since: BTreeMap<HostId, u64>,
-    /// For each shard, the ring epoch and the write for which its copies were last checked.
+    /// For each shard, the ring epoch and the last acknowledged write at the time that its copies were last checked.
     checked_writes: BTreeMap<ShardId, (RingEpoch, ShardEpoch, Seq)>,
     /// Every spare created so far. The ring forgets that a member was a spare once the replaced member is removed.
     spares: BTreeSet<MemberId>,
@@ -228,7 +228,7 @@ impl Checks {
             self.moved += slot_ranges().iter().filter(|slots| owner(before, slots) != owner(ring, slots)).count();
         }
         if let Some(before) = before.filter(|before| before.generation != ring.generation) {
-            // The new generation lacks these shards, and may later reuse their numbers.
+            // The newly formed ring lacks these shards, and may later reuse their numbers.
             for (id, former) in before.shards.iter().filter(|(id, _)| !ring.shards.contains_key(id)) {
                 self.check_loss(*id, former, machines);
                 ledger.record_slots_lost(*id, &former.slots);
@@ -280,7 +280,7 @@ impl Checks {
         }
     }
 
-    /// Checks that a shard was allowed to lose its data, after the ring declared the loss or a new generation started.
+    /// Checks that a shard was allowed to lose its data, after the ring declared the loss or was formed again.
     fn check_loss(&mut self, id: ShardId, former: &Shard, machines: Machines<'_>) {
         for (member, boot) in &former.in_sync {
             let holder = Holder { member: *member, boot: *boot };

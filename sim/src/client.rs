@@ -128,8 +128,8 @@ pub struct Client {
     connections: BTreeMap<String, SimStream>,
     /// The member that last served each shard.
     servers: BTreeMap<ShardId, String>,
-    /// This client's register for each shard and era (see [`Ledger::era`]): how many times it was abandoned, and the
-    /// last number written.
+    /// This client's register key for each shard and number of data losses (see [`Ledger::era`]): how many times the
+    /// key was abandoned, and the last number written.
     registers: BTreeMap<(ShardId, u32), (u32, u64)>,
 }
 
@@ -155,7 +155,7 @@ impl Client {
         Self { env, workload, number, clients, connections, servers, registers }
     }
 
-    /// Follows the workload's mode until the process ends.
+    /// Sends requests as the workload's current phase requires, until the process ends.
     pub async fn run(mut self) {
         let mut is_idle = false;
         let mut finished = false;

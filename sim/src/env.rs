@@ -19,25 +19,25 @@ use crate::disk::{MountedDisk, SimDisk};
 use crate::net::{HostId, Net, ProcessId, SimListener, SimStream};
 use crate::time::Timers;
 
-/// A machine's clocks, as functions of the true time.
+/// A machine's clocks, as functions of the simulation's true time.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    /// The boot clock's reading at true time 0.
+    /// The reading of the monotonic clock (time since boot) when the simulation starts.
     pub offset_ns: u64,
     /// How much faster than true time the clocks run, in parts per million.
     pub drift_ppm: i64,
-    /// The wall clock's reading at true time 0.
+    /// The wall clock's reading when the simulation starts.
     pub wall_ms: u64,
 }
 
 impl Clock {
-    /// The boot clock's reading at a true time.
+    /// The reading of the monotonic clock (time since boot) at a given simulation time.
     #[must_use]
     pub fn mono(&self, true_ns: u64) -> Mono {
         Mono(self.offset_ns.saturating_add(self.drifted(true_ns)))
     }
 
-    /// The wall clock's reading at a true time.
+    /// The wall clock's reading at a given simulation time.
     #[must_use]
     pub fn wall(&self, true_ns: u64) -> u64 {
         self.wall_ms.saturating_add(self.drifted(true_ns) / 1_000_000)

@@ -13,7 +13,7 @@ impl World {
     /// that must also hold for the old set of voters. Only a power cut may destroy more.
     pub(crate) fn may_lose_disk(&self, member: MemberId) -> bool {
         let Some(ring) = self.checks.newest() else { return false };
-        // An orphaned process still votes until it is powered off.
+        // A process whose pod was force-deleted still votes until its machine is powered off.
         if self.is_ring_lost() && !is_majority(&self.surviving_voters(), &ring.voters) {
             return true;
         }
@@ -34,8 +34,9 @@ impl World {
             && self.checks.newest().is_some_and(|ring| self.voter_sets(ring).iter().all(|it| is_majority(&kept, it)))
     }
 
-    /// Whether a live ring may need this orphaned machine for its majority, because the machine is a voter or may
-    /// become one. The ring may be newer than the fault, in which case `may_lose_disk` checked a different ring.
+    /// Whether a live ring may need this machine, whose pod was force-deleted, for its majority, because the machine is
+    /// a voter or may become one. The ring may be newer than the fault, in which case `may_lose_disk` checked a
+    /// different ring.
     pub(crate) fn may_need_for_majority(&self, machine: &Machine) -> bool {
         let (Some(ring), Some(voter)) = (self.checks.newest(), machine.voter) else { return false };
         let kept = self.surviving_voters();
@@ -61,7 +62,7 @@ impl World {
         })
     }
 
-    /// The voters whose disks still exist, including those of orphaned machines.
+    /// The voters whose disks still exist, including those on machines whose pods were force-deleted.
     fn surviving_voters(&self) -> BTreeSet<VoterId> {
         self.machines.values().chain(&self.orphans).filter_map(|machine| machine.voter).collect()
     }

@@ -16,7 +16,7 @@ use crate::process::{Machine, Process};
 use crate::scenario::{DiskLoss, Fault, FaultProfile, Milestone, Target, slot_ranges};
 use crate::world::{CLIENTS_HOST, RECOVERY_TIMEOUT_MS, World};
 
-/// How much longer an orphaned process keeps running while the ring needs its vote.
+/// How much longer the process of a force-deleted pod keeps running while the ring needs its vote.
 const ORPHAN_GRACE_MS: u64 = 100;
 
 /// The action that ends a fault.
@@ -513,7 +513,7 @@ mod tests {
     }
 
     /// Force-deletes a member's pod while a process is starting in it. That process resumes only once the new pod is in
-    /// sync. Returns the member, and the boot of that late process.
+    /// sync. Returns the member, and the boot ID of that late process.
     fn with_late_process() -> (World, MemberId, BootId) {
         let mut world = world();
         assert!(world.form().unwrap());

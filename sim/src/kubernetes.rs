@@ -41,7 +41,7 @@ pub(crate) struct Kubernetes {
     pub(crate) bootstrap: Option<BootstrapRecord>,
     pub(crate) nodes: BTreeMap<String, Node>,
     pub(crate) workloads: BTreeMap<MemberId, Workload>,
-    /// Members that must not share a Kubernetes node with another such copy of their shard.
+    /// Members that must not share a Kubernetes node with another member of their shard that is also in this set.
     own_node_required: BTreeSet<MemberId>,
     /// Each member's preferred zone.
     zones: BTreeMap<MemberId, String>,
@@ -232,7 +232,7 @@ impl Kubernetes {
         }
     }
 
-    /// The generation, shard, feature level and UID of a member's pod.
+    /// The ring generation, shard, feature level and UID of a member's pod.
     pub(crate) fn pod_details(&self, member: MemberId) -> Option<(Generation, Option<ShardId>, FeatureLevel, String)> {
         let workload = self.workloads.get(&member)?;
         let is_old = self.images.get(&member).is_some_and(|image| image == OLD_IMAGE);
@@ -262,8 +262,8 @@ impl Kubernetes {
         }
     }
 
-    /// Stores the status. Faults can hit a canary too. Once one was rolled back, this disables canaries as a user
-    /// would, so that every rolling update finishes.
+    /// Stores the cluster's status. Faults can hit a canary too. Once a canary has been rolled back, this disables
+    /// canaries as a user would, so that every rolling update finishes.
     pub(crate) fn write_status(&mut self, status: crd::CacheClusterStatus) {
         let aborted = status.canary.as_ref().filter(|canary| canary.phase == crd::CanaryPhase::Aborted);
         let is_rolled_back = aborted.is_some_and(|canary| status.replacing.iter().all(|it| it.spare != canary.member));

@@ -130,13 +130,13 @@ pub struct Ledger {
     last_writes: BTreeMap<ShardId, (ShardEpoch, Seq)>,
     /// For each shard that lost its log, the last epoch of that log.
     lost_logs: BTreeMap<ShardId, ShardEpoch>,
-    /// Whether a primary may acknowledge writes that its successor never receives (`acks: primary`).
+    /// Whether a primary may acknowledge writes that the next primary never receives (`acks: primary`).
     failover_may_lose: bool,
     /// The epoch of each shard in which clients were answered.
     epochs: BTreeMap<ShardId, ShardEpoch>,
     /// Reads from replicas, by the counter's name.
     replica_reads: BTreeMap<String, ReplicaReads>,
-    /// How many times each region lost data.
+    /// How many times the keys of each original shard (each *region*) lost data.
     eras: BTreeMap<ShardId, u32>,
     now_ms: u64,
     counts: Counts,
@@ -144,14 +144,15 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// With `failover_may_lose`, earlier replies are no longer checked once a later epoch replies.
+    /// With `failover_may_lose`, a shard's earlier replies are no longer checked once the primary of a later epoch has
+    /// replied.
     #[must_use]
     pub fn new(failover_may_lose: bool) -> Self {
         Self { failover_may_lose, ..Self::default() }
     }
 
-    /// A number in the names of a region's keys. It increases after each data loss, so that requests still in flight
-    /// cannot affect the new keys.
+    /// A number that is part of the key names of one original shard. It increases after each data loss, so that
+    /// requests still in flight cannot affect the new keys.
     #[must_use]
     pub fn era(&self, region: ShardId) -> u32 {
         self.eras.get(&region).copied().unwrap_or(0)
@@ -244,7 +245,7 @@ impl Ledger {
         let Operation { key: name, action, floor } = operation;
         let epoch_before = self.epochs.get(&executed.shard).copied();
         if self.failover_may_lose && epoch_before.is_some_and(|before| before < executed.epoch) {
-            // Runs with `acks: primary` migrate no slots, so a key's region is still its shard.
+            // Runs with `acks: primary` migrate no slots, so every key is still in its original shard (`region`).
             self.forget_keys(executed.shard, |key| key.region == executed.shard);
         }
         self.epochs.entry(executed.shard).or_insert(executed.epoch);
@@ -364,8 +365,8 @@ impl Ledger {
         self.lost_logs.insert(shard, epoch);
     }
 
-    /// Forgets all per-shard state, because a new generation of the ring reuses shard numbers, including those of
-    /// removed shards.
+    /// Forgets all per-shard state, because a newly formed ring reuses shard numbers, including those of removed
+    /// shards.
     pub(crate) fn forget_shards(&mut self) {
         self.positions.clear();
         self.last_writes.clear();

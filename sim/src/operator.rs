@@ -21,7 +21,7 @@ use crate::process::{Machine, Process};
 use crate::world::World;
 
 pub(crate) const OPERATOR_HOST: HostId = HostId(60_001);
-/// How long the process of a pod runs on after the pod was deleted by force.
+/// How long a pod's process keeps running after the pod was force-deleted.
 const KILLED_POD_RUNS_MS: u64 = 2_000;
 /// The chance, in 1,000, that the operator crashes before an action.
 const CRASHES_PER_MILLE: u32 = 15;
@@ -191,7 +191,7 @@ impl World {
             Step::KillPod { member, uid } => {
                 self.trace.log(format_args!("operator kills the pod of {member}"));
                 match self.kubernetes.pod_mut(member).filter(|pod| pod.uid == uid) {
-                    // The pod is deleted by force, and its process runs on for a while.
+                    // The pod is force-deleted, and its process keeps running for a while.
                     Some(pod) if pod.is_deleting() => {
                         self.orphan_machine(member, KILLED_POD_RUNS_MS, false);
                         self.kubernetes.lose_pod(member);

@@ -194,7 +194,7 @@ impl Machine {
         self.process.as_ref().is_some_and(|process| process.runtime.is_due())
     }
 
-    /// Gives the process its turn.
+    /// Runs the process until all its tasks are waiting.
     pub fn take_turn(&mut self) {
         let Some(process) = &mut self.process else { return };
         process.runtime.run_turn();
@@ -203,7 +203,7 @@ impl Machine {
         }
     }
 
-    /// Whether the ring has this member's process in another pod, and has marked that process as gone.
+    /// Whether the process that the ring lists for this member belongs to a different pod, and is marked as gone.
     pub(crate) fn is_displaced(&self, ring: &Ring) -> bool {
         let Some(member) = ring.members.get(&self.member) else { return false };
         let Some(named) = member.present.as_ref().filter(|named| member.gone == Some(named.boot)) else { return false };
@@ -394,7 +394,7 @@ impl Process {
         &self.node.gate
     }
 
-    /// Whether the process had a turn at this time.
+    /// Whether the process ran at this time.
     pub(crate) fn ran_at(&self, true_ms: u64) -> bool {
         self.runtime.ran_at(true_ms)
     }
@@ -427,7 +427,7 @@ impl Process {
         self.node.control.lock().as_ref()?.view().ring()
     }
 
-    /// The boot clock's reading at true time `now_ms`.
+    /// The reading of the monotonic clock (time since boot) at simulation time `now_ms`.
     #[must_use]
     pub fn now(&self, now_ms: u64) -> Mono {
         self.clock.mono(now_ms * 1_000_000)

@@ -11,8 +11,8 @@ use tokio::runtime::Runtime;
 
 use crate::time::{Timers, TrueTime};
 
-/// How often a process gets a turn even if nothing woke it, in ms. Raft uses tokio's own timers, which the simulation
-/// cannot see. They fire at most this late.
+/// How often a process runs even if nothing woke it, in ms. Raft uses tokio's own timers, which the simulation cannot
+/// see. They fire at most this late.
 const RUNTIME_TIMERS_MS: u64 = 8;
 
 #[derive(Debug)]
@@ -20,14 +20,14 @@ pub(crate) struct SimRuntime {
     runtime: Runtime,
     idle: Arc<IdleSignal>,
     timers: Timers,
-    /// The true time of the last turn, in ms.
+    /// The simulation time at which the process last ran, in ms.
     last_ms: u64,
-    /// The true time to which tokio's own clock has been advanced.
+    /// The simulation time to which tokio's own clock has been advanced.
     runtime_ms: u64,
     pub(crate) is_stopped: bool,
 }
 
-/// Signals to the current turn that all tasks are waiting.
+/// Notifies `run_turn` that all tasks are waiting.
 #[derive(Debug, Default)]
 struct IdleSignal {
     turn: Mutex<Option<Waker>>,
@@ -109,7 +109,7 @@ impl SimRuntime {
         work()
     }
 
-    /// Whether the process had a turn at this time.
+    /// Whether the process ran at this time.
     pub(crate) fn ran_at(&self, true_ms: u64) -> bool {
         self.last_ms == true_ms
     }

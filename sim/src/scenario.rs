@@ -57,13 +57,13 @@ pub enum Target {
 pub enum Milestone {
     /// Every shard has all its copies.
     FullyReplicated,
-    /// The destination's primary has proposed to take over the slot range.
+    /// The target shard's primary has proposed to take over the slot range.
     TakeoverProposed { range: u16 },
     /// The slot range has changed its shard since the wait started.
     OwnerChanged { range: u16 },
     /// The slot range has a different primary than when the wait started.
     FailedOver { range: u16 },
-    /// The destination has emptied the slot range, to restart its import.
+    /// The target shard has emptied the slot range, to restart its import.
     Emptied { range: u16 },
 }
 
@@ -101,7 +101,7 @@ pub enum Fault {
     PowerCut { back_after_ms: u64, disks: DiskLoss },
     /// After `after_calls` calls to the member's volume, the next `calls + 1` fail, with a full disk or an I/O error.
     DiskFails { target: Target, after_calls: u64, calls: u64, is_full: bool },
-    /// Every volume loses power during one of its next calls, just before its machine does.
+    /// Every volume loses power during one of its next I/O calls, just before its machine does.
     DisksLosePower { within_calls: u64 },
     /// The pod is force-deleted while its kubelet is unreachable. Its process, now an *orphan*, keeps running for a
     /// while next to its replacement.
@@ -231,7 +231,7 @@ impl Scenario {
             faults.push((at_ms, Fault::Scale { shards: random.gen_range(2..=SHARDS_MAX) }));
         }
         while at_ms < duration_ms {
-            // In a storm, other faults are timed to hit during a slot migration.
+            // With the `Storm` profile, other faults are timed to hit during a slot migration.
             let moves_now = moves_slots && random.gen_bool(if is_storm { 0.7 } else { 0.5 });
             if moves_now {
                 faults.extend(random_moves(random).into_iter().map(|(after_ms, fault)| (at_ms + after_ms, fault)));

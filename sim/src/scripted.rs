@@ -39,16 +39,16 @@ pub enum ScriptedScenario {
     SlotsMoveInStorm,
     /// Slots migrate, and a member of one of the two shards receives the new ring late.
     RingsComeLate,
-    /// Slots migrate while clients read from replicas, and the source's replica receives the new ring late.
+    /// Slots migrate while clients read from replicas, and the source shard's replica receives the new ring late.
     ReplicasAreRead,
-    /// The destination's proposal to take over migrating slots is slow. Meanwhile the migration is aborted, its stream
+    /// The target shard's proposal to take over migrating slots is slow. Meanwhile the migration is aborted, its stream
     /// breaks, or a primary hands over.
     TakesAreSlow,
-    /// Slots migrate from a shard without replicas, and its last records before the freeze arrive late.
+    /// Slots migrate from a shard without replicas, and its last records before it stops serving them arrive late.
     TailsComeLate,
-    /// The destination's primary dies just after it takes over slots, while its replica lags.
+    /// The target shard's primary dies just after it takes over slots, while its replica lags.
     TargetsDie,
-    /// The source's primary dies during a slot migration, while its replica lags.
+    /// The source shard's primary dies during a slot migration, while its replica lags.
     SourcesDie,
     /// Slots migrate away from a shard whose former primary is cut off and returns later.
     SourcesComeBack,
@@ -107,7 +107,7 @@ impl ScriptedScenario {
             scenario.acks = Acks::InSync;
             scenario.nodes += 2 * scenario.copies;
             scenario.shards = 2;
-            // Without replicas, the primary waits for no acknowledgements, so a freeze is short.
+            // Without replicas, the primary waits for no acknowledgements, so migrating slots are paused only briefly.
             scenario.copies = if self == Self::TailsComeLate { 1 } else { 2 };
             scenario.min_in_sync = 1;
         }

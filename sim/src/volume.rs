@@ -40,7 +40,8 @@ pub struct Volume {
     pub files: MemoryDisk,
     /// The storage state of the current process.
     state: Arc<Mutex<StorageState>>,
-    /// For the checks: the true time until which each process kept the files up to date. `None` after an I/O failure.
+    /// For the checks: the simulation time until which each process kept the files up to date. `None` after an I/O
+    /// failure.
     written_until_ms: Arc<Mutex<BTreeMap<BootId, Option<u64>>>>,
 }
 
@@ -66,7 +67,7 @@ impl Volume {
         StorageStatus { sync: self.sync, state: *self.state.lock(), ..StorageStatus::default() }
     }
 
-    /// The writes that the process `boot` must have persisted. `None` if it did not run on this volume.
+    /// The writes that the process with this boot ID must have persisted. `None` if it did not run on this volume.
     pub(crate) fn required_writes(&self, boot: BootId) -> Option<RequiredWrites> {
         let until_ms = *self.written_until_ms.lock().get(&boot)?;
         let before_ms = match self.sync {
@@ -147,7 +148,8 @@ impl Volume {
 
 struct StoreWriter {
     driver: Arc<Driver<SimEnv>>,
-    /// The lineage of the data in the files. `None` while they wait for a complete copy.
+    /// How many times the member had discarded its data when these files were started. `None` while they wait for a
+    /// complete copy.
     lineage: Option<u64>,
     is_complete: bool,
     snapshot: Option<(SnapshotScan, NewSnapshot)>,

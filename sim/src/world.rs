@@ -165,7 +165,7 @@ pub fn run(options: &Options) -> std::io::Result<Report> {
     })
 }
 
-/// The process that gets a turn.
+/// The process that runs next.
 #[derive(Clone, Copy, Debug)]
 enum Turn {
     Clients,

@@ -29,8 +29,8 @@ enum Detector {
     Either(ScriptedScenario, ScriptedScenario),
     /// A cluster under random faults of this profile.
     Random(FaultProfile),
-    /// A fixed message schedule for one or two shards, for a race of milliseconds that simulated clusters hit too
-    /// rarely.
+    /// A test with a fixed order of messages for one or two shards, for a race of milliseconds that simulated clusters
+    /// hit too rarely.
     Schedule,
 }
 

@@ -73,8 +73,8 @@ fn tags_refills_and_buckets_stay_correct_while_slots_migrate_under_faults() {
     assert!([moved as u64, flushed, stored, void].iter().all(|count| *count >= 6), "{moved} {flushed} {stored} {void}");
 }
 
-/// The seeds cover, in order: an import that is abandoned during a pause, a reply that outlives its shard's log, a lost
-/// voter with a recent heartbeat, and a process that announces itself from a deleted pod.
+/// The seeds cover, in order: a slot import that is abandoned during a pause, a reply that arrives after its shard has
+/// lost its log, a lost voter with a recent heartbeat, and a process that announces itself from a deleted pod.
 #[test]
 fn seeds_with_rare_event_orders_hold_every_invariant() {
     for seed in [4_094, 6_232, 7_758, 8_591] {
@@ -97,8 +97,8 @@ fn seeds_that_once_left_a_cluster_stuck_recover() {
     }
 }
 
-/// The seeds cover, in order: two voters orphaned at once, an orphaned voter that outlives a power cut, and (three
-/// seeds) a power cut while the second voter is added and the first voter's pod is deleted.
+/// The seeds cover, in order: two voters whose pods are force-deleted at once, a force-deleted voter that outlives a
+/// power cut, and (three seeds) a power cut while the second voter is added and the first voter's pod is deleted.
 #[test]
 fn seeds_at_the_limits_of_the_fault_model_recover() {
     for seed in [57_683, 4_076, 65_286, 67_042, 96_148] {

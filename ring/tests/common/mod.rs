@@ -1,4 +1,4 @@
-//! Shared fixtures: a ring of one member, and its next generation.
+//! Shared fixtures: a ring of one member, and the ring that replaces it after quorum loss.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ pub fn ring(level: u32) -> Ring {
     .unwrap()
 }
 
-/// The ring of the next generation, which the member forms after permanent quorum loss.
+/// The new ring that the member forms after permanent quorum loss.
 pub fn successor(former: &Ring) -> Ring {
     let mut presence = former.members[&MemberId(1)].present.clone().unwrap();
     presence.boot = BootId(2);

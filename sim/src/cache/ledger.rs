@@ -33,9 +33,9 @@ pub(crate) enum Action {
         has_tags: bool,
     },
     Delete,
-    /// Reads the key, and gets a token if it is absent.
+    /// Reads the key, and gets a refill token if the key is absent.
     Fill,
-    /// Sets the key with its last token, and with the tags that were current when that token was issued.
+    /// Sets the key with its last refill token, and with the tags that were current when that token was issued.
     Refill,
     FlushOwn,
     FlushShared,

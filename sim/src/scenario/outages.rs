@@ -1,4 +1,5 @@
-//! Adds outages to a random scenario, and chooses the length of the long lease.
+//! Adds outages to a random scenario, and chooses how long a primary may serve without contacting the leader (its *long
+//! lease*).
 
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ use rand::rngs::StdRng;
 
 use super::{DiskLoss, Fault, FaultProfile, Scenario};
 
-/// A little less than the operator's wait for a long lease, given that the operator's clock runs faster.
+/// A little less than the time that the operator waits for `LONG_LEASE` to expire, given that the operator's clock runs
+/// faster.
 const SHORTENED_LEASE_MS: u64 = 4_000;
 
 impl Scenario {
@@ -32,8 +34,8 @@ impl Scenario {
         self.faults.sort_by_key(|(at_ms, _)| *at_ms);
     }
 
-    /// Shortens the long lease if a shard may have to wait for it to expire, to keep the run cheap. In all other runs
-    /// it exceeds the recovery timeout, so that a needless wait fails the run.
+    /// Shortens `LONG_LEASE` if a shard may have to wait for it to expire, to keep the run cheap. In all other runs
+    /// that lease exceeds the recovery timeout, so that a needless wait fails the run.
     pub(crate) fn fit_long_lease(&mut self) {
         let may_lack_copies = self.profile == FaultProfile::Storm || self.moves_slots || self.sync.is_some();
         let may_lose_shard = |(_, fault): &(u64, Fault)| match *fault {

@@ -12,7 +12,7 @@ use crate::scenario::{Fault, Milestone, Target, random_moves, random_range};
 /// How long a round waits for all shards to have their copies, and for a migration to reach a milestone.
 const REPLICATED_TIMEOUT_MS: u64 = 4_000;
 const MILESTONE_TIMEOUT_MS: u64 = 400;
-/// A primary does not freeze slots while its replicas take longer than this to acknowledge.
+/// A primary does not pause slots for their transfer while its replicas take longer than this to acknowledge.
 const FREEZE_LAG_MS_MAX: u64 = 20;
 
 impl ScriptedScenario {
@@ -73,7 +73,7 @@ impl ScriptedScenario {
                     faults.extend([(0, moved), (random.gen_range(0..5), start)]);
                     faults.extend([(5, moved), (5, Fault::Handover { from: source })]);
                 } else {
-                    // Delay all other members too, since any with a newer ring would send it to the source.
+                    // Delay all other members too, since any with a newer ring would send it to the source shard.
                     let others = [replica_of_source, destination, replica_of_destination];
                     faults.extend([(0, start), (0, proposed), (0, late(Target::RingLeader, source))]);
                     faults.extend(others.map(|other| (0, late(other, source))));
@@ -88,7 +88,7 @@ impl ScriptedScenario {
                 faults.extend([(0, start), (0, proposed), (0, late)]);
                 (faults, 350)
             }
-            // The destination's proposal is delayed, and another event happens meanwhile.
+            // The target shard's proposal is delayed, and another event happens meanwhile.
             Self::TakesAreSlow => {
                 let mut faults = prelude(400);
                 let ms = random.gen_range(25..48);
@@ -103,29 +103,30 @@ impl ScriptedScenario {
                     _ => Fault::BreakConnections { one: source, other: destination },
                 };
                 faults.push((0, between));
-                // Drop the source's log, so that the next stream starts with a full scan. Then delay that scan.
+                // Drop the source shard's log, so that the next stream starts with a full scan. Then delay that scan.
                 faults.extend([3, 6, 9].map(|at_ms| (at_ms, Fault::DropLog { target: source })));
                 let emptied = Fault::Await { milestone: Milestone::Emptied { range }, for_ms: 40 };
                 faults.extend([(9, emptied), (9, cut_stream)]);
                 (faults, 350)
             }
-            // The records that the source sends while the destination proposes to take over the slots arrive too late.
+            // The records that the source shard sends while the target shard proposes to take over the slots arrive too
+            // late.
             Self::TailsComeLate => {
                 let mut faults = prelude(300);
                 faults.extend([(0, start), (0, proposed), (0, cut_stream)]);
                 (faults, 250)
             }
-            // The destination loses its primary right after it takes over the slots, while its replica lags.
+            // The target shard loses its primary right after it takes over the slots, while its replica lags.
             Self::TargetsDie => {
                 let mut faults = prelude(1_500);
                 let ms = random.gen_range(60..200);
                 let delay = Fault::Delay { from: destination, to: replica_of_destination, ms, for_ms: 1_000 };
-                // By then the range has changed its shard, so `source` resolves to the former destination.
+                // By then the range has changed its shard, so `source` resolves to the migration's target shard.
                 faults.extend([(0, delay), (0, start), (0, moved), (0, power_off(source))]);
                 (faults, 1_200)
             }
-            // The source loses its primary mid-migration, after it sent the destination records that the next primary
-            // lacks.
+            // The source shard loses its primary mid-migration, after that primary sent the target shard records that
+            // the next primary lacks.
             Self::SourcesDie => {
                 let mut faults = prelude(2_500);
                 let late = Fault::Delay {
@@ -142,18 +143,18 @@ impl ScriptedScenario {
                 faults.push((dies_at + 400, Fault::HealLinks));
                 (faults, dies_at + 500)
             }
-            // A former primary of the source returns after the slots have migrated, with writes that no other member
-            // has. It is still in the in-sync set, because it kept answering probes.
+            // A former primary of the source shard returns after the slots have migrated, with writes that no other
+            // member has. It is still in the in-sync set, because it kept answering probes.
             Self::SourcesComeBack => {
                 let mut faults = prelude(3_500);
                 let cut = Fault::CutOneWay { from: source, to: replica_of_source, for_ms: 3_500 };
                 faults.extend([(0, cut), (0, Fault::BlockOutbound { target: source, for_ms: 3_500 })]);
                 faults.push((0, Fault::Await { milestone: Milestone::FailedOver { range }, for_ms: 2_000 }));
-                // By then the range has changed its shard, so `destination` resolves to the former source.
+                // By then the range has changed its shard, so `destination` resolves to the migration's source shard.
                 faults.extend([(0, start), (0, moved), (0, power_off(destination)), (0, Fault::HealLinks)]);
                 (faults, 1_500)
             }
-            // The connection between source and destination breaks, and the next stream starts with a full scan.
+            // The connection between the source and target shards breaks, and the next stream starts with a full scan.
             Self::ImportsBreak => {
                 let mut faults = prelude(600);
                 let slow = Fault::Delay {

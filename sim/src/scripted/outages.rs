@@ -1,5 +1,5 @@
-//! Scripted scenarios for leases granted by replicas. Each is one outage of an otherwise healthy cluster, with the long
-//! lease at its production length.
+//! Scripted scenarios for leases that replicas renew. Each is one outage of an otherwise healthy cluster, with
+//! `LONG_LEASE` at its production length.
 
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -17,7 +17,7 @@ impl ScriptedScenario {
 
     pub(super) fn apply_outage(self, scenario: &mut Scenario, random: &mut StdRng) {
         scenario.reset_to_baseline(2);
-        // Start the outage anywhere between two renewals of the long lease.
+        // Start the outage anywhere between two of the primary's periodic lease requests to the leader.
         let at_ms = random.gen_range(500..10_500);
         let expect = |expectation, ms| Fault::Expect { expectation, ms };
         let faults = match self {
