@@ -112,7 +112,7 @@ impl<R: Copy + Default> RingLog<R> {
         &mut self.0
     }
 
-    /// Returns false if the log is full, which bounds how far a member can fall behind.
+    /// Appends a ring version. Returns false if the log is full, which bounds how far a member can fall behind.
     pub(crate) fn commit(&mut self, ring: R) -> bool {
         self.0.push(ring)
     }

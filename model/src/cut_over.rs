@@ -1,5 +1,5 @@
-//! The model of a cut-over: two shards that forward writes to a source, and the bridge that switches them to their own
-//! data.
+//! The model of a cut-over: two shards that forward writes to the source server, and the bridge that switches them to
+//! their own data. The bridge first starts a *hold*, during which the primaries stop forwarding writes.
 //!
 //! Each shard has one copy here, because the model `shard` already shows that a new primary has everything that its
 //! predecessor committed. The source is never paused or fenced, because writes through the cluster must be safe without
@@ -13,21 +13,21 @@ use crate::options::Options;
 use crate::search::{Model, Successors};
 
 crate::mutation::mutations! {
-    /// The bridge reads the source's position before the primaries have confirmed the hold.
+    /// The bridge reads the source's log position before the primaries have confirmed that they hold writes back.
     PositionBeforeHold: "writes=1" => LostWrite,
-    /// A primary confirms the hold while a request is in flight.
+    /// A primary confirms that it holds writes back while a forwarded write is still in flight.
     HoldIgnoresRequests: "writes=1" => LostWrite,
-    /// A primary confirms the hold by the ring of an earlier one.
+    /// A primary's confirmation that it holds writes back also counts if it stems from an earlier cut-over attempt.
     HoldIgnoresVersion: "writes=1 aborts=1" => LostWrite,
-    /// The bridge does not wait until the shards have the source's position.
+    /// The bridge does not wait until the shards have copied the source's writes up to its log position.
     NoBarrier: "writes=1" => LostWrite,
-    /// The commit is not conditional on the settings' version.
+    /// The cut-over commits even if the settings' version has changed since it was proposed.
     CommitIgnoresVersion: "writes=1 aborts=1" => LostWrite,
-    /// The commit is not conditional on the shards' epochs.
+    /// The cut-over commits even if a shard's primary has changed since the attempt began.
     CommitIgnoresEpochs: "writes=1 losses=1" => LostWrite,
-    /// The hold begins while a former primary may still pass on replies.
+    /// Writes are held back for the cut-over while a former primary may still relay the source's replies.
     HoldBeforeSettled: "writes=1 failovers=1" => LostWrite,
-    /// A former primary passes on a reply however late it arrives.
+    /// A former primary relays the source's reply to its client however late that reply arrives.
     ReplyWithoutLease: "writes=1 failovers=1" => LostWrite,
 }
 
@@ -37,7 +37,8 @@ type Epochs = [u8; 2];
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct State {
-    /// The settings' version. The stage is `Forwarding` at even versions, and `Holding` at odd versions.
+    /// The version of the ring's settings. Primaries forward writes at even versions (stage `Forwarding`), and hold
+    /// them back at odd versions (stage `Holding`).
     version: u8,
     is_serving: bool,
     shards: [shards::Shard; 2],

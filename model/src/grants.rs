@@ -1,4 +1,7 @@
-//! One shard whose primary may hold its lease from its replicas, by the rules of `docs/internals/leases.md`.
+//! The model of one shard whose replicas may renew the primary's lease, by rules L1 to L12 of
+//! `docs/internals/leases.md`. A renewal by a replica is a *grant*. Grants count only together with a *long lease* (90
+//! s) from the leader. Otherwise the primary needs the leader's *short lease* (250 ms). A terminating process
+//! *withdraws*: it never gives or accepts a grant again.
 //!
 //! The model has no data. It shows that no primary can reply once a later primary could, which is all that the models
 //! `shard` and `moves` need from a lease. Where it saves states, the model allows more than the real node does: a grant
@@ -79,7 +82,8 @@ impl GrantsModel {
         self.mutation == Some(mutation)
     }
 
-    /// Rules L1 and L2.
+    /// Whether the primary has the leader's 90 s lease, and a lease renewal from every in-sync or joining replica
+    /// (rules L1 and L2).
     fn has_lease_from_replicas(&self, state: &State, id: Id) -> bool {
         let role = state.process(id).role;
         let adding = if self.has(Mutation::AdditionNeedNotGrant) { 0 } else { role.adding };
@@ -134,7 +138,8 @@ impl Model for GrantsModel {
         self.serving(state).any(|epoch| epoch < state.served).then_some(Violation::FormerPrimaryServes)
     }
 
-    /// Checks that some primary serves again, and that a self-sufficient shard needs no short lease to do so.
+    /// Checks that some primary serves again, and that a healthy shard does so on its replicas' lease renewals, without
+    /// a 250 ms lease from the leader.
     fn recovers(&self, mut state: State) -> bool {
         use Step::*;
         let state = &mut state;

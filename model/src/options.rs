@@ -27,7 +27,8 @@ impl<'a> Options<'a> {
         range.contains(&number).then_some(number).ok_or_else(message)
     }
 
-    /// How often an event may happen in one run. The states' fixed-size fields have room for three of each.
+    /// Reads a limit on how often an event may happen in one run. The maximum is 3, because states have fixed-size
+    /// fields.
     pub(crate) fn limit(&mut self, key: &str) -> Result<u8, String> {
         self.number(key, 0, 0..=3)
     }

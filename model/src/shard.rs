@@ -23,11 +23,11 @@ pub(crate) struct ShardModel {
     max_writes: u8,
     /// How many members are in sync at the start.
     in_sync: u8,
-    /// How many copies planned work must keep.
+    /// How many copies must remain after a planned change, such as retiring a member.
     copies: u8,
     /// Whether a crashed member may restart with its log.
     has_disks: bool,
-    /// Whether a former primary answers its pending writes by its successor's commit mark (rule 8).
+    /// Whether a former primary answers its pending writes once the new primary reports them as committed (rule 8).
     former_primary_answers: bool,
     mutation: Option<Mutation>,
     /// Set during the progress check, in which no message is lost and proposals are retried.

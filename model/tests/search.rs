@@ -2,7 +2,7 @@
 
 use ringmaster_model::{MutationInfo, Outcome, check, cut_over, grants, moves, shard};
 
-/// The counts show that a change to a model has not silently made part of its states unreachable.
+/// The expected numbers of states show that a change to a model has not silently made some states unreachable.
 #[test]
 fn small_configurations_hold_in_all_of_their_states() {
     for (model, options, states, transitions, depth) in [

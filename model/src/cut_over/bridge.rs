@@ -11,10 +11,10 @@ const BOTH_SHARDS: u8 = 0b11;
 pub(super) struct Bridge {
     epochs: Option<Epochs>,
     hold: Option<u8>,
-    /// The shards that have confirmed the hold, one bit each.
+    /// The shards that have confirmed that they no longer forward writes, one bit each.
     held: u8,
     position: Option<Writes>,
-    /// The shards that have reached the source's position, one bit each.
+    /// The shards that have copied the source's writes up to `position`, one bit each.
     reached: u8,
 }
 
@@ -75,7 +75,8 @@ pub(super) fn add_steps(next: &mut Successors<'_, CutOverModel>) {
     let is_outdated =
         now.epochs.is_some_and(|named| named != epochs) || now.hold.is_some_and(|hold| hold != state.version);
     add(is_outdated, Step::GiveUp, &|state| state.bridge = Bridge::default());
-    // Timing out an abandoned hold is not a fault, so it does not count against `aborts`.
+    // If the bridge has abandoned the attempt, the timeout that resumes forwarding is not a fault, so it does not count
+    // against `aborts`.
     let is_abandoned = now.hold.is_none() && state.proposal.is_none();
     add(is_holding(state.version) && (is_abandoned || state.remaining.aborts > 0), Step::HoldTimesOut, &|state| {
         state.remaining.aborts -= u8::from(!is_abandoned);

@@ -21,7 +21,7 @@ pub(super) struct Shard {
 /// What the previous epoch's primary can still do. A crashed primary corresponds to `Nothing`.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) enum FormerPrimary {
-    /// Its lease is still valid, so its successor does not serve yet.
+    /// The former primary's lease is still valid, so it may forward writes, and the new primary does not serve yet.
     Forwards,
     Replies,
     #[default]

@@ -1,4 +1,5 @@
-//! Permanent quorum loss: a new generation takes over while old processes may keep running (rule L11).
+//! Permanent quorum loss: the surviving members form a new ring (the next *generation*), while processes of the old
+//! ring may keep running (rule L11).
 
 use super::state::{ELSEWHERE, Limits, Ring, Set, Wait, ids};
 use super::{Mutation, Next, Step};
@@ -14,7 +15,7 @@ pub(super) fn add_steps(next: &mut Next<'_>) {
     } else if state.remaining.lost_rings > 0 {
         let announced = state.ring().announced;
         for survivors in (0..=announced).filter(|set| set & !announced == 0) {
-            // The survivors may have missed any commits, except the announcement of a process.
+            // The survivors may have missed any commit, except one that added a restarted process to the ring.
             let oldest = ids(survivors).map(|id| state.process(id).version).max().unwrap_or_default();
             let known = (oldest..=state.version).filter(|version| state.ring_at(*version).announced == announced);
             known.for_each(|version| lose_ring(next, survivors, version));
@@ -34,7 +35,7 @@ fn lose_ring(next: &mut Next<'_>, survivors: Set, known_version: u8) {
 
 fn wait_for(next: &Next<'_>, former: Ring, survivors: Set) -> Wait {
     let has_stopped_copy = former.in_sync & (survivors | former.withdrawn) != 0;
-    // Unseen commits may have made any two other processes the in-sync set.
+    // Commits that the survivors missed may have made any two other processes the in-sync set.
     let in_sync = if next.model.has(Mutation::GenerationCountsMembers) { 0 } else { former.in_sync };
     let may_pair_up = ((in_sync | former.announced) & !survivors).count_ones() > 1;
     let is_stopped = has_stopped_copy && (!may_pair_up || next.model.has(Mutation::GenerationTrustsInSyncSet));

@@ -1,5 +1,5 @@
-//! The steps of member processes, and the expiry of their leases. Timers expire in any order, except that the lease
-//! holder's timer expires before the granter's.
+//! The steps of member processes, and the expiry of their leases. Timers expire in any order, except that a lease
+//! expires at the primary before it expires at the member that issued it.
 
 use super::state::{Id, Leases, Role, bit, ids};
 use super::{Mutation, Next, Step};
@@ -37,7 +37,7 @@ pub(super) fn add_ends_of_grants(next: &mut Next<'_>) {
     }
 }
 
-/// Only former and future primaries learn newer rings here. A newer ring could only make a replica grant less.
+/// Only former and future primaries learn newer rings here. A newer ring could only make a replica renew fewer leases.
 fn learn(next: &mut Next<'_>, id: Id) {
     let (process, view) = (*next.state.process(id), next.state.view(id));
     for version in process.version + 1..=next.state.version {
@@ -56,7 +56,8 @@ fn learn(next: &mut Next<'_>, id: Id) {
     }
 }
 
-/// Rules L5 and L6.
+/// A promoted replica becomes the active primary once the old primary has reported that it stopped, or the old
+/// primary's lease has expired (rules L5 and L6).
 fn activate(next: &mut Next<'_>, id: Id) {
     let (model, state) = (next.model, next.state);
     let is_handover = state.view(id).handover_from != 0;
@@ -89,7 +90,7 @@ fn hold_leases(next: &mut Next<'_>, id: Id, role: Role) {
     }
 }
 
-/// Rules L4 and L10.
+/// A replica renews a primary's lease (rules L4 and L10).
 fn grant(next: &mut Next<'_>, from: Id, to: Id) {
     let (model, state) = (next.model, next.state);
     let takes_part = |id, mutation| state.terminating & bit(id) == 0 || model.has(mutation);
@@ -108,10 +109,11 @@ fn grant(next: &mut Next<'_>, from: Id, to: Id) {
     }
 }
 
-/// Rule L2.
+/// The primary proposes to add a replica, and from then on needs that replica's lease renewals too (rule L2).
 fn change_replicas(next: &mut Next<'_>, by: Id, role: Role) {
     let (state, view) = (next.state, next.state.view(by));
-    // A proposal on an older version is not modelled: the ring would refuse it, and it could only prevent replies.
+    // A proposal based on an older version of the shard is not modelled: the ring would refuse it, and it could only
+    // prevent replies.
     if role.adding == 0 && state.process(by).version == state.version && state.remaining.commits > 0 {
         for of in ids(view.living() & !view.in_sync) {
             next.add(Step::ProposeAddition { by, of }, |state| {

@@ -74,7 +74,7 @@ fn promote(next: &mut Next<'_>, ring: Ring, to: Id) {
     }
 }
 
-/// Rules L7, L9 and L10.
+/// Whether no former primary can still serve on its replicas' lease renewals (rules L7, L9 and L10).
 fn grants_are_useless(next: &Next<'_>, skips: Mutation) -> bool {
     let (model, state) = (next.model, next.state);
     model.has(skips)
@@ -85,8 +85,8 @@ fn grants_are_useless(next: &Next<'_>, skips: Mutation) -> bool {
         || state.processes_where(|role| role.has_long_lease) == 0
 }
 
-/// The ring declares a process gone, records its withdrawal, or sees it restart. The process keeps running in each
-/// case, except after a restart in the same pod.
+/// The ring declares a process gone, records that it has stopped taking part in lease renewals, or records its restart.
+/// The process keeps running in each case, except after a restart in the same pod.
 fn report_process(next: &mut Next<'_>, id: Id) {
     let (left, ring) = (next.state.remaining, next.state.ring());
     if left.false_deaths > 0 && ring.in_sync & !ring.gone & bit(id) != 0 {

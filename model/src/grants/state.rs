@@ -11,7 +11,7 @@ pub(crate) type Set = u8;
 pub(super) const RESTARTED: Id = 3;
 const FOUNDERS: Set = 0b111;
 pub(super) const COMMITS_MAX: u8 = 5;
-/// Stands for the epoch of another shard or generation that serves the slots.
+/// A placeholder epoch, which means that another shard or a newly formed ring serves the slots.
 pub(super) const ELSEWHERE: u8 = u8::MAX;
 
 pub(super) fn bit(id: Id) -> Set {
@@ -68,7 +68,8 @@ pub(super) struct Role {
     pub has_short_lease: bool,
     pub has_long_lease: bool,
     pub grants: Set,
-    /// The grants that were given before the current one-lease wait began. That wait lasts until they have expired.
+    /// The replicas whose lease renewals date from before the current wait for one lease period. That wait lasts until
+    /// those renewals have expired.
     pub older_grants: Set,
     pub adding: Set,
     pub has_frozen_slots: bool,
@@ -85,7 +86,7 @@ pub(super) struct Process {
     pub role: Role,
 }
 
-/// What the next generation waits for.
+/// How long a ring that is formed after quorum loss waits before it serves.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Wait {
     OneLease,
@@ -101,17 +102,18 @@ pub(crate) struct State {
     processes: [Process; RESTARTED as usize + 1],
     pub(super) alive: Set,
     pub(super) terminating: Set,
-    /// Processes whose last grant has not expired yet, by their own clocks.
+    /// The processes whose last renewal of a primary's lease has not expired yet, by their own clocks.
     pub(super) granting: Set,
-    /// The withdrawn in-sync process for which the leader has begun its wait.
+    /// The in-sync process that has stopped renewing leases, and whose last renewal the leader is waiting to expire.
     pub(super) watched: Set,
-    /// An addition that was proposed on the newest version.
+    /// The replica whose addition to the in-sync set was proposed on the shard's newest version.
     pub(super) proposed: Set,
-    /// The epoch for which a former primary has sent its release.
+    /// The newest epoch whose primary was told by its predecessor, in a handover, that the predecessor has stopped
+    /// serving.
     pub(super) released: u8,
     /// The newest epoch in which any primary was able to reply.
     pub(super) served: u8,
-    /// None until the ring is lost.
+    /// The wait before a newly formed ring may serve. `None` until the old ring has lost its quorum.
     pub(super) succession: Option<Wait>,
     pub(super) remaining: Limits,
 }
@@ -190,7 +192,8 @@ impl State {
         self.processes_where(|role| role.older_grants != 0) == 0
     }
 
-    /// The leader restarts its wait if the withdrawn process leaves the in-sync set (rule L7).
+    /// The leader waits one lease period after an in-sync process has stopped renewing leases. It restarts that wait if
+    /// the process leaves the in-sync set (rule L7).
     pub(super) fn watch_withdrawals(&mut self) {
         let ring = self.ring();
         if self.watched & ring.in_sync == 0 && self.succession.is_none() {
@@ -199,7 +202,8 @@ impl State {
         }
     }
 
-    /// Clears the process sets of older versions. Only the recovery of a lost ring reads them.
+    /// Clears `announced`, `gone` and `withdrawn` in older ring versions. Only the recovery from quorum loss reads
+    /// them.
     pub(super) fn clear_old_versions(&mut self) {
         let versions =
             if self.remaining.lost_rings == 0 { self.version + u8::from(self.succession.is_some()) } else { 0 };

@@ -78,7 +78,8 @@ impl Steps<'_> {
     }
 }
 
-/// Whether this former primary follows a successor that has committed the first `length` records of its log.
+/// Whether this former primary replicates from a new primary that has committed the first `length` records of the
+/// former primary's log.
 fn successor_has_committed(state: &State, id: MemberId, length: u8) -> bool {
     let (member, successor) = (&state.members[id], &state.members[peer_of(id)]);
     member.stream_epoch > member.served_epoch

@@ -1,4 +1,5 @@
-//! The migration itself: the target imports the slot, the source freezes and releases it, and the ring commits.
+//! The slot migration itself. The target shard imports the slot. The source shard *freezes* it (stops serving it) and
+//! reports that in a *release* message. Then the ring commits the new owner.
 
 use super::state::{
     Condition, Freeze, Import, Member, MemberId, Ring, Slot, SourcePosition, State, Take, other_shard, shard_ids,
@@ -30,7 +31,7 @@ impl Steps<'_> {
         }
     }
 
-    /// The source's primary may freeze the slot at any time during a migration (rule M2).
+    /// The source shard's primary may stop serving (freeze) the slot at any time during a migration (rule M2).
     pub(super) fn freeze(&mut self, id: MemberId) {
         let (model, state, shard) = (self.model, self.state, shard_of(id));
         let Some(freeze) = state.members[id].freeze.filter(|_| state.is_frozen(id)) else {
@@ -56,7 +57,7 @@ impl Steps<'_> {
         }
     }
 
-    /// The steps of the target's primary.
+    /// The steps of the target shard's primary.
     pub(super) fn import(&mut self, id: MemberId) {
         let (model, state, shard) = (self.model, self.state, shard_of(id));
         let Some(view) = state.primary_view(id).filter(|view| view.is_moving && view.owner != shard) else { return };
@@ -98,7 +99,7 @@ impl Steps<'_> {
         });
     }
 
-    /// First the scan of the source's keys arrives, in one step, and then its log.
+    /// The target shard first receives a scan of the source shard's keys, in one step, and then the source shard's log.
     fn receive_data(&mut self, from: MemberId, to: MemberId) {
         let (source, slot) = (&self.state.members[from], &self.state.members[to].slot);
         let position =
@@ -125,7 +126,7 @@ impl Steps<'_> {
                         target.slot.writes.push(*write);
                     }
                 } else {
-                    // The new records include one that emptied the slot at the source.
+                    // The new records include one that emptied the slot in the source shard.
                     target.slot.writes = source.slot.writes;
                     target.slot.has_deleted_key = source.slot.has_deleted_key;
                     target.slot.generation += 1;
@@ -136,7 +137,8 @@ impl Steps<'_> {
         }
     }
 
-    /// The source releases the slot once its own replica and the target have its log up to the freeze (rule M3).
+    /// The source shard reports that it has stopped serving the slot, once its own replica and the target shard have
+    /// its log up to that point (rule M3).
     fn receive_release(&mut self, from: MemberId, source_view: &Ring, to: MemberId) {
         let (model, state) = (self.model, self.state);
         let (source, slot) = (&state.members[from], &state.members[to].slot);
@@ -146,7 +148,7 @@ impl Steps<'_> {
             None => return,
         };
         let target_has_log = slot.source.log.is_prefix_of(&source.log) && slot.source.log.length() >= length;
-        // Even an empty log needs an acknowledgement from this epoch.
+        // Even with an empty log, the source shard's primary needs an acknowledgement from its replica in this epoch.
         let has_ack = source.ack.is_some() || state.awaited_boots(from).next().is_none();
         if slot.import == Import::Scanned
             && (target_has_log || model.has(Mutation::ReleaseWithoutRecords))
@@ -157,7 +159,7 @@ impl Steps<'_> {
         }
     }
 
-    /// The target proposes to take the slot once its replica has the whole import (rule M4).
+    /// The target shard's primary proposes to take the slot once its replica has all of the imported data (rule M4).
     fn propose_take(&mut self, id: MemberId, view: &Ring) {
         let (state, member, to) = (self.state, &self.state.members[id], shard_of(id));
         let Some(source) = member.release else { return };
@@ -214,7 +216,8 @@ impl Steps<'_> {
 }
 
 impl Take {
-    /// Whether `test(current, wanted)` holds for the conditions on both shards.
+    /// Whether `test(current, wanted)` holds for both shards, given each shard's epoch and version in the ring
+    /// (`current`) and in this proposal (`wanted`).
     pub(super) fn meets(&self, model: &MovesModel, ring: &Ring, test: impl Fn(Condition, Condition) -> bool) -> bool {
         let meets = |shard, wanted: Condition, ignores_shard, ignores_version| {
             let current: Condition = ring.shards[shard].condition();

@@ -44,7 +44,8 @@ fn forget_expired_conditions(model: &MovesModel, state: &mut State) {
     }
 }
 
-/// After the last migration, its counters and the new owner's import progress no longer matter.
+/// After the last migration, the event counters for migrations and the new owner's import progress no longer matter, so
+/// they are reset.
 fn forget_last_move(model: &MovesModel, state: &mut State) {
     let ring = *state.ring();
     if !ring.is_moving {

@@ -5,7 +5,7 @@ use super::{MovesModel, Mutation, Step};
 use crate::Violation;
 use crate::search::Model;
 
-/// Generous bounds for the fair schedule, which needs only a few rounds.
+/// Generous limits for the progress check, which needs only a few rounds of steps.
 const ROUNDS: usize = 30;
 const STEPS_PER_ROUND: usize = 60;
 /// A log grows this long only in a livelock.
@@ -19,7 +19,8 @@ pub(super) fn violation(model: &MovesModel, state: &State) -> Option<Violation> 
     if state.has_stale_read {
         Some(Violation::StaleRead)
     } else if !state.is_live_copy(primary) && !state.is_live_copy(peer_of(primary)) {
-        // The owner has lost all of its copies, so the protocol promises nothing until it starts empty.
+        // The shard that owns the slot has lost all of its copies, so the protocol promises nothing until that shard
+        // resumes without data.
         None
     } else if member_ids().filter(|id| state.serves_slot(*id, model) && state.members[*id].has_lease()).count() > 1 {
         Some(Violation::TwoPrimaries)

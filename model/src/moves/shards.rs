@@ -99,7 +99,7 @@ impl Steps<'_> {
         }
     }
 
-    /// The successor's side of a handover.
+    /// The new primary's steps in a handover.
     pub(super) fn continue_handover(&mut self, id: MemberId) {
         let (model, state, shard, peer) = (self.model, self.state, shard_of(id), peer_of(id));
         let (member, old_primary) = (&state.members[id], &state.members[peer]);
@@ -157,7 +157,7 @@ impl Steps<'_> {
         }
     }
 
-    /// The request, the grant and the reply are one step.
+    /// Requesting a lease, the leader's decision and its reply are one step.
     pub(super) fn acquire_lease(&mut self, id: MemberId) {
         let (state, shard) = (self.state, shard_of(id));
         let (member, epoch) = (&state.members[id], state.ring().shards[shard].epoch);
@@ -199,7 +199,8 @@ fn apply_ring(model: &MovesModel, state: &mut State, id: MemberId, index: u8) {
     let ring = *state.rings.at(index);
     let member = &mut state.members[id];
     member.view = Some(index);
-    // A newer version of either shard means that the proposal was committed or can no longer be (rule M6).
+    // A newer version of either shard means that the proposal to take the slot has been committed, or never will be
+    // (rule M6).
     member.pending_take.take_if(|versions| shard_ids().any(|shard| ring.shards[shard].version > versions[shard]));
     if is_promoted_by(state, id, &ring) && !ring.shards[shard_of(id)].is_handing_over {
         become_primary(model, state, id, &ring);

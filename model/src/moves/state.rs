@@ -8,7 +8,7 @@ use crate::collections::{List, RingLog, Set, Table};
 /// Members 0 and 1 form shard 0, which owns the slot at the start. Members 2 and 3 form shard 1.
 pub(super) type MemberId = u8;
 pub(super) type ShardId = u8;
-/// Identifies one process of a member. It grows with each restart.
+/// A boot ID, which identifies one process of a member. It grows with each restart.
 pub(super) type Boot = u8;
 /// Grows with each change of a shard's primary. The first epoch is 1, and 0 means none.
 pub(super) type Epoch = u8;
@@ -45,7 +45,7 @@ pub(crate) struct State {
     pub(super) takes: List<Take, 2>,
     /// The writes that clients know of, because they were acknowledged or read.
     pub(super) observed: Set,
-    /// The writes that may be missing, because the owner of the slot lost all of its copies after them.
+    /// The writes that may be missing, because the shard that owned the slot later lost all of its copies.
     pub(super) forfeited: Set,
     /// The number of writes so far, which is also the ID of the next one.
     pub(super) writes: u8,
@@ -73,7 +73,8 @@ pub(super) struct Shard {
     pub(super) starts_empty: bool,
 }
 
-/// The epoch and version of a shard, on which a freeze or a proposal is conditional.
+/// The epoch and version of a shard. A pause of the slot (`Freeze`) or a proposal is valid only while they are
+/// unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Condition {
     pub(super) epoch: Epoch,
@@ -103,19 +104,21 @@ pub(super) struct Member {
     pub(super) ack: Option<Ack>,
     pub(super) log: Log,
     pub(super) slot: Slot,
-    /// On the source's primary: its freeze of the slot.
+    /// On the source shard's primary: set once it has stopped serving the slot for the migration.
     pub(super) freeze: Option<Freeze>,
-    /// On the target's primary: the source's epoch and version in the release that it has received.
+    /// On the target shard's primary: the source shard's epoch and version, from that shard's message that it has
+    /// stopped serving the slot.
     pub(super) release: Option<Condition>,
-    /// On the target's primary: both shards' versions in its `TakeSlots` proposal, until the outcome is known (rule
-    /// M6).
+    /// On the target shard's primary: both shards' versions in its `TakeSlots` proposal, until the outcome is known
+    /// (rule M6).
     pub(super) pending_take: Option<Table<u8, 2>>,
     /// For each write that this process has executed but not yet answered, the length of the log after that write.
     pub(super) unanswered: Table<Option<u8>, 3>,
     pub(super) pending_read: Option<Read>,
 }
 
-/// A shard's log, as the number of records from each epoch. That identifies it, because each epoch has one writer.
+/// A shard's log, represented by the number of records from each epoch. These counts identify the log, because each
+/// epoch has only one writer.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct Log(Table<u8, { LAST_EPOCH as usize }>);
 
@@ -130,7 +133,7 @@ pub(super) struct Slot {
     pub(super) import: Import,
     /// The length of this shard's log after the import's latest record.
     pub(super) import_end: u8,
-    /// How many rings the primary knew when it last emptied or imported the slot (rule M9).
+    /// How many ring versions the primary had seen when it last emptied or imported the slot (rule M9).
     pub(super) rings_known: u8,
     pub(super) source: SourcePosition,
 }
@@ -140,11 +143,11 @@ pub(super) enum Import {
     #[default]
     None,
     Started,
-    /// The scan of the source's keys has arrived, and its log follows.
+    /// The scan of the source shard's keys has arrived, and that shard's log follows.
     Scanned,
 }
 
-/// The position in the source's log that an import has reached.
+/// The position in the source shard's log that an import has reached.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct SourcePosition {
     pub(super) log: Log,
@@ -162,7 +165,7 @@ pub(super) struct Ack {
 pub(super) struct Freeze {
     pub(super) condition: Condition,
     pub(super) log_length: u8,
-    /// Only with [`Mutation::UnfreezeOnTimeout`]: the source serves the slot again.
+    /// Only with [`Mutation::UnfreezeOnTimeout`]: the source shard serves the slot again.
     pub(super) has_timed_out: bool,
 }
 
@@ -234,7 +237,7 @@ impl Member {
         self.log.length()
     }
 
-    /// The value for [`Slot::rings_known`].
+    /// How many ring versions this process has seen.
     pub(super) fn rings_known(&self) -> u8 {
         self.view.map_or(0, |index| index + 1)
     }
@@ -303,7 +306,8 @@ impl State {
         self.ring().in_sync[id] == Some(self.members[id].boot)
     }
 
-    /// A freeze lasts until the member sees a newer version of its shard (rule M2).
+    /// Whether the member has stopped serving the slot for a migration. That lasts until it sees a newer version of its
+    /// shard (rule M2).
     pub(super) fn is_frozen(&self, id: MemberId) -> bool {
         let member = &self.members[id];
         let (Some(freeze), Some(view)) = (member.freeze, self.view(id)) else { return false };
@@ -320,7 +324,8 @@ impl State {
         self.is_primary_of_slot(id, model) && !self.is_frozen(id)
     }
 
-    /// The boots of its peer whose acknowledgements a primary needs. The latest ring stands in for a pending addition.
+    /// The boot IDs of the replica processes whose acknowledgements this primary needs: those that are in sync in its
+    /// own ring or in the latest ring. Using the latest ring models an addition that is still pending.
     pub(super) fn awaited_boots(&self, id: MemberId) -> impl Iterator<Item = Boot> {
         self.view(id).into_iter().chain([self.ring()]).filter_map(move |ring| ring.in_sync[peer_of(id)])
     }

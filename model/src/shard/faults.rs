@@ -67,7 +67,8 @@ impl Steps<'_> {
         });
     }
 
-    /// The new leader does not know which leases were granted. An uncommitted failover may or may not be in its log.
+    /// Elects a new Raft leader, which does not know which leases were granted. An uncommitted failover may or may not
+    /// be in its log.
     pub(super) fn change_leader(&mut self) {
         if self.state.counts.leader_changes >= self.model.limits.leader_changes {
             return;

@@ -49,7 +49,8 @@ impl Steps<'_> {
             if !reply.has_expired || model.has(Mutation::LeaseStartsAtReply) {
                 member.lease = reply.epoch;
             }
-            // Once the old primary's lease has expired, its successor may serve without the release (rule 7).
+            // Once the old primary's lease has expired, the new primary may serve without the old one's message that it
+            // has stopped (rule 7).
             if let Some(view) = state.view(id).filter(|view| view.epoch == reply.epoch)
                 && reply.others_have_expired
                 && member.is_promoted_by(id, view)

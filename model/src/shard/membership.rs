@@ -47,7 +47,7 @@ impl Steps<'_> {
             self.try_add(Step::ProposeAddition { by, member }, |next| send(next, proposal(boot, version, false)));
         }
 
-        // A removal also withdraws a pending addition (rule 5).
+        // Proposing a replica's removal also cancels its pending addition to the in-sync set (rule 5).
         let withdrawn = pending.filter(|_| !model.has(Mutation::AdditionNeverWithdrawn));
         if state.counts.removals < model.limits.removals
             && let Some(boot) = view.in_sync[member].or(withdrawn.map(|addition| addition.boot))
@@ -119,7 +119,8 @@ pub(super) fn apply_ring(model: &ShardModel, state: &mut State, id: MemberId, in
         return;
     }
 
-    // The outcome of an addition is known only from the ring: a newer version, or a newer boot of the member (rule 5).
+    // The primary learns the outcome of a proposed addition only from the ring: the shard has a newer version, or the
+    // replica has a newer boot ID (rule 5).
     member.pending_addition.take_if(|addition| {
         let has_restarted = ring.announced[addition.member] > addition.boot;
         ring.version > addition.version || (has_restarted && !model.has(Mutation::AdditionNeverWithdrawn))

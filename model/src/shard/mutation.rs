@@ -5,7 +5,7 @@ crate::mutation::mutations! {
     FailoverIgnoresLeases: "failovers=1" => TwoPrimaries,
     /// A failover waits only for the lease of the ring's current primary, not for that of its predecessor.
     FailoverIgnoresOlderLeases: "in-sync=3 handovers=1 failovers=1" => TwoPrimaries,
-    /// A lease runs from the reply instead of from the request.
+    /// A lease's duration is counted from the leader's reply instead of from the request.
     LeaseStartsAtReply: "failovers=1" => TwoPrimaries,
     /// Leases have no margin for clock drift.
     NoDriftMargin: "failovers=1" => TwoPrimaries,
@@ -13,13 +13,13 @@ crate::mutation::mutations! {
     GrantDuringFailover: "failovers=1" => TwoPrimaries,
     /// The leader still renews the old primary's lease after a handover is committed.
     GrantAfterHandover: "handovers=1" => TwoPrimaries,
-    /// A new leader grants a lease before it has applied the failover that it inherited.
+    /// A new leader grants a lease before it has applied a failover that the previous leader left in the Raft log.
     GrantBeforeInheritedFailover: "failovers=1 leader-changes=1" => TwoPrimaries,
     /// A deposed leader grants a lease without confirming that it still leads.
     DeposedLeaderGrants: "failovers=1 leader-changes=1" => TwoPrimaries,
     /// A new leader starts a failover without waiting for one lease period.
     NewLeaderFailsOverEarly: "failovers=1 leader-changes=1" => TwoPrimaries,
-    /// A new leader tells a successor that the old lease has expired without waiting for one lease period.
+    /// A newly elected leader tells a new primary that the old primary's lease has expired, without waiting for that.
     NewLeaderEndsLeaseEarly: "handovers=1 leader-changes=1" => TwoPrimaries,
     /// Replies are sent without checking the lease.
     ReplyWithoutLease: "writes=1 reads=1 failovers=1" => StaleRead,
@@ -31,17 +31,17 @@ crate::mutation::mutations! {
     PendingAdditionIgnored: "writes=1 additions=1" => InSyncCopyLacksWrite,
     /// A replica is added although it lacks committed writes.
     AddLaggingReplica: "writes=1 additions=1" => InSyncCopyLacksWrite,
-    /// An addition is checked against the current acknowledgements instead of a mark that never decreases.
+    /// A joining replica must only reach the currently acknowledged log position, instead of the highest one so far.
     CommitMarkRecomputed: "writes=1 crashes=1 additions=1" => InSyncCopyLacksWrite,
     /// The ring accepts an addition without checking the member's boot ID.
     AdditionIgnoresBoot: "writes=1 crashes=1 additions=1" => InSyncCopyLacksWrite,
-    /// The primary treats its addition as refused after a timeout.
+    /// After a timeout, the primary assumes that the ring has refused its proposal to add a replica.
     AdditionTimesOut: "writes=1 additions=1" => InSyncCopyLacksWrite,
-    /// The primary cannot withdraw an addition, and does not notice that the member has restarted.
+    /// The primary cannot cancel its proposal to add a replica, and does not notice that the replica has restarted.
     AdditionNeverWithdrawn: "writes=1 crashes=1 additions=1" => NoProgress,
-    /// Acknowledgements count regardless of the boot ID.
+    /// A replica's acknowledgements count even if they come from a process with a different boot ID.
     AcksIgnoreBoot: "writes=1 crashes=1 additions=1" => InSyncCopyLacksWrite,
-    /// A restarted process takes over the role of its previous boot.
+    /// A restarted member keeps the role of its previous process.
     RoleIgnoresBoot: "writes=1 crashes=1" => LostWrite,
     /// Proposals are not conditional on the shard's epoch and version.
     ProposalsUnconditional: "writes=1 failovers=1 additions=1" => InSyncCopyLacksWrite,
@@ -53,9 +53,9 @@ crate::mutation::mutations! {
     AppendIgnoresEpochs: "writes=2 handovers=2" => InSyncCopyLacksWrite,
     /// The old primary resumes serving after a timeout during a handover.
     UnfreezeOnTimeout: "handovers=1" => TwoPrimaries,
-    /// The successor serves without waiting for the release or for the old lease to expire.
+    /// In a handover, the new primary serves before the old one has reported that it stopped or has lost its lease.
     SuccessorDoesNotWait: "handovers=1" => TwoPrimaries,
-    /// The successor accepts the release without having the last records.
+    /// In a handover, the new primary starts serving without the old primary's last records.
     ReleaseWithoutRecords: "writes=1 handovers=1" => InSyncCopyDiverged,
     /// The successor refuses the old primary's last records because they belong to an older epoch.
     SuccessorRefusesRecords: "writes=1 handovers=1" => InSyncCopyDiverged,

@@ -6,7 +6,7 @@ use crate::Violation;
 use crate::collections::List;
 use crate::search::Model;
 
-/// Generous bounds for the fair schedule, which needs only a few rounds.
+/// Generous limits for the progress check, which needs only a few rounds of steps.
 const ROUNDS: usize = 40;
 const STEPS_PER_ROUND: usize = 60;
 
@@ -94,7 +94,7 @@ fn exchange_messages(model: &ShardModel, state: &mut State) {
         model.take_step(state, |step| matches!(step, RequestLease(_)));
         model.take_step(state, |step| matches!(step, ReceiveLease(_)));
     }
-    // Twice, because a replica whose log has diverged discards it first.
+    // Replicate twice to each member, because the first step only makes a replica with a diverged log discard that log.
     for replica in member_ids().chain(member_ids()) {
         model.take_step(state, |step| matches!(step, Replicate { to, .. } if *to == replica));
     }

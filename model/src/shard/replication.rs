@@ -41,7 +41,8 @@ impl Steps<'_> {
         }
     }
 
-    /// The old primary, which froze when it learned of the handover, sends its last records and the release.
+    /// The old primary stopped executing when it learned of the handover. It now sends the new primary its last
+    /// records, and the `Release` message that says that it has stopped.
     pub(super) fn release(&mut self, id: MemberId) {
         let (model, member) = (self.model, &self.state.members[id]);
         let Some(view) = self.state.view(id).filter(|view| view.handover_from == Some(id)) else { return };
@@ -67,7 +68,7 @@ impl Steps<'_> {
         }
     }
 
-    /// The protocol has no such step: it aborts a handover with an ordinary failover (rule 11).
+    /// Only a mutation takes this step. The real protocol aborts a handover with an ordinary failover (rule 11).
     pub(super) fn abort_handover(&mut self) {
         let ring = self.state.ring();
         if self.model.has(Mutation::AbortIgnoresLease)
@@ -107,7 +108,8 @@ fn receive_stream(model: &ShardModel, state: &mut State, from: MemberId, to: Mem
         return true;
     }
 
-    // The logs have diverged. The replica may discard its own only once it has seen itself outside the set (rule 2).
+    // The logs have diverged. The replica may discard its log only once its ring shows that it has left the in-sync set
+    // (rule 2).
     let may_be_in_sync = view.is_some_and(|view| view.in_sync[to] == Some(replica.boot) || view.epoch < epoch);
     if may_be_in_sync && !model.has(Mutation::DiscardWhileInSync) {
         return false;
@@ -121,7 +123,8 @@ fn receive_stream(model: &ShardModel, state: &mut State, from: MemberId, to: Mem
     true
 }
 
-/// `handover` is the ring as the old primary knows it. Returns false if the successor refuses the release.
+/// The new primary receives the old primary's log, and its message that it has stopped. `handover` is the ring as the
+/// old primary knows it. Returns false if the new primary refuses the message.
 fn receive_release(model: &ShardModel, state: &mut State, handover: &Ring, log: Log) -> bool {
     let id = handover.primary;
     let knows_handover = state.view(id).is_some_and(|view| view.epoch == handover.epoch);

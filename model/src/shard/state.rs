@@ -7,7 +7,7 @@ use crate::Violation;
 use crate::collections::{List, RingLog, Set, Table};
 
 pub(super) type MemberId = u8;
-/// Identifies one process of a member. It grows with each restart.
+/// A boot ID, which identifies one process of a member. It grows with each restart.
 pub(super) type Boot = u8;
 /// Grows with each change of the primary. The first epoch is 1, and 0 means none.
 pub(super) type Epoch = u8;
@@ -23,7 +23,7 @@ pub(crate) struct State {
     pub(super) rings: RingLog<Ring>,
     pub(super) members: PerMember<Member>,
     pub(super) leader: Leader,
-    /// Kept sorted, because they can arrive in any order.
+    /// The proposals in flight. Kept sorted, because they can arrive in any order.
     pub(super) proposals: List<Proposal, 2>,
     /// The writes that clients know of, because they were acknowledged or read.
     pub(super) observed: Set,
@@ -76,9 +76,9 @@ pub(super) struct Member {
     /// The writes that this process has executed but not yet answered.
     pub(super) unanswered: Set,
     pub(super) pending_read: Option<Read>,
-    /// Only with [`Mutation::RemovalCountsWhenProposed`]: replicas that it no longer waits for.
+    /// Only with [`Mutation::RemovalCountsWhenProposed`]: the replicas that this primary no longer waits for.
     pub(super) presumed_removed: Set,
-    /// Only with [`Mutation::UnfreezeOnTimeout`]: it serves again despite a handover.
+    /// Only with [`Mutation::UnfreezeOnTimeout`]: this former primary serves again despite a handover.
     pub(super) is_unfrozen: bool,
 }
 
@@ -164,12 +164,12 @@ pub(super) struct Counts {
     pub(super) retirements: u8,
 }
 
-/// The faults so far. Some properties hold only for planned work, which has none of them.
+/// The kinds of faults that have happened so far. Some properties hold only in runs without any fault.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct Faults {
     pub(super) crash: bool,
     pub(super) removal: bool,
-    /// Also set by a handover that ended without the old primary's release.
+    /// Also set by a handover in which the old primary never reported that it had stopped.
     pub(super) failover: bool,
 }
 

@@ -11,13 +11,13 @@ use ringmaster_ring::{Rule, Slot};
 #[must_use]
 pub fn admission_to_slot(slots: &SlotStates, slot: Option<Slot>, access: Access) -> Admission {
     if access == Access::ReplicaRead && !slots.is_current() && Rule::ReplicasGoByNoOlderRing.holds() {
-        // The primary had a newer ring when it cleared or imported some slots. Only that ring says whether they may be
-        // read here.
+        // The primary had a newer ring than this replica when it cleared or imported some slots. The read waits until
+        // this replica has that ring, which says whether those slots may be read here.
         return Admission::Park;
     }
     let Some(slot) = slot else { return Admission::Yes };
     match slots.of(slot) {
-        // The slot is migrating to another shard, which has to catch up.
+        // The slot is migrating, and writes wait until the target shard has caught up.
         SlotState::Served if access == Access::Write && slots.pauses_writes(slot) => Admission::Park,
         SlotState::Served => Admission::Yes,
         SlotState::Parked if access != Access::Write && !Rule::FreezeStopsReads.holds() => Admission::Yes,

@@ -1,5 +1,5 @@
-//! Batches write announcements: a serving thread announces its writes once, after every ready connection has been
-//! polled.
+//! Batches the wakeups that announce new writes to other threads. A serving thread announces its writes once, after
+//! every ready connection has been polled.
 //!
 //! Waking another thread costs more than a write. This module tracks whether the current thread has unannounced writes.
 //! Other threads do not batch, and announce each write immediately.
@@ -14,7 +14,7 @@ thread_local! {
 enum Batch {
     /// This thread does not batch.
     Disabled,
-    /// No writes yet. The waker belongs to the announcing task.
+    /// No writes yet. The waker belongs to the task that runs [`after_each`].
     Empty(Waker),
     HasWrites,
 }

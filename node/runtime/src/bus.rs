@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-/// Limits, in messages and in bytes, for the queue to the streams' thread and for each per-member queue. One client can
-/// publish faster than messages are sent.
+/// Limits, in messages and in bytes, for the queue to the thread that sends to other members, and for the queue to each
+/// member. One client can publish faster than messages are sent.
 pub const QUEUE_MAX: usize = 1 << 20;
 const QUEUE_BYTES_MAX: usize = 32 << 20;
 /// The approximate overhead of a message.
@@ -23,8 +23,8 @@ pub struct Message {
     /// message.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket: Option<u8>,
-    /// Whether a shard channel has subscribers at the proxy port, which may be on any member. Only the sender needs
-    /// this.
+    /// Whether the message of a shard channel (`SPUBLISH`) must also go to other shards, because clients of the proxy
+    /// port subscribe to it and may be connected to any member. Only the sender needs this.
     #[serde(skip)]
     pub leaves_shard: bool,
 }

@@ -26,7 +26,8 @@ pub trait ControlPlane: Send + Sync {
         Replication::default()
     }
 
-    /// Whether settings and users go through [`Self::propose`]. Otherwise each member has its own.
+    /// Whether settings and ACL users are changed for the whole cluster, through [`Self::propose`]. Otherwise each
+    /// member has its own.
     fn accepts_proposals(&self) -> bool {
         false
     }
@@ -38,7 +39,7 @@ pub trait ControlPlane: Send + Sync {
         false
     }
 
-    /// Flushes a tag in all shards. Returns false if this server cannot reach any.
+    /// Deletes the keys that carry a tag, in all shards. Returns false if this server cannot reach any shard.
     fn flush_tag(&self, _db: Database, _tag: Tag, _flushed: OnFlushed) -> bool {
         false
     }
@@ -73,10 +74,11 @@ pub trait Persistence: Send + Sync {
     /// The disk tier's metrics, under the same names as in INFO. Empty without a tier.
     fn tier_samples(&self) -> Vec<Sample>;
 
-    /// Checks the tier. Returns whether it has lost a value, which a restarted process will load from the files.
+    /// Checks the disk tier. Returns whether it has lost a value, which a restarted process will load from the snapshot
+    /// and the log.
     fn check_tier(&self) -> bool;
 
-    /// Completes the tier's asynchronous reads on the calling thread. Returns at once without a tier.
+    /// Completes the disk tier's asynchronous reads on the calling thread. Returns at once if there is no disk tier.
     fn finish_tier_reads(&self) -> Pin<Box<dyn Future<Output = ()> + '_>>;
 }
 

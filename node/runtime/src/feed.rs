@@ -1,7 +1,9 @@
-//! The event feed's state: what this member's clients listen to, and what other members' clients do (ADR 0025).
+//! The state of the event feed, which delivers key events (keyspace notifications and cache invalidations) to clients
+//! that are connected to other members (ADR 0025).
 //!
-//! A member with listeners announces them to every other member ([`Announcer`]), which counts them and queues the key
-//! events that they want ([`Followers`]). Nothing here does I/O: the cluster crate carries the messages.
+//! A member sends its clients' subscriptions to every other member ([`Announcer`]). Each receiver stores the subscriber
+//! counts, and queues the key events that the sender's clients want ([`Followers`]). Nothing here does I/O: the cluster
+//! crate carries the messages.
 
 mod announcer;
 mod followers;
@@ -10,7 +12,7 @@ pub use announcer::{Announcer, Barrier, Interest};
 pub use followers::Followers;
 use serde::{Deserialize, Serialize};
 
-/// The owner of a channel or key: a bucket by its number, or `None` for the cluster's ordinary users.
+/// The bucket that a channel or key belongs to, by its number, or `None` outside any bucket.
 pub type Namespace = Option<u8>;
 
 /// What a connection can subscribe to.
@@ -36,12 +38,12 @@ impl Kind {
     }
 }
 
-/// What clients of the proxy port need from other members.
+/// The kinds of events that clients of the proxy port need from other members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Topic {
     Notifications,
     Invalidations,
-    /// Messages of shard channels, which the bus otherwise keeps within their shard.
+    /// Messages of shard channels (`SPUBLISH`), which are otherwise sent only to the members of their shard.
     ShardMessages,
 }
 
@@ -79,24 +81,25 @@ const ENTRY_BYTES: usize = 96;
 /// The approximate size limit of one message between members.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// A change of a member's listeners.
+/// A message that tells another member how the subscriptions of this member's clients have changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Announcement {
-    /// Increases each time the sender starts over.
+    /// Increases each time the sender starts to send all of its subscriptions again.
     pub session: u64,
     /// The first announcement of a session replaces all earlier ones.
     pub is_first: bool,
-    /// All topics that the sender needs.
+    /// All kinds of events that the sender's clients need.
     pub topics: Vec<(Namespace, Topic)>,
     pub changes: Vec<Subscribers>,
 }
 
-/// Changed subscriber counts of one namespace and kind.
+/// Changed subscriber counts, for one bucket and one kind of subscription.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscribers {
     pub namespace: Namespace,
     pub kind: Kind,
-    /// How many names have subscribers at the sender. It tells the receiver whether its table is complete.
+    /// How many channels or patterns have subscribers at the sender. The receiver uses it to check whether it knows all
+    /// of them.
     pub names: usize,
     pub counts: Vec<(Vec<u8>, usize)>,
 }
@@ -104,18 +107,19 @@ pub struct Subscribers {
 /// Which of another member's announcements a publisher needs in order to know all of that member's subscriptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RequiredSession {
-    /// The tables of this session.
+    /// The publisher needs the subscriber counts that were announced in this session.
     In { session: u64 },
-    /// Nothing: the member has no subscriptions until it begins a later session than this one.
+    /// The publisher needs no announcement: the member has no subscriptions until it begins a later session than this
+    /// one.
     NothingThrough { session: u64 },
 }
 
-/// The server's side of the feed and of the bus.
+/// What the server implements to exchange key events and pub/sub messages with other members.
 pub trait Listeners: Send + Sync + 'static {
     fn announcer(&self) -> &Announcer;
     fn followers(&self) -> &Followers;
-    /// Called when the topics of [`Followers`] may have changed. Once this returns, every change that they want is
-    /// queued.
+    /// Called when the kinds of events that other members want may have changed. Once this returns, every later event
+    /// of those kinds is queued for them.
     fn followers_changed(&self);
     /// Delivers a message that was published at another member.
     fn deliver_message(&self, message: &crate::bus::Message);

@@ -26,8 +26,8 @@ pub fn ring_of_one() -> Ring {
     form(&[ME], FeatureLevel::FIRST, Settings { copies: 1, ..Settings::default() })
 }
 
-/// A ring of two shards with one copy each, and long leases. `ME` serves shard `mine`. Slots 0 to 99 are migrating from
-/// the first shard to the second.
+/// A ring of two shards with one copy each, and leases of ten minutes. `ME` serves shard `mine`. Slots 0 to 99 are
+/// migrating from the first shard to the second.
 pub fn ring_with_slot_migration(mine: ShardId) -> Ring {
     let other = Holder { member: MemberId(2), boot: BootId(2) };
     let primaries = if mine == ShardId(0) { [ME, other] } else { [other, ME] };

@@ -28,9 +28,9 @@ static COLLECTORS: LazyLock<Collectors> = LazyLock::new(Collectors::default);
 /// Coordinates the threads that collect their heaps on request.
 #[derive(Debug, Default)]
 struct Collectors {
-    /// Held by the thread that requests a round, so that only one does at a time.
+    /// Held by the thread that asks all threads to collect, so that only one such round of collections runs at a time.
     request_lock: Mutex<()>,
-    /// The number of the last round.
+    /// The number of the last requested round of collections.
     requested: watch::Sender<u64>,
     done: Mutex<RoundProgress>,
     is_done: Condvar,
@@ -99,8 +99,8 @@ pub fn collect_all() -> Duration {
     done.longest
 }
 
-/// Asks each registered thread to collect its heap. Does not wait. Does nothing during a round, or after it for as long
-/// as its slowest collection took.
+/// Asks each registered thread to collect its heap, without waiting. Does nothing while an earlier request is in
+/// progress, or during the pause after it, which lasts as long as the slowest thread's collection took.
 pub fn request_collection() {
     let Some(_guard) = COLLECTORS.request_lock.try_lock() else { return };
     let next_at = COLLECTORS.done.lock().next_at;
@@ -136,14 +136,15 @@ pub fn allow_large_pages(allowed: bool) {
     }
 }
 
-/// Memory is returned once the data has shrunk from its peak by the peak divided by this.
+/// Memory is returned to the system once the data has shrunk by 1/`SHRUNK_DIVISOR` of its peak size.
 const SHRUNK_DIVISOR: u64 = 8;
-/// A smaller decrease is not worth a purge.
+/// If the data has shrunk by less than this, returning memory to the system is not worthwhile.
 const SHRUNK_BYTES_MIN: u64 = 4 << 20;
-/// How many consecutive polls purge after the data has shrunk. Dropping large data takes a while.
+/// After the data has shrunk, free memory is returned to the system on this many consecutive polls, because dropping
+/// large data takes a while.
 const PURGES_IN_A_ROW: u32 = 8;
-/// While data is being dropped, a thread serves clients for this many times the duration of its last purge before it
-/// purges again.
+/// While data is being dropped, a thread pauses between two purges (returns of memory to the system) to serve clients.
+/// The pause is this many times as long as the last purge.
 const PAUSE_FACTOR: u32 = 20;
 
 /// Decides when a thread returns its heap's free memory to the system. Must be polled periodically.
@@ -155,8 +156,8 @@ pub struct Purger {
 }
 
 impl Purger {
-    /// Purges if the data, which now occupies `used_bytes`, has shrunk. A purge takes time proportional to the heap's
-    /// size: a millisecond for a few gigabytes.
+    /// Returns free memory to the system if the data, which now occupies `used_bytes`, has shrunk. That takes time
+    /// proportional to the heap's size: a millisecond for a few gigabytes.
     pub fn poll(&mut self, used_bytes: u64) {
         self.record_usage(used_bytes);
         if self.purges_left > 0 {
@@ -165,9 +166,9 @@ impl Purger {
         }
     }
 
-    /// Purges between two polls, each time that part of a large data set has been dropped. mimalloc postpones its own
-    /// purge while more is being freed, so the next poll would return a gigabyte at once, and clients would wait 10 ms
-    /// for the kernel.
+    /// Returns free memory to the system between two polls, each time that part of a large data set has been dropped.
+    /// mimalloc postpones doing so while more is being freed, so the next poll would return a gigabyte at once, and
+    /// clients would wait 10 ms for the kernel.
     pub fn keep_up(&mut self, used_bytes: u64) {
         self.record_usage(used_bytes);
         if self.purges_left > 0 && self.paused_until.is_none_or(|until| until <= Instant::now()) {
@@ -175,7 +176,7 @@ impl Purger {
         }
     }
 
-    /// Schedules purges if the data has shrunk.
+    /// Records the data's size. If it has shrunk enough, the next polls return memory to the system.
     fn record_usage(&mut self, used_bytes: u64) {
         self.peak_bytes = self.peak_bytes.max(used_bytes);
         let shrunk = self.peak_bytes - used_bytes;

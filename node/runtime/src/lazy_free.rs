@@ -20,18 +20,18 @@ use ringmaster_replica::Gate;
 
 use crate::heap;
 
-/// The minimum number of entries and elements to drop between collections. Collecting them takes each thread a few
-/// tenths of a millisecond.
+/// The minimum number of entries and elements to drop between two heap collections. Collecting them takes each thread a
+/// few tenths of a millisecond.
 const STEP_ENTRIES: usize = 2_048;
-/// The step size when dropping at full speed. Collecting it takes a few milliseconds.
+/// How many entries and elements are dropped per step at full speed. Collecting their memory takes a few milliseconds.
 const FAST_STEP_ENTRIES: usize = 32_768;
 /// The minimum freed bytes that trigger a heap collection. It visits every page with free space, and small values are
 /// freed all the time.
 const COLLECT_BYTES_MIN: u64 = 4 << 20;
-/// Live and queued data together may exceed the limit by the limit divided by this, because a member that evicts is
-/// always at its limit.
+/// Live and queued data together may exceed the memory limit by 1/`EXCESS_DIVISOR` of it, because a member that evicts
+/// is always at its limit.
 const EXCESS_DIVISOR: u64 = 32;
-/// Between two collections, a thread serves clients for this many times the duration of the last one.
+/// After a heap collection, a thread serves clients for this many times as long as the collection took.
 const PAUSE_FACTOR: u32 = 3;
 /// How often memory that no heap holds any more is returned to the system.
 const PURGE_INTERVAL: Duration = Duration::from_millis(50);
@@ -78,8 +78,8 @@ pub fn drop_now(dropped: GarbageBatch) {
 /// new data needs the memory immediately.
 ///
 /// A retired member receives no new data, and exits soon. Until then it forwards its clients' requests, which freeing
-/// would delay (ADR 0020). Its memory is freed when the returned function is dropped, because the process may continue
-/// in another generation.
+/// would delay (ADR 0020). Its memory is freed when the returned function is dropped, because the process may go on to
+/// join a newly formed ring.
 pub fn for_discarded(gate: Arc<Gate>) -> impl Fn(GarbageBatch) + Send + Sync {
     let deferred = Mutex::new(Vec::new());
     move |dropped| if gate.is_retired() { deferred.lock().push(dropped) } else { drop_now(dropped) }
@@ -111,7 +111,8 @@ impl Backlog {
 
 /// The threads whose heaps own the memory.
 trait HeapOwners {
-    /// Has the threads collect, then pauses so that they can serve clients. Returns how long the collection took.
+    /// Makes the threads collect their heaps, then pauses so that they can serve clients. Returns how long the
+    /// collection took.
     fn collect_and_pause(&mut self) -> Duration;
     /// Asks the threads to collect. Does not wait.
     fn request_collection(&mut self);
@@ -140,8 +141,8 @@ impl HeapOwners for Threads {
 /// Drops data in small steps, and switches to full speed once memory is over the limit.
 fn drop_slowly(mut dropped: GarbageBatch, owners: &mut impl HeapOwners, is_over_limit: impl Fn() -> bool) {
     let (mut collect_time, mut purged_at) = (Duration::ZERO, Instant::now());
-    // A collection has a fixed cost, however little was freed. Steps grow with it, so that it does not dominate on
-    // large heaps.
+    // A heap collection has a fixed cost, however little was freed. Each step of dropping lasts longer when that cost
+    // is higher, so that collections do not dominate on large heaps.
     while !is_over_limit() && drop_for(&mut dropped, collect_time / 2) {
         collect_time = owners.collect_and_pause();
         if purged_at.elapsed() > PURGE_INTERVAL {

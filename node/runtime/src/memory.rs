@@ -13,7 +13,7 @@ pub mod pressure;
 
 pub use pressure::Demand;
 
-/// Each step lowers the limit below the data's size by at most that size divided by this.
+/// Each step sets the memory limit at most 1/`STEP_DIVISOR` below the data's current size.
 const STEP_DIVISOR: u64 = 32;
 
 /// The resident memory of this process.
@@ -27,7 +27,8 @@ pub fn room(overhead: Option<u64>) -> Option<u64> {
     Some(room_within(overhead?, cgroup::own()?.limit()?))
 }
 
-/// A replica needs a quarter more than the data of its primary.
+/// How many bytes of data fit within `limit`. A fifth stays free, because a replica needs a quarter more memory than
+/// its primary's data size.
 fn room_within(overhead: u64, limit: u64) -> u64 {
     let left = limit.saturating_sub(overhead);
     left - left / 5
@@ -46,8 +47,9 @@ pub struct Size(pub u64);
 
 impl Size {
     /// Returns the data limit, given the one that the ring has `requested`. A higher limit applies only if the
-    /// container has room. A lower one applies only if any key may be evicted, since a spare could not hold more. Under
-    /// other policies it would cause refused writes, so that is left to the user.
+    /// container has room. A lower one applies only if the eviction policy may evict any key, since a spare could not
+    /// hold more data than that limit. Under other policies a lower limit would cause refused writes, so the user has
+    /// to reduce the data.
     pub fn limit(&mut self, requested: Option<u64>, evicts: bool, room: impl FnOnce() -> Option<u64>) -> u64 {
         let requested = requested.unwrap_or(0);
         if self.0 > 0 && requested > self.0 && room().is_some_and(|room| room >= requested) {

@@ -1,4 +1,5 @@
-//! A task that the serving thread runs in place of the task's home thread, to save waking that thread.
+//! A task that the serving thread may poll in place of the thread that started it (its *home* thread), to save waking
+//! that thread.
 //!
 //! When the serving thread wakes a shared task, it polls the task itself, and borrows the task's socket: the socket's
 //! events then wake the serving thread, too. Timers and wakeups from other threads run the task at home. The home
@@ -29,7 +30,8 @@ use crate::env::{Env, within};
 const WATCHDOG_PERIOD: Duration = Duration::from_millis(10);
 
 thread_local! {
-    /// The queue of [`host`], on the thread that runs it. It holds each task at most once.
+    /// The queue of woken tasks for [`host`] to poll. Set only on the thread that runs `host`. It holds each task at
+    /// most once.
     static HOST: RefCell<Option<mpsc::UnboundedSender<Arc<SharedTask>>>> = const { RefCell::new(None) };
 }
 
@@ -49,9 +51,10 @@ pub struct SharedTask {
     home: AtomicWaker,
     is_shared: AtomicBool,
     is_queued: AtomicBool,
-    /// Whether the host has the socket. It changes only while `running` is locked.
+    /// Whether the socket is registered with the serving thread instead of the task's own thread. It changes only while
+    /// `running` is locked.
     is_lent: AtomicBool,
-    /// Whether the host has polled the task in this period of the watchdog.
+    /// Whether the serving thread has polled the task in the current `WATCHDOG_PERIOD`.
     was_hosted: AtomicBool,
 }
 
@@ -63,7 +66,7 @@ struct Running {
 }
 
 impl SharedTask {
-    /// Runs `future`, which uses `socket`, with the calling thread as its home.
+    /// Runs `future`, which uses `socket`. The calling thread becomes the task's home thread.
     pub async fn run<E: Env>(
         self: Arc<Self>,
         env: &E,
@@ -89,12 +92,13 @@ impl SharedTask {
         }
     }
 
-    /// Lets the host poll the task, until [`go_home`](Self::go_home).
+    /// Lets the serving thread poll the task, until [`go_home`](Self::go_home) is called.
     pub fn share(&self) {
         self.is_shared.store(true, SeqCst);
     }
 
-    /// Continues on the home thread, and stays there. The task calls this before work that would delay clients.
+    /// Moves the task back to the thread that started it, and keeps it there. The task calls this before work that
+    /// would delay clients.
     pub async fn go_home(&self) {
         self.is_shared.store(false, SeqCst);
         poll_fn(|_| {
@@ -140,7 +144,8 @@ impl SharedTask {
         running.take_if(|running| running.future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready());
     }
 
-    /// Returns whether the socket moved. It then has no waker, so the task must be polled.
+    /// Registers the socket with the serving thread or the home thread. Returns whether it moved, in which case it has
+    /// no waker and the task must be polled.
     fn move_socket(&self, running: Option<&Running>, to_host: bool) -> bool {
         let moves = self.is_lent.swap(to_host, SeqCst) != to_host;
         if moves && let Some(running) = running {
@@ -157,7 +162,8 @@ impl Wake for SharedTask {
             host.as_ref().is_some_and(|host| self.is_queued.swap(true, SeqCst) || host.send(Arc::clone(&self)).is_ok())
         };
         let is_queued = self.is_shared.load(SeqCst) && HOST.try_with(enqueue).unwrap_or(false);
-        // A long command may be ahead in the host's queue, and the watchdog runs only while the socket is lent.
+        // Also wake the home thread unless the serving thread has the socket. A long command may block the serving
+        // thread, and only a lent socket has a timeout for that case.
         if !is_queued || !self.is_lent.load(SeqCst) {
             self.home.wake();
         }
@@ -170,7 +176,8 @@ impl std::fmt::Debug for SharedTask {
     }
 }
 
-/// The future holds its own wakers, so it would outlive a cancelled [`SharedTask::run`].
+/// Drops the task's future when [`SharedTask::run`] is cancelled. The future holds its own wakers, so it would
+/// otherwise never be freed.
 struct CancelOnDrop<'a>(&'a SharedTask);
 
 impl Drop for CancelOnDrop<'_> {
@@ -250,7 +257,8 @@ mod tests {
     const ECHO: u8 = 0;
     const GO_HOME: u8 = 1;
 
-    /// A task that answers each byte with whether it runs at the host. The test's thread is the host.
+    /// A task that answers each byte with whether the thread that runs [`host`] is polling it. That thread is the
+    /// test's own.
     struct Fixture {
         peer: TcpStream,
         wake: Arc<Notify>,
@@ -259,7 +267,7 @@ mod tests {
     }
 
     impl Fixture {
-        /// Returns once the host has answered a byte.
+        /// Returns once the task has answered a byte on the test's thread.
         async fn hosted() -> Self {
             tokio::spawn(host());
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();

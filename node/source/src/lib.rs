@@ -1,4 +1,5 @@
-//! Finds the Redis or Valkey servers that a cluster follows, and connects to them. Members and the bridge both use it.
+//! Finds the Redis or Valkey servers that a cluster migrates from, and connects to them. Members and the bridge both
+//! use it.
 
 mod connect;
 mod secret;
@@ -11,8 +12,8 @@ pub use connect::{CLIENT_NAME, Connection, Socket, Stream};
 use ringmaster_ring::SourceUrl;
 pub use topology::{FOLLOWS_FIELD, SourceShard, SourceTopology, address_of};
 
-/// The channel on which a Ringmaster source sends the token of `INFO follow TOKEN`, after its earlier keyspace
-/// notifications.
+/// When a source that is itself a Ringmaster cluster receives `INFO follow TOKEN`, it publishes TOKEN on this channel,
+/// after all keyspace notifications that it sent before.
 pub const BARRIER_CHANNEL: &str = "ringmaster:follow";
 /// The message on [`BARRIER_CHANNEL`] that signals that notifications may have been lost.
 pub const EVENTS_LOST: &str = "lost";

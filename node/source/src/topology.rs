@@ -10,8 +10,8 @@ use ringmaster_ring::{Slot, SlotRange, SourceKind};
 use crate::connect::{Peer, host_of};
 use crate::{Connection, Source, SourceError};
 
-/// A cluster that follows a source has this field in `INFO`, which keeps it from forwarding to itself or fencing
-/// itself.
+/// A cluster that is migrating from a source reports this `INFO` field. A server that reports it is rejected as a
+/// source, so that a cluster cannot forward requests to itself or block its own writes.
 pub const FOLLOWS_FIELD: &str = "ringmaster_follows";
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const ALL_SLOTS: SlotRange = SlotRange { first: Slot::FIRST, last: Slot::LAST };
@@ -47,7 +47,8 @@ impl SourceShard {
 /// The servers to query for the topology.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KnownServers {
-    /// In the order in which they are tried. A cluster's own servers are fallbacks for the URL's hosts.
+    /// In the order in which they are tried. The discovered servers of a Redis Cluster are fallbacks for the hosts in
+    /// the URL.
     pub(crate) hosts: Vec<String>,
     pub(crate) node_ids: Vec<String>,
 }

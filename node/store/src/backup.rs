@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 const VERSION: u64 = 1;
-/// The maximum size of a part. A reader holds a whole part in memory.
+/// The maximum size of one object of a backup ([`BackupPart`]). A reader holds a whole object in memory.
 pub const PART_BYTES_MAX: u64 = 64 << 20;
 
 /// The snapshots of all shards of a cluster. Each was taken at its own point in time.
@@ -20,7 +20,7 @@ pub struct BackupIndex {
     pub feature_level: FeatureLevel,
     /// When the backup was read back and verified, in milliseconds since 1970.
     pub verified_ms: u64,
-    /// Database 0 of each bucket that has keys in it, by the bucket's name.
+    /// For each bucket that has keys in the backup, by name: the internal database number of the bucket's database 0.
     pub buckets: BTreeMap<String, Database>,
     pub shards: Vec<ShardBackup>,
 }
@@ -39,7 +39,7 @@ pub struct ShardBackup {
     pub parts: Vec<BackupPart>,
 }
 
-/// An object stored next to `backup.json`.
+/// One consecutive part of a shard's compressed snapshot, stored as an object next to `backup.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupPart {
     pub name: String,
@@ -126,7 +126,8 @@ impl BackupIndex {
 }
 
 impl BackupPart {
-    /// `attempt` is random, so that a writer that was presumed dead cannot overwrite a later attempt's parts.
+    /// The object name of a part. `attempt` is random, so that a writer that was presumed dead cannot overwrite a later
+    /// attempt's parts.
     #[must_use]
     pub fn name(shard: ShardId, attempt: u32, number: usize) -> String {
         format!("shard-{shard}-{attempt:08x}-{number:05}.zst")

@@ -39,8 +39,8 @@ pub(crate) struct LogCheck {
 
 /// Verifies every block of a file, and calls `on_records` with the head of each block that contains records.
 ///
-/// In an open file, a bad block is treated as the end, because a power cut can tear the tail. It counts as damage if
-/// the manifest or a later block shows that it was durable.
+/// In the file that was still being appended to, a bad block is treated as the end, because a power cut can tear the
+/// tail. It counts as damage if the manifest or a later block shows that it was durable.
 pub(crate) fn check(
     files: &dyn Files,
     log: &LogFile,

@@ -16,7 +16,7 @@ const NEXT_MANIFEST: &str = "MANIFEST.new";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Manifest {
-    /// The processes under which the files hold a full copy, oldest first.
+    /// The processes whose data these files are a full copy of, oldest first.
     pub(crate) boots: Vec<ListedBoot>,
     /// Without a snapshot, the data is empty before the first record.
     pub(crate) snapshot: Option<SnapshotFile>,
@@ -26,7 +26,8 @@ pub(crate) struct Manifest {
     pub(crate) written_ms: u64,
 }
 
-/// A process for which the files hold a prefix of the log that it had in memory.
+/// A process that the manifest lists by its boot ID. The files hold a prefix of the log that this process had in
+/// memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ListedBoot {
@@ -51,7 +52,8 @@ pub(crate) struct LogFile {
     pub(crate) after: Seq,
     pub(crate) last: Seq,
     pub(crate) bytes: u64,
-    /// Records beyond `last` are valid too. Only the last file can be open.
+    /// The file may have been appended to since, so records beyond `last` are valid too. Only the last file can be
+    /// open.
     pub(crate) is_open: bool,
 }
 
@@ -64,7 +66,7 @@ pub(crate) fn file_name(kind: FileKind, serial: u64) -> String {
     }
 }
 
-/// The serials of the files of one kind in a directory. Files with other names are ignored.
+/// The serial numbers in the names of a directory's files of one kind. Files with other names are ignored.
 pub(crate) fn serials(files: &dyn Files, kind: FileKind) -> Result<Vec<u64>, StoreError> {
     let serial_of = |name: &String| name.split_once('-')?.1.parse().ok().filter(|n| file_name(kind, *n) == *name);
     Ok(files.list().map_err(StoreError::io("the directory"))?.iter().filter_map(serial_of).collect())

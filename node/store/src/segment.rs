@@ -1,4 +1,5 @@
-//! The format of a disk tier segment: a file header, and then values, each preceded by a short head.
+//! The format of a segment, which is one file of the disk tier: a file header, and then values, each preceded by a
+//! short head.
 //!
 //! A value's checksum also covers the file's header and the value's offset, so it is valid in only one position.
 

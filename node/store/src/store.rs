@@ -32,12 +32,12 @@ pub use open::OpenedStore;
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
     pub volumes: Volumes,
-    /// Identifies this process. Its member's files from earlier generations are accepted too, because serials are never
-    /// reused.
+    /// Identifies this process. Files that the same member wrote before the ring was formed anew are accepted too,
+    /// because member numbers are never reused.
     pub origin: Origin,
     /// A file of the log is closed once it has this size.
     pub log_file_bytes: u64,
-    /// How many boots the manifest lists at most.
+    /// The maximum number of processes (boot IDs) that the manifest lists.
     pub boots_max: usize,
 }
 
@@ -47,7 +47,7 @@ pub struct Store {
     /// The manifest's contents. They are not on disk yet if `is_dirty` is set.
     manifest: Manifest,
     is_dirty: bool,
-    /// The file serials listed by any manifest that may be on the disk.
+    /// The serial numbers of the files that are listed by any manifest that may be on the disk.
     named: BTreeSet<u64>,
     /// Log files that do not continue the manifest's log. They become valid once a snapshot has closed the gap.
     detached: Option<Vec<LogFile>>,
@@ -56,7 +56,7 @@ pub struct Store {
     /// The last record that was appended, and the last that is durable.
     end: Seq,
     synced: Seq,
-    /// The serial of the snapshot that is being written.
+    /// The serial number of the snapshot file that is being written.
     new_snapshot: Option<u64>,
     next_serial: u64,
     /// The `is_complete` flag with which the manifest lists this process.
@@ -82,8 +82,8 @@ impl Store {
         self.end
     }
 
-    /// The last record that a restart would recover, under this process's boot. `None` while the log needs a snapshot,
-    /// or the manifest could not be written.
+    /// The last record that a restart would recover from files whose manifest lists this process. `None` while the log
+    /// needs a snapshot, or the manifest could not be written.
     #[must_use]
     pub fn synced(&self) -> Option<Seq> {
         (self.detached.is_none() && !self.is_dirty).then_some(self.synced)
@@ -181,8 +181,8 @@ impl Store {
         (self.end, self.synced) = (after, after);
     }
 
-    /// Drops all data and all listed boots. Call [`Store::skip_to`] or [`Store::begin_empty`] to set where the log
-    /// continues.
+    /// Drops all data, and removes all processes from the manifest. Call [`Store::skip_to`] or [`Store::begin_empty`]
+    /// to set where the log continues.
     pub fn clear(&mut self) -> Result<(), StoreError> {
         self.skip_to(Seq(0));
         (self.manifest, self.is_dirty, self.new_snapshot) = (Manifest::default(), true, None);
@@ -190,7 +190,7 @@ impl Store {
         self.remove_unused()
     }
 
-    /// Resets the files to an empty data set without records, and lists only this process.
+    /// Resets the files to an empty data set without records, with a manifest that lists only this process.
     pub fn begin_empty(&mut self) -> Result<(), StoreError> {
         self.skip_to(Seq(0));
         (self.manifest, self.detached, self.new_snapshot) = (Manifest::default(), None, None);
@@ -215,8 +215,8 @@ impl Store {
         self.remove_unused()
     }
 
-    /// Makes `snapshot` the base of the data. If the log does not contain the snapshot's position, it continues from
-    /// that position. At most `keep_bytes` of the older log are kept for replicas.
+    /// Makes `snapshot` the one that a restart loads. If the log does not contain the snapshot's position, the log
+    /// continues from that position. At most `keep_bytes` of the older log are kept for replicas.
     pub fn adopt(&mut self, snapshot: WrittenSnapshot, keep_bytes: u64) -> Result<(), StoreError> {
         self.sync()?;
         let (seq, end) = (snapshot.seq(), self.end);
@@ -296,7 +296,8 @@ impl Store {
         let boots = &mut self.manifest.boots;
         boots.retain(|listed| listed.boot != own.boot);
         boots.push(own);
-        // The in-sync set names either the first boot or a recent one. The boots in between never joined it.
+        // Keep the oldest and the most recent boot IDs, because the in-sync set lists one of those. The processes in
+        // between never joined it.
         while boots.len() > self.config.boots_max.max(2) {
             boots.remove(1);
         }

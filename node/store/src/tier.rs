@@ -1,7 +1,7 @@
-//! The files of the disk tier. Values are appended to one segment at a time, and segments that are mostly dead are
-//! compacted by rewriting their live values.
+//! The files (*segments*) of the disk tier. Values are appended to one segment at a time. A value is *live* while a key
+//! still references it, and *dead* afterwards. Mostly dead segments are compacted by rewriting their live values.
 //!
-//! Only the engine that references their values can use segments, so they are valid only while its process runs.
+//! Only the engine in memory knows which key each value belongs to, so segments are valid only while its process runs.
 //! Snapshots and the log hold all data without them (docs/internals/adr/0016). A value leaves memory only after it is
 //! synced, so a failed write loses nothing.
 
@@ -18,7 +18,8 @@ use crate::manifest::{file_name, serials};
 use crate::segment::{self, SegmentEntry, SegmentWrite};
 use crate::{FileWriter, Files, FormatError, Origin, StoreError};
 
-/// Segments are rewritten while their total size exceeds this many tenths of their live bytes, plus one segment.
+/// Segment files are compacted while their total size exceeds `live bytes * FILE_TENTHS_MAX / 10` plus the size of one
+/// segment.
 const FILE_TENTHS_MAX: u64 = 14;
 /// Roughly how many bytes of a segment are rewritten in one step.
 const STEP_BYTES: usize = 2 << 20;
@@ -36,7 +37,7 @@ pub struct SegmentReader {
     origin: Origin,
 }
 
-/// The segments of one process.
+/// The disk tier's files (segments) that this process has written.
 pub struct Segments {
     reader: SegmentReader,
     segment_bytes: u32,
@@ -45,7 +46,7 @@ pub struct Segments {
     /// The last segment's file, while values are appended to it.
     open: Option<Box<dyn FileWriter>>,
     next_serial: u64,
-    /// The serial of the segment that is being rewritten, and the progress of the rewrite.
+    /// The serial number of the segment that is being rewritten, and the progress of the rewrite.
     rewriting: Option<(u64, Progress)>,
     /// Why a live value could not be rewritten. Cleared by [`Segments::take_loss`].
     loss: Option<StoreError>,

@@ -175,7 +175,8 @@ impl<T> Aio<T> {
         checked(unsafe { libc::syscall(libc::SYS_io_getevents, self.context, least, most, to, &raw const no_wait) })
     }
 
-    /// Reserves a table entry for a read and builds its request. Returns the purpose if the table is full.
+    /// Reserves a table entry for a read and builds its request. If the table is full, returns the read's `purpose` as
+    /// the error.
     fn reserve(&self, ReadRequest { file, offset, len, purpose }: ReadRequest<T>) -> Result<Request, T> {
         let mut table = self.table.lock();
         let ReadTable { taken, free } = &mut *table;

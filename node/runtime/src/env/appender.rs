@@ -1,4 +1,4 @@
-//! Writes a file sequentially. Long runs of whole pages bypass the page cache.
+//! Writes a file sequentially. Long runs of whole pages are written with direct I/O, which bypasses the page cache.
 //!
 //! Filling the page cache and writing it back takes several times the CPU time, and cached pages count against the
 //! container's memory. No page is written both ways: the partial pages before and after a run go through the cache.
@@ -13,7 +13,7 @@ use super::pages::{PAGE_BYTES, bytes_before_page};
 
 /// The most bytes that are buffered for one write.
 const BUFFER_BYTES_MAX: usize = 1 << 20;
-/// The shortest run that is written directly. Each direct write waits for the disk, which does not pay off for less.
+/// The minimum size of a direct write. Each direct write waits for the disk, which does not pay off for fewer bytes.
 pub const DIRECT_BYTES_MIN: usize = 256 << 10;
 
 /// Bytes that are neither flushed nor synced are lost on drop. After an error the appender is unusable.

@@ -25,8 +25,8 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A removed file above this size is closed on a separate thread.
 const LARGE_BYTES: u64 = 8 << 20;
 
-/// Files stay open for direct reads, because opening one adds a sixth to the CPU time of a read. They may use the
-/// process's open-file limit divided by this, clamped to the bounds below.
+/// Files stay open for direct reads, because opening one adds a sixth to the CPU time of a read. At most
+/// 1/`OPEN_DIVISOR` of the process's open-file limit is used for them, clamped to the bounds below.
 pub const OPEN_DIVISOR: usize = 128;
 const OPEN_MIN: usize = 64;
 const OPEN_MAX: usize = 8_192;
@@ -77,7 +77,7 @@ impl RealFiles {
         let direct = OFlags::DIRECT.bits().cast_signed();
         let file = Arc::new(OpenOptions::new().read(true).custom_flags(direct).open(self.directory.join(name))?);
         let mut open = self.direct.lock();
-        // Names sort in order of creation, and the oldest file's values are read least.
+        // Close the oldest file, because its values are read least often. File names sort in order of creation.
         let _closed = (open.len() >= self.open_max).then(|| open.pop_first());
         open.insert(name.to_owned(), Arc::clone(&file));
         drop(open);

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use ringmaster_store::DiskSpace;
 
-/// A pod's limit also covers the container's logs (50Mi by the kubelet's defaults) and the ring's log.
+/// The part of a pod's limit that is reserved for the container's logs (50Mi by the kubelet's defaults) and the Raft
+/// log.
 const RESERVED_BYTES: u64 = 96 << 20;
 /// The directory is measured again after this time, or once the file system's free space has changed by
 /// 1/`CHANGE_DIVISOR` of the quota. The result is cached because every log append checks the free space, and a tier may

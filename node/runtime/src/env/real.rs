@@ -130,7 +130,8 @@ impl Env for RealEnv {
     fn spawn_blocking(&self, work: impl FnOnce() + Send + 'static) {
         match tokio::runtime::Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn_blocking(work)),
-            // The storage thread has no runtime, and any input that it gives the replica core may start such work.
+            // The storage thread has no tokio runtime, but its calls into the replication state machine may start
+            // blocking work.
             Err(_) => drop(std::thread::spawn(work)),
         }
     }

@@ -1,4 +1,5 @@
-//! Announces this member's listeners to the other members, and tracks what each has acknowledged.
+//! Announces the subscriptions of this member's clients to the other members, and tracks what each member has
+//! acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -12,12 +13,12 @@ use tokio::sync::watch;
 
 use super::{Announcement, BATCH_BYTES_MAX, ENTRY_BYTES, Kind, Namespace, RequiredSession, Subscribers, Topic};
 
-/// Longer names are not announced, so that an announcement always fits a frame.
+/// Longer channel names and patterns are not announced, so that an announcement always fits in one frame.
 const NAME_BYTES_MAX: usize = 64 << 10;
 
 type Group = (Namespace, Kind);
 type Wake = Box<dyn FnOnce() + Send>;
-/// Sorted by the version that each barrier waits for.
+/// The pending barriers, sorted by the version of the subscriptions that each one waits to have acknowledged.
 type Barriers = VecDeque<(u64, Barrier, Wake)>;
 
 #[derive(Default)]
@@ -29,32 +30,34 @@ pub struct Announcer {
 #[derive(Default)]
 struct State {
     version: u64,
-    /// The latest version in which a name gained its first subscriber.
+    /// The latest version in which a channel or pattern gained its first subscriber.
     added: u64,
     sessions: u64,
     topics: BTreeMap<(Namespace, Topic), usize>,
     counts: BTreeMap<Group, BTreeMap<Arc<[u8]>, usize>>,
     peer_states: BTreeMap<Holder, PeerState>,
     barriers: Barriers,
-    /// Barriers that wait only for members with a filter lease.
+    /// Barriers that wait only for the members that may currently filter messages (see `PeerState::filters_until`).
     delivery_barriers: Barriers,
 }
 
 #[derive(Default)]
 struct PeerState {
     session: Option<u64>,
-    /// The names whose counts are still to be sent in this session.
+    /// The channels and patterns whose subscriber counts have not been sent to this member yet.
     unsent: BTreeSet<(Group, Arc<[u8]>)>,
-    /// The newest version that was sent in full, and the newest one that was acknowledged.
+    /// The newest version of the subscriptions that was sent in full, and the newest one that was acknowledged.
     sent: u64,
     acknowledged: u64,
-    /// The last call failed, so no client waits for this member, unless it has a filter lease.
+    /// The last call to this member failed. Subscribing clients then wait for its acknowledgement only while
+    /// `filters_until` is set.
     is_down: bool,
-    /// The end of the member's filter lease. Until then it may skip messages for which it knows of no subscriber here.
+    /// The end of the member's *filter lease*: its permission not to send us pub/sub messages for which it knows of no
+    /// subscriber here.
     filters_until: Option<Mono>,
 }
 
-/// Opens once every reachable member knows the listeners that existed when the barrier was created.
+/// Opens once every reachable member has acknowledged the subscriptions that existed when the barrier was created.
 #[derive(Clone, Debug, Default)]
 pub struct Barrier(Arc<AtomicBool>);
 
@@ -69,7 +72,7 @@ impl Barrier {
     }
 }
 
-/// Keeps a topic announced until it is dropped.
+/// A guard: until it is dropped, other members are asked to send the events of one topic.
 #[derive(Debug)]
 pub struct Interest {
     announcer: Arc<Announcer>,
@@ -101,7 +104,7 @@ impl Announcer {
         Interest { announcer: Arc::clone(self), topic: (namespace, topic) }
     }
 
-    /// Sets how many subscribers a name has at this member.
+    /// Sets how many subscribers a channel or pattern has at this member.
     pub fn set_count(&self, namespace: Namespace, kind: Kind, name: &[u8], count: usize) {
         let (group, name) = ((namespace, kind), Arc::<[u8]>::from(name));
         let mut state = self.state.lock();
@@ -122,7 +125,8 @@ impl Announcer {
         }
     }
 
-    /// Returns `None` if there is nothing to wait for. Otherwise `wake` is called when the barrier opens.
+    /// Creates a barrier for the current subscriptions, and calls `wake` when it opens. Returns `None` if there is
+    /// nothing to wait for.
     pub fn barrier(&self, wake: impl FnOnce() + Send + 'static) -> Option<Barrier> {
         let mut state = self.state.lock();
         let version = state.version;
@@ -138,8 +142,9 @@ impl Announcer {
             .then(|| enqueue(&mut state.delivery_barriers, added, Box::new(wake)))
     }
 
-    /// Grants a filter lease to a member that has acknowledged all subscriptions. Until it expires, barriers wait for
-    /// that member even if it is down.
+    /// Permits `peer` to skip, until `until`, the pub/sub messages for which it knows of no subscriber here. Returns
+    /// `None` if it is down or has not acknowledged all subscriptions. Until the permission expires, barriers wait for
+    /// `peer` even if it is down.
     pub fn grant_filter_lease(&self, peer: Holder, until: Mono) -> Option<RequiredSession> {
         let state = &mut *self.state.lock();
         let link = state.peer_states.get_mut(&peer).filter(|link| !link.is_down && link.acknowledged >= state.added)?;
@@ -149,7 +154,7 @@ impl Announcer {
         }))
     }
 
-    /// Ends the filter leases that have run out.
+    /// Removes other members' expired permissions to skip pub/sub messages.
     pub fn expire_filters(&self, now: Mono) {
         let mut state = self.state.lock();
         for link in state.peer_states.values_mut() {
@@ -158,19 +163,19 @@ impl Announcer {
         state.open_barriers();
     }
 
-    /// Whether listeners need key events from other members.
+    /// Whether this member's clients need key events from other members.
     #[must_use]
     pub fn wants_events(&self) -> bool {
         self.state.lock().topics.keys().any(|(_, topic)| *topic != Topic::ShardMessages)
     }
 
-    /// Signals each change of the listeners.
+    /// Signals each change of this member's subscriptions.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
 
-    /// Sets the members to which the listeners are announced.
+    /// Sets the members to which the subscriptions are announced.
     pub fn set_peers(&self, peers: &BTreeSet<Holder>) {
         let mut state = self.state.lock();
         state.peer_states.retain(|peer, _| peers.contains(peer));
@@ -180,12 +185,14 @@ impl Announcer {
         state.open_barriers();
     }
 
-    /// Starts a session with a member, and returns its first announcement. Returns `None` if nobody listens.
+    /// Starts to send all subscriptions to a member in a new session, and returns the first announcement. Returns
+    /// `None` if there are no subscriptions.
     pub fn begin(&self, peer: Holder) -> Option<Announcement> {
         let state = &mut *self.state.lock();
         let is_idle = state.is_idle();
         let link = state.peer_states.get_mut(&peer)?;
-        // A member that is down is retried until it answers, so that the next listener knows whether to wait for it.
+        // A member that is down is retried until it answers, so that the next client that subscribes knows whether to
+        // wait for it.
         if is_idle && !link.is_down {
             *link = PeerState { acknowledged: state.version, ..link.without_session() };
             state.open_barriers();

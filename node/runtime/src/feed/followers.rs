@@ -1,4 +1,5 @@
-//! The listeners that other members have announced to this one, and the events queued for those members.
+//! Tracks the *followers*, which are the other members that have announced subscriptions to this one, and queues key
+//! events for them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -12,11 +13,11 @@ use tokio::sync::Notify;
 
 use super::{Announcement, BATCH_BYTES_MAX, ENTRY_BYTES, Event, Kind, Namespace, RequiredSession, Subscribers, Topic};
 
-/// The limit for one follower's queue. Queues share their events, so it is also roughly the limit for all queues
-/// together.
+/// The size limit for the event queue to one member. Queues share their events, so it is also roughly the limit for all
+/// queues together.
 pub(super) const QUEUE_BYTES_MAX: usize = 16 << 20;
-/// The memory limit for all subscriber counts. Each table has a small allowance beyond it, which other tables cannot
-/// use up.
+/// The memory limit for all tables of other members' subscriber counts. Even when this limit is reached, each table may
+/// still grow to `ALLOWANCE_BYTES`.
 pub(super) const COUNTS_BYTES_MAX: usize = 16 << 20;
 const ALLOWANCE_BYTES: usize = 8 << 10;
 /// With more patterns than this, sending a message is cheaper than matching its channel against them.
@@ -41,9 +42,10 @@ struct Follower {
 struct Table {
     counts: BTreeMap<Vec<u8>, usize>,
     bytes: usize,
-    /// How many names the follower has, including those that did not fit here.
+    /// How many channels or patterns have subscribers at the other member, including those that did not fit in
+    /// `counts`.
     names: usize,
-    /// A name has been missing at some point, so the table cannot prove that a channel has no subscriber.
+    /// `counts` has been incomplete at some point, so it cannot prove that a channel has no subscriber.
     had_gaps: bool,
 }
 
@@ -86,7 +88,7 @@ impl Followers {
         true
     }
 
-    /// Removes followers that have been silent for `timeout`. Returns whether there were any.
+    /// Forgets the subscriptions of members that have been silent for `timeout`. Returns whether there were any.
     pub fn expire(&self, now: Mono, timeout: Duration) -> bool {
         let mut followers = self.followers.write();
         let before = followers.len();
@@ -94,7 +96,7 @@ impl Followers {
         followers.len() < before
     }
 
-    /// Whether some follower wants a topic, in any namespace.
+    /// Whether another member wants the events of this topic, in any namespace.
     #[must_use]
     pub fn want_any(&self, topic: Topic) -> bool {
         self.followers.read().values().flat_map(|follower| &follower.topics).any(|(_, wanted)| *wanted == topic)
@@ -105,7 +107,7 @@ impl Followers {
         self.followers.read().values().any(|follower| follower.topics.contains(&(namespace, topic)))
     }
 
-    /// Queues an event for the followers that want its topic. The event is built only if some follower does.
+    /// Queues an event for the members that want its topic. The event is built only if some member does.
     pub fn send(&self, namespace: Namespace, topic: Topic, event: impl Fn() -> Event) {
         let mut built = None;
         for follower in self.followers.read().values().filter(|other| other.topics.contains(&(namespace, topic))) {
@@ -125,7 +127,7 @@ impl Followers {
         }
     }
 
-    /// Takes the next batch of a follower's events. Returns `None` if its session has ended.
+    /// Takes the next batch of events that are queued for the member `from`. Returns `None` if its session has ended.
     pub fn take(&self, from: Holder, session: u64, now: Mono) -> Option<Vec<(Namespace, Event)>> {
         let followers = self.followers.read();
         let mut queue = followers.get(&from).filter(|follower| follower.session == session)?.queue.lock();
@@ -143,7 +145,7 @@ impl Followers {
         Some(events.into_iter().map(|(namespace, event)| (namespace, Arc::unwrap_or_clone(event))).collect())
     }
 
-    /// Completes when a follower's queue may have stopped being empty.
+    /// Completes when new events may have been queued for the member `from`.
     pub async fn has_events(&self, from: Holder) {
         let has_events = self.followers.read().get(&from).map(|follower| Arc::clone(&follower.has_events));
         if let Some(has_events) = has_events {
@@ -151,14 +153,14 @@ impl Followers {
         }
     }
 
-    /// Visits each follower's subscriber counts by name.
+    /// Calls `visit` with each other member's subscriber counts, by channel or pattern.
     pub fn visit(&self, namespace: Namespace, kind: Kind, mut visit: impl FnMut(&BTreeMap<Vec<u8>, usize>)) {
         let followers = self.followers.read();
         let tables = followers.values().filter_map(|follower| follower.tables.get(&(namespace, kind)));
         tables.for_each(|table| visit(&table.counts));
     }
 
-    /// Whether [`Self::visit`] sees every name that has subscribers.
+    /// Whether [`Self::visit`] sees every channel or pattern that has subscribers.
     #[must_use]
     pub fn is_complete(&self, namespace: Namespace, kind: Kind) -> bool {
         let followers = self.followers.read();

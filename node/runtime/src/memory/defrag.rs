@@ -2,8 +2,8 @@
 //!
 //! Only the thread that owns an allocator page can fill it. So each thread that allocates data defragments its own
 //! heap, between its other work. The memory monitor starts a **round** when resident memory has grown relative to the
-//! data. Each thread then counts its sparse pages and, if worthwhile, empties them in one **pass** over the keyspace.
-//! The main thread also handles the slabs, and the pages of threads that have exited.
+//! data. Each thread then counts its sparsely used pages and, if worthwhile, empties them in one **pass** over the
+//! keyspace. The main thread also handles the engine's slabs, and the pages of threads that have exited.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -20,18 +20,18 @@ use crate::heap;
 /// How long a thread defragments at a time, and about how many allocations it checks while it holds one lane.
 const STEP: Duration = Duration::from_millis(1);
 const CHECKS_PER_HOLD: usize = 256;
-/// A lane that is locked in this many consecutive steps is skipped until the next pass.
+/// A lane that is locked in this many consecutive steps is skipped until the next pass over the keyspace.
 const BUSY_STEPS_MAX: u32 = 10;
-/// `(divisor, bytes)`: a pass is worthwhile if all threads together can free the data's size divided by `divisor`, and
-/// at least `bytes`.
+/// `(divisor, bytes)`: defragmenting is worthwhile if all threads together can free at least 1/`divisor` of the data's
+/// size, and at least `bytes`.
 const GAIN_MIN: (u64, u64) = (20, 4 << 20);
 const GAIN_MIN_UNDER_PRESSURE: (u64, u64) = (128, 1 << 20);
-/// The share of its time that a thread spends defragmenting is this factor times the fragmented share of the data,
-/// within the bounds below.
+/// A thread defragments for `EFFORT * fragmented bytes / data bytes` of its time, clamped to the bounds below.
 const EFFORT: f64 = 3.0;
 const SHARE_MIN: f64 = 0.15;
 const SHARE_MAX: f64 = 0.5;
-/// A round does not wait for a thread that has not worked on it for this long: the thread may be stuck in a command.
+/// A defragmentation round does not wait for a thread that has been inactive for this long: the thread may be stuck in
+/// a command.
 const ABSENT_AFTER: Duration = Duration::from_secs(2);
 
 static ROUND: LazyLock<watch::Sender<Round>> = LazyLock::new(watch::Sender::default);
@@ -42,7 +42,7 @@ thread_local! {
     static WORKER: RefCell<Worker> = RefCell::default();
 }
 
-/// What the monitor asks of all threads.
+/// The memory monitor's request that all threads check their heaps and defragment them.
 #[derive(Clone, Debug, Default)]
 struct Round {
     number: u64,
@@ -52,7 +52,7 @@ struct Round {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Urgency {
-    /// `activedefrag no`: threads only count.
+    /// `activedefrag no`: threads only measure fragmentation.
     #[default]
     Off,
     Usual,
@@ -65,7 +65,7 @@ pub enum Urgency {
 struct Report {
     fragmented_bytes: u64,
     is_running: bool,
-    /// The last round in which the thread found nothing worth a pass.
+    /// The last defragmentation round in which the thread found too little to free.
     exhausted_round: u64,
     worked_at: Instant,
 }
@@ -73,7 +73,7 @@ struct Report {
 /// The statistics for INFO and metrics.
 #[derive(Clone, Copy, Debug)]
 pub struct DefragStats {
-    /// The bytes that passes could free, according to each thread's last count.
+    /// The bytes that defragmentation could free, according to each thread's last measurement.
     pub fragmented_bytes: u64,
     pub is_running: bool,
     /// The total number of allocations moved.
@@ -89,7 +89,7 @@ pub fn stats() -> DefragStats {
     }
 }
 
-/// Asks all threads to count their sparse pages. Returns the round's number.
+/// Starts a defragmentation round, in which all threads count their sparsely used pages. Returns the round's number.
 pub fn begin_round(engine: Weak<Engine>, urgency: Urgency) -> u64 {
     let number = ROUND.borrow().number + 1;
     ROUND.send_replace(Round { number, engine, urgency });
@@ -102,7 +102,7 @@ pub fn is_exhausted(round: u64, began: Instant) -> bool {
     REPORTS.lock().values().all(|report| report.exhausted_round >= round || is_absent(report))
 }
 
-/// Makes the calling thread responsible for the slabs as well.
+/// Makes the calling thread defragment the engine's slabs as well as its own heap.
 pub fn take_slabs() {
     WORKER.with_borrow_mut(|worker| worker.has_slabs = true);
 }
@@ -113,7 +113,8 @@ pub fn step() -> Option<Duration> {
     WORKER.with_borrow_mut(Worker::step)
 }
 
-/// Counts sparse pages if a round is pending, and runs the pass to completion. For threads that serve no clients.
+/// Runs any requested defragmentation of the calling thread's heap to completion, without pauses. For threads that
+/// serve no clients.
 pub fn finish() {
     while step().is_some() && WORKER.with_borrow(|worker| worker.pass.is_some() || worker.last_chosen.is_some()) {
         std::thread::yield_now();
@@ -154,10 +155,11 @@ struct Worker {
     /// The last round in which the thread counted its sparse pages.
     round: u64,
     pass: Option<DefragPass>,
-    /// The share of the thread's time that the pass should get, before clamping.
+    /// The share of the thread's time that defragmentation should get, before clamping.
     share: f64,
     busy_steps: u32,
-    /// The pages that the last pass tried to empty. Kept until the thread counts again.
+    /// The pages that the last pass over the keyspace tried to empty. Kept until the thread next counts its sparse
+    /// pages.
     last_chosen: Option<SparsePages>,
     /// How many passes in a row have freed less than half of their pages.
     failed_passes: u32,
@@ -185,7 +187,7 @@ impl Worker {
         Some(began.elapsed().min(STEP * 20).mul_f64((1.0 - share) / share))
     }
 
-    /// Returns the pass unless it is complete.
+    /// Continues a pass over the keyspace for one step. Returns the pass unless it is complete.
     fn advance(&mut self, mut pass: DefragPass, engine: &Engine, began: Instant) -> Option<DefragPass> {
         let outcome = loop {
             match engine.defragment(&mut pass, CHECKS_PER_HOLD) {

@@ -8,19 +8,19 @@
 //! | under 4 | defragmentation works harder |
 //! | under 2 | writers are slowed. Once defragmentation can free no more, the limit for data is lowered until 3 are free |
 //!
-//! If less than one margin is free even with only half of the clients' share reserved, writes that need memory are
-//! refused under every policy.
+//! Writes that need memory are refused under every eviction policy if less than one margin would be free even after
+//! halving the memory that is reserved for clients.
 
 use serde::{Deserialize, Serialize};
 
 const MARGIN_DIVISOR: u64 = 64;
 const MARGIN_BYTES_MIN: u64 = 8 << 20;
-/// At most the limit divided by this is reserved for clients.
+/// At most 1/`CLIENTS_DIVISOR` of the container's limit is reserved for clients.
 const CLIENTS_DIVISOR: u64 = 8;
 /// Writers are never paused completely, so that deletions get through.
 const WAIT_PERCENT_MAX: u64 = 95;
-/// At most the data's size divided by this is evicted before eviction must prove that it frees memory. The amount
-/// doubles while writes are refused.
+/// At most 1/`TRIAL_DIVISOR` of the data is evicted unless the container's memory usage falls as a result. Twice as
+/// much is allowed while writes are refused.
 const TRIAL_DIVISOR: u64 = 8;
 /// Eviction is assumed to have reached the lowered limit once the data has not shrunk for this long.
 const SHRINK_TIMEOUT_MS: u64 = 1_000;
@@ -80,7 +80,7 @@ pub struct Reading {
 pub struct Decision {
     pub level: Level,
     pub demand: Demand,
-    /// The next step depends on whether defragmentation can free more.
+    /// Whether the data limit is lowered next depends on whether defragmentation can free more memory.
     pub awaits_defrag: bool,
     /// The container is about to be OOM-killed: a replica must not accept more data.
     pub is_exhausted: bool,
@@ -94,8 +94,8 @@ impl Decision {
 
 #[derive(Debug, Default)]
 pub struct Pressure {
-    /// Once set, this tracks the container's capacity and is never cleared. So a replica that discards its data for a
-    /// full sync still reports the limit to its primary.
+    /// The data limit that memory pressure has imposed. Once set, it follows the container's capacity and is never
+    /// cleared. So a replica that discards its data for a full sync still reports the limit to its primary.
     data_bytes_max: Option<u64>,
     /// The data size and the occupied memory when the limit was first lowered. Cleared once enough is free again.
     before: Option<(u64, u64)>,
@@ -107,7 +107,7 @@ pub fn margin_of(limit_bytes: u64) -> u64 {
     (limit_bytes / MARGIN_DIVISOR).max(MARGIN_BYTES_MIN)
 }
 
-/// A reading expressed as occupied memory and margins.
+/// A [`Reading`] as the limit, the occupied memory and the size of one margin (a 64th of the limit).
 #[derive(Clone, Copy)]
 struct Headroom {
     limit: u64,
@@ -163,8 +163,8 @@ impl Pressure {
         Decision { level, demand, awaits_defrag, is_exhausted }
     }
 
-    /// Lowers the limit if that is due. Returns whether lowering waits for defragmentation, and whether to slow
-    /// writers, which helps only while memory is about to be freed.
+    /// Lowers the data limit if necessary. Returns two flags: whether defragmentation must finish first, and whether to
+    /// slow writers down. Slowing them helps only while memory is about to be freed.
     fn make_room(&mut self, reading: &Reading, room: Headroom) -> (bool, bool) {
         let Reading { now_ms, data_bytes, evicts, is_compact, .. } = *reading;
         let noticeable = room.margin / 8;

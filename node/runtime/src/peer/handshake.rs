@@ -33,7 +33,7 @@ pub struct Identity {
     pub secrets: Secrets,
 }
 
-/// The authenticated other side: a member of this ring, and its boot (one run of its process).
+/// The authenticated other side: a member of this ring, and the boot ID of its process.
 #[derive(Clone, Copy, Debug)]
 pub struct Peer {
     pub member: MemberId,
@@ -55,7 +55,7 @@ pub enum Purpose {
     Messages,
     /// A slot migration, from the source shard's primary to the target shard's primary.
     Slots,
-    /// Listeners and key events, from `Feature::OneServer` on.
+    /// Subscriptions and key events. Used once the ring's feature level includes `Feature::OneServer`.
     Events,
 }
 
@@ -218,7 +218,7 @@ async fn accept_with_versions<E: Env>(
         let theirs: Introduction = wire::decode(&introduction)?;
         let mine = wire::encode(&Introduction::of(env, identity, theirs.purpose, versions))?;
         let transcript = transcript(&introduction, &mine);
-        // The answer goes out before the check, so that a foreign caller learns why it is refused.
+        // Reply before checking the caller, so that a caller from another cluster learns why it is refused.
         send(stream, &(&mine, identity.secrets.prove(b"callee", &transcript))).await?;
         let peer = theirs.check(env, identity, versions)?;
         encrypt_if_agreed(env, stream, &theirs, Side::Callee).await?;

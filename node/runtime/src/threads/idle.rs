@@ -47,7 +47,8 @@ impl Activity {
     }
 
     fn record(&self, now: Mono) {
-        // Use half of `IDLE_AFTER`, because a sleeper may have read the clock later than the caller did.
+        // Wake sleeping threads after only half of `IDLE_AFTER`, because one may have read the clock later than the
+        // caller did, and already consider the process idle.
         if now.since(Mono(self.last_at.fetch_max(now.0, Ordering::Relaxed))) > IDLE_AFTER / 2 {
             let _sleepers = self.sleepers.lock();
             self.resumed.notify_all();

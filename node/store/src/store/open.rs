@@ -86,7 +86,7 @@ impl OpenedStore {
         Position { epoch: self.held.history.epoch_at(self.held.end).unwrap_or_default(), seq: self.held.end }
     }
 
-    /// The earlier processes under which the files hold a full copy.
+    /// The earlier processes whose data these files are a full copy of.
     #[must_use]
     pub fn boots(&self) -> &[ListedBoot] {
         &self.manifest.boots
@@ -187,8 +187,8 @@ impl OpenedStore {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Makes the existing data durable, and adds this process to the manifest. `is_complete` means that the process
-    /// acknowledges no write before it is synced.
+    /// Makes the existing data durable, and adds this process to the manifest. `is_complete` means that this process
+    /// syncs every write to disk before acknowledging it.
     ///
     /// # Errors
     /// The disk is not writable at the moment. The files' data is unchanged, and the call can be retried.

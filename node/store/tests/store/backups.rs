@@ -65,7 +65,7 @@ fn an_index_describes_each_slot_once_and_names_nothing_outside_of_its_folder() {
     }
 }
 
-/// The restore piece for `slots`, cut from the golden snapshot of version 1.
+/// The keys of `slots` from the golden snapshot of version 1, as the batch that a restore sends to one shard.
 fn piece_of_golden(slots: SlotRange) -> bytes::Bytes {
     let golden = include_bytes!("../golden/version-1/snap-0000000002");
     let (mut snapshot, mut cut) =

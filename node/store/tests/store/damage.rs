@@ -142,7 +142,7 @@ fn a_tail_is_cut_only_where_a_later_epoch_has_replaced_it() {
         let (mut found, engine) = (Store::open(config(&disk, 2)).unwrap(), engine());
         assert_eq!(found.truncate_to(&history(&[(1, 1), (2, common + 1)])), end - common);
         assert_eq!(shard.check(&found, &engine).unwrap(), Seq(common));
-        // The other primary's records reuse the sequences of the truncated ones.
+        // The new primary's records reuse the sequence numbers of the truncated ones.
         let mut store = found.claim(true).unwrap();
         engine.log().begin_epoch(ShardEpoch(2));
         run(&engine, "SET {a}text other");

@@ -50,7 +50,7 @@ struct Member<'a> {
     engine: &'a Engine,
     disk: MemoryDisk,
     boot: u64,
-    /// The last sequence that a process reported as synced, and that process's boot.
+    /// The last sequence number that a process reported as synced, and that process's boot ID.
     promised: Option<(Seq, BootId)>,
 }
 

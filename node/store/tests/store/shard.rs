@@ -56,7 +56,7 @@ pub fn load(found: &OpenedStore, engine: &Engine) -> Result<(), StoreError> {
 pub struct Shard {
     pub engine: Engine,
     pub history: History,
-    /// Indexed by sequence.
+    /// The digest of the data after each record, indexed by sequence number.
     pub digests: Vec<Vec<u64>>,
     random: u64,
 }
@@ -135,7 +135,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Writes a snapshot, and makes it the base of the store's data.
+    /// Writes a snapshot, and makes it the one that a restart of the store loads.
     pub fn adopt(&self, store: &mut Store, parts: &[SnapshotPart], keep_bytes: u64) -> Result<(), StoreError> {
         let mut new = store.begin_snapshot()?;
         for part in parts {
@@ -154,7 +154,7 @@ impl Shard {
         panic!("a snapshot has an end")
     }
 
-    /// Asserts that the files hold the data as it was after some record, and returns that record's sequence.
+    /// Asserts that the files hold the data as it was after some record, and returns that record's sequence number.
     pub fn check(&self, found: &OpenedStore, engine: &Engine) -> Result<Seq, StoreError> {
         load(found, engine)?;
         let end = found.held().end;

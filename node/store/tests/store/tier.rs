@@ -83,7 +83,7 @@ impl Tiered {
             TierConfig { size_bytes: u64::MAX, value_bytes_min: 0 },
             Box::new(BlockingReader(reader.clone())),
         );
-        // With no memory to spare, a value that is read stays cold.
+        // With no memory to spare, a value that is read stays on disk.
         engine.set_memory_limit(1);
         Self { disk: disk.clone(), faulty, engine, segments: Segments::begin(reader, SEGMENT_BYTES).unwrap() }
     }
