@@ -1,11 +1,11 @@
 //! The gate, which serving threads consult to decide whether a command may run and whether its reply may be sent.
 //!
 //! One thread publishes the state of the [`crate::MemberCore`]. Any number of threads query it with a few atomic loads,
-//! without blocking. The caller is responsible for parking commands, withholding replies and waking them.
+//! without blocking. The caller is responsible for suspending commands, withholding replies and waking both.
 //!
 //! A command takes a [`Ticket`], then calls [`Gate::may_execute`] while it holds its lane. Its reply is withheld until
-//! [`Gate::answer`] returns `Send` for the highest sequence of the lanes that it touched. Safety depends on the lease
-//! check *at flush*, because a thread may pause between any two instructions.
+//! [`Gate::answer`] returns `Send` for the last log record written in the lanes that it touched. Safety depends on
+//! checking the lease *when the reply is sent*, because a thread may pause between any two instructions.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -35,25 +35,26 @@ pub enum Phase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GateState {
     pub phase: Phase,
-    /// The epoch that this member serves or is about to serve. On a replica, the epoch of the stream that it accepted.
+    /// The epoch (one primary's term of office) that this member serves or is about to serve. On a replica, the epoch
+    /// of the replication stream that it accepted.
     pub epoch: ShardEpoch,
     /// The end of this epoch's lease: it is valid before, not at, this time.
     pub lease_until: Mono,
-    /// The highest sequence that every in-sync replica is known to hold in this epoch. The primary sends it to its
-    /// replicas as `committed`.
+    /// The highest log sequence number that every in-sync replica is known to hold in this epoch. The primary sends it
+    /// to its replicas.
     pub committed: Seq,
-    /// On a replica, the highest sequence that it holds and that its primary has reported as committed. On a former
-    /// primary, the highest sequence that it executed and that is known to have survived the change of primary.
+    /// On a replica, the last log record that it holds and that its primary has reported as committed. On a former
+    /// primary, the last of its own writes that is known to have survived the change of primary.
     pub replica_mark: Seq,
-    /// Incremented whenever the data is discarded. Sequences of different lineages cannot be compared.
+    /// Incremented whenever the data is discarded. Sequence numbers from before and after that cannot be compared.
     pub lineage: u64,
     /// There are fewer in-sync copies than `minInSync`, or the disk has stopped.
     pub writes_refused: bool,
     /// Writes would wait for a disk that has stopped. On a former primary: its last writes have waited too long for the
     /// disk.
     pub disk_is_stopped: bool,
-    /// The disk has stopped and there is no other copy. Reads then return unsynced writes instead of waiting for them,
-    /// and the connections of those writes are closed.
+    /// The disk has stopped and there is no other copy. Reads then return unsynced writes instead of waiting for the
+    /// sync, and the clients that sent those writes are disconnected.
     pub reads_uncommitted: bool,
     /// Until when a replica may answer READONLY reads.
     pub fresh_until: Mono,
@@ -99,7 +100,7 @@ pub enum Admission {
     Refused,
 }
 
-/// The role under which a command was executed. The gate uses it to decide whether the reply may be sent.
+/// Records the member's role when a command was executed. The gate uses it to decide whether the reply may be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket {
     pub epoch: ShardEpoch,
@@ -144,7 +145,7 @@ pub enum Answer {
 /// A member's role and lease, shared with the serving threads. Only one thread publishes.
 #[derive(Debug)]
 pub struct Gate {
-    /// Phase, flags, the low bits of the lineage and the epoch in one word: see [`PackedRole`].
+    /// The phase, the flags, the epoch and the low bits of `lineage`, in one word: see [`PackedRole`].
     role: AtomicU64,
     lease_until: AtomicU64,
     committed: AtomicU64,
@@ -207,8 +208,8 @@ impl Gate {
         }
     }
 
-    /// Whether the reply to the command executed under `ticket` may be sent. `after` is the highest sequence of the
-    /// lanes that the command touched. `now` must be read after the execution.
+    /// Whether the reply to the command executed under `ticket` may be sent. `after` is the last log record written in
+    /// the lanes that the command touched. `now` must be read after the execution.
     #[must_use]
     pub fn answer(&self, ticket: &Ticket, after: Seq, now: Mono) -> Answer {
         self.snapshot(now).answer(ticket, after)
@@ -248,26 +249,26 @@ impl Gate {
         PackedRole(self.role.load(Ordering::Acquire)).disk_is_stopped()
     }
 
-    /// An opaque number that changes whenever the phase, epoch or lineage changes. While a new role is being published,
-    /// it differs from both the old and the new value.
+    /// An opaque number that changes with the phase or the epoch, and when the data is discarded. While a new role is
+    /// being published, it differs from both the old and the new value.
     #[must_use]
     pub fn role(&self) -> u64 {
         self.role.load(Ordering::Acquire)
     }
 
-    /// The committed sequence that a primary sends to its replicas. See [`GateState::committed`].
+    /// The last committed log record, which a primary reports to its replicas. See [`GateState::committed`].
     #[must_use]
     pub fn committed(&self) -> Seq {
         Seq(self.committed.load(Ordering::Acquire))
     }
 
-    /// On a replica, the highest local sequence that the primary has committed. See [`GateState::replica_mark`].
+    /// On a replica, the last local record that the primary has committed. See [`GateState::replica_mark`].
     #[must_use]
     pub fn replica_mark(&self) -> Seq {
         Seq(self.replica_mark.load(Ordering::Acquire))
     }
 
-    /// Makes `state` visible to the serving threads. Call from one thread only. Returns whether parked commands and
+    /// Makes `state` visible to the serving threads. Call from one thread only. Returns whether waiting commands and
     /// withheld replies must be woken to check the gate again.
     #[must_use = "those who wait ask again only when woken"]
     pub fn publish(&self, state: &GateState) -> bool {
@@ -344,13 +345,12 @@ impl GateSnapshot {
                 let is_gated = ticket.kind == Write || (Rule::ReadsAreGated.holds() && !role.reads_uncommitted());
                 send_if(leased && (after.0 <= committed || role.acks_at_primary() || !is_gated))
             }
-            // Frozen: this member's commands precede everything that its successor executes.
+            // During a handover, this member's commands precede everything that the new primary executes.
             (Write | LeasedRead, State::Is(Phase::Frozen)) => send_if(leased && after.0 <= committed),
-            // A former primary learns from its successor's stream, or from the ring, which of its writes survived (rule
-            // 8).
+            // A former primary learns which of its writes survived from the new primary or from the ring (rule 8).
             (Write | LeasedRead, State::Is(Phase::Replica | Phase::Idle | Phase::Pending)) => {
                 let has_survived = after.0 <= replica_mark;
-                // The successor's disk may have stopped too, and then its mark does not advance.
+                // The new primary's disk may have stopped too, and then `replica_mark` does not advance.
                 if !has_survived && role.disk_is_stopped() { abandon } else { send_if(has_survived) }
             }
             // A retired member follows no primary, so its `replica_mark` no longer advances.
@@ -366,7 +366,7 @@ impl GateSnapshot {
 }
 
 /// Bit layout: phase (3 bits), writes refused (1), acks at the primary (1), disk stopped (1), reads uncommitted (1),
-/// low bits of the lineage (9), epoch (48).
+/// low bits of [`GateState::lineage`] (9), epoch (48).
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct PackedRole(u64);
 
@@ -543,7 +543,7 @@ mod tests {
     fn a_write_whose_data_was_discarded_closes_its_connection_and_a_read_runs_again() {
         let gate = gate(primary());
         let (write, read) = (gate.ticket(Access::Write), gate.ticket(Access::Read));
-        // The role is unchanged, but the new lineage's sequences are unrelated to the old ones.
+        // The role is unchanged, but the data was discarded, so new sequence numbers are unrelated to old ones.
         assert!(gate.publish(&GateState { lineage: 1, ..primary() }));
         assert_eq!(gate.answer(&write, Seq(1), NOW), Answer::Close);
         assert_eq!(gate.answer(&read, Seq(1), NOW), Answer::Rerun);

@@ -1,7 +1,8 @@
-//! The sequence at which each epoch began in a log.
+//! Records the sequence number at which each epoch (one primary's term of office) began in a log.
 //!
-//! Two logs that have the same epoch at the same sequence are equal up to that point, because an epoch has one primary
-//! and a primary only appends. So a member can check whether its log is a prefix of another without comparing records.
+//! If the records with the same sequence number in two logs have the same epoch, the logs are equal up to that point,
+//! because an epoch has one primary and a primary only appends. So a member can check whether its log is a prefix of
+//! another without comparing records.
 
 use ringmaster_ring::{Position, Rule, Seq, ShardEpoch};
 use serde::{Deserialize, Serialize};
@@ -10,7 +11,7 @@ use serde::{Deserialize, Serialize};
 /// needs a full sync.
 pub const HISTORY_EPOCHS_MAX: usize = 256;
 
-/// The first sequence of each epoch that has records in a log, oldest first.
+/// The first sequence number of each epoch that has records in a log, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
     begins: Vec<(ShardEpoch, Seq)>,

@@ -30,7 +30,8 @@ pub use io::*;
 pub struct LeaderCore {
     ring: Option<Arc<Ring>>,
     leadership: Option<Leadership>,
-    /// Overrides [`LONG_LEASE`], if set.
+    /// Overrides [`LONG_LEASE`]: how long a primary may serve on its replicas' lease renewals without contacting the
+    /// leader.
     long_lease: Option<Duration>,
     last_round: u64,
     seen_at: Mono,
@@ -51,9 +52,9 @@ struct Leadership {
 }
 
 impl Leadership {
-    /// Whether no old primary can still serve on its replicas' grants after this change. In a failover, the promoted
-    /// replica ensures that by waiting for its own grant to expire. Any other successor gave no grant, so the leader
-    /// has to wait (rules L7, L9 and L10).
+    /// Whether this change is safe although the old primary's replicas may still be renewing its lease. In a failover,
+    /// the promoted replica waits until the last renewal that it gave has expired. Any other new primary gave no
+    /// renewals, so the leader has to do the waiting (rules L7, L9 and L10).
     fn is_safe(&self, change: &ShardChange, ring: &Ring, id: ShardId, shard: &Shard, now: Mono) -> bool {
         let is_last_grant_over =
             |since| now.since(since) >= millis(ring.settings.lease_ms) || !Rule::LossOutwaitsLastGrant.holds();
@@ -64,8 +65,9 @@ impl Leadership {
             || now >= self.long_grants.end(id).max(self.since.plus(self.long_lease))
     }
 
-    /// Whether the feature level may rise now. Below the level of long leases the ring records no withdrawals, so a
-    /// shard that has lost all its processes would then wait out a long lease that was never granted (rule L12).
+    /// Whether the feature level may rise now. Below `Feature::ReplicaLeases`, the ring does not record that a process
+    /// has stopped renewing leases. After the rise, a shard that has lost all its processes would therefore wait for a
+    /// [`LONG_LEASE`] to expire, although none was ever granted (rule L12).
     fn can_raise_level(&self, to: FeatureLevel, ring: &Ring, now: Mono) -> bool {
         let is_down =
             |shard: &Shard| shard.in_sync.iter().all(|(&member, &boot)| ring.is_superseded(Holder { member, boot }));
@@ -100,7 +102,7 @@ impl Failover {
 }
 
 impl LeaderCore {
-    /// For simulations. The members must use the same length.
+    /// Overrides [`LONG_LEASE`], for simulations. The members must use the same length.
     #[must_use]
     pub fn with_long_lease(self, long_lease: Duration) -> Self {
         Self { long_lease: Some(long_lease), ..self }
@@ -171,7 +173,8 @@ impl LeaderCore {
     }
 
     fn begin(&mut self, now: Mono, out: &mut Vec<LeadOutput>) {
-        // A restart within the same term starts a new leadership, because the earlier grants are no longer known.
+        // A restart within the same Raft term counts as a new election, because the leases granted before it are no
+        // longer known.
         self.end(out);
         let mut watch = FailureDetector::default();
         if let Some(ring) = &self.ring {
@@ -215,7 +218,7 @@ impl LeaderCore {
         }
     }
 
-    /// Answers lease requests after their quorum round has ended (`lease` in the protocol).
+    /// Answers lease requests once a quorum has confirmed this leader or failed to (the step `lease` in the protocol).
     fn answer(&mut self, requests: Vec<LeaseRequest>, confirmed: bool, now: Mono, out: &mut Vec<LeadOutput>) {
         let waiting = self.is_waiting(now);
         let (Some(leadership), Some(ring)) = (&mut self.leadership, &self.ring) else { return };
@@ -224,7 +227,7 @@ impl LeaderCore {
             let is_primary = ring.shards.get(&id).is_some_and(|s| s.primary == holder && s.epoch == epoch);
             let granted = confirmed && is_primary && !failing_over;
             if granted {
-                // The member's lease starts before this moment and is shorter, so it expires before the grant.
+                // The member's own lease timer started earlier and is shorter, so it expires before this deadline.
                 leadership.grants.grant(id, holder, received_at.plus(millis(ring.settings.lease_ms)));
             }
             let is_long = granted && ring.shards.get(&id).is_some_and(|shard| ring.is_self_sufficient(shard));
@@ -237,7 +240,7 @@ impl LeaderCore {
         }
     }
 
-    /// Abandons an overdue quorum round, and starts a new one for the waiting requests.
+    /// Abandons an overdue quorum check of this leader, and starts a new one for the waiting lease requests.
     fn confirm_quorum(&mut self, now: Mono, out: &mut Vec<LeadOutput>) {
         let (Some(leadership), Some(ring)) = (&mut self.leadership, &self.ring) else { return };
         let lease = millis(ring.settings.lease_ms);
@@ -286,7 +289,7 @@ impl LeaderCore {
         leadership.proposals.update(commands, now, |command| out.push(LeadOutput::Propose(command)));
     }
 
-    /// Extends the members' deadlines by the time for which this process was paused. Grants still expire on schedule.
+    /// Extends the members' deadlines by the time for which this process was paused. Leases still expire on schedule.
     fn discount_pause(&mut self, now: Mono) {
         let gap = now.since(self.seen_at);
         self.seen_at = self.seen_at.max(now);
@@ -302,7 +305,7 @@ fn refusal(route: RouteId, ask: AskId) -> LeadOutput {
     LeadOutput::Answer { route, ask, granted: false, prev_over: false, is_long: false }
 }
 
-/// Chooses how to replace a shard's dead primary, once every grant on the shard has expired.
+/// Chooses how to replace a shard's dead primary, once every lease granted for the shard has expired.
 fn choose_successor(
     ring: &Ring,
     id: ShardId,
@@ -330,8 +333,8 @@ fn choose_successor(
     }
     let alive = others().filter_map(|holder| Some((watch.position(holder, now, timeouts)?, holder)));
     // Rule 11: a handover is aborted in favour of the member that handed over. Otherwise the most advanced replica
-    // wins, with ties going to the lowest serial. A copy whose data differs comes last, unless it may have acknowledged
-    // writes that the others lack.
+    // wins, with ties going to the lowest member number. A copy whose data is known to differ from the primary's comes
+    // last, unless it may have acknowledged writes that the others lack.
     let rank = |(position, holder): &(Position, Holder)| {
         let is_equal = !ring.differs(holder.member);
         let is_complete = is_equal && ring.settings.acks == Acks::InSync;

@@ -8,7 +8,7 @@
 //!
 //! | type | purpose |
 //! |---|---|
-//! | [`MemberCore`] | one per data member: replicates, serves, freezes, hands over and migrates slots |
+//! | [`MemberCore`] | one per data member: replicates, serves, hands over and migrates slots |
 //! | [`Gate`] | shared with the serving threads: decides whether a command may run and its reply may be sent |
 //! | [`LeaderCore`] | one per voter, active on the ring's leader: grants leases and replaces dead primaries |
 //! | [`Gaps`] | the adaptive timeout for heartbeats |

@@ -1,4 +1,4 @@
-//! The state machine of one data member: it replicates, serves, freezes and hands over.
+//! The state machine of one data member: it replicates, serves, hands over and migrates slots.
 //!
 //! [`MemberCore::handle`] records an input, then [`MemberCore::advance`] takes every step that the new state allows, in
 //! a fixed order. No step blocks: a step that is not possible yet is checked again after the next input.
@@ -6,8 +6,8 @@
 //! | file | concept |
 //! |---|---|
 //! | `io` | inputs and outputs |
-//! | `progress` | as primary: acknowledgements, the mark, additions and removals |
-//! | `serve` | as primary: streams to replicas, the release |
+//! | `progress` | as primary: acknowledgements, commits, and changes to the in-sync set |
+//! | `serve` | as primary: streams to replicas, and the last message of a handover |
 //! | `replica`, `follow` | as replica: which primary to follow, and which records to accept |
 //! | `moves`, `import` | as primary: outgoing and incoming slot migrations |
 //! | `slots` | which slots are served, and which are emptied |
@@ -59,16 +59,16 @@ use crate::{GateState, History, Mono, Phase};
 pub use disk::{DiskAck, DiskDuty};
 pub use io::*;
 
-/// How long a successor waits for the release while the former primary still responds, although its lease has expired.
-/// The release is likely to arrive by then, so that no client request has to fail: a script that has already written
-/// gets this long to finish.
+/// How long a new primary waits for the old one to report that it has stopped executing, if the old one's lease has
+/// expired but it still responds. The report is likely to arrive by then, so that no client request has to fail: a
+/// script that has already written gets this long to finish.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The startup parameters of a [`MemberCore`].
 #[derive(Clone, Debug)]
 pub struct MemberCoreConfig {
     pub me: MemberId,
-    /// New at each start of a process.
+    /// The ID of this process, which changes at each restart.
     pub boot: BootId,
     pub shard: ShardId,
     /// By how much two clocks may drift apart, in parts per million.
@@ -114,7 +114,7 @@ pub struct MemberCore {
     disk: Option<OwnDisk>,
     /// The highest epoch in which this member served or accepted a stream.
     accepted: ShardEpoch,
-    /// Raised whenever data is discarded.
+    /// Incremented whenever the data is discarded.
     lineage: u64,
     lease: Lease,
     long_lease: Duration,
@@ -126,15 +126,16 @@ pub struct MemberCore {
     executing: bool,
     /// An [`Output::Barrier`] is pending: the gate admits no new commands, but earlier ones may still be running.
     draining: bool,
-    /// The stream on which the handover release was sent.
+    /// The stream on which this member told the new primary of a handover that it has stopped executing.
     released_on: Option<StreamId>,
-    /// The handover release that was received: its sender, the new epoch, and the sender's last record.
+    /// The old primary's report, in a handover, that it has stopped executing: its sender, the new epoch, and the
+    /// sender's last record.
     release: Option<(Holder, ShardEpoch, Position)>,
     follow: Follower,
-    /// The committed sequence that the primary of the accepted epoch has reported.
+    /// The last committed log record, as reported by the primary of epoch `accepted`.
     primary_mark: Seq,
-    /// The highest sequence that this member executed as primary and that is known to have survived after it stopped
-    /// serving. Either its successor has committed that sequence, or the ring shows that the handover is done.
+    /// The last record that this member wrote as primary and that is known to have survived the change of primary.
+    /// Either the new primary has committed that record, or the ring shows that the handover is done.
     survived: Seq,
     subscriptions: BTreeMap<MemberId, Subscription>,
     source: Source,
@@ -159,7 +160,7 @@ struct AfterPublish {
     freeze: bool,
     /// Actions for the streams of slot migrations.
     moves: Vec<Output>,
-    /// An addition can shorten the lease (rule L2).
+    /// Proposing to add a replica can shorten the lease (rule L2), so the lease must be published first.
     proposals: Vec<Output>,
 }
 
@@ -312,7 +313,8 @@ impl MemberCore {
                 Some(shard) => self.run_duties(&ring, shard, now, &mut after, out),
                 None => {}
             }
-            // Park incoming slots before proposing `TakeSlots`: they must not be written while it may commit (rule M6).
+            // Pause incoming slots before proposing `TakeSlots`: they must not be written while it may commit (rule
+            // M6).
             self.share_slots(&ring, now, out);
             match shard {
                 _ if self.is_retired => {}
@@ -383,16 +385,16 @@ impl MemberCore {
             self.grants.is_self_sufficient = ring.is_self_sufficient(shard);
             self.record_survived_writes(shard);
         }
-        // A member whose serial is below `next_serial` and missing from the ring has been deleted.
+        // A member that is missing from the ring, although its number was already assigned, has been deleted.
         let me = ring.members.get(&self.me.member);
         self.is_retired |= me.map_or(self.me.member < ring.next_serial, |member| !member.is_active());
         self.follow.retry_now();
         self.view = Some(ring);
     }
 
-    /// Records which of this member's writes survived a finished handover. The successor started from a prefix of the
-    /// local log, and the whole in-sync set holds that prefix (rule 8). The successor's stream reports the same, but
-    /// perhaps only after this member is retired.
+    /// Records which of this member's writes survived a finished handover. The new primary started from a prefix of the
+    /// local log, and the whole in-sync set holds that prefix (rule 8). The new primary's replication stream reports
+    /// the same, but perhaps only after this member is retired.
     fn record_survived_writes(&mut self, shard: &Shard) {
         if let Some(start) = shard.kept_through
             && self.log.data == Data::Whole
@@ -414,8 +416,8 @@ impl MemberCore {
             && self.progress.as_ref().is_some_and(|progress| progress.epoch == shard.epoch)
     }
 
-    /// Whether this process hands the shard over: it served in the epoch before, and the ring names it as the former
-    /// primary.
+    /// Whether this process is handing the shard over: it served in the previous epoch, and the ring names it as the
+    /// former primary.
     fn is_frozen(&self, shard: &Shard) -> bool {
         shard.pending_from == Some(self.me)
             && self
@@ -436,7 +438,7 @@ impl MemberCore {
     }
 
     /// Stops executing commands once this process is no longer the primary. It resumes only in a later epoch that names
-    /// it (`freeze` in the protocol).
+    /// it as primary (the step `freeze` in the protocol).
     fn stop_if_deposed(&mut self, shard: &Shard, after: &mut AfterPublish) {
         if self.executing && !self.is_primary(shard) {
             self.executing = false;
@@ -445,7 +447,7 @@ impl MemberCore {
         }
     }
 
-    /// Starts serving if the ring names this process as primary and it is safe (`activate` in the protocol).
+    /// Starts serving if the ring names this process as primary and it is safe (the step `activate` in the protocol).
     fn serve_if_allowed(
         &mut self,
         ring: &Ring,
@@ -489,7 +491,7 @@ impl MemberCore {
         }
         if let Some((from, epoch, last)) = self.release {
             let has_tail = self.log.position() == last || !Rule::ReleaseNeedsTail.holds();
-            // Only a member that served in the epoch before releases: the one that the handover names (rule 9).
+            // Only the previous epoch's primary, which the handover names, may report that it has stopped (rule 9).
             if epoch == shard.epoch && from == former && has_tail {
                 return true;
             }
@@ -499,8 +501,8 @@ impl MemberCore {
         grant_is_over && self.lease.previous_is_over(shard.epoch) && (waited || !former_responds)
     }
 
-    /// Advances the committed sequence from the acknowledgements, but only while the lease proves that no other primary
-    /// does so.
+    /// Commits the records that the replicas have acknowledged, but only while the lease proves that no other primary
+    /// is committing.
     fn update_committed(&mut self, shard: &Shard, now: Mono) {
         let ackable = self.ackable(Rule::CommitFollowsSync);
         let is_leased = now < self.lease_until(shard);
@@ -571,7 +573,7 @@ impl MemberCore {
         if self.draining || self.log.data == Data::Discarding || !self.log.is_applied() || self.log.is_empty() {
             return;
         }
-        // The lineage is not incremented: no more commands run here, and replies to surviving writes may still be sent.
+        // `self.lineage` stays unchanged: no more commands run here, and replies to surviving writes may still be sent.
         self.log.data = Data::Discarding;
         self.begin_lineage();
         after.discard = true;
@@ -640,7 +642,8 @@ impl MemberCore {
         idle
     }
 
-    /// True only when a test disables the rule that only a ring commit ends a freeze.
+    /// True only when a test disables the rule that a primary which has stopped for a handover resumes only after a
+    /// ring commit.
     fn unfreezes_by_timer(&self, ring: &Ring, now: Mono) -> bool {
         !Rule::UnfreezeByCommit.holds() && now.since(self.epoch_seen_at) > millis(ring.settings.lease_ms) / 4
     }

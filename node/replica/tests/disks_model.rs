@@ -8,22 +8,22 @@
 
 use ringmaster_ring::{Rule, SyncMode};
 
-/// A set of writes or of boots, one bit each. A log is a set of writes too, because writes are numbered in order.
+/// A set of writes or of boot IDs, one bit each. A log is a set of writes too, because writes are numbered in order.
 type Bits = u8;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Disk {
     log: Bits,
-    /// The boots under which the disk holds a full copy.
+    /// The boot IDs of the processes for which the disk holds a full copy.
     boots: Bits,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Member {
     is_alive: bool,
-    /// The current boot, as a single bit.
+    /// The current process's boot ID, as a single bit.
     boot: Bits,
-    /// The boot that the in-sync set names, if any.
+    /// The boot ID that the in-sync set lists for this member, if any.
     in_sync: Bits,
     is_given_up: bool,
     log: Bits,

@@ -355,8 +355,8 @@ fn a_shard_that_restarts_as_a_newer_version_resumes_before_long_leases_begin() {
     assert_eq!(stays_down, Some((91_000, raise)), "a shard does not hold the level back for ever");
 }
 
-/// Announces a member's second process, with a complete disk that ends at `seq`. With `None`, the disk is still
-/// loading.
+/// Announces a member's second process, with a disk that holds all acknowledged writes and ends at `seq`. With `None`,
+/// the disk is still loading.
 fn restarted_with_disk(ring: &Arc<Ring>, member: u32, seq: Option<u64>) -> Arc<Ring> {
     let boots = vec![DiskBoot { boot: first(member).boot, is_complete: true }];
     let disk = match seq {

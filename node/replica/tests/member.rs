@@ -291,7 +291,7 @@ fn a_successor_serves_on_the_release_once_it_holds_the_last_record() {
     let mut member = Member::new(first(1), HeldLog::default());
     let (stream, ..) = follow_of(&member.learn(&before));
     member.handle(Input::Accepted { stream, epoch: ShardEpoch(1), start: StreamStart::After(Seq(0)) });
-    // The release arrives before the ring that contains the handover.
+    // The old primary's report that it has stopped arrives before the ring that contains the handover.
     member.handle(Input::Release { stream, epoch: ShardEpoch(2), last: at(1, 1) });
     let out = member.learn(&changed(&before, ShardChange::Handover { to: first(1) }));
     assert!(!has(&out, |o| matches!(o, Output::Serve { .. })), "the last record is missing");

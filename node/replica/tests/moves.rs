@@ -108,7 +108,7 @@ fn is_release(output: &Output) -> bool {
     matches!(output, Output::ReleaseMove { .. })
 }
 
-/// A source that has just frozen the slots, because its target has nearly caught up.
+/// A source shard's primary that has just paused the slots, because the target has nearly caught up.
 fn frozen() -> (Member, Arc<Ring>) {
     let ring = moving();
     let mut member = serving(SOURCE, &ring);
@@ -175,7 +175,7 @@ fn a_freeze_ends_with_a_higher_version_and_never_by_itself() {
     assert_eq!(shares(&member.learn(&ended)), Some((vec![slots(0, 8191)], vec![])));
 }
 
-/// The operator may abort a move while the source waits for the end of its freeze.
+/// The operator may abort a migration while the source shard waits for the ring to let it serve the paused slots again.
 #[test]
 fn a_late_proposal_to_end_a_freeze_does_not_revive_an_aborted_move() {
     let (mut member, ring) = frozen();
@@ -224,7 +224,7 @@ fn a_target_resumes_only_if_its_position_is_a_prefix_of_the_log() {
     }
 }
 
-/// A target that has imported all of the source's data, with its own record 4.
+/// A target shard's primary that has imported all of the source shard's data. The import ends at its own record 4.
 fn imported() -> (Member, Arc<Ring>, StreamId) {
     let ring = moving();
     let (mut member, out) = start_serving(TARGET, &ring);

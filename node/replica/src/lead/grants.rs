@@ -17,11 +17,12 @@ pub(super) struct LeaseRequest {
     pub(super) epoch: ShardEpoch,
     pub(super) holder: Holder,
     pub(super) received_at: Mono,
-    /// The quorum round that started after the request arrived. `None` while it waits for the next round.
+    /// The first quorum check that started after the request arrived. `None` until that check starts.
     round: Option<RoundId>,
 }
 
-/// Pending lease requests. One quorum round runs at a time, and covers all requests that arrived before it started.
+/// Pending lease requests. One quorum check (a round) runs at a time, and covers all requests that arrived before it
+/// started.
 #[derive(Debug, Default)]
 pub(super) struct LeaseRequests {
     waiting: Vec<LeaseRequest>,
@@ -68,7 +69,7 @@ impl LeaseRequests {
     }
 }
 
-/// Until when each holder may believe that it has a lease, by this leader's clock.
+/// Until when each process may believe that it has a lease, by this leader's clock.
 #[derive(Debug, Default)]
 pub(super) struct Grants {
     until: BTreeMap<ShardId, BTreeMap<Holder, Mono>>,
@@ -87,12 +88,13 @@ impl Grants {
         });
     }
 
-    /// When the last grant on the shard ends.
+    /// When the last lease granted for the shard expires.
     pub(super) fn end(&self, shard: ShardId) -> Mono {
         self.until.get(&shard).and_then(|grants| grants.values().copied().max()).unwrap_or_default()
     }
 
-    /// Whether every grant on the shard has expired, whatever its epoch or member. Ignores the grant to `except`.
+    /// Whether every lease granted for the shard has expired, whatever its epoch or member. Ignores the lease of
+    /// `except`.
     pub(super) fn have_expired(&self, shard: ShardId, except: Option<Holder>, now: Mono) -> bool {
         self.until.get(&shard).into_iter().flatten().all(|(holder, until)| *until <= now || Some(*holder) == except)
     }

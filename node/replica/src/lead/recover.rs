@@ -7,9 +7,9 @@ use ringmaster_ring::{BootId, EligibleDisk, Holder, MemberId, RecoveryOutlook, R
 /// How long a shard that could already recover from one disk waits for another that is still loading. The wait is
 /// limited because the loading process may crash on every attempt.
 const LOAD_WAIT: Duration = Duration::from_secs(15 * 60);
-/// How long recovery from a complete disk waits to compare it with another in-sync member's disk. The first limit
-/// applies while that member is loading, the second while it has not restarted or does not respond. A disk may have
-/// lost writes that it reported as synced, and only a longer log reveals that.
+/// How long recovery from a complete disk (one with every acknowledged write) waits to compare it with another in-sync
+/// member's disk. The first limit applies while that member is loading, the second while it has not restarted or does
+/// not respond. A disk may have lost writes that it reported as synced, and only a longer log reveals that.
 const COMPARISON_LOAD_WAIT: Duration = Duration::from_secs(2 * 60);
 const COMPARISON_RESTART_WAIT: Duration = Duration::from_secs(5);
 
@@ -18,7 +18,7 @@ const COMPARISON_RESTART_WAIT: Duration = Duration::from_secs(5);
 pub(super) struct WaitTimes {
     /// No in-sync process is left.
     pub(super) without_copy: Duration,
-    /// A complete disk is eligible.
+    /// The shard could recover from a disk that holds every acknowledged write.
     pub(super) with_complete_disk: Duration,
 }
 

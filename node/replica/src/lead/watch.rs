@@ -1,7 +1,7 @@
 //! The leader's failure detector, which uses probes and lease requests as heartbeats.
 //!
-//! The leader expects no heartbeats from the primary of a [self-sufficient](Ring::is_self_sufficient) shard, except
-//! while a replica reports it as suspect.
+//! If a shard's replicas renew their primary's lease ([`Ring::is_self_sufficient`]), the leader expects no heartbeats
+//! from that primary, except while a replica reports it as suspect.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,9 +21,10 @@ struct WatchedPrimary {
     holder: Holder,
     epoch: ShardEpoch,
     is_self_sufficient: bool,
-    /// When the latest replica report against this primary expires.
+    /// When the latest report from a replica that suspects this primary expires.
     reported_until: Mono,
-    /// An in-sync process that has withdrawn from grants, and when this leader learned that.
+    /// An in-sync process that has permanently stopped giving and accepting lease renewals, and when this leader
+    /// learned that.
     withdrawn: Option<(Holder, Mono)>,
     /// When the primary last requested its lease, or a replica found it healthy. Initially, when watching began.
     asked_at: Mono,
@@ -37,7 +38,7 @@ struct WatchedPrimary {
     /// Since when every in-sync process of the shard is proven gone, and whether a disk is loading. The time restarts
     /// when that flag changes.
     without_copy_since: Option<(Mono, bool)>,
-    /// Since when the shard has had an eligible complete disk.
+    /// Since when the shard could recover from a disk that holds every acknowledged write.
     complete_disk_since: Option<Mono>,
 }
 
@@ -149,7 +150,8 @@ impl FailureDetector {
         }
     }
 
-    /// Records a replica's report against its primary. Returns whether the primary was trusted until now.
+    /// Records that a replica suspects its primary. Returns whether the leader was not monitoring that primary until
+    /// now.
     pub(super) fn on_suspicion(&mut self, suspicion: Suspicion, lease: Duration, now: Mono) -> bool {
         let Suspicion { shard, epoch, silent_ms } = suspicion;
         let Some(watched) = self.primaries.get_mut(&shard).filter(|watched| watched.epoch == epoch) else {
@@ -165,7 +167,7 @@ impl FailureDetector {
         was_trusted
     }
 
-    /// Since when an in-sync process of the shard is known to have withdrawn from grants.
+    /// Since when the leader has known that an in-sync process of the shard no longer gives or accepts lease renewals.
     pub(super) fn withdrawn_since(&self, shard: ShardId) -> Option<Mono> {
         Some(self.primaries.get(&shard)?.withdrawn?.1)
     }
@@ -190,8 +192,8 @@ impl FailureDetector {
         }
     }
 
-    /// The members to probe now: every primary that is not trusted, and all members of a shard whose primary is
-    /// suspect. A primary is probed at once when its lease request is overdue.
+    /// The members to probe now: every primary that the leader monitors itself, and all members of a shard whose
+    /// primary is suspect. A primary is probed at once when its lease request is overdue.
     pub(super) fn due_probes(&mut self, ring: &Ring, now: Mono, timeouts: Timeouts) -> Vec<MemberId> {
         let mut targets = Vec::new();
         for (shard, watched) in &mut self.primaries {

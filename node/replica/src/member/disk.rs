@@ -1,7 +1,8 @@
 //! Tracks a member's own disk: its contents at startup, how far it is synced, and so which records may be acknowledged.
 //!
-//! From the storage thread's reports, it derives the disk claim to announce, that thread's [`DiskDuty`], and limits for
-//! acknowledgements and commits. Rules D1 to D9 are under "Disks" in `docs/internals/protocol.md`.
+//! From the storage thread's reports, it derives the [`DiskClaim`] to announce to the ring, that thread's instructions
+//! ([`DiskDuty`]), and how far records may be acknowledged and committed. Rules D1 to D9 are under "Disks" in
+//! `docs/internals/protocol.md`.
 
 use std::time::Duration;
 
@@ -23,25 +24,27 @@ const HANG_LAG_FACTOR: u32 = 5;
 /// Instructions for the storage thread, which writes the files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskDuty {
-    /// The files may be modified: the in-sync set names no earlier boot of this member, and never will again (rule D2).
+    /// The files may be modified: the in-sync set lists no earlier process of this member, and never will again (rule
+    /// D2).
     pub may_change: bool,
-    /// Incremented whenever the data is discarded or a full sync begins. Files of another lineage are useless.
+    /// Incremented whenever the data is discarded or a full sync begins. Files written before that are useless.
     pub lineage: u64,
     /// The data matches a log, and is not a partial full sync.
     pub is_whole: bool,
     /// Sync promptly, because replies or a slot import are waiting for [`Input::Synced`](super::Input::Synced).
     pub is_urgent: bool,
-    /// The disk has all that this process acknowledged, and will have all that it acknowledges: see
-    /// [`DiskBoot::is_complete`].
+    /// The disk holds every record that this process has acknowledged, and future records will be synced before they
+    /// are acknowledged. See [`DiskBoot::is_complete`].
     pub is_complete: bool,
 }
 
 /// The disk status that a replica sends to its primary with each acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskAck {
-    /// The last sequence in the replica's memory.
+    /// The last sequence number in the replica's memory.
     pub held: Seq,
-    /// The last sequence on its disk. `None` while the disk holds no full copy under this boot.
+    /// The last sequence number on the replica's disk. `None` until the disk holds a full copy that is recorded as
+    /// belonging to the replica's current process.
     pub synced: Option<Seq>,
     pub is_stopped: bool,
     /// The replica acknowledges only synced records.
@@ -59,10 +62,11 @@ pub(super) struct OwnDisk {
     synced: Option<Seq>,
     is_stopped: bool,
     is_hung: bool,
-    /// The log's end when this process began to sync before acknowledging. With `always`, that is once the ring's
-    /// feature level supports disks (rule D3). Otherwise it is once every copy of the shard is terminating (rule D9).
+    /// Where the log ended when this process began to sync records before acknowledging them. With `sync: always`, it
+    /// begins once the ring's feature level supports disks (rule D3). Otherwise it begins once every copy of the shard
+    /// is terminating (rule D9).
     syncs_first_from: Option<Seq>,
-    /// A sequence that is not synced, and since when.
+    /// A record that is waiting to be synced, and since when.
     waiting: Option<(Seq, Mono)>,
 }
 
@@ -133,8 +137,8 @@ impl MemberCore {
         })
     }
 
-    /// The data's [lineage](DiskDuty::lineage) and log. `None` without a disk, during a full sync, or while the data is
-    /// being discarded.
+    /// The current value of [`DiskDuty::lineage`], and the log that the data matches. `None` without a disk, during a
+    /// full sync, or while the data is being discarded.
     #[must_use]
     pub fn whole(&self) -> Option<(u64, HeldLog)> {
         let lineage = self.disk.as_ref()?.lineage;
@@ -165,7 +169,7 @@ impl MemberCore {
         }
     }
 
-    /// Starts a new lineage because the data is about to be replaced. Earlier syncs no longer count.
+    /// Increments [`DiskDuty::lineage`] because the data is about to be replaced. Earlier syncs no longer count.
     pub(super) fn begin_lineage(&mut self) {
         if let Some(disk) = &mut self.disk {
             disk.lineage = disk.lineage.saturating_add(1);
@@ -179,7 +183,7 @@ impl MemberCore {
     pub(super) fn update_disk(&mut self, ring: &Ring, now: Mono) {
         let Some(disk) = &mut self.disk else { return };
         let shard = ring.shards.get(&self.shard_id);
-        // An earlier boot may still join the in-sync set until the current boot is announced.
+        // An earlier process of this member may still join the in-sync set until the ring lists the current one.
         let is_announced = ring.members.get(&self.me.member).is_some_and(|member| member.boot() == Some(self.me.boot));
         let names_earlier =
             shard.and_then(|shard| shard.in_sync.get(&self.me.member)).is_some_and(|boot| *boot != self.me.boot);
@@ -217,7 +221,7 @@ impl MemberCore {
         self.disk.as_ref().is_some_and(OwnDisk::syncs_first)
     }
 
-    /// The highest sequence that this process may acknowledge, to its primary or to clients (rule D3).
+    /// The last record that this process may acknowledge, to its primary or to clients (rule D3).
     pub(super) fn ackable(&self, rule: Rule) -> Seq {
         match &self.disk {
             Some(disk) if disk.syncs_first() && rule.holds() => self.log.end.min(disk.synced.unwrap_or_default()),

@@ -1,4 +1,5 @@
-//! Leases from replicas, on both sides: a primary holds grants, and a replica gives them and monitors its primary.
+//! Lease renewals from replicas, called grants. A primary collects them, and a replica gives them and monitors its
+//! primary. They count only while the primary also holds the long lease, which the leader issues for 90 s at a time.
 //!
 //! Rules L1 to L12 are in `docs/internals/leases.md`.
 
@@ -13,20 +14,20 @@ use super::{GrantRequest, MemberCore, Output, StreamId, Suspicion};
 use crate::Mono;
 use crate::time::millis;
 
-/// A primary renews its long lease after the lease's length divided by this: every 10 s.
+/// A primary renews the leader's 90 s lease after 1/N of its length: every 10 s.
 const RENEW_DIVISOR: u32 = 9;
 /// A failed renewal is retried every second.
 const RETRY_DIVISOR: u32 = 90;
-/// In the last 5 s of its long lease, a primary that cannot reach the leader is replaced by one that can.
+/// In the last 5 s of the leader's 90 s lease, a primary that cannot reach the leader is replaced by one that can.
 const RESERVE_DIVISOR: u32 = 18;
 
 #[derive(Debug, Default)]
 pub(super) struct Grants {
     /// [`Ring::is_self_sufficient`] for this shard, according to the newest ring.
     pub(super) is_self_sufficient: bool,
-    /// As primary: the end of each replica's grant.
+    /// As primary: when the lease renewal from each replica expires.
     held: BTreeMap<(ShardEpoch, Holder), Mono>,
-    /// The end of the last grant that this process gave.
+    /// When the last lease renewal that this process gave expires.
     pub(super) given_until: Mono,
     /// When the primary was last known to be healthy, or when this replica began to watch it.
     pub(super) healthy_at: Mono,
@@ -34,13 +35,14 @@ pub(super) struct Grants {
 }
 
 impl MemberCore {
-    /// For simulations. The leader must use the same length.
+    /// Overrides [`LONG_LEASE`](ringmaster_ring::LONG_LEASE), for simulations. The leader must use the same length.
     #[must_use]
     pub fn with_long_lease(self, long_lease: Duration) -> Self {
         Self { long_lease, ..self }
     }
 
-    /// The grant request that a primary sends to each replica that follows its log, at least four times per lease.
+    /// The request for a lease renewal, which a primary sends to each replica that follows its log, at least four times
+    /// per lease.
     #[must_use]
     pub fn grant_request(&self, now: Mono) -> Option<GrantRequest> {
         let (ring, shard) =
@@ -49,7 +51,7 @@ impl MemberCore {
         Some(GrantRequest { asked_at: now, is_stuck })
     }
 
-    /// When a grant next ends or becomes overdue.
+    /// The next time at which a lease renewal expires or becomes overdue.
     #[must_use]
     pub fn next_deadline(&self, now: Mono) -> Option<Mono> {
         let (ring, shard) = self.own_shard()?;
@@ -72,13 +74,14 @@ impl MemberCore {
         Some(LeaseTerms { length, long: self.long_lease, drift_ppm: self.drift_ppm })
     }
 
-    /// A process that was ever asked to terminate has withdrawn from grants permanently (rule L10).
+    /// Whether this process has permanently stopped giving and accepting lease renewals. It stops when it is first
+    /// asked to terminate (rule L10).
     fn has_withdrawn(&self, ring: &Ring) -> bool {
         (self.termination.is_some() && Rule::LeavingEndsGrants.holds()) || ring.is_superseded(self.me)
     }
 
-    /// The command that reports this process's withdrawal to the ring, so that the leader need not wait out the long
-    /// lease once the process is gone.
+    /// The command that tells the ring that this terminating process will neither give nor accept lease renewals again.
+    /// Once the process is gone, the leader can then skip waiting for the 90 s lease that it issued itself.
     pub(super) fn withdrawal_command(&self, ring: &Ring, shard: &Shard) -> Option<Command> {
         let matters = self.termination.is_some() && ring.may_have_long_lease(shard) && shard.has_in_sync(self.me);
         (matters && !shard.leases.withdrawn.contains(&self.me)).then_some(Command::EndGrants(self.me))
@@ -112,7 +115,7 @@ impl MemberCore {
         *until = terms.end(asked_at, now).max(*until);
     }
 
-    /// Whether the primary needs short leases from the leader: its replicas' grants may soon expire, or the shard is
+    /// Whether the primary needs the leader to renew its lease: the replicas' renewals may soon expire, or the shard is
     /// about to need a ring commit.
     fn needs_leader(&self, ring: &Ring, shard: &Shard, now: Mono) -> bool {
         let is_steady = self.progress.as_ref().is_some_and(|progress| progress.is_steady(self.me, shard));
@@ -141,7 +144,7 @@ impl MemberCore {
         }
     }
 
-    /// Grants only to the primary of the newest epoch that this process knows (rule L4).
+    /// Renews the lease only for the primary of the newest epoch that this process knows (rule L4).
     pub(super) fn on_grant_asked(&mut self, id: StreamId, request: GrantRequest, now: Mono, out: &mut Vec<Output>) {
         let Some(stream) = self.follow.on_message(id, now).copied() else { return };
         let Some((ring, shard)) = self.own_shard() else { return };
@@ -158,7 +161,7 @@ impl MemberCore {
         }
     }
 
-    /// Reports a suspect primary to the leader, which does not monitor self-sufficient shards itself.
+    /// Reports a suspect primary to the leader, which does not monitor primaries whose leases are renewed by replicas.
     pub(super) fn watch_primary(&mut self, ring: &Ring, shard: &Shard, now: Mono, out: &mut Vec<Output>) {
         if !self.grants.is_self_sufficient || self.is_mine(shard) || !shard.has_in_sync(self.me) {
             self.grants.healthy_at = now;

@@ -1,8 +1,8 @@
-//! The target's side of a slot migration: the streams from the sources, and the proposal to take the slots.
+//! The receiving side of a slot migration: the streams from the source shards, and the proposal to take the slots.
 //!
 //! Incoming data is written to this shard's own log, so that its replicas hold it too and the next primary can resume
-//! the import. Once the source has released the slots and the in-sync set holds them, the primary proposes `TakeSlots`.
-//! Rules M1 to M10 are under "Slot moves" in `docs/internals/protocol.md`.
+//! the import. Once the source shard has stopped serving the slots and this shard's in-sync set holds their data, the
+//! primary proposes `TakeSlots`. Rules M1 to M10 are under "Slot moves" in `docs/internals/protocol.md`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,17 +15,19 @@ use ringmaster_ring::{
 use super::{AfterPublish, MemberCore, MoveStart, Output, StreamId};
 use crate::Mono;
 
-/// The first backoff after a stream fails. It is short because the source's slots may be frozen.
+/// The first backoff after a stream fails. It is short because the source shard may be making requests for the slots
+/// wait.
 const BACKOFF_FIRST: Duration = Duration::from_millis(5);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// How long to wait for the answer to a stream request. A source that is about to serve answers only once it serves.
+/// How long to wait for the answer to a stream request. A new primary of the source shard answers only once it serves.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     /// The stream was requested at this time.
     Requested(Mono),
-    /// The source starts with a scan, and the slots have not been emptied for it yet.
+    /// The source shard starts with a scan of all the slots' data, and the local slots have not been emptied for it
+    /// yet.
     ToEmpty,
     Open,
 }
@@ -38,17 +40,17 @@ struct Stream {
     stage: Stage,
 }
 
-/// How much of the source's log has been imported into this shard's log.
+/// How much of the source shard's log has been imported into this shard's log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ImportProgress {
     pub(super) position: Position,
     pub(super) is_whole: bool,
-    /// The sequence of the local record that imported `position`.
+    /// The sequence number of the local record that imported `position`.
     pub(super) own: Seq,
 }
 
-/// The source's release: it stopped serving the slots after record `last`. Valid while its shard has this epoch and
-/// version.
+/// The source shard's report that it stopped serving the slots after record `last`. Valid while that shard has this
+/// epoch and version.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SlotRelease {
     pub(super) epoch: ShardEpoch,
@@ -66,8 +68,8 @@ struct Import {
     /// data, because a chunk that failed to apply invalidates it.
     imported: Option<ImportProgress>,
     released: Option<SlotRelease>,
-    /// The local record that had completed the import when the release arrived. Later records only track the source's
-    /// log position, and never stop arriving.
+    /// The local record that had completed the import when the source shard reported that it stopped serving the slots.
+    /// Later records only track that shard's log position, and never stop arriving.
     released_with: Option<Seq>,
     retry_at: Mono,
     backoff: Duration,
@@ -211,7 +213,8 @@ impl MemberCore {
         let SlotMove { slots, from, begun, .. } = *migration;
         let Some(source) = ring.shards.get(&from) else { return };
         let import = self.target.imports.entry(slots).or_insert_with(|| Import::new(begun, from));
-        // A release is void once the source's version has risen, because that ends the freeze.
+        // Once the source shard's version has risen, it may serve the slots again, so its report that it stopped is
+        // invalid.
         import.released =
             import.released.filter(|released| released.version >= source.version || !Rule::TakeNamesSource.holds());
         if let Some(Stream { source: peer, epoch, stage, .. }) = import.stream {
@@ -243,23 +246,23 @@ impl MemberCore {
         }
     }
 
-    /// The next slots that can be taken: the source has released them, and every in-sync copy of this shard holds all
-    /// their data (rules M1, M4 and D8).
+    /// The next slots that can be taken: the source shard has stopped serving them, and every in-sync copy of this
+    /// shard holds all their data (rules M1, M4 and D8).
     fn next_take(&self, ring: &Ring, shard: &Shard) -> Option<Take> {
         let to = ring.condition(self.shard_id).filter(|_| ring.has_enough_copies(self.shard_id))?;
         let has_disks = ring.members_of(self.shard_id).any(|(_, member)| member.has_disk());
         self.target.imports.iter().find_map(|(slots, import)| {
             let (imported, released) = (import.imported.filter(|imported| imported.is_whole)?, import.released?);
             let has_log = reaches(imported.position, released.last) || !Rule::TakeNeedsLog.holds();
-            // Disks are always behind the newest record.
+            // Disks always lag behind the newest record, so wait only for the record that completed the import.
             let own = import.released_with.filter(|_| has_disks).unwrap_or(imported.own);
             let from = ShardCondition { shard: import.from, epoch: released.epoch, version: released.version };
             (has_log && self.all_hold(shard, own)).then_some(Take { slots: *slots, from, to, own })
         })
     }
 
-    /// Whether all needed replicas and disks hold record `own`, so that taking the slots imported up to it need not
-    /// wait.
+    /// Whether all in-sync copies and their disks hold the local record `own`. If so, slots that were imported up to
+    /// that record can be taken without waiting.
     #[must_use]
     pub fn copies_hold(&self, own: Seq) -> bool {
         let shard = self.view.as_ref().and_then(|ring| ring.shards.get(&self.shard_id));

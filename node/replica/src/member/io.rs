@@ -21,12 +21,12 @@ pub struct AskId(pub u64);
 #[serde(transparent)]
 pub struct StreamId(pub u64);
 
-/// A primary's request for a grant from a replica. It also serves as the primary's heartbeat.
+/// A primary's request that a replica renew its lease. It also serves as the primary's heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GrantRequest {
     /// The time of the request on the primary's clock. The replica echoes it.
     pub asked_at: Mono,
-    /// The primary needs the ring's leader, and gets no lease from it.
+    /// The primary needs a lease from the ring's leader, but gets none.
     pub is_stuck: bool,
 }
 
@@ -51,9 +51,10 @@ pub enum StreamStart {
 /// Where the stream of a slot migration begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MoveStart {
-    /// The target resumes its import. The source sends its log after this position, and the rest of an unfinished scan.
+    /// The target shard resumes its import. The source shard sends its log after this position, and the rest of an
+    /// unfinished scan.
     After(Position),
-    /// With a scan of the slots, which the target empties first.
+    /// With a scan of all data in the slots, which the target shard empties first.
     Walk,
 }
 
@@ -87,18 +88,19 @@ pub enum Input {
     /// A timer tick. Send one at [`MemberCore::next_deadline`](super::MemberCore::next_deadline), and at least every
     /// eighth of a lease unless the member is idle.
     Tick,
-    /// As primary: the log now ends here. Monotone; may lag behind the data path.
+    /// As primary: the log now ends here. The value never decreases, and may lag behind the actual writes.
     LogEnd(Seq),
-    /// The leader granted an [`Output::AskLease`] request. Late and unknown grants are ignored. A refusal needs no
-    /// input.
+    /// The leader granted an [`Output::AskLease`] request. Late answers and answers to unknown requests are ignored. A
+    /// refusal needs no input.
     LeaseGranted {
         ask: AskId,
-        /// Every other grant on the shard has expired (rule 10).
+        /// Every other lease that was granted for the shard has expired (rule 10).
         prev_over: bool,
-        /// The leader granted the long lease, too.
+        /// The leader also granted a [`LONG_LEASE`](ringmaster_ring::LONG_LEASE), during which replicas may renew the
+        /// lease.
         is_long: bool,
     },
-    /// As replica: the primary asks for a grant.
+    /// As replica: the primary asks this member to renew its lease.
     GrantAsked { stream: StreamId, request: GrantRequest },
     /// As primary: a replica's [`Output::SendGrant`] has arrived.
     Granted { from: Holder, epoch: ShardEpoch, asked_at: Mono },
@@ -108,16 +110,16 @@ pub enum Input {
     Stay,
 
     /// The files are loaded, and `held` describes their log. Before this input, the driver syncs them and records this
-    /// boot on the disk, unless that fails. The boot is recorded as complete only with `sync: always` and if an earlier
-    /// boot is complete, which proves that the ring supports disks.
+    /// process's boot ID on the disk, unless that fails. The new entry has `is_complete` set only with `sync: always`
+    /// and if an earlier entry has it set, which proves that the ring supports disks.
     Loaded {
         held: HeldLog,
         /// As in [`DiskClaim`](ringmaster_ring::DiskClaim).
         boots: Vec<DiskBoot>,
         written_ms: u64,
     },
-    /// The disk lists this boot and holds the data of this [lineage](super::DiskDuty::lineage) up to `seq`. That
-    /// remains true until the lineage changes.
+    /// The disk lists this process's boot ID and holds the data up to `seq`. That remains true until the data is
+    /// replaced, which changes [`DiskDuty::lineage`](super::DiskDuty::lineage).
     Synced { lineage: u64, seq: Seq },
     /// The disk accepts no more writes, until the next [`Input::Synced`].
     DiskStopped,
@@ -164,7 +166,7 @@ pub enum Input {
         entry_epoch: ShardEpoch,
         first: Seq,
         last: Seq,
-        /// The primary's committed sequence.
+        /// The last record that the primary has committed.
         committed: Seq,
     },
     /// The primary's heartbeat. It is sent to every replica at least three times per `failover_after_ms`, also during a
@@ -180,9 +182,9 @@ pub enum Input {
     /// The former primary has sent its last record and no longer serves (rule 7).
     Release { stream: StreamId, epoch: ShardEpoch, last: Position },
 
-    // ---- as the source of a slot migration
-    /// The target's primary asks for the slots. Answered by [`Output::OpenMove`] or [`Output::RefuseMove`], perhaps
-    /// later.
+    // ---- as the source shard of a slot migration
+    /// The target shard's primary asks for the slots. Answered by [`Output::OpenMove`] or [`Output::RefuseMove`],
+    /// perhaps later.
     MoveAsked {
         stream: StreamId,
         from: Holder,
@@ -198,20 +200,20 @@ pub enum Input {
         kept_after: Seq,
         log_end: Seq,
     },
-    /// The target's progress. `is_close` means that the scan is done, the target has nearly caught up, and no long
-    /// script is running on the source.
+    /// The target shard's progress. `is_close` means that the scan is done, the target has nearly caught up, and no
+    /// long script is running on this member.
     MoveReached { stream: StreamId, from: Holder, is_close: bool },
     /// The stream broke, or could not be served from the log any more.
     MoveLost { stream: StreamId, from: Holder },
-    /// Answers [`Output::Freeze`]: no command runs in the parked slots any more, and their writes are in the log up to
-    /// `end`.
+    /// Answers [`Output::Freeze`]: no command is still running in the slots that were paused for migration, and all
+    /// their writes are in the log up to `end`.
     Frozen { end: Seq },
 
-    // ---- as the target of a slot migration
-    /// The source opened the stream that [`Output::Import`] asked for.
+    // ---- as the target shard of a slot migration
+    /// The source shard opened the stream that [`Output::Import`] asked for.
     ImportAccepted { stream: StreamId, start: MoveStart },
-    /// The source's log has been imported up to `position`, which carries the epoch of that record. Also sent once
-    /// after a start with [`MoveStart::After`].
+    /// The source shard's log has been imported up to `position`, which carries the epoch of that record. Also sent
+    /// once after a start with [`MoveStart::After`].
     Imported {
         stream: StreamId,
         position: Position,
@@ -220,10 +222,10 @@ pub enum Input {
         /// The local record that imported `position`, or a later one.
         own: Seq,
     },
-    /// The source stopped serving the slots after its record `last`, which it sent before this message. The release is
-    /// valid for this epoch and version of its shard.
+    /// The source shard stopped serving the slots after its record `last`, which it sent before this message. That
+    /// holds for as long as the source shard has this epoch and version.
     MoveReleased { stream: StreamId, epoch: ShardEpoch, version: Version, last: Position },
-    /// The source refused the stream, or the stream broke.
+    /// The source shard refused the stream, or the stream broke.
     ImportLost { stream: StreamId },
 
     /// Answers [`Output::Empty`]. `is_done` is false if the gate did not permit the write. The output is then repeated
@@ -281,7 +283,8 @@ pub enum Output {
         stream: StreamId,
         to: Holder,
     },
-    /// Send the replica every record up to `last` under `epoch`, on its existing stream, and then the release.
+    /// Send the replica every record up to `last` under `epoch`, on its existing stream. Then send the message that
+    /// this member has stopped executing.
     Release {
         stream: StreamId,
         to: Holder,
@@ -331,7 +334,7 @@ pub enum Output {
     /// [`Feature::SlotMoves`](ringmaster_ring::Feature::SlotMoves), where a shard simply serves its own slots.
     Slots(SlotShares),
 
-    // ---- as the source of a slot migration
+    // ---- as the source shard of a slot migration
     /// Open the stream to the target, on the connection on which it asked. Any earlier stream of these slots is
     /// replaced.
     OpenMove {
@@ -350,7 +353,7 @@ pub enum Output {
     },
     /// Lock and release every lane once, then report [`Input::Frozen`]. Comes after [`Output::Slots`] of the same call.
     Freeze,
-    /// Send the target the log up to `last`, then the release.
+    /// Send the target shard the log up to `last`, then the message that this shard has stopped serving `slots`.
     ReleaseMove {
         stream: StreamId,
         to: Holder,
@@ -363,16 +366,16 @@ pub enum Output {
     // ---- as the target of a slot migration
     // These actions, and [`Output::Empty`], may write only while this member serves the epoch in which they were
     // emitted. The write permit must check that while the lanes are locked.
-    /// Connect to the source's primary and request the slots, starting from the import position stored with the data.
-    /// First wait for the task of any earlier stream of these slots to exit. Ends with [`Input::ImportLost`], unless
-    /// [`Output::StopImport`] comes first.
+    /// Connect to the source shard's primary and request the slots, starting from the import position stored with the
+    /// data. First wait for the task of any earlier stream of these slots to exit. Ends with [`Input::ImportLost`],
+    /// unless [`Output::StopImport`] comes first.
     Import {
         stream: StreamId,
         slots: SlotRange,
         begun: RingEpoch,
         from: ShardId,
         source: Holder,
-        /// The epoch of the source's shard.
+        /// The epoch of the source shard.
         epoch: ShardEpoch,
     },
     StopImport {

@@ -8,7 +8,7 @@ use ringmaster_ring::{Rule, ShardEpoch};
 use super::AskId;
 use crate::Mono;
 
-/// How many pending requests are remembered. Grants of older ones are useless, because newer ones expire later.
+/// How many pending requests are remembered. Answers to older ones are useless, because newer leases expire later.
 const REQUESTS_MAX: usize = 16;
 
 /// A pending lease request.
@@ -29,7 +29,7 @@ pub(super) struct Lease {
     last_ask: u64,
     /// None if the next request is due at once.
     asked_at: Option<Mono>,
-    /// The epoch in which the leader confirmed that every other grant has expired.
+    /// The epoch in which the leader confirmed that every other lease for the shard has expired.
     previous_over_in: Option<ShardEpoch>,
 }
 
@@ -39,7 +39,7 @@ impl Lease {
         if self.epoch == epoch { self.until } else { Mono::ZERO }
     }
 
-    /// The end of the long lease of `epoch`.
+    /// Until when the leader lets the primary of `epoch` serve on lease renewals from its replicas.
     pub(super) fn long_until(&self, epoch: ShardEpoch) -> Mono {
         if self.epoch == epoch { self.long_until } else { Mono::ZERO }
     }
@@ -90,7 +90,7 @@ impl Lease {
     }
 }
 
-/// The parameters that determine how long a grant is valid.
+/// The parameters that determine how long a lease is valid.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LeaseTerms {
     pub(super) length: Duration,
@@ -99,13 +99,13 @@ pub(super) struct LeaseTerms {
 }
 
 impl LeaseTerms {
-    /// The end of a lease whose grant arrives at `now`.
+    /// When a lease expires that was requested at `asked_at` and whose confirmation arrives at `now`.
     pub(super) fn end(&self, asked_at: Mono, now: Mono) -> Mono {
         if Rule::LeaseRunsFromAsk.holds() { asked_at.min(now) } else { now }.plus(self.usable())
     }
 
-    /// The lease length on this member's clock, reduced by the drift so that it expires before the grant does on the
-    /// leader's clock.
+    /// The lease length on this member's clock. It is reduced by the maximum clock drift, so that the lease expires
+    /// here before it does on the leader's clock.
     fn usable(&self) -> Duration {
         if !Rule::LeaseAllowsForDrift.holds() {
             return self.length;

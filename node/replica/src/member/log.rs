@@ -50,12 +50,12 @@ impl Log {
         self.data == Data::Whole && self.end == Seq(0)
     }
 
-    /// Whether every allowed record has been applied.
+    /// Whether every record that was cleared for applying has been applied.
     pub(super) fn is_applied(&self) -> bool {
         self.arriving.is_empty()
     }
 
-    /// Whether these records directly follow those that were allowed so far.
+    /// Whether these records directly follow those that were already applied or cleared for applying.
     pub(super) fn continues_with(&self, epoch: ShardEpoch, first: Seq, last: Seq) -> bool {
         let (before, before_epoch) = match self.arriving.back() {
             Some(arriving) => (arriving.last, arriving.epoch),

@@ -1,9 +1,10 @@
-//! The source's side of a slot migration: the streams to the targets, the freeze and the release.
+//! The sending side of a slot migration: streaming the slots' data to the target shard, and ceasing to serve them.
 //!
-//! A primary migrates slots in four steps. It sends their data to the target's primary. Once the target has nearly
-//! caught up, it freezes them, and requests wait. Once its own in-sync set holds all their writes, it releases them.
-//! Then the ring assigns them to the target, and requests are redirected. Until that commit the source owns the slots,
-//! and resumes serving them after any failure. Rules M1 to M10 are under "Slot moves" in `docs/internals/protocol.md`.
+//! A primary migrates slots in four steps. It sends their data to the target shard's primary. Once the target has
+//! nearly caught up, it freezes the slots: requests for them wait. Once its own in-sync set holds all their writes, it
+//! releases them: it tells the target that it has stopped serving them. Then the ring assigns them to the target, and
+//! requests are redirected. Until that commit the source shard owns the slots, and resumes serving them after any
+//! failure. Rules M1 to M10 are under "Slot moves" in `docs/internals/protocol.md`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,21 +17,23 @@ use super::{AfterPublish, MemberCore, MoveStart, Output, StreamId};
 use crate::Mono;
 use crate::time::millis;
 
-/// After this long, a source asks the ring to end its freeze. The timeout doubles after each failed freeze, up to
-/// [`FREEZE_DOUBLINGS_MAX`] times, so that a slow ring cannot keep the migration from finishing.
+/// After slots have been paused (frozen) for this long, the source shard asks the ring to let it serve them again. The
+/// timeout doubles after each failed attempt, up to [`FREEZE_DOUBLINGS_MAX`] times, so that a slow ring cannot keep the
+/// migration from finishing.
 const FREEZE_TIMEOUT_FIRST: Duration = Duration::from_millis(50);
 const FREEZE_DOUBLINGS_MAX: u32 = 2;
 /// The limit on doublings when the target's disks have to sync before it takes the slots.
 const FREEZE_DOUBLINGS_WITH_DISKS_MAX: u32 = 4;
-/// The backoff after a failed freeze. It doubles after each failure, up to [`BACKOFF_DOUBLINGS_MAX`] times.
+/// How long to wait before pausing slots again, if the target shard did not take them during the last pause. It doubles
+/// after each failure, up to [`BACKOFF_DOUBLINGS_MAX`] times.
 const BACKOFF_FIRST: Duration = Duration::from_millis(50);
 const BACKOFF_DOUBLINGS_MAX: u32 = 5;
-/// No freeze starts while a replica's acknowledgement is outstanding for longer, because clients would wait for the
-/// release.
+/// Slots are not paused for migration while a replica's acknowledgement has been outstanding for longer than this,
+/// because the pause would last until that replica catches up.
 const ACK_DELAY_MAX: Duration = Duration::from_millis(20);
 
-/// A target's request for slots. It is queued until it can be answered, because this member may be about to serve or
-/// have an older ring.
+/// A target shard's request for slots. It is queued until it can be answered, because this member may be about to serve
+/// or have an older ring.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SlotRequest {
     pub(super) stream: StreamId,
@@ -42,7 +45,7 @@ pub(super) struct SlotRequest {
     pub(super) kept_after: Seq,
 }
 
-/// A stream to a target.
+/// A stream that sends migrating slots to the target shard.
 #[derive(Clone, Copy, Debug)]
 struct Export {
     stream: StreamId,
@@ -50,7 +53,7 @@ struct Export {
     begun: RingEpoch,
     /// The target has nearly caught up.
     is_close: bool,
-    /// When these slots were frozen last.
+    /// When these slots were last paused for the migration.
     frozen_at: Mono,
 }
 
@@ -58,7 +61,7 @@ struct Export {
 #[derive(Clone, Copy, Debug)]
 struct Freeze {
     slots: SlotRange,
-    /// The freeze ends once the shard's epoch or version differs from these (rule M2).
+    /// The slots stay paused until the shard's epoch or version differs from these (rule M2).
     epoch: ShardEpoch,
     version: Version,
     since: Mono,
@@ -67,17 +70,18 @@ struct Freeze {
     released_on: Option<StreamId>,
 }
 
-/// A member's state as the source of slot migrations.
+/// A member's state as the sender in slot migrations.
 #[derive(Debug, Default)]
 pub(super) struct Source {
     requests: BTreeMap<SlotRange, SlotRequest>,
     exports: BTreeMap<SlotRange, Export>,
-    /// At most one at a time, because the commit that ends one freeze ends all freezes of the shard.
+    /// The paused slots. There is at most one range at a time, because the ring commit that ends one pause would end
+    /// all pauses in the shard.
     freeze: Option<Freeze>,
-    /// An [`Output::Freeze`] is unanswered. Its answer would not cover a later freeze, so no new freeze starts
+    /// An [`Output::Freeze`] is unanswered. Its answer would not cover slots that are paused later, so none are paused
     /// meanwhile.
     is_stopping: bool,
-    /// How many consecutive freezes ended without the target taking the slots.
+    /// How many times in a row slots were paused without the target shard taking them.
     failed_freezes: u32,
     retry_at: Mono,
 }
@@ -94,14 +98,15 @@ impl Source {
         !self.exports.is_empty()
     }
 
-    /// The frozen slots, whose requests have to wait.
+    /// The slots that are paused for migration, whose requests have to wait.
     pub(super) fn frozen(&self, now: Mono) -> Option<SlotRange> {
         let freeze = self.freeze.filter(|_| Rule::FreezeBeforeTake.holds())?;
         let is_over = !Rule::FreezeEndsByVersion.holds() && now.since(freeze.since) > FREEZE_TIMEOUT_FIRST;
         (!is_over).then_some(freeze.slots)
     }
 
-    /// The released slots, but only when a test disables the rule that slots are emptied after `TakeSlots` commits.
+    /// The slots that were offered to the target shard but not taken yet. Always `None` unless a test disables the rule
+    /// that slots are emptied only after `TakeSlots` commits.
     pub(super) fn emptied_early(&self) -> Option<SlotRange> {
         let released = self.freeze.filter(|freeze| freeze.released_on.is_some())?;
         (!Rule::EmptyAfterTake.holds()).then_some(released.slots)
@@ -133,7 +138,7 @@ impl MemberCore {
         self.source.exports.retain(|_, export| (export.stream, export.to) != (stream, from));
     }
 
-    /// Called once no command is running in the slots that were frozen when [`Output::Freeze`] was emitted.
+    /// Called once no command is running in the slots that were paused when [`Output::Freeze`] was emitted.
     pub(super) fn on_frozen(&mut self, end: Seq) {
         self.source.is_stopping = false;
         if self.executing || self.draining {
@@ -157,7 +162,7 @@ impl MemberCore {
         self.release_slots(shard, after);
     }
 
-    /// Ends the freeze when the shard's version has changed, and only then (rule M2).
+    /// Ends the pause of migrating slots when the shard's version has changed, and only then (rule M2).
     fn end_freeze(&mut self, shard: &Shard, now: Mono) {
         let Some(freeze) = self.source.freeze else { return };
         if self.is_primary(shard) && (freeze.epoch, freeze.version) == (shard.epoch, shard.version) {
@@ -231,7 +236,7 @@ impl MemberCore {
         Decision::Open(known.map_or(MoveStart::Walk, MoveStart::After))
     }
 
-    /// Freezes the slots of one migration, if it is likely to finish within moments. Clients wait during the freeze.
+    /// Pauses the slots of one migration, if it is likely to finish within moments. Their clients wait meanwhile.
     fn freeze_slots(&mut self, ring: &Ring, shard: &Shard, now: Mono, after: &mut AfterPublish) {
         let Source { requests: _, exports, freeze, is_stopping, failed_freezes: _, retry_at } = &self.source;
         let is_idle = exports.is_empty() || freeze.is_some() || *is_stopping || now < *retry_at;
@@ -253,10 +258,10 @@ impl MemberCore {
         after.freeze = true;
     }
 
-    /// Whether nothing foreseeable would abort a freeze or prolong it.
+    /// Whether slots can be paused now: nothing foreseeable would abort the final step of the migration or prolong it.
     fn can_freeze(&self, ring: &Ring, shard: &Shard, now: Mono) -> bool {
         let Some(progress) = self.progress.as_ref().filter(|_| self.is_primary(shard)) else { return false };
-        // Only a ring commit ends a freeze. A recently renewed lease shows that the ring has a leader.
+        // Only a ring commit ends the pause. A recently renewed lease shows that the ring has a leader.
         let lease = millis(ring.settings.lease_ms);
         let has_leader = self.lease.is_valid(shard.epoch, now.plus(lease / 2));
         let is_prompt =
@@ -264,7 +269,8 @@ impl MemberCore {
         has_leader && shard.pending_from.is_none() && progress.adding.is_none() && is_prompt
     }
 
-    /// Releases frozen slots once every in-sync copy holds all their writes (rule M3).
+    /// Tells the target shard that it may take the paused slots, once every in-sync copy of this shard holds all their
+    /// writes (rule M3).
     fn release_slots(&mut self, shard: &Shard, after: &mut AfterPublish) {
         let (Some(progress), Some(freeze)) = (&self.progress, &mut self.source.freeze) else { return };
         let (Some(end), Some(export)) = (freeze.end, self.source.exports.get(&freeze.slots)) else { return };
@@ -282,9 +288,9 @@ impl MemberCore {
         }
     }
 
-    /// The change that ends a freeze which takes too long. It removes the target's primary, which is never in this
-    /// shard's in-sync set, so it only raises the shard's version. Like every shard change it is conditional on a
-    /// version, so it has no effect if it arrives late.
+    /// The change to propose when slots have been paused for too long. It "removes" the target shard's primary, which
+    /// is never in this shard's in-sync set. So it only raises this shard's version, which ends the pause. Like every
+    /// shard change it is conditional on a version, so it has no effect if it arrives late.
     pub(super) fn end_of_freeze(&self, ring: &Ring, now: Mono) -> Option<ShardChange> {
         let freeze = self.source.freeze.filter(|_| Rule::FreezeEndsByVersion.holds())?;
         let to = ring.moves.iter().find(|other| other.slots == freeze.slots)?.to;

@@ -1,7 +1,7 @@
 //! Tracks which records each replica has acknowledged to the primary in this epoch.
 //!
-//! From the acknowledgements, the log's end and the ring, it derives the committed sequence and the replicas to add to
-//! or remove from the in-sync set.
+//! From the acknowledgements, the log's end and the ring, it derives which records are committed and which replicas to
+//! add to or remove from the in-sync set.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,11 +11,10 @@ use ringmaster_ring::{BootId, Holder, MemberId, Ring, Rule, Seq, Shard, ShardCha
 use super::{DiskAck, StreamId};
 use crate::Mono;
 
-/// A replica whose stream broke must reconnect within the maximum lag divided by this. A live one does so within
-/// milliseconds.
+/// A replica whose stream broke must reconnect within 1/N of the maximum lag. A live one does so within milliseconds.
 const RECONNECT_LAG_DIVISOR: u32 = 4;
-/// The maximum lag divided by this is reserved for the commit that removes a late replica, because writes wait until
-/// the ring shows the removal.
+/// A late replica's removal is proposed 1/N of the maximum lag early. That leaves time for the ring to commit the
+/// removal, which writes have to wait for.
 const REMOVAL_LAG_DIVISOR: u32 = 8;
 
 /// How far the disk of a replica may be behind when it joins the in-sync set: as far as `sync: everySecond` allows.
@@ -27,7 +26,7 @@ const SYNC_FACTOR: u32 = 5;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReplicaDisk {
     report: DiskAck,
-    /// A past value of the mark that the disk has not reached yet, and when the mark had that value.
+    /// A past value of `ReplicaProgress::mark` that the disk has not reached yet, and the time of that value.
     goal: (Seq, Mono),
     /// The disk has everything that was committed at this time.
     current_at: Option<Mono>,
@@ -52,7 +51,8 @@ impl ReplicaDisk {
         !self.report.is_stopped && self.current_at.is_some_and(|at| now.since(at) <= DISK_LAG_MAX)
     }
 
-    /// Whether the replica has stopped acknowledging, because it syncs first and its disk has stopped.
+    /// Whether the replica has stopped acknowledging, because it acknowledges only synced records and its disk has
+    /// stopped.
     fn is_blocking(&self) -> bool {
         self.report.syncs_first && self.report.is_stopped
     }
@@ -74,15 +74,15 @@ pub(super) struct ReplicaState {
     pub(super) stream: Option<StreamId>,
     /// The newest stream that the replica requested. Requests for older streams are stale.
     pub(super) newest: StreamId,
-    /// The highest sequence that the replica acknowledged in this epoch, under `boot`.
+    /// The last record that the replica's process `boot` acknowledged in this epoch.
     pub(super) acked: Option<Seq>,
-    /// The disk status sent with its acknowledgements. `None` if it has no disk.
+    /// The disk status sent with the replica's acknowledgements. `None` if it has no disk.
     pub(super) disk: Option<ReplicaDisk>,
     /// When the replica last sent a message.
     received_at: Mono,
-    /// When its stream broke, unless it has reconnected since.
+    /// When the replica's stream broke, unless it has reconnected since.
     pub(super) lost_at: Option<Mono>,
-    /// A sequence that it has not acknowledged, and since when.
+    /// A record that the replica has not acknowledged yet, and since when the primary has been waiting for that.
     waiting: Option<(Seq, Mono)>,
     /// The replica has records that this primary lacks, or needs records that are no longer in the log. It must leave
     /// the in-sync set before it may discard its data (rule 2).
@@ -137,7 +137,8 @@ pub(super) struct Addition {
     since: Mono,
     /// The replica no longer qualifies. Its removal is proposed on the same version, so only one of the two can commit.
     pub(super) withdrawn: bool,
-    /// The replica was chosen before it had acknowledged the mark. See [`ReplicaProgress::addition`].
+    /// The replica was chosen before it had acknowledged all the records that it needs. See
+    /// [`ReplicaProgress::addition`].
     is_early: bool,
 }
 
@@ -147,12 +148,12 @@ pub(super) struct ReplicaProgress {
     pub(super) epoch: ShardEpoch,
     /// Where the log ended when this epoch began.
     start: Seq,
-    /// The sequence that a replica needs before it may be added (rule 3). It never decreases.
+    /// A replica must hold the log up to this record before it may join the in-sync set (rule 3). It never decreases.
     mark: Seq,
-    /// The sequence that a joining replica's disk must hold, however recent it is. It covers all earlier epochs and all
-    /// slots that the shard took (rule D7).
+    /// A joining replica's disk must hold the log up to this record, however recently that was written. It covers all
+    /// earlier epochs and all slots that the shard has imported (rule D7).
     pub(super) disk_mark: Seq,
-    /// The highest sequence that was ever counted as committed in this epoch.
+    /// The last record that was ever counted as committed in this epoch.
     pub(super) committed: Seq,
     pub(super) adding: Option<Addition>,
     pub(super) replicas: BTreeMap<MemberId, ReplicaState>,
@@ -200,31 +201,32 @@ impl ReplicaProgress {
         state.acked.filter(|_| same)
     }
 
-    /// Commits the records that every needed replica has acknowledged, up to this member's own limit `ackable`. Call
-    /// only under a valid lease.
+    /// Commits the records that all replicas in [`needed`](Self::needed) have acknowledged, but none beyond `ackable`,
+    /// the last record that this member may acknowledge itself. Call only under a valid lease.
     pub(super) fn update_committed(&mut self, me: Holder, shard: &Shard, end: Seq, ackable: Seq) {
         let held = self.needed(me, shard).map(|replica| self.acked(replica).unwrap_or_default()).min();
         let held = held.map_or(end, |held| held.min(end));
         self.committed = self.committed.max(held.min(ackable));
-        // The mark ignores `ackable`, because reads may return all of these records if the local disk stops.
+        // `mark` is not limited by `ackable`, because reads may return all of these records if the local disk stops.
         self.mark = self.mark.max(held);
     }
 
-    /// Raises the marks before the shard takes slots that were imported with the records up to `own`. The source
-    /// acknowledged their writes, so every replica added from now on must have them. `TakeSlots` needs no lease, and
-    /// without a lease nothing else raises the mark.
+    /// Raises `mark` and `disk_mark` before the shard takes slots that were imported with the records up to `own`. The
+    /// source shard acknowledged those writes, so every replica added from now on must have them. `TakeSlots` needs no
+    /// lease, and without a lease nothing else raises `mark`.
     pub(super) fn record_take(&mut self, own: Seq) {
         self.mark = self.mark.max(own);
         self.disk_mark = self.disk_mark.max(own);
     }
 
-    /// Whether every needed replica acknowledged this log up to `seq`, in this epoch. A replica that has acknowledged
-    /// nothing may hold any data, so it does not count as having acknowledged an empty log (rule M3).
+    /// Whether every in-sync or joining replica acknowledged this log up to `seq`, in this epoch. A replica that has
+    /// acknowledged nothing may hold any data, so it does not count as having acknowledged an empty log (rule M3).
     pub(super) fn all_hold(&self, me: Holder, shard: &Shard, seq: Seq) -> bool {
         self.needed(me, shard).all(|replica| self.acked(replica).is_some_and(|acked| acked >= seq))
     }
 
-    /// Whether the disk of every needed replica that has one holds this log up to `seq`.
+    /// Whether the disks of all in-sync or joining replicas hold this log up to `seq`. Replicas without a disk are
+    /// ignored.
     pub(super) fn all_disks_hold(&self, me: Holder, shard: &Shard, seq: Seq) -> bool {
         self.needed(me, shard).all(|replica| self.disk(replica).is_none_or(|disk| disk.has_synced(seq)))
     }
@@ -242,7 +244,7 @@ impl ReplicaProgress {
         self.disk(replica).is_some_and(|disk| disk.report.syncs_first)
     }
 
-    /// Whether no needed replica has had an acknowledgement outstanding for longer than `limit`.
+    /// Whether no in-sync or joining replica has had an acknowledgement outstanding for longer than `limit`.
     pub(super) fn all_ack_within(&self, me: Holder, shard: &Shard, now: Mono, limit: Duration) -> bool {
         self.needed(me, shard).all(|replica| {
             let waiting = self.replicas.get(&replica.member).and_then(|state| state.waiting);
@@ -258,7 +260,8 @@ impl ReplicaProgress {
         if state.boot != from.boot || state.stream != Some(stream) {
             return false;
         }
-        // When a replica switches to syncing first, its earlier acknowledgements may exceed what its disk has.
+        // When a replica starts to acknowledge only synced records, its earlier acknowledgements may exceed what its
+        // disk has.
         let begins =
             disk.is_some_and(|report| report.syncs_first) && !state.disk.is_some_and(|disk| disk.report.syncs_first);
         state.acked = state.acked.filter(|_| !begins).max(Some(seq));
@@ -279,8 +282,8 @@ impl ReplicaProgress {
         }
     }
 
-    /// Updates from a newer ring. A pending addition is decided once the shard's version exceeds the proposal's, or a
-    /// newer process of the replica is announced (rule 5).
+    /// Updates from a newer ring. The outcome of a proposal to add a replica is known once the shard's version exceeds
+    /// the proposal's, or the ring lists a newer process of that replica (rule 5).
     pub(super) fn on_ring(&mut self, ring: &Ring, shard: &Shard, now: Mono) {
         if self.adding.is_some_and(|adding| {
             let superseded =
@@ -361,7 +364,8 @@ impl ReplicaProgress {
         }
     }
 
-    /// Withdraws the pending addition if its replica no longer qualifies. Returns whether a new addition may begin.
+    /// Cancels the pending addition to the in-sync set if its replica no longer qualifies. Returns whether a new
+    /// addition may begin.
     pub(super) fn review_addition(&mut self, ring: &Ring, now: Mono, lag_max: Duration, timeout: Duration) -> bool {
         let Some(adding) = self.adding else { return true };
         if !Rule::AdditionHasNoTimeout.holds() && now.since(adding.since) > timeout {
@@ -372,11 +376,11 @@ impl ReplicaProgress {
         false
     }
 
-    /// The change to propose for the pending addition.
+    /// The change to propose for the replica that is joining the in-sync set.
     ///
-    /// A replica that syncs first stays one sync behind while the mark advances, so it is chosen by the data in its
-    /// memory. From then on writes wait for it and the mark stops. The addition is proposed once the replica has
-    /// acknowledged the mark.
+    /// The replica must first acknowledge `self.mark`, a log position that advances with writes. A replica that
+    /// acknowledges only after fsync would always trail that position, so it is chosen by what it has in memory. Writes
+    /// then wait for it, `mark` stops advancing, and the addition is proposed once it has acknowledged `mark`.
     pub(super) fn addition(&self) -> Option<ShardChange> {
         let Addition { replica, withdrawn, is_early, .. } = self.adding?;
         if withdrawn {
@@ -386,8 +390,8 @@ impl ReplicaProgress {
         (!waits).then_some(ShardChange::Add(replica))
     }
 
-    /// Chooses a replica to add. It must have acknowledged the mark in this epoch, under its announced boot (rules 3
-    /// and 4), and must not be due for immediate removal.
+    /// Chooses a replica to add to the in-sync set. Its current process must have acknowledged the log up to
+    /// `self.mark` in this epoch (rules 3 and 4), and it must not be due for immediate removal.
     pub(super) fn begin_addition(
         &mut self,
         shard_id: ShardId,

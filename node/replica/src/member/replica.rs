@@ -21,7 +21,7 @@ impl MemberCore {
         let target = self.upstream(ring, shard);
         if let Some(stream) = self.follow.stream {
             let is_current = target == Some(stream.primary) && stream.epoch == shard.epoch;
-            // The former primary's stream brings its last records and the release.
+            // In a handover, the old primary's stream still brings its last records and its report that it has stopped.
             let tail = target == Some(stream.primary) && self.is_mine(shard) && stream.stage == Stage::Following;
             if !is_current && !tail {
                 self.unfollow(out);
@@ -226,8 +226,8 @@ impl MemberCore {
         out.push(Output::BeginScan { stream });
     }
 
-    /// Records a former primary's release. It may arrive before this member sees the handover in the ring, and takes
-    /// effect only then.
+    /// Records the old primary's report that it has stopped executing. The report may arrive before this member sees
+    /// the handover in the ring, and takes effect only then.
     pub(super) fn on_release(&mut self, id: StreamId, epoch: ShardEpoch, last: Position, now: Mono) {
         if let Some(stream) = self.follow.on_message(id, now)
             && stream.allows_epoch(epoch)
@@ -236,7 +236,7 @@ impl MemberCore {
         }
     }
 
-    /// The highest local sequence that the primary has reported as committed (rules 8 and 15).
+    /// The last local record that the primary has reported as committed (rules 8 and 15).
     pub(super) fn replica_mark(&self) -> Seq {
         if Rule::FormerAnswersByMark.holds() { self.primary_mark.min(self.log.end) } else { self.log.end }
     }

@@ -1,4 +1,4 @@
-//! A primary's streams to its replicas, and the release that ends a handover.
+//! A primary's streams to its replicas, and the message that tells its successor in a handover to start serving.
 
 use ringmaster_ring::{Feature, Holder, Position, Ring, Rule, Seq, Shard, ShardEpoch};
 
@@ -27,8 +27,8 @@ enum Decision {
 }
 
 impl MemberCore {
-    /// Answers the queued stream requests that can be decided, and sends the handover release once running commands
-    /// have finished.
+    /// Answers the queued stream requests that can be decided. In a handover, also tells the new primary that this
+    /// member has stopped, once running commands have finished.
     pub(super) fn advance_streams(&mut self, ring: &Ring, shard: &Shard, now: Mono, out: &mut Vec<Output>) {
         self.close_streams_of_frozen(shard, out);
         for subscription in self.subscriptions.values().copied().collect::<Vec<_>>() {
@@ -97,7 +97,7 @@ impl MemberCore {
         }
     }
 
-    /// Answers a successor that lost its stream before it held the last records.
+    /// Answers the new primary of a handover, if it lost its stream before it had received this member's last records.
     fn decide_tail(&self, request: &Subscription) -> Decision {
         if self.can_resume(request) {
             Decision::Open(StreamStart::After(request.last.seq))
@@ -110,8 +110,8 @@ impl MemberCore {
     /// before a full sync (rule 2).
     fn decide_start(&self, request: &Subscription, needed: bool, has_usage: bool) -> Decision {
         let may_scan = request.may_discard && !needed;
-        // Replaying the whole log would give an empty replica the same keys, but only a full sync carries their usage
-        // hints.
+        // Replaying the whole log would give an empty replica the same keys, but only a full sync carries the usage
+        // statistics that eviction relies on.
         let prefers_scan = has_usage && may_scan && request.last.seq == Seq(0) && self.log.end > Seq(0);
         if self.can_resume(request) && !prefers_scan {
             Decision::Open(StreamStart::After(request.last.seq))
@@ -172,8 +172,8 @@ impl MemberCore {
         }
     }
 
-    /// A frozen primary keeps only its successor's stream open, so that other replicas do not assume that it still
-    /// serves.
+    /// During a handover, the old primary keeps only the new primary's stream open, so that other replicas do not
+    /// assume that it still serves.
     fn close_streams_of_frozen(&mut self, shard: &Shard, out: &mut Vec<Output>) {
         let keep = self.is_frozen(shard).then_some(shard.primary);
         let Some(progress) = self.progress.as_mut().filter(|progress| progress.epoch < shard.epoch) else { return };
@@ -187,10 +187,9 @@ impl MemberCore {
         }
     }
 
-    /// Sends the successor its missing records and then the release, which confirms that this member no longer serves
-    /// (rule 7).
+    /// Sends the new primary its missing records, and then the message that this member no longer serves (rule 7).
     fn release(&mut self, shard: &Shard, out: &mut Vec<Output>) {
-        // Rule 9: only a member that served in the epoch before releases.
+        // Rule 9: only the previous epoch's primary may send this message.
         if !self.is_frozen(shard) || !Rule::StoppedReleases.holds() {
             return;
         }

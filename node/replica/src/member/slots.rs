@@ -9,14 +9,15 @@ use crate::Mono;
 
 /// How long to wait before retrying a deletion that the gate did not permit.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// How long departed slots are remembered: the time that a client may take to flush all primaries one after another.
+/// How long slots that moved to another shard are remembered: the time that a client may take to flush all primaries
+/// one after another.
 const DEPARTED_TTL: Duration = Duration::from_secs(60);
 
 /// The pause between emptying one set of slots and the next.
 const PAUSE_AFTER_EMPTYING: Duration = Duration::from_millis(2);
 
-/// The inputs that determine [`SlotShares`]: the ring's epoch, the frozen slots, and the slots of a pending
-/// `TakeSlots`.
+/// The inputs that determine [`SlotShares`]: the ring's epoch, the outgoing slots that are paused, and the slots of a
+/// pending `TakeSlots`.
 pub(super) type SharesKey = (RingEpoch, Option<SlotRange>, Option<SlotRange>);
 
 /// Tracks the deletion of stale data, which migrations leave in slots that the shard neither owns nor imports.
@@ -62,8 +63,8 @@ impl MemberCore {
         SlotRange::difference(&left, shard.map(|shard| shard.slots.as_slice()).unwrap_or_default())
     }
 
-    /// Publishes slot ownership to the serving threads, if it has changed. The slots of a pending `TakeSlots` are
-    /// parked, and are served only once this member sees the commit (rule M7).
+    /// Publishes slot ownership to the serving threads, if it has changed. Requests for the slots of a pending
+    /// `TakeSlots` wait until this member sees that command committed (rule M7).
     pub(super) fn share_slots(&mut self, ring: &Ring, now: Mono, out: &mut Vec<Output>) {
         let key = (ring.epoch, self.source.frozen(now), self.target.taking());
         if !ring.has(Feature::SlotMoves) || self.shares_key == Some(key) {

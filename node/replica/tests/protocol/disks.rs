@@ -214,7 +214,7 @@ fn removed_replica_is_back_first(world: &mut World) {
     world.power_off(1, 2_500 * MS);
     world.run_ms(2_000);
     acknowledged_write(world, 0);
-    // Longer than recovery from a complete disk waits for this member.
+    // Longer than the leader waits for this member before it recovers from the other member's disk.
     world.power_off(0, 7_000 * MS);
     world.run_ms(9_000);
 }

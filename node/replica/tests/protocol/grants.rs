@@ -132,7 +132,7 @@ fn a_released_successor_does_not_outwait_its_grant() {
     assert_eq!((world.serving(), world.violation), (vec![1], None));
 }
 
-/// A shard whose first short leases have ended.
+/// A shard that serves on its replicas' lease renewals: the initial short leases from the leader have expired.
 fn serving_by_grants(data: usize) -> World {
     let setup = Setup { shards: 1, data, copies: 2, witnesses: 2, drift_ppm: 1_000, failover_after_ms: 150, seed: 1 };
     let mut world = World::at_level(&setup, &[], Feature::ReplicaLeases.level());

@@ -1,8 +1,8 @@
 //! Tests of slot migration between two shards: random schedules with all kinds of faults, and a scripted failure for
 //! each disabled rule.
 //!
-//! Members 0 and 1 hold the first shard, 2 and 3 the second, and a witness leads the ring. Region 1 moves from the
-//! first to the second.
+//! Members 0 and 1 hold the first shard, 2 and 3 the second, and a witness leads the ring. Region 1, a range of slots,
+//! moves from the first shard to the second.
 
 use ringmaster_replica::*;
 use ringmaster_ring::*;
@@ -15,7 +15,7 @@ use crate::protocol::world::{
 
 const FIRST: ShardId = ShardId(0);
 const SECOND: ShardId = ShardId(1);
-/// The region that the schedules move.
+/// The region (range of slots) that the scripted scenarios migrate.
 const MOVED: Region = 1;
 
 // --- random schedules ---
@@ -241,7 +241,7 @@ fn take(e: &Envelope) -> bool {
     matches!(&e.packet, Packet::Propose { command: Command::TakeSlots { .. }, .. })
 }
 
-/// Matches the proposal that ends a freeze.
+/// Matches the source shard's proposal to resume serving its paused slots.
 fn end_of_freeze(e: &Envelope) -> bool {
     let of_other_shard = |replica: &Holder| replica.member >= MemberId(2);
     matches!(&e.packet, Packet::Propose { command: Command::Shard { shard: FIRST, change: ShardChange::Remove(replica), .. }, .. } if of_other_shard(replica))
@@ -268,8 +268,8 @@ fn write_and_wait(world: &mut World) {
     assert!(world.ledger.acknowledged > before || world.violation.is_some());
 }
 
-/// Starts the migration, and runs until the target's `TakeSlots` proposal is held back. The source is still frozen
-/// then.
+/// Starts the migration, and runs until the target's `TakeSlots` proposal is held back. The source shard's slots are
+/// still paused then.
 fn begin_and_hold_the_take(world: &mut World) {
     world.filter(FilterAction::Hold, take);
     begin(world);
@@ -282,7 +282,7 @@ fn begin_and_hold_the_take(world: &mut World) {
     panic!("nobody asks to take the slots: {}", trace_of(world));
 }
 
-/// Trims the source's log, so that it cannot resume from any position that the target may have.
+/// Trims the source shard's log, so that it cannot resume from any position that the target may have.
 fn trim_source_log(world: &mut World) {
     world.filter(FilterAction::Lose, move_frames(|what| matches!(what, MoveFrame::Log { .. })));
     world.write_to(0, 0).unwrap();

@@ -47,7 +47,7 @@ impl World {
         if is_stale && node.gate.ticket(Access::ReplicaRead).kind == TicketKind::ReplicaRead {
             return false;
         }
-        // A source still owns its parked slots.
+        // The source shard still owns the slots that it has paused for migration.
         let reads_on = access != Access::Write && !Rule::FreezeStopsReads.holds();
         let is_own = |ring: &Ring| ring.shard_of_slot(slots_of(region).first).map(|(id, _)| id) == node.shard;
         let known = || self.rings.iter().find(|ring| ring.epoch == shares.ring);

@@ -62,9 +62,9 @@ pub enum Op {
 pub struct ImportState {
     pub region: Region,
     pub begun: RingEpoch,
-    /// The position in the source's log. `None` before the scan.
+    /// The position in the source shard's log. `None` before the scan.
     pub position: Option<Position>,
-    /// The ring that the writer of the record knew.
+    /// The version of the ring that the primary had when it wrote this record.
     pub ring: RingEpoch,
 }
 
@@ -93,7 +93,7 @@ pub struct Data {
     pub imports: [Option<ImportState>; REGIONS],
     /// Whether a region's data is neither emptied nor half imported.
     pub is_whole: [bool; REGIONS],
-    /// The newest ring that a record named.
+    /// The newest ring version that any applied record carried.
     pub ring: RingEpoch,
 }
 

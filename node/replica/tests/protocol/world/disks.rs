@@ -20,14 +20,15 @@ pub struct Volume {
     log: Vec<Entry>,
     /// When the storage thread last read the data that is now on the disk.
     captured_at: u64,
-    /// The lineage, within the current process, to which the files belong.
+    /// The value of [`DiskDuty::lineage`] with which the current process wrote the files.
     lineage: u64,
     /// The write in progress. A power cut may keep any prefix of it.
     writing: Option<DiskStep>,
     is_complete: bool,
     has_reported: bool,
     is_stopped: bool,
-    /// Whether the disk was lost, or has stopped, since the in-sync set last ceased to name an earlier process.
+    /// Whether the disk was lost, or has stopped, at any time since the in-sync set last stopped listing an earlier
+    /// process of this member.
     was_lost: bool,
     has_stopped: bool,
     is_released: bool,
@@ -37,7 +38,7 @@ pub struct Volume {
 #[derive(Clone, Debug)]
 pub struct DiskStep {
     duty: DiskDuty,
-    /// `None` if the step deletes the files, because the data has a new lineage.
+    /// `None` if the step deletes the files, because the data in memory was discarded.
     log: Option<Vec<Entry>>,
     captured_at: u64,
 }

@@ -87,7 +87,7 @@ pub enum Packet {
         is_long: bool,
     },
     Suspect(Suspicion),
-    /// A proposal to the ring. If `leadership` is set, it is refused in any other leadership.
+    /// A proposal to the ring. If `leadership` is set, the proposal is refused in any other leader's term.
     Propose {
         command: Command,
         leadership: Option<u64>,
@@ -97,7 +97,7 @@ pub enum Packet {
         member: MemberId,
         result: Probe,
     },
-    // On a replication stream. `boot` is the replica's.
+    // On a replication stream. `boot` is the replica's boot ID.
     Subscribe {
         stream: StreamId,
         boot: BootId,
@@ -128,7 +128,7 @@ pub enum Packet {
     StreamLost {
         stream: StreamId,
     },
-    // On a slot migration stream. `boot` is the target's.
+    // On a slot migration stream. `boot` is the boot ID of the target shard's primary.
     MoveAsk {
         stream: StreamId,
         boot: BootId,
@@ -245,7 +245,7 @@ pub struct Node {
     pending: Vec<Pending>,
     announced_at: u64,
     paused_until: u64,
-    /// The leadership that this node's `LeaderCore` believes to be current.
+    /// The leader's term that this node's `LeaderCore` believes to be current.
     leads_in: u64,
     /// The index of the newest ring that this node's Raft state knows.
     known: usize,

@@ -1,4 +1,4 @@
-//! Simulated slot migration: what the source sends, and what the target writes to its log.
+//! Simulated slot migration: what the source shard sends, and what the target shard writes to its log.
 
 use std::collections::VecDeque;
 
@@ -9,7 +9,7 @@ use super::data::{Entry, ImportState, Op, Payload, Region, ScanData, Shares, reg
 use super::{Connection, MS, Packet, World};
 use crate::protocol::ledger::Writes;
 
-/// A message from the source on a slot migration stream.
+/// A message from the source shard on a slot migration stream.
 #[derive(Clone, Debug)]
 pub enum MoveFrame {
     Accepted { start: MoveStart },
@@ -19,7 +19,7 @@ pub enum MoveFrame {
     Released { epoch: ShardEpoch, version: Version, last: Position },
 }
 
-/// The source's end of a slot migration stream.
+/// The source shard's end of a slot migration stream.
 #[derive(Clone, Debug)]
 pub(super) struct ExportStream {
     pub(super) stream: StreamId,
@@ -30,7 +30,7 @@ pub(super) struct ExportStream {
     release: Option<(ShardEpoch, Version, Position)>,
 }
 
-/// The target's end of a slot migration stream.
+/// The target shard's end of a slot migration stream.
 #[derive(Clone, Debug)]
 pub(super) struct ImportStream {
     pub(super) stream: StreamId,
@@ -263,7 +263,7 @@ impl World {
         true
     }
 
-    /// Reports this member's import progress to the source.
+    /// Reports this member's import progress to the source shard.
     fn report_progress(&mut self, index: usize, stream: StreamId, position: Position) {
         let boot = self.nodes[index].boot;
         let source =

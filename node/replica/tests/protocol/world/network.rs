@@ -107,7 +107,7 @@ impl World {
         }
     }
 
-    /// Breaks the slot migration streams of which this member is the source.
+    /// Breaks the slot migration streams on which this member sends slots.
     pub fn break_moves_from(&mut self, index: usize) {
         let streams: Vec<_> = self.nodes[index].exports.iter().map(|giving| (giving.to, giving.stream)).collect();
         for (to, stream) in streams {
