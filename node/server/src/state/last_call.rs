@@ -11,17 +11,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::Shared;
+use super::client_quirks::Quirk;
 use super::registry::Client;
 use super::thread::Thread;
 
 /// How long subscribers have to reconnect and get redirected. A client that neither follows redirects nor tries another
 /// member receives no messages during this time.
 const DURATION: Duration = Duration::from_secs(2);
-
-/// These libraries forget their configured address, and learn of other members only from redirects. Others query the
-/// Service again or refresh the topology periodically, and are left alone: node-redis (6.3) loses its subscriptions if
-/// it is redirected.
-const LIBRARIES_NEEDING_REDIRECT: [&str; 3] = ["redis-py", "valkey-py", "redis-rb"];
 
 #[derive(Debug, Default)]
 pub(crate) struct LastCall(AtomicBool);
@@ -32,15 +28,8 @@ pub(crate) fn must_redirect(thread: &Thread, client: &Client) -> bool {
     thread.shared.last_call.0.load(Ordering::Acquire)
         && thread.config.cluster_mode
         && !client.at_proxy_port.load(Ordering::Relaxed)
-        && needs_redirect(client)
+        && client.has_quirk(Quirk::LearnsOnlyFromRedirects)
         && thread.rings.newest().is_some_and(|topology| topology.is_retired())
-}
-
-fn needs_redirect(client: &Client) -> bool {
-    let library = &client.names.lock().lib_name;
-    // Older versions of these libraries do not send their name.
-    let is_old = library.is_empty() && client.info.resp.load(Ordering::Relaxed) == 2;
-    is_old || LIBRARIES_NEEDING_REDIRECT.iter().any(|name| library.starts_with(name))
 }
 
 impl Shared {
@@ -48,7 +37,7 @@ impl Shared {
     pub fn redirect_subscribers(&self) -> Duration {
         self.last_call.0.store(true, Ordering::Release);
         let mut subscribers = self.registry.all();
-        subscribers.retain(|client| client.is_subscriber() && needs_redirect(client));
+        subscribers.retain(|client| client.is_subscriber() && client.has_quirk(Quirk::LearnsOnlyFromRedirects));
         subscribers.iter().for_each(|client| client.poke());
         if subscribers.is_empty() { Duration::ZERO } else { DURATION }
     }

@@ -16,6 +16,7 @@ use ringmaster_ring::Settings;
 use ringmaster_runtime::env::boot_now;
 
 use super::Shared;
+use super::client_quirks::Quirk;
 use super::registry::Client;
 use super::thread::Thread;
 use super::topology::Topology;
@@ -58,8 +59,8 @@ impl Schedule {
         Self { open: linger, closing: linger }
     }
 
-    fn of(settings: &Settings, library: &[u8]) -> Self {
-        match settings.quick_linger && !checks_by_ping(library) {
+    fn of(settings: &Settings, client: &Client) -> Self {
+        match settings.quick_linger && !client.has_quirk(Quirk::ChecksByPing) {
             true => Self::QUICK,
             false => Self::fixed(Duration::from_secs(settings.linger_s.into())),
         }
@@ -101,13 +102,13 @@ impl Retirement {
         self.since.get().map(|since| now.since(*since))
     }
 
-    /// Whether a cluster client is disconnected at its next redirect. By default, Lettuce never refreshes the topology,
-    /// so it would keep this member alive for ten minutes. It reconnects to the same address without an error.
+    /// Whether a cluster client is disconnected at its next redirect. A client that never refreshes the topology would
+    /// otherwise keep this member alive for ten minutes.
     pub(crate) fn closes_at_redirect(&self, client: &Client) -> bool {
         self.since.get().is_some_and(|since| boot_now().since(*since) >= ONLY_REDIRECTS_AFTER)
             && self.quick.lock().is_some_and(|quick| quick.is_address_kept)
             && !client.at_proxy_port.load(Ordering::Relaxed)
-            && client.names.lock().lib_name.starts_with("Lettuce")
+            && client.has_quirk(Quirk::KeepsStaleTopology)
     }
 }
 
@@ -140,23 +141,12 @@ impl Shared {
 /// Whether the application would get an error if this silent connection were closed now.
 fn fails_if_closed(client: &Client, cluster_mode: bool, now_ms: u64) -> bool {
     let sees_one_server = !cluster_mode || client.at_proxy_port.load(Ordering::Relaxed);
-    let misses_a_close = if sees_one_server { checks_by_ping } else { gives_up_at_redirect };
+    let misses_a_close = if sees_one_server { Quirk::ChecksByPing } else { Quirk::GivesUpAtRedirect };
     client.blocked.load(Ordering::Relaxed)
         || client.info.multi.load(Ordering::Relaxed) >= 0
         || client.info.watched.load(Ordering::Relaxed) > 0
         || client.stalled_ms(now_ms) > 0
-        || misses_a_close(client.names.lock().lib_name.as_bytes())
-}
-
-/// Whether a cluster library may request the topology on a closed connection at its next redirect, and then give up.
-/// The blocking client of redis-rs does, and the asynchronous one reports the same name.
-fn gives_up_at_redirect(library: &[u8]) -> bool {
-    library.starts_with(b"redis-rs")
-}
-
-/// Whether a library's pools learn of a closed connection only by a PING, which they send every 30 s.
-fn checks_by_ping(library: &[u8]) -> bool {
-    library.starts_with(b"jedis")
+        || client.has_quirk(misses_a_close)
 }
 
 /// How much longer a forwarded connection stays open if its client is between requests and remains silent. `None` if
@@ -164,7 +154,7 @@ fn checks_by_ping(library: &[u8]) -> bool {
 pub(crate) fn time_until_close(thread: &Thread, client: &Client) -> Option<Duration> {
     let topology = thread.rings.newest().filter(|topology| topology.is_retired())?;
     let (shared, now) = (&thread.shared, boot_now());
-    let schedule = Schedule::of(&topology.ring.settings, client.names.lock().lib_name.as_bytes());
+    let schedule = Schedule::of(&topology.ring.settings, client);
     Some(close_delay(shared.retirement.elapsed(now).unwrap_or_default(), schedule, client.pauses(shared.ms_of(now))))
 }
 
@@ -172,7 +162,7 @@ pub(crate) fn time_until_close(thread: &Thread, client: &Client) -> Option<Durat
 /// connections with PING, and replace those that fail. Otherwise Jedis notices a lost connection only when a request
 /// fails.
 pub(crate) fn closes_at_ping(topology: &Topology, library: &[u8]) -> bool {
-    topology.is_retired() && checks_by_ping(library)
+    topology.is_retired() && Quirk::ChecksByPing.affects(library)
 }
 
 /// Whether a retired member closes a connection together with its last pending reply.
@@ -182,11 +172,10 @@ pub(crate) fn closes_at_ping(topology: &Topology, library: &[u8]) -> bool {
 pub(crate) fn closes_with_reply(thread: &Thread, client: &Client, input: &mut Input) -> bool {
     let Some(retired) = thread.shared.retirement.since.get() else { return false };
     let is_whole = input.take_arrived_bytes() < PIPELINE_CHUNK_BYTES && input.unparsed() == 0;
-    let library = client.names.lock().lib_name.clone().into_bytes();
-    let schedule = thread.rings.newest().map(|topology| Schedule::of(&topology.ring.settings, &library));
+    let schedule = thread.rings.newest().map(|topology| Schedule::of(&topology.ring.settings, client));
     is_whole
         && schedule.is_some_and(|schedule| boot_now().since(*retired) >= schedule.open)
-        && is_redis_py(&library)
+        && client.has_quirk(Quirk::ChecksSocket)
         && !closes_with_reset(client)
 }
 
@@ -197,11 +186,7 @@ pub(crate) fn closes_with_reply(thread: &Thread, client: &Client, input: &mut In
 /// reconnects first.
 pub(crate) fn closes_with_reset(client: &Client) -> bool {
     client.last_command().is_some_and(|command| command.name().ends_with("subscribe"))
-        && is_redis_py(client.names.lock().lib_name.as_bytes())
-}
-
-fn is_redis_py(library: &[u8]) -> bool {
-    library.starts_with(b"redis-py") || library.starts_with(b"valkey-py")
+        && client.has_quirk(Quirk::SubscribesWithoutWaiting)
 }
 
 /// How much longer a silent client keeps its connection when it has to move to another member.

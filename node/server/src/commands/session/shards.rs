@@ -8,6 +8,7 @@ use std::fmt::Write as _;
 use ringmaster_engine::ReplyBuf;
 use ringmaster_ring::{MemberId, Position, Shard, SlotRange};
 
+use crate::state::client_quirks::Quirk;
 use crate::state::registry::Client;
 use crate::state::tls::Tls;
 use crate::state::topology::{AdvertisedAddress, Topology};
@@ -83,18 +84,11 @@ pub(super) fn nodes(topology: &Topology, tls: Option<&Tls>, client: &Client) -> 
     }
     let members = || listed.iter().filter_map(|(_, node)| node.member);
     let myself = members().find(|member| *member == topology.me);
-    let myself = myself.or_else(|| members().next().filter(|_| needs_stand_in(client)));
+    // An unlisted member flags a listed one, as if a Service had routed the request there. If it listed itself instead,
+    // it would get connections until it exits.
+    let myself = myself.or_else(|| members().next().filter(|_| client.has_quirk(Quirk::NeedsMyselfLine)));
     let lines = listed.iter().map(|(shard, node)| node_line(topology, shard, node, myself.unwrap_or(topology.me)));
     lines.chain(myself.is_none().then(|| unlisted_line(topology, tls))).map(|line| line + "\n").collect()
-}
-
-/// Whether an unlisted member should flag a listed one as `myself`, as if a Service had routed the request there.
-/// Lettuce discards the replies of all members if one has no usable `myself` line. If this member listed itself
-/// instead, it would get connections until it exits.
-fn needs_stand_in(client: &Client) -> bool {
-    let names = client.names.lock();
-    // Lettuce versions that do not report a library name still name the connection that they use for this command.
-    names.lib_name.starts_with("Lettuce") || names.name.starts_with("lettuce#")
 }
 
 /// The `myself` line of a member that clients should not use. All clients ignore a `noaddr` primary without slots.

@@ -10,6 +10,7 @@ use ringmaster_engine::{CommandSpec, Flags, Handler};
 use ringmaster_replica::Mono;
 
 use crate::state::Shared;
+use crate::state::client_quirks::Quirk;
 use crate::state::mail::{Message, encode};
 use crate::state::registry::Client;
 
@@ -46,12 +47,11 @@ impl Notifications {
         }
     }
 
-    fn are_safe_for(self, library: &str) -> bool {
+    fn are_safe_for(self, client: &Client) -> bool {
         match self {
             Self::Off => false,
-            Self::WithEndpoint => library.starts_with("go-redis") || library.starts_with("Lettuce"),
-            // After a `MOVING` push, node-redis 6.3 forgets its database and cannot reconnect.
-            Self::WithoutEndpoint => !library.starts_with("node-redis"),
+            Self::WithEndpoint => client.has_quirk(Quirk::MovesWithoutEndpoint),
+            Self::WithoutEndpoint => !client.has_quirk(Quirk::BreaksAtMoving),
         }
     }
 }
@@ -84,7 +84,7 @@ pub(crate) fn push_before(
     }
     let sets_no_state = !matches!(command.handler, Handler::Session(_)) || command.flags.has(Flags::SCRIPT);
     let is_due = retired.min(Duration::from_millis(client.age_ms(shared.ms_of(now)))) >= DUE_AFTER;
-    if !(is_free && sets_no_state && is_due && notifications.are_safe_for(&client.names.lock().lib_name)) {
+    if !(is_free && sets_no_state && is_due && notifications.are_safe_for(client)) {
         return None;
     }
     *notifications = Notifications::Off;
