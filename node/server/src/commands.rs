@@ -2,7 +2,12 @@
 
 pub(crate) mod blocked;
 pub(crate) mod counting;
+pub(crate) mod data;
 pub(crate) mod dispatch;
+mod diversion;
+mod gated;
+mod logging;
+pub(crate) mod moment;
 pub(crate) mod pending;
 pub(crate) mod proxying;
 pub(crate) mod rate_limit;

@@ -1,20 +1,14 @@
 //! Decides where a request is executed. This layer does no I/O.
 
 mod decision;
+mod ownership;
 pub(crate) mod redirect_loop;
 pub(crate) mod scope;
 
 pub(crate) use decision::{ClientMode, Route, route};
+pub(crate) use ownership::{admission, is_own_slot, is_primary, is_replica, needs_primary, slot_of_primary};
 use ringmaster_engine::{CommandSpec, Flags, Keys};
 use ringmaster_ring::{Database, Slot};
-
-use crate::state::thread::Thread;
-use crate::state::topology::Topology;
-
-/// Whether the ring names this process as the primary of its shard.
-pub(crate) fn is_primary(thread: &Thread, topology: &Topology) -> bool {
-    topology.my_shard().is_some_and(|(_, shard)| shard.primary == thread.shared.holder)
-}
 
 /// The keys of one request are in different slots.
 pub(crate) struct CrossSlot;

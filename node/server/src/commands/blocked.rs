@@ -10,7 +10,9 @@ use ringmaster_engine::{BlockingOutcome, CommandSpec, ExecOutcome, ReplyBuf, Slo
 use ringmaster_replica::{Access, Admission, Mono, Ticket};
 use ringmaster_ring::Slot;
 
-use super::dispatch::{self, GatedOutcome, Moment};
+use super::diversion::Diversion;
+use super::gated::{self, GatedOutcome};
+use super::moment::Moment;
 use super::session::{RequestOutcome, Session};
 use crate::net::requests::Requests;
 use crate::state::Shared;
@@ -74,7 +76,7 @@ pub(crate) fn execute(
     let (protocol, db) = (reply.protocol(), session.db);
     let (mut waiter, is_permitted) = (None, session.permission_check(shared, spec));
     let (mut timeout, mut is_resolved) = (None, false);
-    let gated = dispatch::run_gated(thread, session, access, slot, moment, reply, |ctx, reply| {
+    let gated = gated::run_gated(thread, session, access, slot, moment, reply, |ctx, reply| {
         let attempt = shared.engine.execute_or_wait(spec, args, ctx, reply, |resolved_args| {
             is_resolved = !std::ptr::eq(resolved_args, args);
             let client_to_wake = Arc::clone(&client);
@@ -164,7 +166,8 @@ impl BlockedRequest {
     /// Handles a request whose keys another member now serves. Nothing was executed, so a cluster client can be
     /// redirected. A request that this member would forward has to be dispatched again.
     pub(crate) fn redirect(&self, thread: &Thread, session: &Session, reply: &mut ReplyBuf) -> RequestOutcome {
-        self.slot.map_or(RequestOutcome::Parked, |slot| dispatch::route_to_primary(thread, session, slot, reply))
+        self.slot
+            .map_or(RequestOutcome::Parked, |slot| Diversion::to_primary(thread, session, slot).apply(thread, reply))
     }
 }
 

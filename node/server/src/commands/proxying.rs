@@ -12,7 +12,7 @@ use ringmaster_engine::{CommandSpec, Flags, Handler, Merge, Protocol, ReplyBuf, 
 use ringmaster_ring::{Acks, Feature, Holder, Slot};
 use ringmaster_runtime::feed::Barrier;
 
-use super::dispatch::{Moment, NO_RING};
+use super::diversion::{Diversion, NO_RING};
 use super::session::{Call, RequestOutcome, Session};
 use crate::proxy::merge::Join;
 use crate::proxy::pool::{ClientSettings, Pool};
@@ -70,90 +70,102 @@ impl ProxyState {
         })
     }
 
+    /// Records the slot of a write, which the next WAIT has to cover.
+    fn record_write(&mut self, topology: &Topology, slot: Slot) {
+        let is_elsewhere = |last| topology.primary_of(last) != topology.primary_of(slot);
+        let ProxyState { has_spread_writes, has_waited, last_written, .. } = self;
+        let last = last_written.replace(slot);
+        *has_spread_writes = !std::mem::take(has_waited) && (*has_spread_writes || last.is_some_and(is_elsewhere));
+    }
+
     /// The bytes held for requests in flight.
     pub(crate) fn held_bytes(&self) -> usize {
         self.caller.as_ref().map_or(0, |caller| caller.held_bytes())
     }
 }
 
-/// Sends a request to the members that execute it. Returns `None` if this member should execute it directly.
-pub(crate) fn proxy(
-    thread: &Thread,
-    session: &mut Session,
-    (spec, args): (&'static CommandSpec, &[&[u8]]),
-    moment: Moment,
-    reply: &mut ReplyBuf,
-) -> Option<RequestOutcome> {
+/// A request that is ready to be sent over pooled connections.
+pub(super) struct PooledPlan {
+    topology: Rc<Topology>,
+    route: Route,
+    parts: Vec<Part>,
+    join: Join,
+}
+
+/// Decides how a request reaches the members that execute it. Returns `None` if this member should execute it directly.
+pub(super) fn plan(call: Call<'_>, protocol: Protocol) -> Result<Option<PooledPlan>, Diversion> {
+    let Call { thread, session, spec, args, now, .. } = call;
     let topology = thread.rings.newest();
-    let route = route(
-        ClientMode::Proxy { is_sharded: topology.as_deref().is_none_or(Topology::is_sharded) },
-        session.db,
-        spec,
-        args,
-    );
-    let is_admin = matches!(route, Route::AllMembers(_));
+    let mode = ClientMode::Proxy { is_sharded: topology.as_deref().is_none_or(Topology::is_sharded) };
+    let route = route(mode, session.db, spec, args);
     let transport = transport(thread, session, route, TxnCommand { spec, args }, topology.as_deref());
     if matches!(transport, Transport::Local) {
         let must_wait = session.proxy.caller().is_some_and(|caller| !caller.is_idle()) && !may_overtake(spec, args);
-        return must_wait.then_some(RequestOutcome::Parked);
+        return if must_wait { Err(Diversion::Park) } else { Ok(None) };
     }
-    let Some(topology) = topology else { return refuse(NO_RING, reply) };
+    let topology = topology.ok_or(NO_RING)?;
     if !topology.ring.has(Feature::HandoverForwarding) || thread.shared.secrets.get().is_none() {
-        return refuse(NEEDS_UPGRADE, reply);
+        return Err(Diversion::Refuse(NEEDS_UPGRADE));
     }
-    thread.shared.record_use(moment.now);
+    thread.shared.record_use(now);
     session.proxy.has_waited |= matches!(spec.handler, Handler::Session(SessionCommand::Wait));
-    let (parts, join) = match transport {
-        Transport::Local => return None,
-        Transport::Refused(error) => return refuse(error, reply),
-        Transport::NoOp => {
-            reply.ok();
-            return Some(RequestOutcome::Replied);
-        }
-        Transport::Pinned(_) if session.forwarding.take_refusal() => return refuse(REFUSED_BY_PRIMARY, reply),
+    match transport {
+        Transport::Local => Ok(None),
+        Transport::Refused(error) => Err(Diversion::Refuse(error)),
+        Transport::NoOp => Err(Diversion::NoOp),
+        Transport::Pinned(_) if session.forwarding.take_refusal() => Err(Diversion::Refuse(REFUSED_BY_PRIMARY)),
         Transport::Pinned(slot) => {
             if spec.name != "wait" {
-                record_write(session, &topology, slot);
+                session.proxy.record_write(&topology, slot);
             }
-            session.track_queued_reads(thread, reply.protocol());
-            return Some(RequestOutcome::Forward(Some(slot)));
+            session.track_queued_reads(thread, protocol);
+            Err(Diversion::Forward(Some(slot)))
         }
-        Transport::Pooled(parts, join) => (parts, join),
-    };
-    if session.proxy.subscribe_barrier.as_ref().is_some_and(|barrier| !barrier.is_open()) {
-        return Some(RequestOutcome::Parked);
-    }
-    for part in parts.iter().filter(|part| !part.is_read) {
-        if let Target::Slot(slot) | Target::Shard(_, slot) = part.target {
-            record_write(session, &topology, slot);
+        Transport::Pooled(..) if session.proxy.subscribe_barrier.as_ref().is_some_and(|it| !it.is_open()) => {
+            Err(Diversion::Park)
         }
+        Transport::Pooled(parts, join) => Ok(Some(PooledPlan { topology, route, parts, join })),
     }
-    let settings = client_settings(session, reply.protocol(), is_admin);
-    // Ordering on each shard's connection is not enough for these requests: a slot may migrate in the meantime, and a
-    // published message may announce a write to any shard.
-    let is_exclusive =
-        matches!(route, Route::AllShards(_)) || spec.flags.has(Flags::PUBSUB) || session.has_queued_publish();
-    let caller = session.proxy.caller_for(thread, &session.client);
-    if !caller.try_begin(topology.ring.epoch, &settings, is_exclusive) {
-        return Some(RequestOutcome::Parked);
-    }
-    let proxied = ProxiedRequest::new(caller, &settings, parts, join);
-    match spec.handler {
-        // The first part targets this member. It runs in this session, which alone knows the calling client.
-        Handler::Session(command) if is_admin => {
-            let (mut own, Moment { now, wall }) = (ReplyBuf::new(reply.protocol()), moment);
-            let outcome = Call { thread, session, spec, args, now, wall }.run(command, &mut own);
-            session.proxy.closes_after_reply = matches!(outcome, RequestOutcome::Close);
-            proxied.set_reply(0, own.take());
+}
+
+impl PooledPlan {
+    /// Sends the request, or parks it if it has to wait for the client's earlier requests.
+    pub(super) fn send(self, call: Call<'_>, protocol: Protocol) -> RequestOutcome {
+        let Self { topology, route, parts, join } = self;
+        let Call { thread, session, spec, .. } = call;
+        let is_admin = matches!(route, Route::AllMembers(_));
+        for part in parts.iter().filter(|part| !part.is_read) {
+            if let Target::Slot(slot) | Target::Shard(_, slot) = part.target {
+                session.proxy.record_write(&topology, slot);
+            }
         }
-        Handler::Session(SessionCommand::Exec) => {
-            session.track_queued_reads(thread, reply.protocol());
-            session.abort_transaction();
+        let settings = client_settings(session, protocol, is_admin);
+        // Ordering on each shard's connection is not enough for these requests: a slot may migrate in the meantime, and
+        // a published message may announce a write to any shard.
+        let is_exclusive =
+            matches!(route, Route::AllShards(_)) || spec.flags.has(Flags::PUBSUB) || session.has_queued_publish();
+        let caller = session.proxy.caller_for(thread, &session.client);
+        if !caller.try_begin(topology.ring.epoch, &settings, is_exclusive) {
+            return RequestOutcome::Parked;
         }
-        _ => {}
+        let proxied = ProxiedRequest::new(caller, &settings, parts, join);
+        match spec.handler {
+            // The first part targets this member. It runs in this session, which alone knows the calling client.
+            Handler::Session(command) if is_admin => {
+                let mut own = ReplyBuf::new(protocol);
+                let outcome = Call { session, ..call }.run(command, &mut own);
+                session.proxy.closes_after_reply = matches!(outcome, RequestOutcome::Close);
+                proxied.set_reply(0, own.take());
+            }
+            Handler::Session(SessionCommand::Exec) => {
+                session.track_queued_reads(thread, protocol);
+                session.abort_transaction();
+            }
+            _ => {}
+        }
+        Pool::of_thread().send(thread, Some(&topology), &proxied);
+        RequestOutcome::Proxied(proxied)
     }
-    Pool::of_thread().send(thread, Some(&topology), &proxied);
-    Some(RequestOutcome::Proxied(proxied))
 }
 
 /// Whether a local request may run while earlier ones are still being proxied, because the order is unobservable.
@@ -162,19 +174,6 @@ fn may_overtake(spec: &CommandSpec, args: &[&[u8]]) -> bool {
         ("client", [_, name, ..]) => name.eq_ignore_ascii_case(b"caching") || name.eq_ignore_ascii_case(b"reply"),
         (name, _) => matches!(name, "discard" | "echo" | "multi" | "ping" | "select" | "unwatch"),
     }
-}
-
-/// Records the slot of a write, which the next WAIT has to cover.
-fn record_write(session: &mut Session, topology: &Topology, slot: Slot) {
-    let is_elsewhere = |last| topology.primary_of(last) != topology.primary_of(slot);
-    let ProxyState { has_spread_writes, has_waited, last_written, .. } = &mut session.proxy;
-    let last = last_written.replace(slot);
-    *has_spread_writes = !std::mem::take(has_waited) && (*has_spread_writes || last.is_some_and(is_elsewhere));
-}
-
-fn refuse(error: &str, reply: &mut ReplyBuf) -> Option<RequestOutcome> {
-    reply.error(error);
-    Some(RequestOutcome::Replied)
 }
 
 /// The client's current settings. They are usually unchanged since its last request, and then are reused.

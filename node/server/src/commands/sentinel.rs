@@ -8,8 +8,7 @@ use ringmaster_engine::{ReplyBuf, text_of};
 use ringmaster_ring::ShardId;
 
 use super::counting::count_error;
-use super::dispatch::NEEDS_AUTH;
-use super::session::Session;
+use super::session::{NEEDS_AUTH, Session};
 use crate::state::options::SentinelConfig;
 use crate::state::thread::Thread;
 

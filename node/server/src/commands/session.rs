@@ -39,7 +39,7 @@ use std::time::Duration;
 pub(crate) use cluster_scan::scan_all_shards;
 pub use function::compile_library;
 use permission::Identity;
-pub(crate) use permission::is_internal;
+pub(crate) use permission::{NEEDS_AUTH, is_internal};
 pub(crate) use replication::replicas_with_write;
 use ringmaster_engine::{CommandSpec, Fetches, Protocol, ReplyBuf, SessionCommand, SubcommandError, UnixMs, text_of};
 use ringmaster_replica::{Mono, Ticket};
@@ -50,12 +50,13 @@ use ringmaster_runtime::feed::{Barrier, Interest};
 pub(crate) use transaction::{Transaction, execute as execute_transaction, is_immediate, queue_command};
 
 use super::blocked::BlockedRequest;
-use super::dispatch;
+use super::moment::Moment;
 use super::proxying::ProxyState;
 use crate::proxy::connection_state::{ConnectionState, ReplyMode};
 use crate::proxy::pinned::{ForwardingState, SessionTransfer};
 use crate::proxy::proxied::ProxiedRequest;
 use crate::proxy::source::relay::Relay;
+use crate::routing::is_replica;
 use crate::state::Shared;
 use crate::state::acl::{Acl, AclFileRequest};
 use crate::state::buckets::RateTurn;
@@ -91,7 +92,7 @@ pub(crate) enum RequestOutcome {
     Proxied(Rc<ProxiedRequest>),
     /// The request was sent to the migration source, and later requests wait until it replies.
     AtSource(Box<following::SourceWait>),
-    /// The request is blocked until data arrives. `None` only inside dispatch, before the wait has been filled in.
+    /// The request is blocked until data arrives. `None` only inside `blocked::execute`, before the wait has been filled in.
     Blocked(Option<Box<BlockedRequest>>),
 }
 
@@ -457,6 +458,10 @@ impl<'a> Call<'a> {
         &self.thread.shared
     }
 
+    fn moment(&self) -> Moment {
+        Moment { now: self.now, wall: self.wall }
+    }
+
     fn topology(&self) -> Option<Rc<Topology>> {
         self.thread.rings.newest()
     }
@@ -464,7 +469,7 @@ impl<'a> Call<'a> {
     /// Whether the client is connected directly to a replica in cluster mode, which keyless requests are then meant
     /// for.
     fn targets_replica(&self) -> bool {
-        !self.session.is_forwarded && dispatch::is_replica(self.thread, self.now)
+        !self.session.is_forwarded && is_replica(self.thread, self.now)
     }
 
     /// Whether the client sees the cluster as Redis Cluster, rather than as one server.

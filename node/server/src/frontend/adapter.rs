@@ -22,7 +22,8 @@ use ringmaster_engine::{Flags, KeyLocation, Protocol, ReplyBuf, lookup};
 use ringmaster_replica::{Answer, Mono, Ticket, TicketKind};
 use ringmaster_ring::{Feature, Holder, RingEpoch, Seq, ShardId, Slot};
 
-use crate::commands::dispatch::{self, Moment};
+use crate::commands::dispatch;
+use crate::commands::moment::Moment;
 use crate::commands::proxying::client_settings;
 use crate::commands::session::{RequestOutcome, Session};
 use crate::proxy::merge::Join;

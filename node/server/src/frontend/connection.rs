@@ -29,7 +29,7 @@ pub(crate) use socket::let_others_execute;
 use tokio::time::Sleep;
 
 use crate::commands::blocked::BlockedRequest;
-use crate::commands::dispatch::Moment;
+use crate::commands::moment::Moment;
 use crate::commands::pending::Replies;
 use crate::commands::session::Session;
 use crate::commands::session::following::SourceWait;

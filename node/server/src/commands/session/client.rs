@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 use ringmaster_engine::{Protocol, ReplyBuf, text_of};
 use ringmaster_ring::Feature;
 
-use super::{Call, RequestOutcome, client_filter, is_valid_name, parse, set_name, tracking};
-use crate::commands::dispatch::{NEEDS_AUTH, reply_not_primary};
+use super::{Call, NEEDS_AUTH, RequestOutcome, client_filter, is_valid_name, parse, set_name, tracking};
+use crate::commands::diversion::Diversion;
 use crate::proxy::connection_state::ReplyMode;
 use crate::proxy::introduction::Introduction;
 use crate::routing::is_primary;
@@ -148,7 +148,7 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
 fn refuse_forwarded(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let has_proof = !call.args_from(3).is_empty();
     if has_proof && !call.topology().is_some_and(|topology| is_primary(call.thread, &topology)) {
-        return reply_not_primary(reply);
+        return Diversion::NotPrimary.apply(call.thread, reply);
     }
     reply.error(NEEDS_AUTH);
     RequestOutcome::Replied

@@ -5,7 +5,10 @@ use ringmaster_replica::Access;
 use ringmaster_ring::Slot;
 
 use super::{Call, RequestOutcome, Session};
-use crate::commands::dispatch::{self, Moment};
+use crate::commands::diversion::Diversion;
+use crate::commands::gated;
+use crate::commands::moment::Moment;
+use crate::routing;
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
 
@@ -25,14 +28,14 @@ pub(super) fn cluster_scan(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Request
         }
     };
     if let Some(slot) = slot
-        && !dispatch::is_own_slot(thread, slot)
+        && !routing::is_own_slot(thread, slot)
     {
-        return dispatch::route_to_primary(thread, call.session, slot, reply);
+        return Diversion::to_primary(thread, call.session, slot).apply(thread, reply);
     }
     let last = slot.map_or(Slot::FIRST, |slot| range_end(call.topology().as_deref(), slot));
     let access = if slot.is_none() || call.session.readonly { Access::ReplicaRead } else { Access::Read };
-    let (args, moment) = (call.args, Moment { now: call.now, wall: call.wall });
-    dispatch::run_gated(thread, call.session, access, slot, moment, reply, |ctx, reply| {
+    let (args, moment) = (call.args, call.moment());
+    gated::run_gated(thread, call.session, access, slot, moment, reply, |ctx, reply| {
         thread.shared.engine.cluster_scan(args, last, ctx, reply).into()
     })
 }
@@ -54,12 +57,12 @@ pub(crate) fn scan_all_shards(
 ) -> RequestOutcome {
     let slot = session.db.slot().or_else(|| slot_of_scan(args.get(1)?));
     if let Some(slot) = slot
-        && !dispatch::is_own_slot(thread, slot)
+        && !routing::is_own_slot(thread, slot)
     {
-        return dispatch::route_to_primary(thread, session, slot, reply);
+        return Diversion::to_primary(thread, session, slot).apply(thread, reply);
     }
     let last = slot.map_or(Slot::LAST, |slot| range_end(thread.rings.newest().as_deref(), slot));
-    dispatch::run_gated(thread, session, Access::Read, slot, moment, reply, |ctx, reply| {
+    gated::run_gated(thread, session, Access::Read, slot, moment, reply, |ctx, reply| {
         thread.shared.engine.scan_up_to(args, last, ctx, reply).into()
     })
 }

@@ -8,7 +8,9 @@ use ringmaster_replica::Access;
 use ringmaster_ring::Slot;
 
 use super::{Call, RequestOutcome, parse};
-use crate::commands::dispatch::{self, GatedOutcome, Moment};
+use crate::commands::diversion::Diversion;
+use crate::commands::gated::{self, GatedOutcome};
+use crate::routing;
 use crate::state::options::DebugCommand;
 
 const NOT_ALLOWED: &str = "ERR DEBUG command not allowed. If the enable-debug-command option is set to \"local\", you can run it from a local \
@@ -98,15 +100,15 @@ fn read_gated(
     reply: &mut ReplyBuf,
     execute: impl FnOnce(&Ctx<'_>, &mut ReplyBuf) -> GatedOutcome,
 ) -> RequestOutcome {
-    let moment = Moment { now: call.now, wall: call.wall };
+    let moment = call.moment();
     let thread = call.thread;
     if thread.config.cluster_mode
-        && let Some(slot) = keys.iter().map(|key| Slot::of_key(key)).find(|slot| !dispatch::is_own_slot(thread, *slot))
+        && let Some(slot) = keys.iter().map(|key| Slot::of_key(key)).find(|slot| !routing::is_own_slot(thread, *slot))
     {
-        return dispatch::redirect(thread, &call.session.client, slot, reply);
+        return Diversion::redirect(thread, &call.session.client, slot).apply(thread, reply);
     }
     let access = if thread.config.cluster_mode { Access::ReplicaRead } else { Access::Read };
-    match dispatch::run_gated(thread, call.session, access, None, moment, reply, execute) {
+    match gated::run_gated(thread, call.session, access, None, moment, reply, execute) {
         // Only data commands can be rerun. This one changed nothing, and its reply was true when it ran.
         RequestOutcome::Gated { ticket, after, .. } => RequestOutcome::Gated { ticket, after, rerun: None },
         outcome => outcome,

@@ -4,7 +4,7 @@ use ringmaster_engine::{ReplyBuf, tag_of};
 use ringmaster_ring::Feature;
 
 use super::{Call, RequestOutcome};
-use crate::commands::dispatch::NO_RING;
+use crate::commands::diversion::NO_RING;
 
 const NEEDS_UPGRADE: &str =
     "ERR tags can be flushed once all members run a version that supports them: an upgrade is under way";

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 pub(crate) use blocking::{NextStep, SourceWait};
-use ringmaster_engine::{Flags, Handler, Protocol, ReplyBuf, TxnCommand};
+use ringmaster_engine::{Flags, Protocol, TxnCommand};
 use ringmaster_replica::{Access, Admission};
 use ringmaster_ring::{FollowStage, Slot, SlotRange};
 use ringmaster_runtime::feed::Barrier;
@@ -19,98 +19,103 @@ use translate::{CommandClass, classify};
 
 use super::transaction::forwarded;
 use super::{Call, RequestOutcome, Session};
-use crate::commands::dispatch;
+use crate::commands::diversion::Diversion;
+use crate::commands::gated;
 use crate::commands::proxying::client_settings;
 use crate::proxy::proxied::ProxiedRequest;
 use crate::proxy::source::keyspace::{Action, KeyspaceCommand};
 use crate::proxy::source::relay::{Job, Operation, Relay};
 use crate::proxy::source::request::Request;
-use crate::routing::{CROSS_SLOT, slot_of};
+use crate::routing::{self, CROSS_SLOT, slot_of};
 use crate::state::Shared;
 use crate::state::following::{Permit, follows};
+use crate::state::thread::Thread;
 
-/// Why a request is not sent to the source.
-pub(super) enum SendError {
-    Refused(&'static str),
-    /// The request is parked, forwarded or redirected instead.
-    Diverted(RequestOutcome),
+/// How a request is sent to the source.
+pub(in crate::commands) enum SourceRequest {
+    Single,
+    Keyspace(Action),
+    Exec,
+    Wait,
 }
 
-impl From<&'static str> for SendError {
-    fn from(error: &'static str) -> Self {
-        Self::Refused(error)
-    }
-}
-
-/// Routes one request. Returns `None` if it should be executed as in any other cluster.
+/// Whether the cluster follows a source. After the cut-over, releases the client's relay.
 #[cold]
-pub(crate) fn request(mut call: Call<'_>, reply: &mut ReplyBuf) -> Option<RequestOutcome> {
-    let Call { thread, spec, args, .. } = call;
-    call.session.ignores_restore = false;
-    if !follows(&call.topology()?.ring) {
-        // Requests that need no lease may still be in flight after the cut-over, and must not be overtaken.
-        if call.session.relay.is_some() && call.session.proxy.held_bytes() > 0 {
-            return Some(RequestOutcome::Parked);
-        }
-        (call.session.may_be_following, call.session.relay) = (false, None);
-        return None;
+pub(in crate::commands) fn is_active(thread: &Thread, session: &mut Session) -> Result<bool, Diversion> {
+    session.ignores_restore = false;
+    let Some(topology) = thread.rings.newest() else { return Ok(false) };
+    if follows(&topology.ring) {
+        return Ok(true);
     }
-    if matches!(spec.handler, Handler::Session(_)) && dispatch::needs_primary(thread, call.session, spec, args) {
-        return Some(dispatch::route_elsewhere(thread, call.session, None, Access::Write, reply));
+    // Requests that need no lease may still be in flight after the cut-over, and must not be overtaken.
+    if session.relay.is_some() && session.proxy.held_bytes() > 0 {
+        return Err(Diversion::Park);
     }
-    let sent = match classify(&call, TxnCommand { spec, args }) {
-        CommandClass::Local => return None,
+    (session.may_be_following, session.relay) = (false, None);
+    Ok(false)
+}
+
+/// Decides whether the source executes a request. Returns `None` if it should be executed as in any other cluster.
+#[cold]
+pub(in crate::commands) fn plan(call: Call<'_>) -> Result<Option<SourceRequest>, Diversion> {
+    Ok(match classify(&call, TxnCommand { spec: call.spec, args: call.args }) {
+        CommandClass::Local => None,
         CommandClass::LocalInEngine => {
             call.session.ignores_restore = true;
-            return None;
+            None
         }
-        CommandClass::Refused(error) => Err(error.into()),
-        CommandClass::Exec if !forwarded::is_executable(&call) => return None,
-        CommandClass::Exec => forwarded::exec(&mut call, reply),
-        CommandClass::Wait => blocking::wait(&mut call, reply.protocol()),
-        CommandClass::Keyspace(action) => send_keyspace(&mut call, action, reply),
-        CommandClass::Single => send_single(&mut call, reply),
-    };
-    Some(match sent {
-        Ok(outcome) | Err(SendError::Diverted(outcome)) => outcome,
-        Err(SendError::Refused(error)) => {
-            reply.error(error);
-            RequestOutcome::Replied
-        }
+        CommandClass::Refused(error) => return Err(error.into()),
+        CommandClass::Exec => forwarded::is_executable(&call).then_some(SourceRequest::Exec),
+        CommandClass::Wait => Some(SourceRequest::Wait),
+        CommandClass::Keyspace(action) => Some(SourceRequest::Keyspace(action)),
+        CommandClass::Single => Some(SourceRequest::Single),
     })
 }
 
-fn send_single(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Result<RequestOutcome, SendError> {
+impl SourceRequest {
+    /// Sends the request, if the slot, the lease and the migration stage permit it.
+    #[cold]
+    pub(in crate::commands) fn send(self, mut call: Call<'_>, protocol: Protocol) -> Result<RequestOutcome, Diversion> {
+        match self {
+            Self::Single => send_single(&mut call, protocol),
+            Self::Keyspace(action) => send_keyspace(&mut call, action, protocol),
+            Self::Exec => forwarded::exec(&mut call, protocol),
+            Self::Wait => blocking::wait(&mut call, protocol),
+        }
+    }
+}
+
+fn send_single(call: &mut Call<'_>, protocol: Protocol) -> Result<RequestOutcome, Diversion> {
     let Call { thread, spec, args, now, .. } = *call;
     let slot = slot_of(call.session.db, spec, args, thread.config.cluster_mode).map_err(|_| CROSS_SLOT)?;
     // A script without keys is redirected to the primary using any slot of this shard.
-    let slot = slot.or_else(|| dispatch::slot_of_primary(thread, now).filter(|_| spec.flags.has(Flags::SCRIPT)));
-    let permit = match admit(call, slot, access_of(call, TxnCommand { spec, args }), reply) {
+    let slot = slot.or_else(|| routing::slot_of_primary(thread, now).filter(|_| spec.flags.has(Flags::SCRIPT)));
+    let permit = match admit(call, slot, access_of(call, TxnCommand { spec, args })) {
         // Keys have to be watched by the connection that executes the transaction.
-        Err(SendError::Diverted(RequestOutcome::Forward(Some(slot)))) if spec.name == "watch" => {
-            return Ok(dispatch::redirect(thread, &call.session.client, slot, reply));
+        Err(Diversion::Forward(Some(slot))) if spec.name == "watch" => {
+            return Err(Diversion::redirect(thread, &call.session.client, slot));
         }
         admitted => admitted?,
     };
     if let Some(timeout) = blocking::parse_timeout(call)? {
-        return blocking::send_slice(call, timeout, permit, reply.protocol());
+        return blocking::send_slice(call, timeout, permit, protocol);
     }
     let mut request = Request { is_script: spec.flags.has(Flags::SCRIPT), ..Request::default() };
-    request.edit = translate::append(call, TxnCommand { spec, args }, reply.protocol(), &mut request)?;
+    request.edit = translate::append(call, TxnCommand { spec, args }, protocol, &mut request)?;
     if spec.name == "watch" {
         request.watch = call.session.watch_at_source(permit.epoch.unwrap_or_default());
     }
-    Ok(RequestOutcome::Proxied(send(call, Operation::Request(request), Some(permit), reply.protocol())))
+    Ok(RequestOutcome::Proxied(send(call, Operation::Request(request), Some(permit), protocol)))
 }
 
-fn send_keyspace(call: &mut Call<'_>, action: Action, reply: &mut ReplyBuf) -> Result<RequestOutcome, SendError> {
+fn send_keyspace(call: &mut Call<'_>, action: Action, protocol: Protocol) -> Result<RequestOutcome, Diversion> {
     let Call { spec, args, .. } = *call;
-    let permit = admit(call, None, access_of(call, TxnCommand { spec, args }), reply)?;
+    let permit = admit(call, None, access_of(call, TxnCommand { spec, args }))?;
     // The proxy port sends a SCAN to one shard, and the other commands to all.
     let slots =
         if action == Action::Scan && call.session.is_forwarded { vec![SlotRange::ALL] } else { own_slots(call) };
     let command = KeyspaceCommand { action, args: args.iter().map(|arg| arg.to_vec()).collect(), slots };
-    Ok(RequestOutcome::Proxied(send(call, Operation::Keyspace(command), Some(permit), reply.protocol())))
+    Ok(RequestOutcome::Proxied(send(call, Operation::Keyspace(command), Some(permit), protocol)))
 }
 
 fn own_slots(call: &Call<'_>) -> Vec<SlotRange> {
@@ -122,37 +127,30 @@ pub(super) fn access_of(call: &Call<'_>, command: TxnCommand<'_>) -> Option<Acce
     match command.spec.name {
         "watch" => Some(Access::Read),
         _ if command.changes_scripts() => Some(Access::Write),
-        _ => dispatch::access_of(command.spec, call.session, call.thread.config.cluster_mode),
+        _ => gated::access_of(command.spec, call.session, call.thread.config.cluster_mode),
     }
 }
 
 /// Counts a request as in flight, and then checks the lease and the migration stage. The order matters.
-pub(super) fn admit(
-    call: &Call<'_>,
-    slot: Option<Slot>,
-    access: Option<Access>,
-    reply: &mut ReplyBuf,
-) -> Result<Permit, SendError> {
+pub(super) fn admit(call: &Call<'_>, slot: Option<Slot>, access: Option<Access>) -> Result<Permit, Diversion> {
     let Call { thread, now, .. } = *call;
     thread.shared.record_use(now);
-    if let Some(slot) = slot.filter(|slot| !dispatch::is_own_slot(thread, *slot)) {
-        return Err(SendError::Diverted(match access {
-            None if !call.session.is_forwarded => dispatch::redirect(thread, &call.session.client, slot, reply),
-            _ => dispatch::route_to_primary(thread, call.session, slot, reply),
-        }));
+    if let Some(slot) = slot.filter(|slot| !routing::is_own_slot(thread, *slot)) {
+        return Err(match access {
+            None if !call.session.is_forwarded => Diversion::redirect(thread, &call.session.client, slot),
+            _ => Diversion::to_primary(thread, call.session, slot),
+        });
     }
     let permit = Permit::new(&thread.shared, now);
     if let Some(access) = access.filter(|_| permit.epoch.is_none()) {
         match thread.shared.gate.may_execute(access, now) {
             Admission::Yes if access == Access::ReplicaRead => {}
-            Admission::Elsewhere => {
-                return Err(SendError::Diverted(dispatch::route_elsewhere(thread, call.session, slot, access, reply)));
-            }
-            _ => return Err(SendError::Diverted(RequestOutcome::Parked)),
+            Admission::Elsewhere => return Err(Diversion::elsewhere(thread, call.session, slot, access)),
+            _ => return Err(Diversion::Park),
         }
     }
     let is_forwarding = call.topology().is_some_and(|it| it.ring.settings.stage() == Some(&FollowStage::Forwarding));
-    if is_forwarding { Ok(permit) } else { Err(SendError::Diverted(RequestOutcome::Parked)) }
+    if is_forwarding { Ok(permit) } else { Err(Diversion::Park) }
 }
 
 /// Hands an operation to the client's relay.

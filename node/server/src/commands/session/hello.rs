@@ -5,7 +5,7 @@ use ringmaster_replica::Access;
 
 use super::permission::log_refusal;
 use super::{Call, RequestOutcome, parse, set_name};
-use crate::commands::dispatch;
+use crate::commands::diversion::Diversion;
 use crate::routing::scope::forwards_to_primary;
 use crate::state::REDIS_VERSION;
 use crate::state::acl::{Context, DEFAULT};
@@ -38,7 +38,7 @@ pub(super) fn hello(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
     match negotiate(call, reply) {
         // The primary writes the reply, since it answers from now on. It receives the state negotiated here.
         Some(_) if forwards_to_primary(call.thread) => {
-            return dispatch::route_elsewhere(call.thread, call.session, None, Access::Write, reply);
+            return Diversion::elsewhere(call.thread, call.session, None, Access::Write).apply(call.thread, reply);
         }
         Some(protocol) => write_server_info(call, protocol, reply),
         None => {}

@@ -15,6 +15,8 @@ use crate::state::acl::{AccessRequest, Acl, CommandId, Context, Denial, LogEntry
 use crate::state::pubsub::Kind;
 use crate::state::registry::Client;
 
+pub(crate) const NEEDS_AUTH: &str = "NOAUTH Authentication required.";
+
 /// The user of a connection.
 #[derive(Debug)]
 pub(super) struct Identity {

@@ -11,7 +11,7 @@ use ringmaster_runtime::bus::Scope;
 use ringmaster_runtime::feed::Barrier;
 
 use super::{Call, RequestOutcome, Session, subcommand};
-use crate::commands::dispatch;
+use crate::commands::diversion::Diversion;
 use crate::proxy::connection_state::ReplyMode;
 use crate::routing;
 use crate::state::last_call;
@@ -76,7 +76,7 @@ impl Session {
         if thread.config.cluster_mode && !has_no_slots && subscriptions.count(Kind::ShardChannel) > 0 {
             let (_, confirmation) = Kind::ShardChannel.confirmations();
             for name in subscriptions.names(Kind::ShardChannel) {
-                if !dispatch::is_own_slot(thread, self.db.slot_of(&name)) {
+                if !routing::is_own_slot(thread, self.db.slot_of(&name)) {
                     subscriptions.remove(Kind::ShardChannel, &name);
                     confirm(confirmation, Some(&name), subscriptions.count(Kind::ShardChannel), reply);
                 }
@@ -119,14 +119,14 @@ pub(super) fn subscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -
         && last_call::must_redirect(call.thread, &call.session.client)
         && let Some(name) = call.args.get(1)
     {
-        dispatch::redirect(call.thread, &call.session.client, Slot::of_key(name), reply);
+        Diversion::redirect(call.thread, &call.session.client, Slot::of_key(name)).apply(call.thread, reply);
         // A client that ignores the error would believe that it is subscribed, so close the connection.
         return RequestOutcome::Close;
     }
     let is_primary = call.is_master();
     if !call.thread.config.cluster_mode && !is_primary && call.args.iter().skip(1).any(|name| is_keyspace_channel(name))
     {
-        return dispatch::route_elsewhere(call.thread, call.session, None, Access::Write, reply);
+        return Diversion::elsewhere(call.thread, call.session, None, Access::Write).apply(call.thread, reply);
     }
     let session = &mut *call.session;
     // Register for role changes before the next role check, so that no subscriber misses the loss of the role.
@@ -288,8 +288,8 @@ fn check_shard_channels(call: &Call<'_>, reply: &mut ReplyBuf) -> Option<Request
         reply.error(routing::CROSS_SLOT);
         return Some(RequestOutcome::Replied);
     };
-    let slot = slot.filter(|slot| !dispatch::is_own_slot(call.thread, *slot))?;
-    Some(dispatch::redirect(call.thread, &call.session.client, slot, reply))
+    let slot = slot.filter(|slot| !routing::is_own_slot(call.thread, *slot))?;
+    Some(Diversion::redirect(call.thread, &call.session.client, slot).apply(call.thread, reply))
 }
 
 fn confirm(confirmation: &str, name: Option<&[u8]>, count: usize, reply: &mut ReplyBuf) {

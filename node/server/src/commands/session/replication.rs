@@ -8,7 +8,7 @@ use ringmaster_ring::{Holder, MemberId, ReplicaStatus, Seq};
 use ringmaster_runtime::control_plane::Replication;
 
 use super::{Call, RequestOutcome, parse};
-use crate::commands::dispatch;
+use crate::commands::diversion::Diversion;
 use crate::routing;
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
@@ -87,7 +87,7 @@ pub(super) fn wait(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     if !call.is_master() && (call.session.last_write.is_none() || !call.thread.config.cluster_mode) {
         if !call.thread.config.cluster_mode {
             // The client does not know that there are several members, so forward WAIT to the primary.
-            return dispatch::route_elsewhere(call.thread, call.session, None, Access::Write, reply);
+            return Diversion::elsewhere(call.thread, call.session, None, Access::Write).apply(call.thread, reply);
         }
         reply.error(
             "ERR WAIT cannot be used with replica instances. Please also note that writes to replicas are just \

@@ -24,7 +24,9 @@ use super::permission::Rights;
 use super::tracking::TrackedReader;
 use super::{Call, RequestOutcome, Session};
 use crate::commands::counting::ScriptCalls;
-use crate::commands::dispatch::{self, Moment};
+use crate::commands::diversion::Diversion;
+use crate::commands::gated::{self, GatedOutcome};
+use crate::commands::moment::Moment;
 use crate::routing;
 use crate::state::acl::{AccessRequest, User};
 use crate::state::flush::{Flush, is_flush};
@@ -360,12 +362,12 @@ pub(super) fn log(level: u8, text: &str) {
 
 impl ScriptHost<'_, '_, '_, '_> {
     fn uses_own_slot(&self, spec: &CommandSpec, args: &[&[u8]]) -> bool {
-        matches!(routing::slot_of(self.txn.db(), spec, args, true), Ok(Some(slot)) if dispatch::is_own_slot(self.thread, slot))
+        matches!(routing::slot_of(self.txn.db(), spec, args, true), Ok(Some(slot)) if routing::is_own_slot(self.thread, slot))
     }
 
     /// Whether the command's key or shard channel belongs to another shard.
     fn uses_foreign_slot(&self, spec: &CommandSpec, args: &[&[u8]]) -> bool {
-        matches!(routing::slot_of(self.txn.db(), spec, args, true), Ok(Some(slot)) if !dispatch::is_own_slot(self.thread, slot))
+        matches!(routing::slot_of(self.txn.db(), spec, args, true), Ok(Some(slot)) if !routing::is_own_slot(self.thread, slot))
     }
 
     fn publish(&mut self, scope: Scope, channel: &[u8], payload: &[u8], reply: &mut ReplyBuf) {
@@ -461,12 +463,12 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         }
     };
     if let Some(slot) = slot
-        && !dispatch::is_own_slot(thread, slot)
+        && !routing::is_own_slot(thread, slot)
     {
-        return dispatch::route_to_primary(thread, call.session, slot, reply);
+        return Diversion::to_primary(thread, call.session, slot).apply(thread, reply);
     }
     // Without a key, any slot of the shard routes the request to its primary.
-    let routing_slot = slot.or_else(|| dispatch::slot_of_primary(thread, call.now));
+    let routing_slot = slot.or_else(|| routing::slot_of_primary(thread, call.now));
     let checks = (call.session.rights(&thread.shared), call.session.reader(reply.protocol()));
     let is_replica_read = call.session.readonly && call.spec.flags.has(Flags::READONLY);
     // `slices` must be dropped only after the script's lanes have been released.
@@ -489,10 +491,10 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         _ => Access::Write,
     };
     let mut effects = ScriptEffects::default();
-    let moment = Moment { now: call.now, wall: call.wall };
+    let moment = call.moment();
     let first_time = !call.session.is_rerun;
     let engine = &thread.shared.engine;
-    let outcome = dispatch::run_gated(thread, call.session, access, routing_slot, moment, reply, |ctx, reply| {
+    let outcome = gated::run_gated(thread, call.session, access, routing_slot, moment, reply, |ctx, reply| {
         let mut has_finished = true;
         let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
             let watch = Supervisor::new(&client, &mut slices, access, true);
@@ -505,7 +507,7 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         // Ask the gate again, so that its current answer decides whether the request is parked or redirected.
         let _refused =
             (ctx.permit)(if request.is_keyless_on_replica { DataAccess::Write } else { request.engine_call().access });
-        dispatch::GatedOutcome::NotPermitted
+        GatedOutcome::NotPermitted
     });
     if first_time && matches!(outcome, RequestOutcome::Gated { .. } | RequestOutcome::Replied) {
         call.session.flushed = effects.flushed;
@@ -527,7 +529,7 @@ fn refuse(
 ) -> RequestOutcome {
     match call.thread.shared.gate.may_execute(access, call.now) {
         Admission::Elsewhere => {
-            return dispatch::route_elsewhere(call.thread, call.session, routing_slot, access, reply);
+            return Diversion::elsewhere(call.thread, call.session, routing_slot, access).apply(call.thread, reply);
         }
         Admission::Park => return RequestOutcome::Parked,
         Admission::Yes | Admission::Refused => reply.error(error),

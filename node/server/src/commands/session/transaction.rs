@@ -23,7 +23,10 @@ use ringmaster_runtime::env::boot_now;
 
 use super::{Call, RequestOutcome, RerunKind, Session};
 use crate::commands::counting::count_queued;
-use crate::commands::dispatch::{self, Moment};
+use crate::commands::diversion::Diversion;
+use crate::commands::gated;
+use crate::commands::logging::log_duration;
+use crate::commands::moment::Moment;
 use crate::net::requests::Requests;
 use crate::routing;
 use crate::state::acl::AccessRequest;
@@ -269,18 +272,18 @@ fn check_queueable(
     let Ok(slot) = routing::slot_of(session.db, spec, args, thread.config.cluster_mode) else {
         return refuse(routing::CROSS_SLOT, reply);
     };
-    let (Some(at), Some(access)) = (slot, dispatch::access_of(spec, session, thread.config.cluster_mode)) else {
+    let (Some(at), Some(access)) = (slot, gated::access_of(spec, session, thread.config.cluster_mode)) else {
         return ControlFlow::Continue(slot);
     };
     // This is only an early check, which EXEC repeats. If the role is about to change, EXEC waits for the change.
     let served_here =
-        dispatch::is_own_slot(thread, at) && thread.shared.gate.may_execute(access, moment.now) != Admission::Elsewhere;
+        routing::is_own_slot(thread, at) && thread.shared.gate.may_execute(access, moment.now) != Admission::Elsewhere;
     if served_here {
         return ControlFlow::Continue(slot);
     }
-    match dispatch::route_to_primary(thread, session, at, reply) {
-        RequestOutcome::Parked | RequestOutcome::Forward(_) => ControlFlow::Continue(slot),
-        refused => ControlFlow::Break(refused),
+    match Diversion::to_primary(thread, session, at) {
+        Diversion::Park | Diversion::Forward(_) => ControlFlow::Continue(slot),
+        refusal => ControlFlow::Break(refusal.apply(thread, reply)),
     }
 }
 
@@ -322,20 +325,23 @@ pub(super) fn watch(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
         }
     };
     if let Some(slot) = slot {
-        let verdict = dispatch::admission(thread, Some(slot), Access::Read, call.now);
-        if !dispatch::is_own_slot(thread, slot) || verdict == Admission::Elsewhere {
+        let verdict = routing::admission(thread, Some(slot), Access::Read, call.now);
+        if !routing::is_own_slot(thread, slot) || verdict == Admission::Elsewhere {
             // Keys have to be watched by the connection that executes the transaction.
-            return match call.session.is_forwarded {
-                true => dispatch::route_to_primary(thread, call.session, slot, reply),
-                false => dispatch::redirect(thread, &call.session.client, slot, reply),
+            let diversion = match call.session.is_forwarded {
+                true => Diversion::to_primary(thread, call.session, slot),
+                false => Diversion::redirect(thread, &call.session.client, slot),
             };
+            return diversion.apply(thread, reply);
         }
         if verdict == Admission::Park {
             return RequestOutcome::Parked;
         }
     } else {
         match thread.shared.gate.may_execute(Access::Read, call.now) {
-            Admission::Elsewhere => return dispatch::route_elsewhere(thread, call.session, None, Access::Read, reply),
+            Admission::Elsewhere => {
+                return Diversion::elsewhere(thread, call.session, None, Access::Read).apply(thread, reply);
+            }
             Admission::Park => return RequestOutcome::Parked,
             Admission::Yes | Admission::Refused => {}
         }
@@ -402,11 +408,11 @@ pub(super) fn exec(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     let Some(mut transaction) = call.session.transaction.take() else { return RequestOutcome::Replied };
     transaction.watches.append(&mut call.session.watched.keys);
     let transaction: Rc<Transaction> = Rc::from(transaction);
-    let moment = Moment { now: call.now, wall: call.wall };
+    let moment = call.moment();
     let outcome = execute(call.thread, call.session, &transaction, true, moment, reply);
     let outcome = match outcome {
         RequestOutcome::Forward(Some(slot)) if !transaction.can_forward() => {
-            dispatch::redirect(call.thread, &call.session.client, slot, reply)
+            Diversion::redirect(call.thread, &call.session.client, slot).apply(call.thread, reply)
         }
         outcome => outcome,
     };
@@ -444,7 +450,7 @@ pub(crate) fn execute(
     let mut queued = transaction.queued(&args);
     let accesses = queued.iter().filter_map(|queued| match queued.changes_scripts() {
         true => Some(Access::Write),
-        false => dispatch::access_of(queued.spec, session, cluster_mode),
+        false => gated::access_of(queued.spec, session, cluster_mode),
     });
     // The strictest access of all commands: a transaction that writes is executed at a primary or nowhere.
     let access = accesses.fold(Access::ReplicaRead, |strictest, access| match (strictest, access) {
@@ -453,9 +459,9 @@ pub(crate) fn execute(
         (Access::ReplicaRead, Access::ReplicaRead) => Access::ReplicaRead,
     });
     if let Some(slot) = transaction.slot
-        && !dispatch::is_own_slot(thread, slot)
+        && !routing::is_own_slot(thread, slot)
     {
-        return dispatch::route_to_primary(thread, session, slot, reply);
+        return Diversion::to_primary(thread, session, slot).apply(thread, reply);
     }
     if session.is_tracked() {
         for TxnCommand { spec, args } in &queued {
@@ -478,7 +484,7 @@ pub(crate) fn execute(
     let slices = RefCell::new(TimeSlices::new(&thread.shared));
     let mark = reply.len();
     let (began, mut times, mut db) = (boot_now(), Vec::new(), session.db);
-    let outcome = dispatch::run_gated_with_session(
+    let outcome = gated::run_gated_with_session(
         thread,
         session,
         access,
@@ -536,7 +542,7 @@ pub(crate) fn execute(
     );
     for (index, took) in times {
         if let Some(TxnCommand { spec, args }) = queued.get(index) {
-            dispatch::log_duration(thread, session, (spec, args), took, moment);
+            log_duration(thread, session, (spec, args), took, moment);
         }
     }
     let unpublished = std::mem::take(&mut session.pending_messages);

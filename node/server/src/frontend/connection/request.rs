@@ -7,7 +7,8 @@ use ringmaster_replica::TicketKind;
 
 use super::waits::alarm_at;
 use super::{ALARM_SLACK, Connection, Front, WaitCommand};
-use crate::commands::dispatch::{self, Moment};
+use crate::commands::dispatch;
+use crate::commands::moment::Moment;
 use crate::commands::pending::RerunSource;
 use crate::commands::session::{RequestOutcome, RerunKind, Session};
 use crate::proxy::connection_state::ReplyMode;

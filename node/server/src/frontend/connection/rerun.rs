@@ -6,7 +6,8 @@ use ringmaster_engine::{Flags, Handler, ParseStatus, ReplyBuf, RequestParser, lo
 
 use super::request::with_args;
 use super::{Connection, Front, limits};
-use crate::commands::dispatch::{self, Moment};
+use crate::commands::data::execute_data;
+use crate::commands::moment::Moment;
 use crate::commands::pending::{HoldStatus, RerunSource};
 use crate::commands::session::{Call, RequestOutcome, Session, execute_transaction};
 use crate::state::thread::Thread;
@@ -122,7 +123,7 @@ fn request_again(
     let outcome = with_args(parser.args(bytes), |args| {
         let spec = args.first().and_then(|name| lookup(name))?;
         match spec.handler {
-            Handler::Data(_) => Some(dispatch::execute_data(thread, session, spec, (args, None), moment, reply)),
+            Handler::Data(_) => Some(execute_data(thread, session, spec, (args, None), moment, reply)),
             Handler::Session(command) if spec.flags.has(Flags::SCRIPT) => {
                 let Moment { now, wall } = moment;
                 Some(Call { thread, session: &mut *session, spec, args, now, wall }.run(command, reply))

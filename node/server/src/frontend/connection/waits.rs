@@ -12,7 +12,7 @@ use super::request::is_silent;
 use super::{ALARM_SLACK, Connection, Front, WaitCommand};
 use crate::commands::blocked::{BlockedRequest, UNBLOCKED_BY_CLIENT, WaitStatus};
 use crate::commands::counting::count_end_of_wait;
-use crate::commands::dispatch::Moment;
+use crate::commands::moment::Moment;
 use crate::commands::pending::{HoldStatus, RerunSource};
 use crate::commands::session::{RequestOutcome, replicas_with_write};
 use crate::routing;

@@ -8,7 +8,8 @@ use ringmaster_engine::{Flags, Protocol, TxnCommand, parse_int};
 use ringmaster_replica::Mono;
 use ringmaster_ring::{Database, SlotRange};
 
-use super::{SendError, own_slots, send, translate};
+use super::{own_slots, send, translate};
+use crate::commands::diversion::Diversion;
 use crate::commands::session::{Call, RequestOutcome, parse};
 use crate::proxy::pinned::time_left::{Unit, timeout_of};
 use crate::proxy::proxied::ProxiedRequest;
@@ -74,7 +75,7 @@ pub(super) fn send_slice(
     timeout: Timeout,
     permit: Permit,
     protocol: Protocol,
-) -> Result<RequestOutcome, SendError> {
+) -> Result<RequestOutcome, Diversion> {
     let Call { spec, args, now, .. } = *call;
     let streams = spec.keys_of(args).map_or(0, Iterator::count);
     let (operation, next) = if spec.name == "xread" && args.iter().rev().take(streams).any(|id| *id == b"$") {
@@ -100,7 +101,7 @@ pub(super) fn send_slice(
 }
 
 /// `WAIT replicas timeout-ms`.
-pub(super) fn wait(call: &mut Call<'_>, protocol: Protocol) -> Result<RequestOutcome, SendError> {
+pub(super) fn wait(call: &mut Call<'_>, protocol: Protocol) -> Result<RequestOutcome, Diversion> {
     let wanted = parse(call.arg(1)).ok_or("ERR value is not an integer or out of range")?;
     let deadline = parse_duration(call.arg(2), Unit::Milliseconds)?.map(|duration| call.now.plus(duration));
     let copies = call.topology().and_then(|topology| Some(topology.listed_members(topology.my_shard()?.0).count()));

@@ -7,7 +7,7 @@ use ringmaster_replica::Access;
 use ringmaster_script::{Interpreter, Script};
 
 use super::NO_SCRIPT;
-use crate::commands::dispatch::{self, Moment};
+use crate::commands::gated::{self, GatedOutcome};
 use crate::commands::session::{Call, RequestOutcome, Session, client};
 use crate::commands::temp_forwarding::keyless_forward_slot;
 use crate::state::scripts::{KillError, TimeSlices};
@@ -139,13 +139,13 @@ pub(in crate::commands::session) fn kill(thread: &Thread, reply: &mut ReplyBuf) 
 pub(in crate::commands::session) fn apply_change(
     call: &mut Call<'_>,
     reply: &mut ReplyBuf,
-    execute: impl FnOnce(&Ctx<'_>, &mut ReplyBuf) -> dispatch::GatedOutcome,
+    execute: impl FnOnce(&Ctx<'_>, &mut ReplyBuf) -> GatedOutcome,
 ) -> RequestOutcome {
-    let moment = Moment { now: call.now, wall: call.wall };
+    let moment = call.moment();
     // For a single-shard bucket the proxy sends the change only to that shard, so it must be routed by the bucket's
     // slot.
     let slot = call.session.db.slot().filter(|_| call.session.is_proxied && call.thread.config.cluster_mode);
-    dispatch::run_gated(call.thread, call.session, Access::Write, slot, moment, reply, execute)
+    gated::run_gated(call.thread, call.session, Access::Write, slot, moment, reply, execute)
 }
 
 pub(in crate::commands::session) fn parse_id(hex: &[u8]) -> Option<ScriptId> {

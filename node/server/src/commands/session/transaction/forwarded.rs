@@ -8,9 +8,9 @@ use ringmaster_replica::Access;
 use ringmaster_ring::ShardEpoch;
 
 use super::{Transaction, recheck_permissions, run_session_command};
-use crate::commands::dispatch::{self, Moment};
+use crate::commands::diversion::Diversion;
 use crate::commands::session::following::translate::{CommandClass, append, classify};
-use crate::commands::session::following::{NextStep, SendError, SourceWait, access_of, admit, send};
+use crate::commands::session::following::{NextStep, SourceWait, access_of, admit, send};
 use crate::commands::session::{Call, RequestOutcome, Session};
 use crate::proxy::source::relay::Operation;
 use crate::proxy::source::request::{Edit, NEEDS_ONE_SHARD, Request, Watch, error};
@@ -34,32 +34,27 @@ pub(in crate::commands::session) fn is_executable(call: &Call<'_>) -> bool {
     !at_proxy_port && !has_lost_watch && transaction.as_ref().is_some_and(|it| !it.refused && !it.crosses_slots)
 }
 
-pub(in crate::commands::session) fn exec(
-    call: &mut Call<'_>,
-    reply: &mut ReplyBuf,
-) -> Result<RequestOutcome, SendError> {
+pub(in crate::commands::session) fn exec(call: &mut Call<'_>, protocol: Protocol) -> Result<RequestOutcome, Diversion> {
     let transaction = call.session.transaction.take().unwrap_or_default();
-    let sent = match forward(call, &transaction, reply) {
-        Err(SendError::Diverted(RequestOutcome::Forward(Some(slot)))) if !transaction.can_forward() => {
-            Err(SendError::Diverted(dispatch::redirect(call.thread, &call.session.client, slot, reply)))
+    let sent = match forward(call, &transaction, protocol) {
+        Err(Diversion::Forward(Some(slot))) if !transaction.can_forward() => {
+            Err(Diversion::redirect(call.thread, &call.session.client, slot))
         }
         sent => sent,
     };
     match sent {
-        Err(SendError::Diverted(RequestOutcome::Parked | RequestOutcome::Forward(_))) => {
-            call.session.transaction = Some(transaction)
-        }
+        Err(Diversion::Park | Diversion::Forward(_)) => call.session.transaction = Some(transaction),
         _ => call.session.abort_transaction(),
     }
     sent
 }
 
-fn forward(call: &mut Call<'_>, transaction: &Transaction, reply: &mut ReplyBuf) -> Result<RequestOutcome, SendError> {
-    let (args, protocol) = (transaction.args(), reply.protocol());
+fn forward(call: &mut Call<'_>, transaction: &Transaction, protocol: Protocol) -> Result<RequestOutcome, Diversion> {
+    let args = transaction.args();
     let mut queued = transaction.queued(&args);
     let needs = |access: &Access| queued.iter().any(|command| access_of(call, *command) == Some(*access));
     let access = [Access::Write, Access::Read].into_iter().find(needs).unwrap_or(Access::ReplicaRead);
-    let permit = admit(call, transaction.slot, Some(access), reply)?;
+    let permit = admit(call, transaction.slot, Some(access))?;
     let watch = if call.session.watched.is_at_source { Watch::WatchedExec } else { Watch::UnwatchedExec };
     let mut request = Request { watch, selects: transaction.db.is_some(), ..Request::default() };
     for command in &queued {
@@ -105,7 +100,8 @@ fn add(
     }
     let mut answer = ReplyBuf::new(protocol);
     (call.session.in_transaction, call.session.ignores_restore) = (true, spec.name == "script");
-    run_session_command(call.thread, call.session, &command, Moment { now: call.now, wall: call.wall }, &mut answer);
+    let moment = call.moment();
+    run_session_command(call.thread, call.session, &command, moment, &mut answer);
     (call.session.in_transaction, call.session.ignores_restore) = (false, false);
     if answer.is_empty() || answer.as_bytes() == NOT_PRIMARY {
         return Edit::Insert(error("TRYAGAIN the shard's primary is changing, and this command was not executed"));

@@ -1,0 +1,84 @@
+//! Executes a data command: finds its slot and the access that it needs, and passes it to the engine.
+
+use ringmaster_engine::{CommandSpec, Ctx, Flags, KeyLocation, Keys, ReplyBuf};
+use ringmaster_replica::{Access, Admission};
+
+use super::blocked;
+use super::diversion::Diversion;
+use super::gated::{access_of, run_gated};
+use super::moment::Moment;
+use super::session::{RequestOutcome, Session, scan_all_shards};
+use crate::routing::{CROSS_SLOT, is_own_slot, slot_of};
+use crate::state::flush::{self, Flush};
+use crate::state::thread::Thread;
+
+/// The keys of most commands: the first argument alone.
+const ONE_KEY_FIRST: Keys = Keys::Range { first: 1, last: 1, step: 1 };
+
+/// Executes a data command, or routes it to the member that serves it. Also used to execute a request again.
+pub(crate) fn execute_data(
+    thread: &Thread,
+    session: &mut Session,
+    spec: &'static CommandSpec,
+    (args, located): (&[&[u8]], Option<KeyLocation>),
+    moment: Moment,
+    reply: &mut ReplyBuf,
+) -> RequestOutcome {
+    let shared = &thread.shared;
+    shared.record_use(moment.now);
+    let cluster_mode = thread.config.cluster_mode;
+    let Some(access) = access_of(spec, session, cluster_mode) else {
+        // The command touches no data: any member may answer.
+        let ctx = Ctx { now: moment.wall, db: session.db, touches: true, permit: &|_| true, fetches: None };
+        let _nothing_to_wait_for = shared.engine.execute(spec, args, &ctx, reply);
+        return RequestOutcome::Replied;
+    };
+    if cluster_mode && session.is_forwarded && spec.name == "scan" {
+        return scan_all_shards(thread, session, args, moment, reply);
+    }
+    // An earlier request of the pipeline may have entered or left a bucket since the key was located.
+    let located = located.filter(|located| located.db() == session.db);
+    let slot = match located {
+        Some(located) if cluster_mode && spec.keys == ONE_KEY_FIRST => Ok(Some(located.slot())),
+        _ => slot_of(session.db, spec, args, cluster_mode),
+    };
+    let Ok(slot) = slot else { return Diversion::Refuse(CROSS_SLOT).apply(thread, reply) };
+    if let Some(slot) = slot
+        && !is_own_slot(thread, slot)
+    {
+        return Diversion::to_primary(thread, session, slot).apply(thread, reply);
+    }
+    let (access, routing_slot) = match slot {
+        None if cluster_mode && spec.keys != Keys::None => match spec.keys_of(args) {
+            // The request names no key (MEMORY STATS, for example), so it is about this member.
+            Ok(_) if access == Access::Read => (Access::ReplicaRead, None),
+            Ok(_) => (access, None),
+            // The arguments are invalid, so no key can be found. The primary reports the error, and any slot of this
+            // shard routes the request there.
+            Err(_) => (access, thread.rings.first_of_mine()),
+        },
+        slot => (access, slot),
+    };
+    // A blocked request is served by the write that adds its data. So requests block only on the primary, and a replica
+    // replies at once with the data that it has.
+    let may_wait = || shared.gate.may_execute(Access::Write, moment.now) != Admission::Elsewhere;
+    if spec.may_block(args) && session.may_wait && (access == Access::Write || may_wait()) {
+        return blocked::execute(thread, session, spec, args, (access, routing_slot), moment, reply);
+    }
+    let mark = reply.len();
+    let engine = &shared.engine;
+    let outcome = run_gated(thread, session, access, routing_slot, moment, reply, |ctx, reply| {
+        engine.execute_at(slot, located, spec, args, ctx, reply).into()
+    });
+    if flush::is_flush(spec, args) && reply.as_bytes().get(mark) == Some(&b'+') {
+        session.flushed = Some(Flush { is_alone: true, ..Flush::of(spec, session.db) });
+    }
+    let timed_out = !session.may_wait && spec.flags.has(Flags::BLOCKING);
+    if timed_out && reply.as_bytes().get(mark..) == Some(b"$-1\r\n") {
+        // A request that timed out always gets the null array, even if its command replies with a null string when it
+        // does not block.
+        reply.truncate(mark);
+        reply.null_array();
+    }
+    outcome
+}

@@ -1,0 +1,134 @@
+//! Runs a command in the engine under the gate.
+//!
+//! The gate and the engine's slot table decide whether a command may run here, while the engine holds the command's
+//! lanes. If it may not, the ring, which is read after them, names the member that runs it.
+
+use std::cell::Cell;
+
+use ringmaster_engine::{CommandSpec, Ctx, ExecOutcome, Flags, Keys, ReplyBuf};
+use ringmaster_replica::{Access, Admission, TicketKind};
+use ringmaster_ring::{Seq, Slot};
+
+use super::diversion::Diversion;
+use super::moment::Moment;
+use super::session::{RequestOutcome, RerunKind, Session};
+use crate::routing::admission;
+use crate::state::gate_access;
+use crate::state::scripts::BUSY;
+use crate::state::thread::Thread;
+
+const TOO_FEW_COPIES: &str = "NOREPLICAS Not enough good replicas to write.";
+const DISK_STOPPED: &str =
+    "MISCONF The disk takes no writes, and storage.sync is always: see the status of the cluster.";
+const LOADING: &str = "LOADING The cluster is being restored from a backup";
+
+/// The outcome of an execution under the gate.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum GatedOutcome {
+    Replied {
+        after: Seq,
+        wrote: bool,
+    },
+    NotPermitted,
+    /// The request is blocked. The caller holds the details of the wait.
+    Waiting,
+}
+
+impl From<ExecOutcome> for GatedOutcome {
+    fn from(executed: ExecOutcome) -> Self {
+        match executed {
+            ExecOutcome::Replied { after, wrote } => Self::Replied { after, wrote },
+            ExecOutcome::NotPermitted => Self::NotPermitted,
+        }
+    }
+}
+
+/// Runs `execute` in the engine, if the gate permits it once the lanes are locked.
+#[inline]
+pub(crate) fn run_gated(
+    thread: &Thread,
+    session: &mut Session,
+    access: Access,
+    slot: Option<Slot>,
+    moment: Moment,
+    reply: &mut ReplyBuf,
+    execute: impl FnOnce(&Ctx<'_>, &mut ReplyBuf) -> GatedOutcome,
+) -> RequestOutcome {
+    run_gated_with_session(thread, session, access, slot, moment, reply, |ctx, _, reply| execute(ctx, reply))
+}
+
+/// Like [`run_gated`], but `execute` may also change the session.
+#[inline]
+pub(crate) fn run_gated_with_session(
+    thread: &Thread,
+    session: &mut Session,
+    access: Access,
+    slot: Option<Slot>,
+    moment: Moment,
+    reply: &mut ReplyBuf,
+    execute: impl FnOnce(&Ctx<'_>, &mut Session, &mut ReplyBuf) -> GatedOutcome,
+) -> RequestOutcome {
+    let gate = &thread.shared.gate;
+    let ticket = gate.ticket(access);
+    let (verdict, ignores_restore) = (Cell::new(None), session.ignores_restore);
+    let permit = |needed: ringmaster_engine::Access| {
+        // The engine knows whether the command writes; the session knows whether a replica may answer its reads.
+        let needed = match gate_access(needed) {
+            Access::Read if access == Access::ReplicaRead => Access::ReplicaRead,
+            needed => needed,
+        };
+        let decision = match admission(thread, slot, needed, moment.now) {
+            Admission::Refused if ignores_restore => gate.may_execute(needed, moment.now),
+            decision => decision,
+        };
+        verdict.set(Some(decision));
+        decision == Admission::Yes
+    };
+    let mark = reply.len();
+    let fetches = thread.shared.engine.has_tier().then(|| session.fetches());
+    let ctx =
+        Ctx { now: moment.wall, db: session.db, touches: session.touches, permit: &permit, fetches: fetches.as_ref() };
+    match execute(&ctx, session, reply) {
+        // The engine rejected the command as malformed, before it accessed any data.
+        GatedOutcome::Replied { .. } if verdict.get().is_none() => RequestOutcome::Replied,
+        GatedOutcome::Waiting => RequestOutcome::Blocked(None),
+        GatedOutcome::Replied { after, wrote } => {
+            let ticket = ticket.wrote(wrote);
+            if wrote {
+                session.last_write = Some((ticket, after));
+            }
+            let rerun = (ticket.kind != TicketKind::Write).then_some(RerunKind::Request);
+            RequestOutcome::Gated { ticket, after, rerun }
+        }
+        GatedOutcome::NotPermitted => {
+            reply.truncate(mark);
+            let diversion = match verdict.get() {
+                Some(Admission::Refused) if thread.rings.was_restoring() && !ignores_restore => {
+                    Diversion::Refuse(LOADING)
+                }
+                Some(Admission::Refused) if thread.shared.gate.disk_is_stopped() => Diversion::Refuse(DISK_STOPPED),
+                Some(Admission::Refused) => Diversion::Refuse(TOO_FEW_COPIES),
+                Some(Admission::Elsewhere) => Diversion::elsewhere(thread, session, slot, access),
+                Some(Admission::Yes) if session.waits_for_tier() => Diversion::Park,
+                // The command was permitted but not executed: a suspended script holds its lanes, or its record has to
+                // wait for replicas.
+                Some(Admission::Yes) | None if thread.shared.scripts.are_busy() => Diversion::Refuse(BUSY),
+                Some(Admission::Park | Admission::Yes) | None => Diversion::Park,
+            };
+            diversion.apply(thread, reply)
+        }
+    }
+}
+
+/// The access that a command needs from the gate. `None` if the command neither reads nor writes data.
+#[inline]
+pub(crate) fn access_of(spec: &CommandSpec, session: &Session, cluster_mode: bool) -> Option<Access> {
+    let may_write = spec.flags.has(Flags::SCRIPT) && !spec.flags.has(Flags::READONLY);
+    if spec.flags.has(Flags::WRITE) || may_write {
+        return Some(Access::Write);
+    }
+    // A replica may answer a cluster client that has sent READONLY, or a keyless command such as DBSIZE, which is about
+    // the member that the client is connected to. Other clients do not know that there are several members.
+    let allows_replica = cluster_mode && (session.readonly || spec.keys == Keys::None && !session.is_forwarded);
+    spec.flags.has(Flags::READONLY).then_some(if allows_replica { Access::ReplicaRead } else { Access::Read })
+}
