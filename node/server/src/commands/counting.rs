@@ -10,6 +10,7 @@ use ringmaster_engine::{CommandSpec, Flags, Handler, Lookups, ReplyBuf, SessionC
 use super::session::{RequestOutcome, Session, is_internal};
 use crate::proxy::upstream::NOT_PRIMARY;
 use crate::state::acl::CommandId;
+use crate::state::registry::Client;
 use crate::state::thread::Thread;
 use crate::state::traffic::Execution;
 
@@ -31,8 +32,8 @@ impl DispatchResult<'_> {
     #[inline]
     pub(crate) fn count(self, thread: &Thread, session: &Session) {
         let Some(command) = thread.counters.of_command(self.id) else { return };
-        if session.has_blocked {
-            return count_end_of_wait(thread, session, self.replied);
+        if session.request.has_blocked {
+            return count_end_of_wait(thread, &session.client, self.replied);
         }
         if matches!(self.spec.handler, Handler::Session(SessionCommand::Multi | SessionCommand::Watch))
             && let Some(error) = error_in(self.replied)
@@ -61,7 +62,7 @@ impl DispatchResult<'_> {
             (RequestOutcome::Forward(_) | RequestOutcome::Proxied(_), _) => false,
             (RequestOutcome::Close, _) => self.replied != NOT_PRIMARY,
             // The primary receives this MULTI with the rest of the transaction, and counts it.
-            (_, Handler::Session(SessionCommand::Multi)) => !session.at_proxy_port,
+            (_, Handler::Session(SessionCommand::Multi)) => !session.peer.at_proxy_port,
             _ => !is_internal(self.spec, self.args),
         }
     }
@@ -89,10 +90,10 @@ pub(crate) fn count_refusal(thread: &Thread, id: CommandId, error: &[u8]) {
 }
 
 /// Counts the failure of a blocking command, if its reply is an error. The call was counted when it blocked.
-pub(crate) fn count_end_of_wait(thread: &Thread, session: &Session, reply: &[u8]) {
+pub(crate) fn count_end_of_wait(thread: &Thread, client: &Client, reply: &[u8]) {
     let Some(error) = error_in(reply) else { return };
     count_error(thread, error);
-    if let Some(command) = session.client.last_command().and_then(|id| thread.counters.of_command(id)) {
+    if let Some(command) = client.last_command().and_then(|id| thread.counters.of_command(id)) {
         command.failed.add(1);
     }
 }

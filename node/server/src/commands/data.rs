@@ -33,7 +33,7 @@ pub(crate) fn execute_data(
         let _nothing_to_wait_for = shared.engine.execute(spec, args, &ctx, reply);
         return RequestOutcome::Replied;
     };
-    if cluster_mode && session.is_forwarded && spec.name == "scan" {
+    if cluster_mode && session.peer.is_forwarded && spec.name == "scan" {
         return scan_all_shards(thread, session, args, moment, reply);
     }
     // An earlier request of the pipeline may have entered or left a bucket since the key was located.
@@ -62,7 +62,7 @@ pub(crate) fn execute_data(
     // A blocked request is served by the write that adds its data. So requests block only on the primary, and a replica
     // replies at once with the data that it has.
     let may_wait = || shared.gate.may_execute(Access::Write, moment.now) != Admission::Elsewhere;
-    if spec.may_block(args) && session.may_wait && (access == Access::Write || may_wait()) {
+    if spec.may_block(args) && session.request.may_wait && (access == Access::Write || may_wait()) {
         return blocked::execute(thread, session, spec, args, (access, routing_slot), moment, reply);
     }
     let mark = reply.len();
@@ -71,9 +71,9 @@ pub(crate) fn execute_data(
         engine.execute_at(slot, located, spec, args, ctx, reply).into()
     });
     if flush::is_flush(spec, args) && reply.as_bytes().get(mark) == Some(&b'+') {
-        session.flushed = Some(Flush { is_alone: true, ..Flush::of(spec, session.db) });
+        session.request.flushed = Some(Flush { is_alone: true, ..Flush::of(spec, session.db) });
     }
-    let timed_out = !session.may_wait && spec.flags.has(Flags::BLOCKING);
+    let timed_out = !session.request.may_wait && spec.flags.has(Flags::BLOCKING);
     if timed_out && reply.as_bytes().get(mark..) == Some(b"$-1\r\n") {
         // A request that timed out always gets the null array, even if its command replies with a null string when it
         // does not block.

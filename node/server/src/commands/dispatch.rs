@@ -104,13 +104,13 @@ impl<'a> Request<'a> {
             if let Some(denial) = session.denial(&thread.shared, spec, args) {
                 return Break(refuse_by_acl(thread, session, (spec, id), &denial, reply));
             }
-            match rate_limit::delay_ms(&thread.shared, session, spec, moment.now) {
+            match rate_limit::delay_ms(&thread.shared.bucket_rates, session, spec, moment.now) {
                 None => {}
-                Some(wait_ms) if session.rejects_when_throttled => {
+                Some(wait_ms) if session.peer.rejects_when_throttled => {
                     return Break(refuse(thread, session, id, &rate_limit::throttled_error(wait_ms), reply));
                 }
                 Some(wait_ms) => {
-                    session.paused_until_ms = thread.shared.ms_of(moment.now).saturating_add(wait_ms);
+                    session.request.paused_until_ms = thread.shared.ms_of(moment.now).saturating_add(wait_ms);
                     return Break(RequestOutcome::Parked);
                 }
             }
@@ -126,7 +126,7 @@ impl<'a> Request<'a> {
         if let Some(until_ms) = thread.shared.pause.holds((spec, args), session.is_writing_exec(spec), now_ms)
             && !is_exempt_from_pause(thread, session, spec, args)
         {
-            session.paused_until_ms = until_ms;
+            session.request.paused_until_ms = until_ms;
             return Break(RequestOutcome::Parked);
         }
         Continue(())
@@ -162,12 +162,12 @@ impl<'a> Request<'a> {
     #[inline(always)]
     fn route(self, session: &mut Session, protocol: Protocol) -> Result<Destination, Diversion> {
         let Self { thread, spec, args, .. } = self;
-        if session.at_proxy_port
+        if session.peer.at_proxy_port
             && let Some(plan) = proxying::plan(self.call(session), protocol)?
         {
             return Ok(Destination::Members(plan));
         }
-        let is_following = session.may_be_following && following::is_active(thread, session)?;
+        let is_following = !session.following.is_over && following::is_active(thread, session)?;
         if matches!(spec.handler, Handler::Session(_)) && needs_primary(thread, session.db, spec, args) {
             return Err(Diversion::elsewhere(thread, session, None, Access::Write));
         }
@@ -187,7 +187,7 @@ impl<'a> Request<'a> {
             (Destination::Local, Handler::Session(command)) => {
                 session.client.set_last_command(id);
                 let outcome = self.call(session).run(command, reply);
-                if session.marks_replies && matches!(outcome, RequestOutcome::Confirmed(_)) {
+                if session.peer.marks_replies && matches!(outcome, RequestOutcome::Confirmed(_)) {
                     reply.raw(DONE);
                 }
                 outcome
@@ -208,7 +208,7 @@ impl<'a> Request<'a> {
         let lookups = reply.take_lookups();
         if matches!(outcome, RequestOutcome::Parked) {
             // The request will be tried again, and is counted then.
-            session.rate_turn = buckets::RateTurn::At(Mono(0));
+            session.request.rate_turn = buckets::RateTurn::At(Mono(0));
             return;
         }
         if session.is_tracked() && !matches!(spec.handler, Handler::Session(SessionCommand::Client)) {
@@ -224,15 +224,15 @@ impl<'a> Request<'a> {
             None => thread.stopwatch.lap(moment.now),
         };
         if let Some(took) = took {
-            session.turn_time = session.turn_time.saturating_add(took);
+            session.turn.time = session.turn.time.saturating_add(took);
             // The commands of a transaction are logged individually.
             if thread.shared.command_logs.wants(took) && !matches!(spec.handler, Handler::Session(SessionCommand::Exec))
             {
-                log_duration(thread, session, (spec, args), took, moment);
+                log_duration(thread, &session.client, (spec, args), took, moment);
             }
         }
         let replied = reply.as_bytes().get(mark..).unwrap_or_default();
-        if thread.shared.command_logs.may_be_long(session.request_bytes.max(replied.len()))
+        if thread.shared.command_logs.may_be_long(session.request.bytes.max(replied.len()))
             && !matches!(outcome, RequestOutcome::Proxied(_) | RequestOutcome::Forward(_))
         {
             log_sizes(thread, session, (spec, args), replied.len(), moment);

@@ -58,7 +58,7 @@ impl Diversion {
             // The ring already names this member as primary, and the gate is about to catch up.
             return Self::Park;
         }
-        if session.is_forwarded && topology.is_some() {
+        if session.peer.is_forwarded && topology.is_some() {
             return Self::NotPrimary;
         }
         if !thread.config.cluster_mode && topology.is_some() {
@@ -81,7 +81,8 @@ impl Diversion {
     pub(crate) fn to_primary(thread: &Thread, session: &Session, slot: Slot) -> Self {
         let topology = thread.rings.newest();
         let is_me = |owner: &Owner| owner.primary == thread.shared.holder;
-        if session.is_forwarded && topology.as_ref().is_some_and(|topology| !topology.owner_of(slot).is_some_and(is_me))
+        if session.peer.is_forwarded
+            && topology.as_ref().is_some_and(|topology| !topology.owner_of(slot).is_some_and(is_me))
         {
             return Self::NotPrimary;
         }

@@ -70,7 +70,7 @@ pub(crate) fn run_gated_with_session(
 ) -> RequestOutcome {
     let gate = &thread.shared.gate;
     let ticket = gate.ticket(access);
-    let (verdict, ignores_restore) = (Cell::new(None), session.ignores_restore);
+    let (verdict, ignores_restore) = (Cell::new(None), session.request.ignores_restore);
     let permit = |needed: ringmaster_engine::Access| {
         // The engine knows whether the command writes; the session knows whether a replica may answer its reads.
         let needed = match gate_access(needed) {
@@ -129,6 +129,6 @@ pub(crate) fn access_of(spec: &CommandSpec, session: &Session, cluster_mode: boo
     }
     // A replica may answer a cluster client that has sent READONLY, or a keyless command such as DBSIZE, which is about
     // the member that the client is connected to. Other clients do not know that there are several members.
-    let allows_replica = cluster_mode && (session.readonly || spec.keys == Keys::None && !session.is_forwarded);
+    let allows_replica = cluster_mode && (session.readonly || spec.keys == Keys::None && !session.peer.is_forwarded);
     spec.flags.has(Flags::READONLY).then_some(if allows_replica { Access::ReplicaRead } else { Access::Read })
 }

@@ -9,12 +9,13 @@ use super::session::{Session, is_internal};
 use crate::state::Shared;
 use crate::state::command_log::{Measure, Origin};
 use crate::state::latency::Sample;
+use crate::state::registry::Client;
 use crate::state::thread::Thread;
 
 /// Adds a command's duration to the slow log and the latency monitor, if it reaches their thresholds.
 pub(crate) fn log_duration(
     thread: &Thread,
-    session: &Session,
+    client: &Client,
     (spec, args): (&CommandSpec, &[&[u8]]),
     took: Duration,
     moment: Moment,
@@ -22,7 +23,7 @@ pub(crate) fn log_duration(
     let Shared { command_logs, latency, .. } = &*thread.shared;
     let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
     if command_logs.of(Measure::Time).wants(took_us) {
-        command_logs.of(Measure::Time).add(took_us, spec, args, origin(session, moment));
+        command_logs.of(Measure::Time).add(took_us, spec, args, origin(client, moment));
     }
     let took_ms = took_us / 1_000;
     if command_logs.is_latency_event(took) {
@@ -39,16 +40,16 @@ pub(super) fn log_sizes(
     reply_bytes: usize,
     moment: Moment,
 ) {
-    for (measure, bytes) in [(Measure::Request, session.request_bytes), (Measure::Reply, reply_bytes)] {
+    for (measure, bytes) in [(Measure::Request, session.request.bytes), (Measure::Reply, reply_bytes)] {
         let log = thread.shared.command_logs.of(measure);
         if log.wants(bytes as u64) {
-            log.add(bytes as u64, spec, args, origin(session, moment));
+            log.add(bytes as u64, spec, args, origin(&session.client, moment));
         }
     }
 }
 
-fn origin(session: &Session, moment: Moment) -> Origin {
-    let (addr, name) = (session.client.addr.to_string(), session.client.names.lock().name.clone());
+fn origin(client: &Client, moment: Moment) -> Origin {
+    let (addr, name) = (client.addr.to_string(), client.names.lock().name.clone());
     Origin { unix_s: moment.wall.0 / 1_000, addr, name }
 }
 

@@ -3,33 +3,32 @@
 use ringmaster_engine::{CommandSpec, Flags, Handler, SessionCommand};
 use ringmaster_replica::Mono;
 
-use super::session::Session;
-use crate::state::Shared;
-use crate::state::buckets::{NS_PER_MS, RateTurn};
+use super::session::{Peer, Session};
+use crate::state::buckets::{BucketRates, NS_PER_MS, RateTurn};
 
 /// Charges a request to the rate limit of the client's bucket, if any. Returns the delay if the request must wait. Call
 /// this again when the request is retried.
-pub(crate) fn delay_ms(shared: &Shared, session: &mut Session, spec: &CommandSpec, now: Mono) -> Option<u64> {
-    let rate = shared.bucket_rates.0.get(usize::from(session.bucket()?.db.account()))?;
-    let due = match std::mem::replace(&mut session.rate_turn, RateTurn::None) {
+pub(crate) fn delay_ms(rates: &BucketRates, session: &mut Session, spec: &CommandSpec, now: Mono) -> Option<u64> {
+    let rate = rates.0.get(usize::from(session.bucket()?.db.account()))?;
+    let due = match std::mem::replace(&mut session.request.rate_turn, RateTurn::None) {
         RateTurn::At(due) => due,
-        RateTurn::None if is_exempt(session, spec) => return None,
-        RateTurn::None => rate.take_turn(now, !session.rejects_when_throttled),
+        RateTurn::None if is_exempt(session.peer, spec) => return None,
+        RateTurn::None => rate.take_turn(now, !session.peer.rejects_when_throttled),
     };
     let wait_ns = due.0.checked_sub(now.0).filter(|wait_ns| *wait_ns > 0)?;
-    if !session.rejects_when_throttled {
-        session.rate_turn = RateTurn::At(due);
+    if !session.peer.rejects_when_throttled {
+        session.request.rate_turn = RateTurn::At(due);
     }
     Some(wait_ns.div_ceil(NS_PER_MS))
 }
 
 /// Requests that set up a connection are exempt. A proxied request is charged at the member that executes it.
-fn is_exempt(session: &Session, spec: &CommandSpec) -> bool {
+fn is_exempt(peer: Peer, spec: &CommandSpec) -> bool {
     match spec.handler {
-        Handler::Session(SessionCommand::Exec | SessionCommand::Multi) => session.at_proxy_port,
-        Handler::Session(_) if spec.flags.has(Flags::SCRIPT) => session.at_proxy_port,
+        Handler::Session(SessionCommand::Exec | SessionCommand::Multi) => peer.at_proxy_port,
+        Handler::Session(_) if spec.flags.has(Flags::SCRIPT) => peer.at_proxy_port,
         Handler::Session(command) => spec.flags.has(Flags::NO_AUTH) || command == SessionCommand::Client,
-        Handler::Data(_) => session.at_proxy_port && spec.accesses_data(),
+        Handler::Data(_) => peer.at_proxy_port && spec.accesses_data(),
     }
 }
 

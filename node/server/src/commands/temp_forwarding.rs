@@ -48,7 +48,7 @@ impl Session {
 
     /// Updates the session after temporary forwarding has ended.
     pub(crate) fn end_forwarding(&mut self, mut temporary: TempForwarding) {
-        if self.at_proxy_port {
+        if self.peer.at_proxy_port {
             // Wake the client to deliver the messages that were queued during forwarding.
             self.client.poke();
         }

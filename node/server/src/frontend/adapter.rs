@@ -149,7 +149,7 @@ impl Adapter {
         let mut session = Session::for_new_client(Arc::clone(client), &thread.shared.acl);
         // If another member is the primary, the dispatcher reports that to the adapter instead of redirecting or
         // forwarding the client.
-        session.is_forwarded = true;
+        session.peer.is_forwarded = true;
         Self {
             session,
             rejects_when_throttled: false,
@@ -200,7 +200,7 @@ impl Adapter {
             let db = self.session.bucket().map(|bucket| bucket.db);
             // Throttled requests wait here. At the primary they would keep waiting after their client got a timeout
             // error, and use up the quota of later requests.
-            self.session.rejects_when_throttled = db.is_some();
+            self.session.peer.rejects_when_throttled = db.is_some();
             let mut buckets =
                 topology.iter().filter(|_| db.is_some()).flat_map(|topology| topology.ring.buckets.buckets.values());
             self.has_rate_limit =
@@ -396,7 +396,7 @@ impl Adapter {
     fn execute(&mut self, request @ (args, _): Request<'_>, moment: Moment) -> State {
         let Self { thread, session, replies, .. } = self;
         let mark = replies.len();
-        session.request_bytes = args.iter().map(|arg| arg.len()).sum();
+        session.request.bytes = args.iter().map(|arg| arg.len()).sum();
         match dispatch::request(thread, session, request, moment, replies) {
             RequestOutcome::Replied => self.take_reply(mark, moment.now),
             RequestOutcome::Gated { ticket, after, .. } => State::Gated { ticket, after, reply: mark..replies.len() },
@@ -560,7 +560,7 @@ impl Adapter {
 
     /// Sets an error reply for each request that has none.
     fn fail_unanswered(&mut self) {
-        self.session.abandon_tag_flush();
+        self.session.pending.abandon_tag_flush();
         Pool::of_thread().withdraw(&self.caller);
         let mut steps = std::mem::take(&mut self.steps);
         for step in &mut steps {

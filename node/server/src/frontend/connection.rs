@@ -187,9 +187,10 @@ impl Connection {
     pub(crate) async fn run(mut self: Box<Self>) {
         loop {
             // A session that ran a script in its last turn will probably run another, so start this turn on a fiber.
-            let begins_on_fiber = std::mem::take(&mut self.session.used_fiber) && !self.thread.fibers.are_exhausted();
+            let begins_on_fiber =
+                std::mem::take(&mut self.session.turn.used_fiber) && !self.thread.fibers.are_exhausted();
             let mut flow = if begins_on_fiber { ControlFlow::Continue(()) } else { self.turn() };
-            if flow.is_continue() && (begins_on_fiber || std::mem::take(&mut self.session.needs_fiber)) {
+            if flow.is_continue() && (begins_on_fiber || std::mem::take(&mut self.session.turn.needs_fiber)) {
                 let thread = Rc::clone(&self.thread);
                 // A suspended script still uses the connection, so the connection is moved to the fiber and back.
                 let turned = thread.fibers.run(move || (self.turn(), self)).await;
@@ -248,7 +249,7 @@ impl Connection {
         if self.session.sync.transfer.is_some() && self.replies.is_drained() {
             return Box::pin(self.send_rdb()).await;
         }
-        if self.session.marks_replies
+        if self.session.peer.marks_replies
             && self.replies.is_drained()
             && !matches!(self.front, Front::Flushing { .. } | Front::AtSource { .. })
         {
@@ -279,7 +280,7 @@ impl Connection {
         waiter.stop();
         registration.client.blocked.store(false, Ordering::Relaxed);
         let limits = limits(&thread, &session);
-        if session.at_proxy_port && session.client.mail.bytes() > 0 {
+        if session.peer.at_proxy_port && session.client.mail.bytes() > 0 {
             // If the forwarded request blocks, the messages that were held back may be delivered.
             session.client.poke();
         }
@@ -313,7 +314,7 @@ impl Connection {
     /// later, sets a timer to check again.
     fn check_retirement(&mut self) -> RetirementClose {
         let is_idle = matches!(self.front, Front::Free) && !self.session.is_queueing() && self.input.unparsed() == 0;
-        if !self.session.at_proxy_port || !is_idle {
+        if !self.session.peer.at_proxy_port || !is_idle {
             return RetirementClose::None;
         }
         if !self.replies.is_drained() {
@@ -367,7 +368,7 @@ impl Connection {
     /// Whether the front request waits for the disk tier or for a flush in other shards. Both end soon.
     fn waits_briefly(&self) -> bool {
         match self.front {
-            Front::Parked => self.session.waits_for_tier() || self.session.is_flushing_tag(),
+            Front::Parked => self.session.waits_for_tier() || self.session.pending.is_flushing_tag(),
             Front::Flushing { .. } => true,
             _ => false,
         }
@@ -383,7 +384,7 @@ impl Connection {
             self.replies.limit(self.output_limit().hard_bytes());
             // Hold back pushes while a request waits to be forwarded. The request is dispatched again in each turn, and
             // if that queued an invalidation each time, the earlier replies would never finish.
-            let holds_mail = self.session.at_proxy_port && matches!(self.front, Front::Elsewhere(_));
+            let holds_mail = self.session.peer.at_proxy_port && matches!(self.front, Front::Elsewhere(_));
             // Clear the wakeup flag before checking its cause, so that a later wakeup leads to another check.
             if self.client().take_poke() && !holds_mail {
                 self.take_mail();
@@ -410,7 +411,7 @@ impl Connection {
             let settled = self.settle(moment.refreshed())?;
             self.input.forget(self.replies.input_needed_from());
             self.check_sizes()?;
-            if self.session.needs_fiber {
+            if self.session.turn.needs_fiber {
                 return ControlFlow::Continue(());
             }
             if !self.prepare_to_wait(settled) {
@@ -431,7 +432,7 @@ impl Connection {
         let Self { thread, session, replies, .. } = self;
         let mark = replies.mark();
         session.client.take_mail(replies.buf());
-        if session.is_tracked() && !session.at_proxy_port {
+        if session.is_tracked() && !session.peer.at_proxy_port {
             let role = thread.shared.gate.role();
             if std::mem::replace(&mut self.role_seen, role) != role {
                 session.invalidate_all();
@@ -450,7 +451,7 @@ impl Connection {
         let listens = session.is_subscribed() || session.is_tracked();
         // A client that is connected through another member is moved to the new primary by that member.
         self.follows_primary =
-            listens && !session.is_forwarded && can_forward_listeners(thread) && forwards_to_primary(thread);
+            listens && !session.peer.is_forwarded && can_forward_listeners(thread) && forwards_to_primary(thread);
         if replies.mark() > mark {
             replies.hold_for_order(mark);
         }
@@ -475,7 +476,7 @@ impl Connection {
         let was_parked = matches!(self.front, Front::Parked);
         self.front = Front::Free;
         self.alarm = None;
-        self.session.turn_time = Duration::ZERO;
+        self.session.turn.time = Duration::ZERO;
         if self.input.unparsed() > 0 {
             self.replies.prepare();
         }
@@ -497,7 +498,7 @@ impl Connection {
             }
             match self.input.request() {
                 Ok(None) => return,
-                Ok(Some(_)) if self.session.turn_time > TURN_MAX => {
+                Ok(Some(_)) if self.session.turn.time > TURN_MAX => {
                     // Other connections go first.
                     self.is_cut_short = true;
                     self.turns = TURNS_MAX;
@@ -505,7 +506,7 @@ impl Connection {
                 }
                 Ok(Some(len)) => {
                     if !self.execute_one(len, moment) {
-                        let is_parked = matches!(self.front, Front::Parked) && !self.session.needs_fiber;
+                        let is_parked = matches!(self.front, Front::Parked) && !self.session.turn.needs_fiber;
                         let newly_parked = is_parked && !(was_parked && requests == 0);
                         if newly_parked && self.session.waits_for_tier() {
                             let ahead = self.input.located_ahead();
@@ -542,10 +543,11 @@ impl Connection {
         let shares = &self.session.proxy;
         let bytes = self.replies.bytes().saturating_add(shares.held_bytes());
         let awaits_replies =
-            self.session.at_proxy_port && shares.caller().is_some_and(|caller| caller.is_window_full());
+            self.session.peer.at_proxy_port && shares.caller().is_some_and(|caller| caller.is_window_full());
         awaits_replies
             || bytes >= bytes_max
-            || self.replies.held_count() >= if self.session.relay.is_some() { IN_FLIGHT_MAX } else { HELD_MAX }
+            || self.replies.held_count()
+                >= if self.session.following.relay.is_some() { IN_FLIGHT_MAX } else { HELD_MAX }
     }
 
     /// Whether more requests may be read while too many replies wait to be sent.

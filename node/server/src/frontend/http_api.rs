@@ -134,7 +134,7 @@ impl Api {
         let (given, version) = (headers.get(header::AUTHORIZATION), thread.shared.acl.version());
         if self.authorized.as_ref().is_none_or(|(last, at)| (last.as_ref(), *at) != (given, version)) {
             self.authorized = None;
-            self.adapter.session.reset_login(&thread.shared);
+            self.adapter.session.reset_login(&thread.shared.acl);
             if let Some(given) = given {
                 let credentials = basic(given).ok_or_else(Failure::unauthorized)?;
                 let mut parts = credentials.splitn(2, |byte| *byte == b':');

@@ -90,7 +90,7 @@ pub(crate) async fn serve(
 ) {
     let timeout = Duration::from_millis(thread.config.memcached_timeout_ms);
     let mut adapter = Adapter::new(Rc::clone(&thread), &registration.client, timeout);
-    if bucket.is_some_and(|(name, db)| !adapter.session.enter_bucket(name, db, &thread.shared)) {
+    if bucket.is_some_and(|(name, db)| !adapter.session.enter_bucket(name, db, &thread.shared.acl)) {
         return;
     }
     let mut connection = Connection {

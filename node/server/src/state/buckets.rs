@@ -33,8 +33,9 @@ pub(crate) struct Rate {
 }
 
 /// A request's state in its bucket's rate limiter.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) enum RateTurn {
+    #[default]
     None,
     /// The request was counted, and may run from this time on.
     At(Mono),

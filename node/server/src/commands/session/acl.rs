@@ -159,7 +159,7 @@ fn delete_users(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
         return RequestOutcome::Replied;
     }
     let shared = &call.thread.shared;
-    let mut removed = call.session.proposal.as_ref().map_or(0, |proposal| proposal.deletes());
+    let mut removed = call.session.pending.proposal.as_ref().map_or(0, |proposal| proposal.deletes());
     if are_users_in_ring(call) {
         let outcome = propose_change(call, reply, |users| {
             names.iter().try_for_each(|name| refuse_if_managed(users, name))?;
@@ -199,11 +199,16 @@ fn propose_change(
 ) -> Option<RequestOutcome> {
     let subcommand = call.subcommand().to_ascii_lowercase();
     let (shared, session) = (&call.thread.shared, &mut *call.session);
-    let why = if session.in_transaction {
+    let why = if session.request.in_transaction {
         // EXEC cannot wait for the ring to commit a change.
         format!("Command 'acl|{subcommand}' not allowed inside a transaction")
     } else {
-        match shared.ring_config.change_users(&call.thread.shared, &session.client, &mut session.proposal, decide) {
+        match shared.ring_config.change_users(
+            &call.thread.shared,
+            &session.client,
+            &mut session.pending.proposal,
+            decide,
+        ) {
             ChangeStatus::Applied => return None,
             ChangeStatus::InProgress => return Some(RequestOutcome::Parked),
             ChangeStatus::Refused(why) => why,
@@ -343,14 +348,14 @@ fn log(call: &Call<'_>, reply: &mut ReplyBuf) {
 
 /// `ACL LOAD`, `ACL SAVE`: the request is parked while a background thread reads or writes the file.
 fn load_or_save(call: &mut Call<'_>, kind: AclFileAction, reply: &mut ReplyBuf) -> RequestOutcome {
-    if call.session.in_transaction {
+    if call.session.request.in_transaction {
         reply.error(&format!(
             "ERR Command 'acl|{}' not allowed inside a transaction",
             call.subcommand().to_ascii_lowercase()
         ));
         return RequestOutcome::Replied;
     }
-    let request = match call.session.acl_file_request.take() {
+    let request = match call.session.pending.acl_file_request.take() {
         Some(request) => request,
         None => match call.shared().acl.request_file_action(kind) {
             Some(request) => request,
@@ -362,7 +367,7 @@ fn load_or_save(call: &mut Call<'_>, kind: AclFileAction, reply: &mut ReplyBuf) 
     };
     match request.take_outcome() {
         None => {
-            call.session.acl_file_request = Some(request);
+            call.session.pending.acl_file_request = Some(request);
             return RequestOutcome::Parked;
         }
         Some(Ok(())) => reply.ok(),

@@ -25,7 +25,7 @@ pub(super) fn client(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
         "LIST" => list(call, reply),
         "KILL" => return kill(call, reply),
         "SETNAME" => {
-            if set_name(call.session, call.arg(2), reply) {
+            if set_name(&call.session.client, call.arg(2), reply) {
                 reply.ok();
             }
         }
@@ -127,15 +127,15 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
         None if !call.session.is_authenticated(&shared.acl) => return refuse_forwarded(call, reply),
         None => {}
     }
-    call.session.is_forwarded = true;
+    call.session.peer.is_forwarded = true;
     if call.arg(2).eq_ignore_ascii_case(b"writer") {
         call.session.writer = parse(call.arg(3)).unwrap_or(0);
     }
-    call.session.is_proxied |= call.arg(2).eq_ignore_ascii_case(b"proxied");
-    call.session.client.mail.is_proxied.store(call.session.is_proxied, Ordering::Relaxed);
-    call.session.rejects_when_throttled |= call.arg(2).eq_ignore_ascii_case(b"impatient");
+    call.session.peer.is_proxied |= call.arg(2).eq_ignore_ascii_case(b"proxied");
+    call.session.client.mail.is_proxied.store(call.session.peer.is_proxied, Ordering::Relaxed);
+    call.session.peer.rejects_when_throttled |= call.arg(2).eq_ignore_ascii_case(b"impatient");
     if call.arg(2).eq_ignore_ascii_case(b"marked") {
-        call.session.marks_replies = true;
+        call.session.peer.marks_replies = true;
         reply.mark_pushes();
     }
     reply.ok();

@@ -40,7 +40,7 @@ pub(super) fn select(call: &Call<'_>, mut skips_me: bool) -> Result<Vec<Arc<Clie
 /// which their own member lists.
 pub(super) fn visible(call: &Call<'_>) -> Vec<Arc<Client>> {
     let mut clients = call.shared().registry.all();
-    if call.session.at_proxy_port || call.session.is_proxied {
+    if call.session.peer.at_proxy_port || call.session.peer.is_proxied {
         clients.retain(|client| !client.addr.is_forwarded());
     }
     clients

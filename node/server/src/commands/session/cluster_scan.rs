@@ -14,7 +14,7 @@ use crate::state::topology::Topology;
 
 pub(super) fn cluster_scan(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let thread = call.thread;
-    if !thread.config.cluster_mode || call.session.at_proxy_port {
+    if !thread.config.cluster_mode || call.session.peer.at_proxy_port {
         reply.error("ERR This instance has cluster support disabled");
         return RequestOutcome::Replied;
     }

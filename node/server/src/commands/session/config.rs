@@ -65,11 +65,12 @@ fn set(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
         }
         // EXEC cannot wait for the ring, and a later change must not overtake a transaction's pending one.
         Some(topology)
-            if session.in_transaction || session.proposal.is_none() && ring_config.is_any_pending(&changes) =>
+            if session.request.in_transaction
+                || session.pending.proposal.is_none() && ring_config.is_any_pending(&changes) =>
         {
             ring_config.change_now(shared, config, &topology.ring, &changes)
         }
-        Some(_) => ring_config.change(shared, config, &changes, &session.client, &mut session.proposal),
+        Some(_) => ring_config.change(shared, config, &changes, &session.client, &mut session.pending.proposal),
     };
     match status {
         ChangeStatus::Applied => reply.ok(),
@@ -81,9 +82,9 @@ fn set(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
 
 fn set_in_bucket(shared: &Shared, session: &mut Session, changes: &[Change]) -> ChangeStatus {
     match (session.db.bucket(), changes) {
-        (Some(bucket), [Change { value, .. }]) if !session.in_transaction => {
-            shared.ring_config.change_bucket_events(shared, (bucket, value), &session.client, &mut session.proposal)
-        }
+        (Some(bucket), [Change { value, .. }]) if !session.request.in_transaction => shared
+            .ring_config
+            .change_bucket_events(shared, (bucket, value), &session.client, &mut session.pending.proposal),
         _ => ChangeStatus::Refused("a bucket cannot change settings inside a transaction".to_owned()),
     }
 }

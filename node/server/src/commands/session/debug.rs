@@ -23,7 +23,7 @@ const SLEEP_MAX: Duration = Duration::from_secs(600);
 pub(super) fn debug(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     if let ("ALTER-COPY", [key]) = (call.subcommand().as_str(), call.args_from(2))
         && std::env::var_os(TEST_HOOKS_VARIABLE).is_some_and(|value| value == "1")
-        && !call.session.in_transaction
+        && !call.session.request.in_transaction
     {
         match call.thread.shared.engine.corrupt_for_test(call.session.db, key, call.wall) {
             true => reply.ok(),
@@ -40,7 +40,7 @@ pub(super) fn debug(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
         reply.error(NOT_ALLOWED);
         return RequestOutcome::Replied;
     }
-    if call.session.in_transaction
+    if call.session.request.in_transaction
         && matches!(call.subcommand().as_str(), "DIGEST" | "DIGEST-VALUE" | "OBJECT" | "RELOAD")
     {
         reply.error("ERR this subcommand of DEBUG is not allowed inside a transaction");

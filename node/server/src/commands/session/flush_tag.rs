@@ -3,6 +3,7 @@
 use ringmaster_engine::{ReplyBuf, tag_of};
 use ringmaster_ring::Feature;
 
+use super::state::PendingOperations;
 use super::{Call, RequestOutcome};
 use crate::commands::diversion::NO_RING;
 
@@ -11,7 +12,7 @@ const NEEDS_UPGRADE: &str =
 const INCOMPLETE: &str =
     "TRYAGAIN The tag was not flushed in all shards: one is not served, or has no room for more flushes yet";
 
-impl super::Session {
+impl PendingOperations {
     pub(crate) fn is_flushing_tag(&self) -> bool {
         self.tag_flush.is_some()
     }
@@ -24,13 +25,13 @@ impl super::Session {
 
 /// `FLUSHTAG tag`. The request is parked until the shards have replied.
 pub(super) fn flush_tag(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
-    if let Some(flushing) = &call.session.tag_flush {
+    if let Some(flushing) = &call.session.pending.tag_flush {
         match flushing.outcome() {
             None => return RequestOutcome::Parked,
             Some(true) => reply.ok(),
             Some(false) => reply.error(INCOMPLETE),
         }
-        call.session.tag_flush = None;
+        call.session.pending.tag_flush = None;
         return RequestOutcome::Replied;
     }
     let (shared, tag) = (call.shared(), tag_of(call.arg(1)));
@@ -40,8 +41,8 @@ pub(super) fn flush_tag(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOut
         return RequestOutcome::Replied;
     }
     let begin = |_| shared.flush_tag(call.session.db, tag, &call.session.client);
-    call.session.tag_flush = call.topology().and_then(begin);
-    if call.session.tag_flush.is_some() {
+    call.session.pending.tag_flush = call.topology().and_then(begin);
+    if call.session.pending.tag_flush.is_some() {
         return RequestOutcome::Parked;
     }
     reply.error(NO_RING);

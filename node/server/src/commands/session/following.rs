@@ -31,6 +31,15 @@ use crate::state::Shared;
 use crate::state::following::{Permit, follows};
 use crate::state::thread::Thread;
 
+/// A session's state while the cluster may be following a migration source.
+#[derive(Debug, Default)]
+pub(crate) struct FollowingState {
+    /// A request has found that the cluster is not following a source.
+    pub(crate) is_over: bool,
+    /// Sends this client's requests to the source until the cut-over.
+    pub(crate) relay: Option<Relay>,
+}
+
 /// How a request is sent to the source.
 pub(in crate::commands) enum SourceRequest {
     Single,
@@ -42,16 +51,16 @@ pub(in crate::commands) enum SourceRequest {
 /// Whether the cluster follows a source. After the cut-over, releases the client's relay.
 #[cold]
 pub(in crate::commands) fn is_active(thread: &Thread, session: &mut Session) -> Result<bool, Diversion> {
-    session.ignores_restore = false;
+    session.request.ignores_restore = false;
     let Some(topology) = thread.rings.newest() else { return Ok(false) };
     if follows(&topology.ring) {
         return Ok(true);
     }
     // Requests that need no lease may still be in flight after the cut-over, and must not be overtaken.
-    if session.relay.is_some() && session.proxy.held_bytes() > 0 {
+    if session.following.relay.is_some() && session.proxy.held_bytes() > 0 {
         return Err(Diversion::Park);
     }
-    (session.may_be_following, session.relay) = (false, None);
+    session.following = FollowingState { is_over: true, relay: None };
     Ok(false)
 }
 
@@ -61,7 +70,7 @@ pub(in crate::commands) fn plan(call: Call<'_>) -> Result<Option<SourceRequest>,
     Ok(match classify(&call, TxnCommand { spec: call.spec, args: call.args }) {
         CommandClass::Local => None,
         CommandClass::LocalInEngine => {
-            call.session.ignores_restore = true;
+            call.session.request.ignores_restore = true;
             None
         }
         CommandClass::Refused(error) => return Err(error.into()),
@@ -113,7 +122,7 @@ fn send_keyspace(call: &mut Call<'_>, action: Action, protocol: Protocol) -> Res
     let permit = admit(call, None, access_of(call, TxnCommand { spec, args }))?;
     // The proxy port sends a SCAN to one shard, and the other commands to all.
     let slots =
-        if action == Action::Scan && call.session.is_forwarded { vec![SlotRange::ALL] } else { own_slots(call) };
+        if action == Action::Scan && call.session.peer.is_forwarded { vec![SlotRange::ALL] } else { own_slots(call) };
     let command = KeyspaceCommand { action, args: args.iter().map(|arg| arg.to_vec()).collect(), slots };
     Ok(RequestOutcome::Proxied(send(call, Operation::Keyspace(command), Some(permit), protocol)))
 }
@@ -137,7 +146,7 @@ pub(super) fn admit(call: &Call<'_>, slot: Option<Slot>, access: Option<Access>)
     thread.shared.record_use(now);
     if let Some(slot) = slot.filter(|slot| !routing::is_own_slot(thread, *slot)) {
         return Err(match access {
-            None if !call.session.is_forwarded => Diversion::redirect(thread, &call.session.client, slot),
+            None if !call.session.peer.is_forwarded => Diversion::redirect(thread, &call.session.client, slot),
             _ => Diversion::to_primary(thread, call.session, slot),
         });
     }
@@ -163,12 +172,12 @@ pub(super) fn send(
     let (thread, session) = (call.thread, &mut *call.session);
     let bytes = match &operation {
         Operation::Request(request) => request.commands.wire().len(),
-        _ => session.request_bytes,
+        _ => session.request.bytes,
     };
     let terms = client_settings(session, protocol, false);
     let proxied = ProxiedRequest::with_source(session.proxy.caller_for(thread, &session.client), &terms, bytes);
     let job = Job { operation, permit, proxied: Rc::clone(&proxied) };
-    session.relay.get_or_insert_with(|| Relay::start(thread)).send(job);
+    session.following.relay.get_or_insert_with(|| Relay::start(thread)).send(job);
     proxied
 }
 

@@ -84,7 +84,7 @@ fn negotiate(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Option<Protocol> {
         return refuse(HELLO_NEEDS_AUTH, reply);
     }
     if let Some(name) = name
-        && !set_name(call.session, name, reply)
+        && !set_name(&call.session.client, name, reply)
     {
         return None;
     }
@@ -112,7 +112,7 @@ fn write_server_info(call: &Call<'_>, protocol: Protocol, reply: &mut ReplyBuf) 
     reply.bulk(b"id");
     reply.integer(i64::try_from(call.session.client.id).unwrap_or(i64::MAX));
     text(reply, "mode", if call.is_cluster_client() { "cluster" } else { "standalone" });
-    text(reply, "role", if call.is_master() || call.session.at_proxy_port { "master" } else { "replica" });
+    text(reply, "role", if call.is_master() || call.session.peer.at_proxy_port { "master" } else { "replica" });
     reply.bulk(b"modules");
     reply.array(0);
     if !zone.is_empty() {
@@ -132,7 +132,7 @@ fn authenticate(call: &mut Call<'_>, user: &[u8], password: &[u8]) -> Option<&'s
         call.session.log_in((found, version), keeps_credentials.then(|| (user.to_vec(), password.to_vec())));
         return None;
     }
-    let context = if call.session.in_transaction { Context::Multi } else { Context::TopLevel };
+    let context = if call.session.request.in_transaction { Context::Multi } else { Context::TopLevel };
     let object = call.spec.name.as_bytes().to_vec();
     call.session.client.set_last_command(call.spec);
     log_refusal(call.shared(), &call.session.client, user, ("auth", object), context);

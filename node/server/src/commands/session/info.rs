@@ -160,7 +160,7 @@ fn clients(call: &Call<'_>, lines: &mut Lines) {
     lines.add("paused_actions", actions);
     lines.add("paused_timeout_milliseconds", left_ms);
     // Counting these keys locks every lane, and a calling script holds some.
-    if !call.session.holds_lanes {
+    if !call.session.request.holds_lanes {
         lines.add("total_blocking_keys", shared.engine.waiter_count());
     }
 }
@@ -330,7 +330,7 @@ fn cluster(call: &Call<'_>, lines: &mut Lines) {
 
 fn keyspace(call: &Call<'_>, lines: &mut Lines) {
     let engine = &call.shared().engine;
-    if call.session.holds_lanes {
+    if call.session.request.holds_lanes {
         // Counting keys locks every lane, and the calling script holds some.
         return;
     }

@@ -164,16 +164,16 @@ impl Session {
     }
 
     /// Resets the database and the login for an HTTP client, whose requests may each come from a different user.
-    pub(crate) fn reset_login(&mut self, shared: &Shared) {
+    pub(crate) fn reset_login(&mut self, acl: &Acl) {
         self.set_db(Database::ZERO);
-        self.log_out(&shared.acl);
-        self.log_in_by_certificate(&shared.acl);
+        self.log_out(acl);
+        self.log_in_by_certificate(acl);
     }
 
     /// Logs in as the user of an open bucket, without a password. Returns whether that user exists.
-    pub(crate) fn enter_bucket(&mut self, name: &str, db: Database, shared: &Shared) -> bool {
-        let version = shared.acl.version();
-        let user = shared.acl.user(name.as_bytes()).filter(|user| user.bucket_db() == Some(db));
+    pub(crate) fn enter_bucket(&mut self, name: &str, db: Database, acl: &Acl) -> bool {
+        let version = acl.version();
+        let user = acl.user(name.as_bytes()).filter(|user| user.bucket_db() == Some(db));
         user.map(|user| self.log_in((user, version), None)).is_some()
     }
 
@@ -235,12 +235,12 @@ impl Session {
     }
 
     /// The permissions that the client's scripts are checked against. `None` if the user is unrestricted.
-    pub(super) fn rights(&mut self, shared: &Shared) -> Option<Rights> {
-        if self.is_unrestricted(&shared.acl) {
+    pub(super) fn rights(&mut self, acl: &Acl) -> Option<Rights> {
+        if self.is_unrestricted(acl) {
             return None;
         }
-        self.identity.refresh(&shared.acl);
-        let restricted = !self.is_unrestricted(&shared.acl);
+        self.identity.refresh(acl);
+        let restricted = !self.is_unrestricted(acl);
         restricted.then(|| Rights { user: Arc::clone(&self.identity.user), client: Arc::clone(&self.client) })
     }
 

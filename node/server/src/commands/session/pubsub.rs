@@ -35,7 +35,7 @@ impl Session {
             if self.is_subscribed() || self.is_tracked() {
                 self.client.ask_to_close();
             }
-            (self.subscriptions, self.tracked, self.tracking_setup) = (None, None, None);
+            (self.subscriptions, self.tracked, self.pending.tracking_setup) = (None, None, None);
         }
     }
 
@@ -58,7 +58,7 @@ impl Session {
     /// A retired member still receives all messages, so it keeps its subscribers until just before it exits
     /// (`state/last_call.rs`).
     pub(crate) fn recheck_subscriptions(&mut self, thread: &Thread, reply: &mut ReplyBuf) -> bool {
-        if self.at_proxy_port && has_feed(thread) {
+        if self.peer.at_proxy_port && has_feed(thread) {
             // A client of the proxy port receives messages from all shards, whatever this member's role is.
             return false;
         }
@@ -98,18 +98,18 @@ impl Session {
     /// Whether queued messages may be written along with the current reply. If the reply is suppressed or is part of
     /// EXEC's reply, they are delivered in the connection's next turn.
     fn can_deliver_messages(&self) -> bool {
-        !self.in_transaction && self.reply_mode == ReplyMode::On
+        !self.request.in_transaction && self.reply_mode == ReplyMode::On
     }
 }
 
 /// `SUBSCRIBE name…`, `PSUBSCRIBE`, `SSUBSCRIBE`.
 pub(super) fn subscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -> RequestOutcome {
-    if kind == Kind::ShardChannel && call.session.at_proxy_port && !has_feed(call.thread) {
+    if kind == Kind::ShardChannel && call.session.peer.at_proxy_port && !has_feed(call.thread) {
         reply.error(NEEDS_UPGRADE);
         return RequestOutcome::Replied;
     }
     if kind == Kind::ShardChannel
-        && !call.session.at_proxy_port
+        && !call.session.peer.at_proxy_port
         && !is_retired_from_shard(call)
         && let Some(refused) = check_shard_channels(call, reply)
     {
@@ -145,12 +145,12 @@ pub(super) fn subscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -
     // The users may have changed after the ACL check but before the client was registered as a subscriber. Wake it to
     // check again.
     client.poke();
-    if session.at_proxy_port {
+    if session.peer.at_proxy_port {
         return confirmation_outcome(call);
     }
     let client = Arc::clone(client);
     let barrier = pubsub.announcer.delivery_barrier(move || client.poke());
-    subscriptions.unconfirmed = barrier.clone().filter(|_| session.in_transaction);
+    subscriptions.unconfirmed = barrier.clone().filter(|_| session.request.in_transaction);
     RequestOutcome::Confirmed(barrier)
 }
 
@@ -161,7 +161,7 @@ pub(super) fn has_feed(thread: &Thread) -> bool {
 
 /// The outcome of a subscription change. At the proxy port, confirmations wait until the other members know of it.
 fn confirmation_outcome(call: &Call<'_>) -> RequestOutcome {
-    let client = call.session.at_proxy_port.then(|| Arc::clone(&call.session.client));
+    let client = call.session.peer.at_proxy_port.then(|| Arc::clone(&call.session.client));
     RequestOutcome::Confirmed(client.and_then(|client| call.shared().pubsub.announcer.barrier(move || client.poke())))
 }
 
@@ -220,7 +220,7 @@ fn send(call: &mut Call<'_>, scope: Scope, reply: &mut ReplyBuf) {
     call.shared().record_use(call.now);
     let (pubsub, view) = (&call.shared().pubsub, call.session.pubsub_view());
     let message = pubsub.message(view.namespace, scope, call.arg(1), call.arg(2));
-    if call.session.in_transaction {
+    if call.session.request.in_transaction {
         // The message is published once the transaction has been executed.
         reply.count(pubsub.receivers(view, &message));
         call.session.pending_messages.push(message);

@@ -22,7 +22,7 @@ impl Call<'_> {
     /// The replication status. For a script it is derived from the ring, because the control plane may be waiting for a
     /// lane that the script holds.
     fn replication(&self) -> Replication {
-        if !self.session.holds_lanes {
+        if !self.session.request.holds_lanes {
             return self.shared().control().replication();
         }
         let acknowledged = self.shared().engine.log().end();
@@ -95,7 +95,7 @@ pub(super) fn wait(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         );
         return RequestOutcome::Replied;
     }
-    if call.session.is_proxied || call.session.is_forwarded && call.session.last_write.is_none() {
+    if call.session.peer.is_proxied || call.session.peer.is_forwarded && call.session.last_write.is_none() {
         // WAIT must also cover the client's writes at earlier primaries and over pooled connections. A serving primary
         // has all of them in its log, so wait for the end of the log.
         let (gate, log) = (&call.shared().gate, call.shared().engine.log());

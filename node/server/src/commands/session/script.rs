@@ -123,7 +123,7 @@ impl<'a> ScriptRequest<'a> {
             function: is_function.then_some(request),
             bucket,
             bucket_user: bucket.map(|_| Arc::clone(session.user())),
-            is_proxied: session.is_proxied,
+            is_proxied: session.peer.is_proxied,
         })
     }
 
@@ -387,7 +387,7 @@ impl ScriptHost<'_, '_, '_, '_> {
     /// Runs a command's handler in a temporary session.
     fn call_in_temp_session(&self, answer: ReplyFn, spec: &'static CommandSpec, args: &[&[u8]], reply: &mut ReplyBuf) {
         let mut session = Session::new(Arc::clone(self.watch.client()), &self.thread.shared.acl);
-        session.holds_lanes = true;
+        session.request.holds_lanes = true;
         if let Some(user) = self.bucket_user {
             session.act_as(Arc::clone(user));
             session.db = self.txn.db();
@@ -431,20 +431,20 @@ pub(super) fn require_fiber(
             return ControlFlow::Break(RequestOutcome::Parked);
         }
         let next_start_ms = thread.shared.scripts.next_start_ms(bucket.db.account());
-        if !session.is_rerun && next_start_ms > thread.shared.now_ms() {
-            session.paused_until_ms = next_start_ms;
+        if !session.request.is_rerun && next_start_ms > thread.shared.now_ms() {
+            session.request.paused_until_ms = next_start_ms;
             return ControlFlow::Break(RequestOutcome::Parked);
         }
     }
     if is_on_fiber() {
-        session.used_fiber = true;
+        session.turn.used_fiber = true;
         return ControlFlow::Continue(());
     }
     if thread.fibers.are_exhausted() && thread.shared.scripts.are_busy() {
         reply.error(BUSY);
         return ControlFlow::Break(RequestOutcome::Replied);
     }
-    session.needs_fiber = !thread.fibers.are_exhausted();
+    session.turn.needs_fiber = !thread.fibers.are_exhausted();
     ControlFlow::Break(RequestOutcome::Parked)
 }
 
@@ -469,7 +469,7 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     }
     // Without a key, any slot of the shard routes the request to its primary.
     let routing_slot = slot.or_else(|| routing::slot_of_primary(thread, call.now));
-    let checks = (call.session.rights(&thread.shared), call.session.reader(reply.protocol()));
+    let checks = (call.session.rights(&thread.shared.acl), call.session.reader(reply.protocol()));
     let is_replica_read = call.session.readonly && call.spec.flags.has(Flags::READONLY);
     // `slices` must be dropped only after the script's lanes have been released.
     let (mut slices, client) = (TimeSlices::new(&thread.shared), Arc::clone(&call.session.client));
@@ -492,7 +492,7 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     };
     let mut effects = ScriptEffects::default();
     let moment = call.moment();
-    let first_time = !call.session.is_rerun;
+    let first_time = !call.session.request.is_rerun;
     let engine = &thread.shared.engine;
     let outcome = gated::run_gated(thread, call.session, access, routing_slot, moment, reply, |ctx, reply| {
         let mut has_finished = true;
@@ -510,7 +510,7 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         GatedOutcome::NotPermitted
     });
     if first_time && matches!(outcome, RequestOutcome::Gated { .. } | RequestOutcome::Replied) {
-        call.session.flushed = effects.flushed;
+        call.session.request.flushed = effects.flushed;
         for message in effects.messages {
             thread.shared.publish(message);
         }
@@ -568,7 +568,8 @@ pub(super) fn run_queued(
     };
     script.run(&request.engine_call(), &mut run, reply);
     session.pending_messages.append(&mut effects.messages);
-    session.flushed = effects.flushed.map(|flush| flush.and(session.flushed)).or(session.flushed);
+    session.request.flushed =
+        effects.flushed.map(|flush| flush.and(session.request.flushed)).or(session.request.flushed);
 }
 
 /// Whether only writes are paused, and this is a scripting request that Valkey does not count as a write.

@@ -67,8 +67,10 @@ fn refusal(call: &mut Call<'_>) -> Option<String> {
     let (session, topology) = (&*call.session, call.topology());
     let refusal = match topology.as_ref().map(|topology| &topology.ring) {
         _ if session.sync.has_listening_port && !session.sync.rdb_only => NO_REPLICAS,
-        Some(ring) if session.at_proxy_port && ring.shards.len() > 1 && !session.sync.functions_only => SEVERAL_SHARDS,
-        Some(ring) if session.is_forwarded && !ring.has(Feature::Following) => NEEDS_UPGRADE,
+        Some(ring) if session.peer.at_proxy_port && ring.shards.len() > 1 && !session.sync.functions_only => {
+            SEVERAL_SHARDS
+        }
+        Some(ring) if session.peer.is_forwarded && !ring.has(Feature::Following) => NEEDS_UPGRADE,
         _ => return None,
     };
     Some(refusal.to_owned())

@@ -56,18 +56,18 @@ impl TrackingState {
 /// `CLIENT TRACKING ON|OFF [REDIRECT id] [PREFIX prefix]… [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`.
 pub(super) fn tracking(call: &mut Call<'_>, on: bool, reply: &mut ReplyBuf) -> RequestOutcome {
     let mut interest = None;
-    if on && call.session.at_proxy_port {
+    if on && call.session.peer.at_proxy_port {
         if !has_feed(call.thread) {
             reply.error(NEEDS_UPGRADE);
             return RequestOutcome::Replied;
         }
         // The other members must report their changes before this client reads.
         let (announcer, client) = (&call.shared().pubsub.announcer, Arc::clone(&call.session.client));
-        let (requested, barrier) = call.session.tracking_setup.take().unwrap_or_else(|| {
+        let (requested, barrier) = call.session.pending.tracking_setup.take().unwrap_or_else(|| {
             (announcer.want(call.session.db.bucket(), Topic::Invalidations), announcer.barrier(move || client.poke()))
         });
         if barrier.as_ref().is_some_and(|barrier| !barrier.is_open()) {
-            call.session.tracking_setup = Some((requested, barrier));
+            call.session.pending.tracking_setup = Some((requested, barrier));
             return RequestOutcome::Parked;
         }
         interest = Some(requested);
@@ -77,7 +77,7 @@ pub(super) fn tracking(call: &mut Call<'_>, on: bool, reply: &mut ReplyBuf) -> R
 }
 
 fn set_tracking(call: &mut Call<'_>, on: bool, interest: Option<Interest>, reply: &mut ReplyBuf) {
-    let audience = Audience { namespace: call.session.db.bucket(), is_proxied: call.session.at_proxy_port };
+    let audience = Audience { namespace: call.session.db.bucket(), is_proxied: call.session.peer.at_proxy_port };
     let mut options = Options::default();
     let mut prefixes: Vec<Box<[u8]>> = Vec::new();
     let mut rest = call.args_from(3);
@@ -283,7 +283,7 @@ impl Session {
         // read its stale cached value. So invalidate the keys now.
         let (spec, args) = request;
         if was_executed
-            && self.at_proxy_port
+            && self.peer.at_proxy_port
             && spec.flags.has(Flags::WRITE)
             && let Some(TrackingState { tracker, .. }) = self.tracked.as_deref()
             && !tracker.options.no_loop

@@ -221,8 +221,9 @@ pub(crate) fn queue_command(
             if transaction.held_bytes().saturating_add(added) <= thread.limits().query_bytes_max {
                 transaction.crosses_slots |=
                     slot.is_some_and(|slot| transaction.slot.is_some_and(|other| other != slot));
-                transaction.crosses_slots |=
-                    session.at_proxy_port && slot.is_none() && routing::slot_of(session.db, spec, args, true).is_err();
+                transaction.crosses_slots |= session.peer.at_proxy_port
+                    && slot.is_none()
+                    && routing::slot_of(session.db, spec, args, true).is_err();
                 transaction.slot = transaction.slot.or(slot);
                 transaction.db = selected.or(transaction.db);
                 transaction.push(spec, args);
@@ -263,7 +264,7 @@ fn check_queueable(
     {
         return refuse("ERR Command 'client|reply' not allowed inside a transaction", reply);
     }
-    if session.at_proxy_port {
+    if session.peer.at_proxy_port {
         return match proxied::slot_to_queue(thread, session, spec, args) {
             Ok(slot) => ControlFlow::Continue(slot),
             Err(error) => refuse(error, reply),
@@ -328,7 +329,7 @@ pub(super) fn watch(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
         let verdict = routing::admission(thread, Some(slot), Access::Read, call.now);
         if !routing::is_own_slot(thread, slot) || verdict == Admission::Elsewhere {
             // Keys have to be watched by the connection that executes the transaction.
-            let diversion = match call.session.is_forwarded {
+            let diversion = match call.session.peer.is_forwarded {
                 true => Diversion::to_primary(thread, call.session, slot),
                 false => Diversion::redirect(thread, &call.session.client, slot),
             };
@@ -388,8 +389,8 @@ pub(super) fn exec(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     };
     let watches_epoch = (!call.session.watched.keys.is_empty()).then_some(call.session.watched.epoch);
     let epoch = call.thread.shared.gate.ticket(Access::Read).epoch;
-    if transaction.refused || transaction.crosses_slots || call.session.at_proxy_port {
-        match call.session.proxy_error(call.thread, transaction).filter(|_| call.session.at_proxy_port) {
+    if transaction.refused || transaction.crosses_slots || call.session.peer.at_proxy_port {
+        match call.session.proxy_error(call.thread, transaction).filter(|_| call.session.peer.at_proxy_port) {
             _ if transaction.refused => reply.error(ABORTED),
             Some(error) => reply.error(error),
             None if transaction.crosses_slots => reply.error(routing::CROSS_SLOT),
@@ -469,7 +470,7 @@ pub(crate) fn execute(
         }
     }
     let denials = recheck_permissions(thread, session, &mut queued);
-    let rights = session.rights(&thread.shared);
+    let rights = session.rights(&thread.shared.acl);
     // A watched key that has changed stays changed, so no command of this transaction will be executed.
     let has_watch_failed = transaction.watches.iter().any(|watch| watch.has_changed(moment.wall));
     let precomputed = if has_watch_failed {
@@ -492,7 +493,7 @@ pub(crate) fn execute(
         moment,
         reply,
         |ctx, session, reply| {
-            session.in_transaction = true;
+            session.request.in_transaction = true;
             let session = RefCell::new(session);
             let mut session_fn = |queued: &TxnCommand<'_>, reply: &mut ReplyBuf| {
                 let session = &mut **session.borrow_mut();
@@ -536,17 +537,17 @@ pub(crate) fn execute(
                 on_reply: Some(&mut on_command_done),
             };
             let executed = engine.execute_transaction_with(&queued, &transaction.watches, ctx, &mut parts, reply);
-            session.into_inner().in_transaction = false;
+            session.into_inner().request.in_transaction = false;
             executed.into()
         },
     );
     for (index, took) in times {
         if let Some(TxnCommand { spec, args }) = queued.get(index) {
-            log_duration(thread, session, (spec, args), took, moment);
+            log_duration(thread, &session.client, (spec, args), took, moment);
         }
     }
     let unpublished = std::mem::take(&mut session.pending_messages);
-    let mut flushed = session.flushed.take();
+    let mut flushed = session.request.flushed.take();
     for TxnCommand { spec, args } in &queued {
         db = session.selected_by(thread, spec, args).unwrap_or(db);
         if is_flush(spec, args) {
@@ -555,7 +556,7 @@ pub(crate) fn execute(
     }
     let replied = reply.as_bytes().get(mark..).unwrap_or_default();
     if first_time && replied.starts_with(b"*") && !replied.starts_with(b"*-1") {
-        session.flushed = flushed;
+        session.request.flushed = flushed;
         for message in unpublished {
             thread.shared.publish(message);
         }
@@ -641,9 +642,9 @@ fn precompute_replies(
         } else if runs_in_order(command, queued.args) {
             precomputed.push(None);
         } else {
-            session.in_transaction = true;
+            session.request.in_transaction = true;
             run_session_command(thread, session, queued, moment, &mut answer);
-            session.in_transaction = false;
+            session.request.in_transaction = false;
             room = room.saturating_sub(answer.len());
             precomputed.push(Some(answer.take()));
         }

@@ -8,7 +8,7 @@ impl Connection {
     pub(super) fn parse_ahead(&mut self) -> bool {
         self.session.clear_fetches();
         let are_several = self.input.parse_ahead(&limits(&self.thread, &self.session));
-        if are_several && !self.session.at_proxy_port {
+        if are_several && !self.session.peer.at_proxy_port {
             self.locate_ahead();
             self.thread.shared.engine.prefetch_requests(self.input.located_ahead(), self.input.elements_ahead());
         }
@@ -20,7 +20,7 @@ impl Connection {
     pub(super) fn queue_prefetch(&mut self) -> bool {
         let is_new = matches!(self.front, Front::Free)
             && !self.ending
-            && !self.session.at_proxy_port
+            && !self.session.peer.at_proxy_port
             && !self.replies.is_void()
             && self.input.must_parse_ahead();
         let is_short = (1..LONG_BYTES).contains(&self.input.unparsed());

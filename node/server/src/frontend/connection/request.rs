@@ -10,7 +10,7 @@ use super::{ALARM_SLACK, Connection, Front, WaitCommand};
 use crate::commands::dispatch;
 use crate::commands::moment::Moment;
 use crate::commands::pending::RerunSource;
-use crate::commands::session::{RequestOutcome, RerunKind, Session};
+use crate::commands::session::{RequestOutcome, RerunKind};
 use crate::proxy::connection_state::ReplyMode;
 
 /// A request of up to this many arguments is executed without an allocation.
@@ -19,19 +19,19 @@ const ARGS_INLINE: usize = 16;
 impl Connection {
     /// Executes the request at the front of the input, of `len` bytes. Returns whether the next request may follow.
     pub(super) fn execute_one(&mut self, len: usize, moment: Moment) -> bool {
-        if self.session.at_proxy_port {
+        if self.session.peer.at_proxy_port {
             self.announce_move(moment.now);
         }
         let Self { thread, session, input, replies, waits_until, .. } = self;
         // A request that has blocked before keeps its first deadline. Any other request gets its full timeout, whatever
         // the previous request's deadline was.
-        session.may_wait = waits_until
+        session.request.may_wait = waits_until
             .is_none_or(|(offset, until)| offset != input.offset() || until.is_none_or(|until| moment.now < until));
-        session.has_blocked = waits_until.is_some_and(|(offset, _)| offset == input.offset());
+        session.request.has_blocked = waits_until.is_some_and(|(offset, _)| offset == input.offset());
         let mark = replies.mark();
         let (mode, db) = (session.reply_mode, session.db);
         let located = input.located();
-        session.request_bytes = len;
+        session.request.bytes = len;
         let outcome = with_args(input.args(), |args| match args {
             [] => None,
             args => Some(dispatch::request(thread, session, (args, located), moment, replies.buf())),
@@ -46,7 +46,7 @@ impl Connection {
             RequestOutcome::Parked | RequestOutcome::WaitReplicas { .. } | RequestOutcome::Blocked(_)
         );
         let is_over = !waits && !matches!(outcome, RequestOutcome::Forward(_) | RequestOutcome::AtSource(_));
-        let silent = is_over && is_silent(mode, session);
+        let silent = is_over && is_silent(mode, &mut session.reply_mode);
         let since = self.write_parked_since.unwrap_or(moment.now);
         if self.write_parked_since.is_some() && !matches!(outcome, RequestOutcome::Parked) {
             // Record the wait here, because a redirected write gets no gated reply that would record it.
@@ -54,7 +54,7 @@ impl Connection {
             self.write_parked_since = None;
         }
         self.ending |= matches!(outcome, RequestOutcome::Close);
-        if let Some(flush) = session.flushed.take()
+        if let Some(flush) = session.request.flushed.take()
             && thread.config.cluster_mode
             && let RequestOutcome::Gated { ticket, after, .. } = outcome
             && let Some(flushing) =
@@ -74,7 +74,7 @@ impl Connection {
         }
         match outcome {
             RequestOutcome::Parked => {
-                let paused_until_ms = std::mem::take(&mut session.paused_until_ms);
+                let paused_until_ms = std::mem::take(&mut session.request.paused_until_ms);
                 if paused_until_ms > 0 {
                     let rest_ms = paused_until_ms.saturating_sub(thread.shared.ms_of(moment.now));
                     let rest = Duration::from_millis(rest_ms).saturating_add(ALARM_SLACK);
@@ -152,14 +152,14 @@ impl Connection {
 }
 
 /// Whether `CLIENT REPLY` suppresses the reply to a request. `before` is the reply mode before the request.
-pub(super) fn is_silent(before: ReplyMode, session: &mut Session) -> bool {
-    match (before, session.reply_mode) {
+pub(super) fn is_silent(before: ReplyMode, mode: &mut ReplyMode) -> bool {
+    match (before, *mode) {
         (_, ReplyMode::SkipNext) => {
-            session.reply_mode = ReplyMode::Skip;
+            *mode = ReplyMode::Skip;
             true
         }
         (ReplyMode::Skip, ReplyMode::Skip) => {
-            session.reply_mode = ReplyMode::On;
+            *mode = ReplyMode::On;
             true
         }
         (_, ReplyMode::Off) => true,

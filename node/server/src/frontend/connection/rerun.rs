@@ -34,7 +34,7 @@ impl Connection {
                     counters.unanswerable().add(1);
                     self.ending = true;
                     // A member that forwards for this client must not be told that the rest was not executed.
-                    self.session.marks_replies = false;
+                    self.session.peer.marks_replies = false;
                     return ControlFlow::Continue(HoldStatus::NoneHeld);
                 }
                 HoldStatus::Void(ref source) => match self.execute_again(source, moment) {
@@ -65,7 +65,7 @@ impl Connection {
         let mut reply = ReplyBuf::new(replies.buf().protocol());
         let (RerunSource::Request { db, .. } | RerunSource::Transaction { db, .. }) = source;
         let current_db = std::mem::replace(&mut session.db, *db);
-        session.is_rerun = true;
+        session.request.is_rerun = true;
         let outcome = match source {
             RerunSource::Request { offset, .. } => {
                 let bytes = input.kept_from(*offset).unwrap_or_default();
@@ -76,7 +76,7 @@ impl Connection {
             }
         };
         session.db = current_db;
-        session.is_rerun = false;
+        session.request.is_rerun = false;
         match outcome {
             Some(RequestOutcome::Parked) => return Rerun::Parked,
             Some(RequestOutcome::Forward(_)) => return Rerun::Elsewhere,
@@ -119,7 +119,7 @@ fn request_again(
     let mut parser = RequestParser::new();
     let Ok(ParseStatus::Complete { .. }) = parser.advance(bytes, &limits(thread, session)) else { return None };
     // Later requests have already been executed, so this one must not block, and replies with the current data.
-    let may_wait = std::mem::replace(&mut session.may_wait, false);
+    let may_wait = std::mem::replace(&mut session.request.may_wait, false);
     let outcome = with_args(parser.args(bytes), |args| {
         let spec = args.first().and_then(|name| lookup(name))?;
         match spec.handler {
@@ -131,6 +131,6 @@ fn request_again(
             Handler::Session(_) => None,
         }
     });
-    session.may_wait = may_wait;
+    session.request.may_wait = may_wait;
     outcome
 }

@@ -65,7 +65,8 @@ impl Connection {
     fn waits_for_room(&self) -> bool {
         let is_halted = matches!(self.front, Front::Full | Front::Elsewhere(_));
         // A retired member closes a proxy-port connection only while no reply is pending.
-        let may_close = self.session.at_proxy_port && self.thread.rings.newest().is_some_and(|ring| ring.is_retired());
+        let may_close =
+            self.session.peer.at_proxy_port && self.thread.rings.newest().is_some_and(|ring| ring.is_retired());
         self.ending || self.follows_primary || self.is_input_closed || is_halted || may_close
     }
 
@@ -76,7 +77,7 @@ impl Connection {
         let continues = match self.front {
             Front::Free | Front::Full | Front::Elsewhere(_) => true,
             // At the proxy port, a parked request may only be waiting for the client's earlier requests.
-            Front::Parked => self.session.at_proxy_port,
+            Front::Parked => self.session.peer.at_proxy_port,
             _ => false,
         };
         continues && !self.replies.is_drained() || self.waits_briefly()

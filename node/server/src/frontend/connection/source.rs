@@ -58,7 +58,7 @@ impl Connection {
             // An invalidation may have overtaken this reply.
             self.session.invalidate_all();
         }
-        if !is_silent(self.session.reply_mode, &mut self.session) {
+        if !is_silent(self.session.reply_mode, &mut self.session.reply_mode) {
             let mark = self.replies.mark();
             self.replies.buf().raw(&reply);
             self.replies.hold_for_order(mark);

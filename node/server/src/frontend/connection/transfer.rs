@@ -54,14 +54,18 @@ impl Connection {
             Err(error) if preamble.is_some() => self.send_raw(format!("-ERR {error}\r\n").as_bytes()).await?,
             Err(_) => {}
         }
-        if self.session.marks_replies {
+        if self.session.peer.marks_replies {
             self.write_all(ENDED).await?;
         }
         result.map_err(io::Error::other)
     }
 
     async fn send_raw(&mut self, bytes: &[u8]) -> io::Result<()> {
-        if self.session.marks_replies { self.write_all(&raw_frame(bytes)).await } else { self.write_all(bytes).await }
+        if self.session.peer.marks_replies {
+            self.write_all(&raw_frame(bytes)).await
+        } else {
+            self.write_all(bytes).await
+        }
     }
 
     async fn write_all(&mut self, mut bytes: &[u8]) -> io::Result<()> {

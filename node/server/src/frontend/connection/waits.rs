@@ -36,7 +36,7 @@ impl Connection {
         if is_over {
             self.client().record_end_of_wait(self.thread.shared.ms_of(moment.now));
         }
-        let silent = is_over && is_silent(self.session.reply_mode, &mut self.session);
+        let silent = is_over && is_silent(self.session.reply_mode, &mut self.session.reply_mode);
         let mark = self.replies.mark();
         match standing {
             WaitStatus::Waiting => {
@@ -66,7 +66,7 @@ impl Connection {
                 _ => {}
             },
             WaitStatus::Served(WaiterReply { reply, after, wrote }) => {
-                count_end_of_wait(&self.thread, &self.session, &reply);
+                count_end_of_wait(&self.thread, &self.session.client, &reply);
                 // `wrote` describes the whole execution that served this request. If this request is a read, the write
                 // was not its own.
                 let wrote = wrote && wait.ticket.kind == TicketKind::Write;
@@ -85,7 +85,11 @@ impl Connection {
                 return true;
             }
         }
-        count_end_of_wait(&self.thread, &self.session, self.replies.buf().as_bytes().get(mark..).unwrap_or_default());
+        count_end_of_wait(
+            &self.thread,
+            &self.session.client,
+            self.replies.buf().as_bytes().get(mark..).unwrap_or_default(),
+        );
         if silent {
             self.replies.buf().truncate(mark);
         }

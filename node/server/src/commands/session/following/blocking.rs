@@ -84,8 +84,11 @@ pub(super) fn send_slice(
             NextStep::Replace,
         )
     } else {
-        let duration =
-            if call.session.may_wait { timeout.duration.unwrap_or(SLICE).clamp(SLICE_MIN, SLICE) } else { SLICE_MIN };
+        let duration = if call.session.request.may_wait {
+            timeout.duration.unwrap_or(SLICE).clamp(SLICE_MIN, SLICE)
+        } else {
+            SLICE_MIN
+        };
         let text = timeout.unit.format(duration.as_millis());
         let args: Vec<_> =
             args.iter().enumerate().map(|(at, arg)| if at == timeout.index { text.as_bytes() } else { arg }).collect();
@@ -106,7 +109,7 @@ pub(super) fn wait(call: &mut Call<'_>, protocol: Protocol) -> Result<RequestOut
     let deadline = parse_duration(call.arg(2), Unit::Milliseconds)?.map(|duration| call.now.plus(duration));
     let copies = call.topology().and_then(|topology| Some(topology.listed_members(topology.my_shard()?.0).count()));
     // A client of the proxy port may have written to any shard.
-    let slots = if call.session.is_proxied { vec![SlotRange::ALL] } else { own_slots(call) };
+    let slots = if call.session.peer.is_proxied { vec![SlotRange::ALL] } else { own_slots(call) };
     let wait = ReplicaWait { slots, wanted, own_replicas: copies.unwrap_or(0).saturating_sub(1), deadline };
     let proxied = send(call, Operation::Wait(wait), None, protocol);
     Ok(RequestOutcome::AtSource(Box::new(SourceWait { proxied, next: NextStep::Reply })))

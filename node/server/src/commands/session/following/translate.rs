@@ -172,7 +172,7 @@ fn append_script(
 fn may_use_all_keys(call: &mut Call<'_>, only_reads: bool) -> bool {
     /// A key that only the pattern `*` is expected to match.
     const ANY_KEY: &[u8] = b"\0\x01\0";
-    let Some(rights) = call.session.rights(&call.thread.shared) else { return true };
+    let Some(rights) = call.session.rights(&call.thread.shared.acl) else { return true };
     let permits = |name: &[u8]| {
         lookup(name)
             .is_some_and(|spec| rights.permits(&AccessRequest { spec, args: &[name, ANY_KEY], db: call.session.db }))

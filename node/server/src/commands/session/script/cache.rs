@@ -144,7 +144,7 @@ pub(in crate::commands::session) fn apply_change(
     let moment = call.moment();
     // For a single-shard bucket the proxy sends the change only to that shard, so it must be routed by the bucket's
     // slot.
-    let slot = call.session.db.slot().filter(|_| call.session.is_proxied && call.thread.config.cluster_mode);
+    let slot = call.session.db.slot().filter(|_| call.session.peer.is_proxied && call.thread.config.cluster_mode);
     gated::run_gated(call.thread, call.session, Access::Write, slot, moment, reply, execute)
 }
 

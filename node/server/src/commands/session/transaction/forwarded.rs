@@ -29,9 +29,9 @@ impl Session {
 
 /// Whether EXEC would execute anything. If not, EXEC fails locally, as in any other cluster.
 pub(in crate::commands::session) fn is_executable(call: &Call<'_>) -> bool {
-    let Session { transaction, watched, at_proxy_port, .. } = &*call.session;
+    let Session { transaction, watched, peer, .. } = &*call.session;
     let has_lost_watch = watched.is_at_source && watched.epoch != call.shared().gate.ticket(Access::Read).epoch;
-    !at_proxy_port && !has_lost_watch && transaction.as_ref().is_some_and(|it| !it.refused && !it.crosses_slots)
+    !peer.at_proxy_port && !has_lost_watch && transaction.as_ref().is_some_and(|it| !it.refused && !it.crosses_slots)
 }
 
 pub(in crate::commands::session) fn exec(call: &mut Call<'_>, protocol: Protocol) -> Result<RequestOutcome, Diversion> {
@@ -99,10 +99,10 @@ fn add(
         return append(call, command, protocol, request).unwrap_or_else(|refusal| Edit::Insert(error(refusal)));
     }
     let mut answer = ReplyBuf::new(protocol);
-    (call.session.in_transaction, call.session.ignores_restore) = (true, spec.name == "script");
+    (call.session.request.in_transaction, call.session.request.ignores_restore) = (true, spec.name == "script");
     let moment = call.moment();
     run_session_command(call.thread, call.session, &command, moment, &mut answer);
-    (call.session.in_transaction, call.session.ignores_restore) = (false, false);
+    (call.session.request.in_transaction, call.session.request.ignores_restore) = (false, false);
     if answer.is_empty() || answer.as_bytes() == NOT_PRIMARY {
         return Edit::Insert(error("TRYAGAIN the shard's primary is changing, and this command was not executed"));
     }

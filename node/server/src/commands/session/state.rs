@@ -1,0 +1,281 @@
+//! The state of one client connection, in parts with one job each. The commands that change a part are in other files.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use ringmaster_engine::{Fetches, Protocol, ReplyBuf};
+use ringmaster_replica::Ticket;
+use ringmaster_ring::{Database, Seq};
+use ringmaster_runtime::bus::Message;
+use ringmaster_runtime::feed::{Barrier, Interest};
+
+use super::following::FollowingState;
+use super::permission::Identity;
+use super::{Transaction, sync, tracking, transaction};
+use crate::commands::proxying::ProxyState;
+use crate::proxy::connection_state::{ConnectionState, ReplyMode};
+use crate::proxy::pinned::{ForwardingState, SessionTransfer};
+use crate::state::acl::{Acl, AclFileRequest};
+use crate::state::buckets::RateTurn;
+use crate::state::flush::{Flush, PendingFlush};
+use crate::state::monitors::MonitorGuard;
+use crate::state::pubsub::{Kind, Subscriptions};
+use crate::state::registry::{Client, Names};
+use crate::state::retirement::moving::Notifications;
+use crate::state::ring_config::Proposal;
+
+/// The state of one client connection.
+#[derive(Debug)]
+pub(crate) struct Session {
+    pub(crate) client: Arc<Client>,
+    pub(super) identity: Identity,
+    pub(crate) peer: Peer,
+    pub(crate) request: CurrentRequest,
+    pub(crate) pending: PendingOperations,
+    pub(crate) turn: Turn,
+    /// In cluster mode: the state of this client's temporary forwarding to other members.
+    pub(crate) forwarding: ForwardingState,
+    pub(crate) proxy: ProxyState,
+    pub(crate) sync: sync::SyncState,
+    pub(crate) following: FollowingState,
+    pub(crate) db: Database,
+    /// The client accepts reads from a replica.
+    pub(crate) readonly: bool,
+    /// Whether the client's reads update the access time of keys. False after CLIENT NO-TOUCH ON.
+    pub(crate) touches: bool,
+    /// Set after MONITOR.
+    pub(super) monitoring: Option<MonitorGuard>,
+    pub(crate) reply_mode: ReplyMode,
+    /// The ticket and the sequence of this connection's last write.
+    pub(crate) last_write: Option<(Ticket, Seq)>,
+    pub(super) subscriptions: Option<Box<Subscriptions>>,
+    pub(super) tracked: Option<Box<tracking::TrackingState>>,
+    /// The ID that marks this client's writes for CLIENT TRACKING NOLOOP. 0 until the client asks for NOLOOP.
+    pub(crate) writer: u64,
+    /// Messages that are published once the transaction has been executed.
+    pub(super) pending_messages: Vec<Message>,
+    /// The commands queued since MULTI.
+    pub(super) transaction: Option<Box<Transaction>>,
+    pub(super) watched: transaction::WatchedKeys,
+    /// With a disk tier: the values that were read from disk for the current requests.
+    pub(super) fetches: Option<Fetches>,
+}
+
+/// How the client reaches this member: directly, at the proxy port, or through another member.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Peer {
+    /// The client is connected to the proxy port, and sees one server although cluster mode is on.
+    pub(crate) at_proxy_port: bool,
+    /// The peer is another member that forwards a client's requests. It is notified if this member is not the primary.
+    pub(crate) is_forwarded: bool,
+    /// The forwarded client is connected to a proxy port, and sees the cluster as one server.
+    pub(crate) is_proxied: bool,
+    /// Pushes are marked, so that the forwarding member can tell them from replies and count one reply per request.
+    pub(crate) marks_replies: bool,
+    /// Whether a request over the rate limit is refused instead of delayed.
+    pub(crate) rejects_when_throttled: bool,
+}
+
+/// The request at the front of the connection, and the context in which it runs.
+#[derive(Debug, Default)]
+pub(crate) struct CurrentRequest {
+    /// The length of the current request.
+    pub(crate) bytes: usize,
+    /// The current request's turn under its bucket's rate limit.
+    pub(crate) rate_turn: RateTurn,
+    /// Until when the current request is delayed, for example by CLIENT PAUSE, in ms since the process started.
+    pub(crate) paused_until_ms: u64,
+    /// Whether the current request may block. False for its last attempt, after its timeout.
+    pub(crate) may_wait: bool,
+    /// The current request has blocked before, and was counted in the statistics then.
+    pub(crate) has_blocked: bool,
+    /// The current request is being executed again, because its first reply could not be sent.
+    pub(crate) is_rerun: bool,
+    /// The current request touches no key, so it may run while the cluster follows a migration source.
+    pub(crate) ignores_restore: bool,
+    /// The current command is part of a transaction, so its reply is an element of EXEC's reply.
+    pub(super) in_transaction: bool,
+    /// A script is calling the command while it holds lanes. The command must not wait for anything that needs a lane.
+    pub(super) holds_lanes: bool,
+    /// The databases that the current request has flushed.
+    pub(crate) flushed: Option<Flush>,
+}
+
+/// The operations that a parked request has started. The request picks up the result when it is retried.
+#[derive(Debug, Default)]
+pub(crate) struct PendingOperations {
+    /// The ACL LOAD or ACL SAVE that the current request is waiting for.
+    pub(super) acl_file_request: Option<Arc<AclFileRequest>>,
+    /// The change of settings or users that the current request has proposed to the ring.
+    pub(super) proposal: Option<Arc<Proposal>>,
+    /// The tag flush that the current request is waiting for.
+    pub(super) tag_flush: Option<Arc<PendingFlush>>,
+    /// Set while CLIENT TRACKING waits for the other members.
+    pub(super) tracking_setup: Option<(Interest, Option<Barrier>)>,
+}
+
+/// The connection's scheduling turn on its serving thread.
+#[derive(Debug, Default)]
+pub(crate) struct Turn {
+    /// The time spent on commands in the connection's current scheduling turn, not counting commands that are always
+    /// fast.
+    pub(crate) time: Duration,
+    /// The current request must be executed on a fiber.
+    pub(crate) needs_fiber: bool,
+    /// A request that needs a fiber, such as a script, has been executed on one.
+    pub(crate) used_fiber: bool,
+}
+
+impl Session {
+    pub(crate) fn new(client: Arc<Client>, acl: &Acl) -> Self {
+        let at_proxy_port = client.at_proxy_port.load(Ordering::Relaxed);
+        Self {
+            client,
+            identity: Identity::new(acl),
+            peer: Peer { at_proxy_port, ..Peer::default() },
+            request: CurrentRequest { may_wait: true, ..CurrentRequest::default() },
+            pending: PendingOperations::default(),
+            turn: Turn::default(),
+            forwarding: ForwardingState::default(),
+            proxy: ProxyState::default(),
+            sync: sync::SyncState::default(),
+            following: FollowingState::default(),
+            db: Database::ZERO,
+            readonly: false,
+            touches: true,
+            monitoring: None,
+            reply_mode: ReplyMode::On,
+            last_write: None,
+            subscriptions: None,
+            tracked: None,
+            writer: 0,
+            pending_messages: Vec::new(),
+            transaction: None,
+            watched: transaction::WatchedKeys::default(),
+            fetches: None,
+        }
+    }
+
+    /// The memory that the session holds for its client. Usually most of it is the queued transaction.
+    pub(crate) fn held_bytes(&self) -> usize {
+        let transaction = self.transaction.as_ref().map_or(0, |transaction| transaction.held_bytes());
+        let subscriptions = self.subscriptions.as_ref().map_or(0, |subscriptions| subscriptions.held_bytes());
+        let fetched = self.fetches.as_ref().map_or(0, Fetches::held_bytes);
+        transaction.saturating_add(subscriptions).saturating_add(self.watched.held_bytes()).saturating_add(fetched)
+    }
+
+    pub(super) fn set_readonly(&mut self, readonly: bool) {
+        self.readonly = readonly;
+        self.client.info.readonly.store(readonly, Ordering::Relaxed);
+    }
+
+    pub(super) fn set_touches(&mut self, touches: bool) {
+        self.touches = touches;
+        self.client.info.touches.store(touches, Ordering::Relaxed);
+    }
+
+    /// Whether the client is a subscriber or a monitor.
+    pub(crate) fn is_listener(&self) -> bool {
+        self.monitoring.is_some() || self.is_subscribed()
+    }
+
+    pub(crate) fn set_db(&mut self, db: Database) {
+        self.db = db;
+        self.update_namespace();
+        // A bucket's clients see its databases numbered from 0.
+        self.client.info.db.store(db.number(), Ordering::Relaxed);
+    }
+
+    pub(super) fn set_protocol(&mut self, protocol: Protocol, reply: &mut ReplyBuf) {
+        reply.set_protocol(protocol);
+        let number = match protocol {
+            Protocol::Resp2 => 2,
+            Protocol::Resp3 => 3,
+        };
+        self.client.info.resp.store(number, Ordering::Relaxed);
+    }
+
+    /// Whether the current request can be forwarded temporarily, after which this member resumes serving the client. A
+    /// client that receives pushes, watches keys or has turned replies off is redirected instead. So is a command
+    /// inside a transaction or script, and a rerun.
+    pub(crate) fn can_forward(&self) -> bool {
+        let is_top_level = !self.request.is_rerun && !self.request.in_transaction && !self.request.holds_lanes;
+        let gets_pushes = self.is_listener() || self.is_tracked();
+        is_top_level
+            && !gets_pushes
+            && !self.is_watching()
+            && !self.peer.is_forwarded
+            && self.reply_mode == ReplyMode::On
+    }
+
+    /// The state that another member needs to execute this client's requests from now on. `None` if the state cannot be
+    /// transferred: keys watched here were not watched there, and the target of redirected invalidations is connected
+    /// to this member.
+    pub(crate) fn export_state(&mut self, protocol: Protocol) -> Option<SessionTransfer> {
+        // A monitor sees the commands of this member, so it cannot be transferred either.
+        if self.is_watching() || self.monitoring.is_some() {
+            return None;
+        }
+        let mut state = ConnectionState::default();
+        if self.peer.at_proxy_port {
+            state.set_proxied(self.writer);
+        }
+        if let Some((user, password)) = self.credentials() {
+            state.record(&[b"AUTH", user, password]);
+        }
+        if self.has_authenticated() {
+            state.set_user(self.full_user_name());
+        }
+        if protocol == Protocol::Resp3 {
+            state.record(&[b"HELLO", b"3"]);
+        }
+        if self.db.number() > 0 {
+            state.record(&[b"SELECT", self.db.number().to_string().as_bytes()]);
+        }
+        let Names { user: _, name, lib_name, lib_ver } = self.client.names.lock().clone();
+        let names: [(&[&[u8]], String); 3] = [
+            (&[b"CLIENT", b"SETNAME"], name),
+            (&[b"CLIENT", b"SETINFO", b"lib-name"], lib_name),
+            (&[b"CLIENT", b"SETINFO", b"lib-ver"], lib_ver),
+        ];
+        for (words, name) in names.iter().filter(|(_, name)| !name.is_empty()) {
+            state.record(&[*words, &[name.as_bytes()][..]].concat());
+        }
+        if self.client.is_no_evict() {
+            state.record(&[b"CLIENT", b"NO-EVICT", b"ON"]);
+        }
+        if !self.touches {
+            state.record(&[b"CLIENT", b"NO-TOUCH", b"ON"]);
+        }
+        let begun = self.transaction.as_ref().map(|transaction| transaction.as_requests()).unwrap_or_default();
+        if self.peer.at_proxy_port {
+            // This member continues to serve the client's subscriptions and tracking.
+            return Some(SessionTransfer { state, mode: self.reply_mode, begun, subscriptions: None });
+        }
+        if let Some(tracked) = &self.tracked {
+            state.track(tracked.as_requests()?);
+        }
+        for kind in Kind::ALL {
+            let names = self.subscriptions.iter().flat_map(|subscriptions| subscriptions.names(kind));
+            names.for_each(|name| state.subscribe(kind, &name));
+        }
+        Some(SessionTransfer { state, mode: self.reply_mode, begun, subscriptions: self.subscriptions.take() })
+    }
+
+    /// RESET: returns the session to the state of a new connection.
+    pub(super) fn reset(&mut self, acl: &Acl, reply: &mut ReplyBuf) {
+        drop(self.discard());
+        self.subscriptions = None;
+        self.tracked = None;
+        self.monitoring = None;
+        self.set_protocol(Protocol::Resp2, reply);
+        self.set_db(Database::ZERO);
+        self.set_readonly(false);
+        self.set_touches(true);
+        self.log_out(acl);
+        self.reply_mode = ReplyMode::On;
+        self.client.mail.moving.set(Notifications::Off);
+        self.client.names.lock().name.clear();
+    }
+}
