@@ -220,7 +220,9 @@ impl Member {
         engine.set_now(ringmaster_engine::UnixMs(wall_now_ms()));
         storage.map_or(Ok(()), |storage| storage.start_tier(&engine, &identity))?;
         let gate = Arc::new(Gate::default());
-        let shared = Shared::new(holder, Arc::clone(&engine), Arc::clone(&gate));
+        let report = storage.map(|storage| storage.report(Arc::clone(&engine)));
+        let (persistence, secret_dir) = (report.clone().map(|report| report as _), options.source_secret_dir.clone());
+        let shared = Shared::with_files(holder, Arc::clone(&engine), Arc::clone(&gate), persistence, secret_dir);
         let (wake_shared, held) = (Arc::clone(&shared), Arc::clone(&shared));
         let lazy_free = LazyFree::open(Arc::clone(&engine))?;
         let replica = options.shard.map(|shard| {
@@ -256,10 +258,7 @@ impl Member {
         control_runtime.spawn(orphan::watch(Arc::downgrade(&control), options.seeds.clone()));
         shared.follow_ring(control.view().subscribe());
         shared.set_secrets(secrets.clone());
-        options.source_secret_dir.iter().for_each(|folder| shared.use_source_secret(folder.clone()));
         shared.attach(ControlHandle::new(&control, control_runtime.handle().clone()));
-        let report = storage.map(|storage| storage.report(Arc::clone(&engine)));
-        report.iter().for_each(|report| shared.set_storage(Arc::clone(report) as _));
         let (bus, outgoing) = Bus::new();
         shared.set_bus(bus);
         let mut threads = Threads::default();

@@ -3,6 +3,7 @@
 pub(crate) mod acl;
 pub(crate) mod buckets;
 pub(crate) mod client_quirks;
+mod clock;
 pub(crate) mod command_log;
 pub(crate) mod config;
 mod events;
@@ -36,11 +37,12 @@ pub(crate) mod wake;
 pub(crate) mod watchdog;
 
 use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use acl::Acl;
+use clock::Clock;
 use command_log::CommandLogs;
 use config::StoredSettings;
 use handovers::Handovers;
@@ -62,11 +64,11 @@ use ringmaster_runtime::control_plane::{ControlPlane, Persistence};
 use ringmaster_runtime::env::boot_now;
 use ringmaster_runtime::peer::Secrets;
 use scripts::Scripts;
-use stats::{Rates, Stats, Totals};
+use stats::{MemoryStats, Rates, Stats, Totals};
 use tls::Tls;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tracking::Tracking;
-use wake::WakeHub;
+use wake::{Assignment, WakeHub};
 
 /// The Redis version whose commands and replies this server implements. Clients choose their features by it.
 pub(crate) const REDIS_VERSION: &str = "7.2.4";
@@ -77,7 +79,7 @@ pub struct Shared {
     pub(crate) engine: Arc<Engine>,
     pub(crate) gate: Arc<Gate>,
     pub(crate) rings: OnceLock<watch::Receiver<Option<Arc<Ring>>>>,
-    pub(crate) storage: OnceLock<Arc<dyn Persistence>>,
+    storage: Option<Arc<dyn Persistence>>,
     pub(crate) hub: WakeHub,
     pub(crate) acl: Acl,
     pub(crate) registry: Arc<Registry>,
@@ -85,7 +87,8 @@ pub struct Shared {
     pub(crate) scripts: Scripts,
     pub(crate) tracking: Tracking,
     pub(crate) notifications: Notifications,
-    pub(crate) observing: Mutex<()>,
+    /// Held while the engine's change reports are turned on or off.
+    observing: Mutex<()>,
     pub(crate) pause: Pause,
     pub(crate) bucket_rates: buckets::BucketRates,
     pub(crate) command_logs: CommandLogs,
@@ -102,34 +105,37 @@ pub struct Shared {
     pub(crate) ring_config: RingConfig,
     pub(crate) stats: Stats,
     pub(crate) rates: Rates,
-    /// The peak size of the data, in bytes.
-    pub(crate) used_bytes_peak: AtomicU64,
-    /// The process's resident memory before it held any data.
-    pub(crate) startup_bytes: u64,
-    /// The gate's last published role, and the epoch of the ring by which slots were last assigned.
-    pub(crate) role: AtomicU64,
-    pub(crate) slots_epoch: AtomicU64,
-    /// Signals that slots may have left, so that clients which may have cached their keys can be notified.
-    pub(crate) slots_reassigned: Notify,
-    pub(crate) started: Mono,
-    /// When a client last sent a data command, in ms since `started`, plus one. 0 means never.
-    pub(crate) last_use: AtomicU64,
+    pub(crate) memory: MemoryStats,
+    pub(crate) assignment: Assignment,
+    pub(crate) clock: Clock,
     control: OnceLock<Box<dyn ControlPlane>>,
-    pub(crate) last_call: last_call::LastCall,
     pub(crate) retirement: Retirement,
     pub(crate) handovers: Handovers,
     pub(crate) following: following::Following,
 }
 
 impl Shared {
+    /// The state of a member that has no storage, and no credentials for a migration source.
     #[must_use]
     pub fn new(holder: Holder, engine: Arc<Engine>, gate: Arc<Gate>) -> Arc<Self> {
+        Self::with_files(holder, engine, gate, None, None)
+    }
+
+    /// `source_secret_dir` is the directory with the credentials of the migration source.
+    #[must_use]
+    pub fn with_files(
+        holder: Holder,
+        engine: Arc<Engine>,
+        gate: Arc<Gate>,
+        storage: Option<Arc<dyn Persistence>>,
+        source_secret_dir: Option<PathBuf>,
+    ) -> Arc<Self> {
         let shared = Arc::new(Self {
             holder,
             engine,
             gate,
             rings: OnceLock::new(),
-            storage: OnceLock::new(),
+            storage,
             hub: WakeHub::default(),
             acl: Acl::default(),
             registry: Arc::default(),
@@ -152,18 +158,13 @@ impl Shared {
             ring_config: RingConfig::default(),
             stats: Stats::default(),
             rates: Rates::default(),
-            used_bytes_peak: AtomicU64::new(0),
-            startup_bytes: ringmaster_runtime::memory::resident_bytes().unwrap_or(0),
-            role: AtomicU64::new(0),
-            slots_epoch: AtomicU64::new(0),
-            slots_reassigned: Notify::new(),
-            started: boot_now(),
-            last_use: AtomicU64::new(0),
+            memory: MemoryStats::at_startup(),
+            assignment: Assignment::default(),
+            clock: Clock::start(),
             control: OnceLock::new(),
-            last_call: last_call::LastCall::default(),
             retirement: Retirement::default(),
             handovers: Handovers::default(),
-            following: following::Following::default(),
+            following: following::Following::new(source_secret_dir),
         });
         let observer = Arc::downgrade(&shared);
         shared.engine.on_change(move |changed| {
@@ -211,13 +212,8 @@ impl Shared {
         self.control.get().map_or(&Detached, Box::as_ref)
     }
 
-    /// Sets the handle for querying storage. Later calls have no effect.
-    pub fn set_storage(&self, report: Arc<dyn Persistence>) {
-        let _first_wins = self.storage.set(report);
-    }
-
     pub fn storage(&self) -> Option<&dyn Persistence> {
-        self.storage.get().map(Arc::as_ref)
+        self.storage.as_deref()
     }
 
     /// Sets the ring's secrets. Members that know them may act on behalf of their clients. Later calls have no effect.
@@ -240,18 +236,15 @@ impl Shared {
     pub fn wake(&self) {
         self.hub.wake();
         let (role, ring) = (self.gate.role(), self.engine.slots().ring().0);
-        // Most calls are for committed writes. Load before swapping, so that those do not write to another shared cache
-        // line.
-        let has_other_slots =
-            self.slots_epoch.load(Ordering::SeqCst) != ring && self.slots_epoch.swap(ring, Ordering::SeqCst) != ring;
-        if self.role.swap(role, Ordering::SeqCst) != role || has_other_slots {
+        let has_other_slots = self.assignment.update_slots(ring);
+        if self.assignment.update_role(role) || has_other_slots {
             self.registry.poke_role_listeners();
         }
         if has_other_slots {
             self.traffic.reset_foreign(self.engine.slots());
             self.tracking.update_slots(self.engine.slots());
             if self.tracking.is_active() {
-                self.slots_reassigned.notify_one();
+                self.assignment.slots_reassigned.notify_one();
             }
         }
     }
@@ -259,7 +252,7 @@ impl Shared {
     /// Pauses writes for `duration`, as CLIENT PAUSE does.
     pub fn hold_writes(&self, duration: Duration) {
         let now = boot_now();
-        self.pause.begin(self.ms_of(now.plus(duration)), true, self.ms_of(now));
+        self.pause.begin(self.clock.ms_of(now.plus(duration)), true, self.clock.ms_of(now));
     }
 
     /// The setting `activedefrag`.
@@ -315,36 +308,7 @@ impl Shared {
     /// ring or the process do not count, because monitoring would keep a retired member alive forever.
     #[must_use]
     pub fn last_use_ms(&self) -> Option<u64> {
-        let at = self.last_use.load(Ordering::Relaxed).checked_sub(1)?;
-        Some(self.now_ms().saturating_sub(at))
-    }
-
-    pub(crate) fn record_use(&self, now: Mono) {
-        let at = self.ms_of(now).saturating_add(1);
-        // All threads share this cache line, so write it at most once per millisecond.
-        if self.last_use.load(Ordering::Relaxed) < at {
-            self.last_use.store(at, Ordering::Relaxed);
-            ringmaster_runtime::threads::idle::record_activity();
-        }
-    }
-
-    /// Samples the data's current size, and returns the highest sample so far.
-    pub(crate) fn sample_peak_bytes(&self) -> u64 {
-        let used = self.engine.used_bytes();
-        self.used_bytes_peak.fetch_max(used, Ordering::Relaxed).max(used)
-    }
-
-    pub(crate) fn uptime_ms(&self) -> u64 {
-        self.now_ms()
-    }
-
-    /// Milliseconds since startup, the time base that connections use.
-    pub(crate) fn now_ms(&self) -> u64 {
-        self.ms_of(boot_now())
-    }
-
-    pub(crate) fn ms_of(&self, now: Mono) -> u64 {
-        now.ms_since(self.started)
+        self.clock.last_use_ms()
     }
 }
 

@@ -25,7 +25,7 @@ pub(crate) fn execute_data(
     reply: &mut ReplyBuf,
 ) -> RequestOutcome {
     let shared = &thread.shared;
-    shared.record_use(moment.now);
+    shared.clock.record_use(moment.now);
     let cluster_mode = thread.config.cluster_mode;
     let Some(access) = access_of(spec, session, cluster_mode) else {
         // The command touches no data: any member may answer.

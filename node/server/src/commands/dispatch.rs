@@ -110,7 +110,7 @@ impl<'a> Request<'a> {
                     return Break(refuse(thread, session, id, &rate_limit::throttled_error(wait_ms), reply));
                 }
                 Some(wait_ms) => {
-                    session.request.paused_until_ms = thread.shared.ms_of(moment.now).saturating_add(wait_ms);
+                    session.request.paused_until_ms = thread.shared.clock.ms_of(moment.now).saturating_add(wait_ms);
                     return Break(RequestOutcome::Parked);
                 }
             }
@@ -122,7 +122,7 @@ impl<'a> Request<'a> {
             );
             return Break(refuse(thread, session, id, &error, reply));
         }
-        let now_ms = || thread.shared.ms_of(moment.now);
+        let now_ms = || thread.shared.clock.ms_of(moment.now);
         if let Some(until_ms) = thread.shared.pause.holds((spec, args), session.is_writing_exec(spec), now_ms)
             && !is_exempt_from_pause(thread, session, spec, args)
         {
@@ -218,7 +218,7 @@ impl<'a> Request<'a> {
                 session.reset_caching();
             }
         }
-        session.client.record_command(id, thread.shared.ms_of(moment.now));
+        session.client.record_command(id, thread.shared.clock.ms_of(moment.now));
         let took = match timed_from {
             Some(began) => Some(thread.stopwatch.end(began)),
             None => thread.stopwatch.lap(moment.now),

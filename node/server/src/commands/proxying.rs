@@ -107,7 +107,7 @@ pub(super) fn plan(call: Call<'_>, protocol: Protocol) -> Result<Option<PooledPl
     if !topology.ring.has(Feature::HandoverForwarding) || thread.shared.secrets.get().is_none() {
         return Err(Diversion::Refuse(NEEDS_UPGRADE));
     }
-    thread.shared.record_use(now);
+    thread.shared.clock.record_use(now);
     session.proxy.has_waited |= matches!(spec.handler, Handler::Session(SessionCommand::Wait));
     match transport {
         Transport::Local => Ok(None),

@@ -80,7 +80,7 @@ pub(crate) enum RequestOutcome {
     Proxied(Rc<ProxiedRequest>),
     /// The request was sent to the migration source, and later requests wait until it replies.
     AtSource(Box<following::SourceWait>),
-    /// The request is blocked until data arrives. `None` only inside `blocked::execute`, before the wait has been filled in.
+    /// The request is blocked until data arrives. `None` only until `blocked::execute` has filled in the wait.
     Blocked(Option<Box<BlockedRequest>>),
 }
 

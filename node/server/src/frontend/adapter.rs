@@ -381,9 +381,9 @@ impl Adapter {
         if primary == shared.holder && matches!(executor, Executor::Key(_)) {
             return self.execute(request, moment);
         }
-        shared.record_use(moment.now);
+        shared.clock.record_use(moment.now);
         if let Some(spec) = args.first().and_then(|name| lookup(name)) {
-            self.session.client.record_command(spec, shared.ms_of(moment.now));
+            self.session.client.record_command(spec, shared.clock.ms_of(moment.now));
         }
         let settings = client_settings(&mut self.session, Protocol::Resp2, false);
         // Passed as a write, so that only the adapter retries it: this member may be the next primary.

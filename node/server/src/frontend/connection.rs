@@ -352,7 +352,7 @@ impl Connection {
         if self.input.unparsed() > 0 || !matches!(self.front, Front::Free) {
             return false;
         }
-        let idle = Duration::from_millis(self.client().idle_ms(self.thread.shared.now_ms()));
+        let idle = Duration::from_millis(self.client().idle_ms(self.thread.shared.clock.now_ms()));
         let left = pause_left(idle);
         if !left.is_zero() {
             self.alarm = Some(Box::pin(tokio::time::sleep(left)));
@@ -590,7 +590,7 @@ impl Connection {
     }
 
     fn lags_for_more_than(&mut self, limit_s: u64) -> bool {
-        let now_ms = self.thread.shared.now_ms();
+        let now_ms = self.thread.shared.clock.now_ms();
         let since_ms = *self.lags_since_ms.get_or_insert(now_ms);
         now_ms.saturating_sub(since_ms) > limit_s.saturating_mul(1_000)
     }

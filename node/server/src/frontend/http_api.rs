@@ -144,7 +144,7 @@ impl Api {
             }
             self.authorized = Some((given.cloned(), version));
         }
-        self.adapter.session.client.record_end_of_wait(thread.shared.ms_of(boot_now()));
+        self.adapter.session.client.record_end_of_wait(thread.shared.clock.ms_of(boot_now()));
         if self.adapter.is_authenticated() { Ok(()) } else { Err(Failure::unauthorized()) }
     }
 

@@ -394,7 +394,7 @@ pub(crate) fn admit(thread: &Thread, stream: &TcpStream, peer: SocketAddr) -> Op
         let _ = SockRef::from(stream).set_tcp_keepalive(&keepalive);
     }
     let shared = &thread.shared;
-    let registration = shared.registry.admit(peer, local, shared.now_ms(), thread.limits().connections_max);
+    let registration = shared.registry.admit(peer, local, shared.clock.now_ms(), thread.limits().connections_max);
     match registration {
         Some(_) => thread.counters.connections_accepted().add(1),
         None => thread.counters.connections_refused().add(1),
@@ -434,7 +434,7 @@ fn spawn_connection(thread: &Rc<Thread>, stream: TcpStream, peer: SocketAddr, at
 async fn invalidate_moved_keys(thread: Rc<Thread>) {
     let shared = &thread.shared;
     loop {
-        shared.slots_reassigned.notified().await;
+        shared.assignment.slots_reassigned.notified().await;
         for audience in shared.tracking.direct_audiences() {
             let topology = thread.rings.newest();
             let mut buckets = topology.iter().flat_map(|topology| topology.ring.buckets.buckets.values());
@@ -458,9 +458,9 @@ async fn sweep(thread: Rc<Thread>) {
         tokio::time::sleep(SWEEP_INTERVAL).await;
         let (now, totals) = (boot_now(), shared.stats());
         shared.rates.update(&totals_before, &totals, now.ms_since(before));
-        shared.sample_peak_bytes();
+        shared.memory.sample_peak(shared.engine.used_bytes());
         (before, totals_before) = (now, totals);
-        let now_ms = shared.ms_of(now);
+        let now_ms = shared.clock.ms_of(now);
         let idle_ms_max = thread.limits().idle_s_max.saturating_mul(1_000);
         for client in shared.registry.all() {
             let idle_ms = client.idle_ms(now_ms);

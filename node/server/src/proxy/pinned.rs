@@ -522,7 +522,7 @@ impl PinnedConnection {
     }
 
     fn take_replies(&mut self) -> ControlFlow<()> {
-        let now_ms = self.thread.shared.now_ms();
+        let now_ms = self.thread.shared.clock.now_ms();
         loop {
             let wants = ReplyOptions {
                 protocol: self.protocol(),

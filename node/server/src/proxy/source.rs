@@ -74,7 +74,7 @@ async fn discover(thread: &Thread) {
     loop {
         let url = thread.shared.ring().and_then(|ring| ring.settings.following.as_ref()?.url.parse::<SourceUrl>().ok());
         if let Some(url) = url.filter(|url| source.as_ref().is_none_or(|source| source.url() != url)) {
-            (source, is_due) = (Some(Arc::new(Source::new(url, following.secret_dir.get().cloned()))), true);
+            (source, is_due) = (Some(Arc::new(Source::new(url, following.secret_dir.clone()))), true);
         }
         if is_due {
             let found = find_servers(source.clone()).await;

@@ -8,8 +8,8 @@
 
 use std::cell::Cell;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
-use std::sync::{Arc, OnceLock};
 
 use ringmaster_replica::{Access, Admission, Mono};
 use ringmaster_ring::{FollowStage, LATE_REPLY_MAX, Ring, ShardEpoch, Version};
@@ -24,7 +24,8 @@ pub(crate) struct Following {
     /// Set once a ring shows that the cluster serves its own data. Never cleared.
     is_over: AtomicBool,
     in_flight: AtomicUsize,
-    pub(crate) secret_dir: OnceLock<PathBuf>,
+    /// The directory with the source's credentials.
+    pub(crate) secret_dir: Option<PathBuf>,
     /// The last discovered servers, or the error if discovery has never succeeded. `None` until the first attempt
     /// finishes.
     pub(crate) servers: watch::Sender<Option<Result<Arc<Servers>, String>>>,
@@ -45,6 +46,10 @@ impl Servers {
 }
 
 impl Following {
+    pub(super) fn new(secret_dir: Option<PathBuf>) -> Self {
+        Self { secret_dir, ..Self::default() }
+    }
+
     /// Returns the source's servers, waiting for the first discovery if necessary.
     pub(crate) async fn servers(&self) -> Result<Arc<Servers>, String> {
         let found = self.servers.subscribe().wait_for(Option::is_some).await.ok().and_then(|found| found.clone());
@@ -58,11 +63,6 @@ pub(crate) fn follows(ring: &Ring) -> bool {
 }
 
 impl Shared {
-    /// Sets the directory with the source's credentials. Call this before [`start`](crate::start).
-    pub fn use_source_secret(&self, folder: PathBuf) {
-        let _first_wins = self.following.secret_dir.set(folder);
-    }
-
     pub(crate) fn ring(&self) -> Option<Arc<Ring>> {
         self.rings.get()?.borrow().clone()
     }

@@ -7,7 +7,7 @@
 //!
 //! This module tracks whether that phase has begun, and which clients it applies to.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::Shared;
@@ -19,13 +19,10 @@ use super::thread::Thread;
 /// member receives no messages during this time.
 const DURATION: Duration = Duration::from_secs(2);
 
-#[derive(Debug, Default)]
-pub(crate) struct LastCall(AtomicBool);
-
 /// Whether a client must now subscribe at another member. Clients that see a single server know only the Service, so
 /// they are exempt.
 pub(crate) fn must_redirect(thread: &Thread, client: &Client) -> bool {
-    thread.shared.last_call.0.load(Ordering::Acquire)
+    thread.shared.retirement.is_last_call.load(Ordering::Acquire)
         && thread.config.cluster_mode
         && !client.at_proxy_port.load(Ordering::Relaxed)
         && client.has_quirk(Quirk::LearnsOnlyFromRedirects)
@@ -35,7 +32,7 @@ pub(crate) fn must_redirect(thread: &Thread, client: &Client) -> bool {
 impl Shared {
     /// Starts redirecting subscribers to other members. Returns how long the process must keep running for that.
     pub fn redirect_subscribers(&self) -> Duration {
-        self.last_call.0.store(true, Ordering::Release);
+        self.retirement.is_last_call.store(true, Ordering::Release);
         let mut subscribers = self.registry.all();
         subscribers.retain(|client| client.is_subscriber() && client.has_quirk(Quirk::LearnsOnlyFromRedirects));
         subscribers.iter().for_each(|client| client.poke());

@@ -6,7 +6,7 @@
 
 pub(crate) mod moving;
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -72,6 +72,8 @@ pub(crate) struct Retirement {
     since: OnceLock<Mono>,
     /// `None` unless this member is retired and may exit before `linger_s` has passed.
     quick: Mutex<Option<QuickLinger>>,
+    /// The member is about to exit, and redirects its subscribers (`last_call.rs`).
+    pub(super) is_last_call: AtomicBool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -131,7 +133,7 @@ impl Shared {
         let (used_ms, quick) = (self.last_use_ms(), *self.retirement.quick.lock());
         let Some((quick, since)) = quick.zip(self.retirement.since.get()) else { return used_ms };
         let silent_ms = boot_now().ms_since(*since).min(used_ms.unwrap_or(u64::MAX));
-        let would_fail = |client: &Arc<Client>| fails_if_closed(client, quick.cluster_mode, self.now_ms());
+        let would_fail = |client: &Arc<Client>| fails_if_closed(client, quick.cluster_mode, self.clock.now_ms());
         let is_needed =
             silent_ms < quick.linger_ms && (!quick.is_address_kept || self.registry.all().iter().any(would_fail));
         if is_needed { Some(0) } else { used_ms }
@@ -155,7 +157,11 @@ pub(crate) fn time_until_close(thread: &Thread, client: &Client) -> Option<Durat
     let topology = thread.rings.newest().filter(|topology| topology.is_retired())?;
     let (shared, now) = (&thread.shared, boot_now());
     let schedule = Schedule::of(&topology.ring.settings, client);
-    Some(close_delay(shared.retirement.elapsed(now).unwrap_or_default(), schedule, client.pauses(shared.ms_of(now))))
+    Some(close_delay(
+        shared.retirement.elapsed(now).unwrap_or_default(),
+        schedule,
+        client.pauses(shared.clock.ms_of(now)),
+    ))
 }
 
 /// Whether a retired member answers a PING by closing the connection, with cluster mode off. Jedis pools check

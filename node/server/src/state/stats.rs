@@ -117,6 +117,25 @@ counters! {
     keyspace_misses,
 }
 
+/// The memory figures that INFO reports beside the current ones.
+#[derive(Debug)]
+pub(crate) struct MemoryStats {
+    /// The process's resident memory before it held any data.
+    pub(crate) startup_bytes: u64,
+    peak_bytes: AtomicU64,
+}
+
+impl MemoryStats {
+    pub(super) fn at_startup() -> Self {
+        Self { startup_bytes: ringmaster_runtime::memory::resident_bytes().unwrap_or(0), peak_bytes: AtomicU64::new(0) }
+    }
+
+    /// Records the data's current size, and returns the highest size so far.
+    pub(crate) fn sample_peak(&self, used_bytes: u64) -> u64 {
+        self.peak_bytes.fetch_max(used_bytes, Ordering::Relaxed).max(used_bytes)
+    }
+}
+
 /// Recent per-second rates.
 #[derive(Debug, Default)]
 pub(crate) struct Rates {

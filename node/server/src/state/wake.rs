@@ -8,7 +8,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 
 use ringmaster_replica::{Answer, Gate, Mono, Ticket};
@@ -22,6 +22,30 @@ use super::registry::Client;
 pub(crate) struct WakeHub {
     /// Unset until the serving threads start.
     threads: OnceLock<Vec<Arc<ThreadSignal>>>,
+}
+
+/// This member's role and slots at the last wakeup, by which the next wakeup recognizes a change.
+#[derive(Debug, Default)]
+pub(crate) struct Assignment {
+    role: AtomicU64,
+    /// The epoch of the ring by which slots were last assigned.
+    slots_epoch: AtomicU64,
+    /// Signals that slots may have left, so that clients which may have cached their keys can be notified.
+    pub(crate) slots_reassigned: Notify,
+}
+
+impl Assignment {
+    /// Records the gate's role, and returns whether it has changed.
+    pub(super) fn update_role(&self, role: u64) -> bool {
+        self.role.swap(role, Ordering::SeqCst) != role
+    }
+
+    /// Records the epoch of the slot table, and returns whether it has changed.
+    pub(super) fn update_slots(&self, epoch: u64) -> bool {
+        // Most calls are for committed writes. Load before swapping, so that those do not write to another shared cache
+        // line.
+        self.slots_epoch.load(Ordering::SeqCst) != epoch && self.slots_epoch.swap(epoch, Ordering::SeqCst) != epoch
+    }
 }
 
 /// The wakeup signal of one serving thread.

@@ -19,7 +19,7 @@ pub(super) fn client(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
     match call.subcommand().as_str() {
         "ID" => reply.integer(id_of(&call.session.client)),
         "INFO" => {
-            let line = call.session.client.describe(call.shared().now_ms());
+            let line = call.session.client.describe(call.shared().clock.now_ms());
             reply.verbatim("txt", format!("{line}\n").as_bytes());
         }
         "LIST" => list(call, reply),
@@ -243,7 +243,7 @@ fn reply_mode(call: &mut Call<'_>, reply: &mut ReplyBuf) {
 
 /// `CLIENT LIST [TYPE type] [ID id…] [option value]…`: lists the clients that match all filters.
 fn list(call: &Call<'_>, reply: &mut ReplyBuf) {
-    let now_ms = call.shared().now_ms();
+    let now_ms = call.shared().clock.now_ms();
     match client_filter::select(call, false) {
         Ok(clients) => {
             let text: String = clients.iter().map(|client| client.describe(now_ms) + "\n").collect();
@@ -264,7 +264,7 @@ fn pause(call: &Call<'_>, reply: &mut ReplyBuf) {
         return reply.error("ERR timeout is not an integer or out of range");
     };
     let Ok(timeout_ms) = u64::try_from(timeout_ms) else { return reply.error("ERR timeout is negative") };
-    let now_ms = call.shared().ms_of(call.now);
+    let now_ms = call.shared().clock.ms_of(call.now);
     call.shared().pause.begin(now_ms.saturating_add(timeout_ms), writes_only, now_ms);
     reply.ok();
 }

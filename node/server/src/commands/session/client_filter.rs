@@ -63,7 +63,7 @@ fn positive(name: &str, number: i64) -> Result<u64, String> {
 /// Parses one filter. `option` must be in upper case.
 fn parse_filter(call: &Call<'_>, option: &str, value: &[u8]) -> Result<Filter, String> {
     let (name, is_negated) = option.strip_prefix("NOT-").map_or((option, false), |name| (name, true));
-    let (text, now_ms) = (String::from_utf8_lossy(value).into_owned(), call.shared().now_ms());
+    let (text, now_ms) = (String::from_utf8_lossy(value).into_owned(), call.shared().clock.now_ms());
     let number = |name: &str| parse_int(value).ok_or_else(|| format!("ERR {name} is not an integer or out of range"));
     let filter: Filter = match name {
         "ADDR" => Box::new(move |client| client.addr.to_string() == text),

@@ -35,7 +35,7 @@ pub(super) fn flush_tag(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOut
         return RequestOutcome::Replied;
     }
     let (shared, tag) = (call.shared(), tag_of(call.arg(1)));
-    shared.record_use(call.now);
+    shared.clock.record_use(call.now);
     if call.topology().is_some_and(|topology| !topology.ring.has(Feature::Extensions)) {
         reply.error(NEEDS_UPGRADE);
         return RequestOutcome::Replied;

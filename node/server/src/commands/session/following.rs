@@ -143,7 +143,7 @@ pub(super) fn access_of(call: &Call<'_>, command: TxnCommand<'_>) -> Option<Acce
 /// Counts a request as in flight, and then checks the lease and the migration stage. The order matters.
 pub(super) fn admit(call: &Call<'_>, slot: Option<Slot>, access: Option<Access>) -> Result<Permit, Diversion> {
     let Call { thread, now, .. } = *call;
-    thread.shared.record_use(now);
+    thread.shared.clock.record_use(now);
     if let Some(slot) = slot.filter(|slot| !routing::is_own_slot(thread, *slot)) {
         return Err(match access {
             None if !call.session.peer.is_forwarded => Diversion::redirect(thread, &call.session.client, slot),

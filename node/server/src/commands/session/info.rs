@@ -113,7 +113,7 @@ fn follow(call: &Call<'_>, lines: &mut Lines) {
 
 fn server(call: &Call<'_>, lines: &mut Lines) {
     let (shared, config) = (call.shared(), &call.thread.config);
-    let uptime_s = shared.uptime_ms() / 1_000;
+    let uptime_s = shared.clock.now_ms() / 1_000;
     lines.add("redis_version", REDIS_VERSION);
     lines.add("server_name", "ringmaster");
     lines.add("ringmaster_version", env!("CARGO_PKG_VERSION"));
@@ -155,7 +155,7 @@ fn clients(call: &Call<'_>, lines: &mut Lines) {
     lines.add("watching_clients", clients.iter().filter(watched).count());
     lines.add("clients_in_timeout_table", 0);
     lines.add("total_watched_keys", clients.iter().map(watched_keys).sum::<usize>());
-    let (actions, left_ms) = shared.pause.status(shared.ms_of(call.now));
+    let (actions, left_ms) = shared.pause.status(shared.clock.ms_of(call.now));
     lines.add("paused_reason", if left_ms > 0 { "client_pause" } else { "none" });
     lines.add("paused_actions", actions);
     lines.add("paused_timeout_milliseconds", left_ms);
@@ -180,7 +180,7 @@ fn largest(
 fn memory(call: &Call<'_>, lines: &mut Lines) {
     let (shared, engine) = (call.shared(), &call.shared().engine);
     let (used, limit) = (engine.used_bytes(), engine.maxmemory_bytes());
-    let peak = shared.sample_peak_bytes();
+    let peak = shared.memory.sample_peak(shared.engine.used_bytes());
     let resident = resident_bytes().unwrap_or(used);
     let (scripts, script_bytes) = engine.script_cache_size();
     lines.add_bytes("used_memory", used);
@@ -189,7 +189,7 @@ fn memory(call: &Call<'_>, lines: &mut Lines) {
     lines.add("used_memory_peak_perc", format_args!("{:.2}%", percent(used, peak)));
     // The overhead is the memory at startup, plus the buffers for clients and replicas.
     let backlog = engine.log().lag_after(engine.log().kept_after()).lacks_bytes as u64;
-    let (startup, clients) = (shared.startup_bytes, shared.registry.memory_bytes() as u64);
+    let (startup, clients) = (shared.memory.startup_bytes, shared.registry.memory_bytes() as u64);
     let overhead = startup.saturating_add(clients).saturating_add(backlog);
     let accounted = used.saturating_add(overhead);
     lines.add("used_memory_overhead", overhead);

@@ -316,7 +316,7 @@ pub(super) fn log_refusal(
         context,
         object,
         user: user.to_vec(),
-        client: client.describe(shared.now_ms()),
+        client: client.describe(shared.clock.now_ms()),
         id: 0,
         created_ms: now_ms,
         updated_ms: now_ms,

@@ -16,7 +16,7 @@ pub(super) const NO_SNAPSHOTS: &str =
     "ERR this member keeps no snapshots on disk: its data is kept by the other copies of its shard";
 
 pub(super) fn save(call: &Call<'_>, reply: &mut ReplyBuf) {
-    match call.shared().storage.get() {
+    match call.shared().storage() {
         Some(_) => reply.error("ERR snapshots are written in the background only: use BGSAVE"),
         None => reply.error(NO_SNAPSHOTS),
     }
@@ -24,7 +24,7 @@ pub(super) fn save(call: &Call<'_>, reply: &mut ReplyBuf) {
 
 /// `BGSAVE [SCHEDULE|CANCEL]`.
 pub(super) fn bgsave(call: &Call<'_>, reply: &mut ReplyBuf) {
-    let storage = call.shared().storage.get();
+    let storage = call.shared().storage();
     let is_running = storage.is_some_and(|storage| storage.facts().is_snapshotting);
     match call.args_from(1) {
         [option] if option.eq_ignore_ascii_case(b"cancel") && is_running => {
@@ -52,12 +52,12 @@ pub(super) fn lastsave(call: &Call<'_>, reply: &mut ReplyBuf) {
 
 /// The Unix time of the last snapshot. Without one, the start time of the process, as in Redis.
 fn last_save_s(call: &Call<'_>) -> u64 {
-    let snapshot = call.shared().storage.get().and_then(|storage| storage.facts().snapshot);
-    snapshot.map_or(call.wall.0.saturating_sub(call.shared().uptime_ms()), |(wall_ms, _)| wall_ms) / 1_000
+    let snapshot = call.shared().storage().and_then(|storage| storage.facts().snapshot);
+    snapshot.map_or(call.wall.0.saturating_sub(call.shared().clock.now_ms()), |(wall_ms, _)| wall_ms) / 1_000
 }
 
 pub(super) fn section(call: &Call<'_>, lines: &mut Lines) {
-    let storage = call.shared().storage.get();
+    let storage = call.shared().storage();
     let (facts, status) = storage.map(|storage| (storage.facts(), storage.status(boot_now()))).unzip();
     let (facts, state) = (facts.unwrap_or_default(), status.as_ref().map(|status| status.state));
     let outcome = |has_failed| if has_failed { "err" } else { "ok" };

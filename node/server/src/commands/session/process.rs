@@ -47,7 +47,7 @@ pub(super) fn shutdown(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         _ if abort => reply.error("ERR No shutdown in progress."),
         (true, true) => reply.error("ERR syntax error"),
         // A member with a disk always closes its files on exit, so SAVE needs no extra work there.
-        (true, false) if shared.storage.get().is_none() => reply.error(NO_SNAPSHOTS),
+        (true, false) if shared.storage().is_none() => reply.error(NO_SNAPSHOTS),
         _ if shared.control().leave() => return RequestOutcome::Parked,
         _ => reply.error("ERR Errors trying to SHUTDOWN. Check logs."),
     }

@@ -217,7 +217,7 @@ pub(super) fn publish_in_shard(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Req
 /// Publishes the request's message.
 fn send(call: &mut Call<'_>, scope: Scope, reply: &mut ReplyBuf) {
     // Publishing counts as use of this member, since some clients do nothing else.
-    call.shared().record_use(call.now);
+    call.shared().clock.record_use(call.now);
     let (pubsub, view) = (&call.shared().pubsub, call.session.pubsub_view());
     let message = pubsub.message(view.namespace, scope, call.arg(1), call.arg(2));
     if call.session.request.in_transaction {

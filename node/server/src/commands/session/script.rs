@@ -431,7 +431,7 @@ pub(super) fn require_fiber(
             return ControlFlow::Break(RequestOutcome::Parked);
         }
         let next_start_ms = thread.shared.scripts.next_start_ms(bucket.db.account());
-        if !session.request.is_rerun && next_start_ms > thread.shared.now_ms() {
+        if !session.request.is_rerun && next_start_ms > thread.shared.clock.now_ms() {
             session.request.paused_until_ms = next_start_ms;
             return ControlFlow::Break(RequestOutcome::Parked);
         }
@@ -454,7 +454,7 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     if let ControlFlow::Break(outcome) = require_fiber(thread, call.session, reply) {
         return outcome;
     }
-    thread.shared.record_use(call.now);
+    thread.shared.clock.record_use(call.now);
     let slot = match routing::slot_of(call.session.db, call.spec, call.args, thread.config.cluster_mode) {
         Ok(slot) => slot,
         Err(routing::CrossSlot) => {

@@ -76,7 +76,7 @@ impl Connection {
             RequestOutcome::Parked => {
                 let paused_until_ms = std::mem::take(&mut session.request.paused_until_ms);
                 if paused_until_ms > 0 {
-                    let rest_ms = paused_until_ms.saturating_sub(thread.shared.ms_of(moment.now));
+                    let rest_ms = paused_until_ms.saturating_sub(thread.shared.clock.ms_of(moment.now));
                     let rest = Duration::from_millis(rest_ms).saturating_add(ALARM_SLACK);
                     self.alarm = Some(Box::pin(tokio::time::sleep(rest)));
                 }

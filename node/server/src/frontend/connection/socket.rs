@@ -107,7 +107,7 @@ impl Connection {
                 }
                 Poll::Ready(Err(error)) => return Err(error),
                 Poll::Pending => {
-                    self.client().record_stall(self.thread.shared.now_ms());
+                    self.client().record_stall(self.thread.shared.clock.now_ms());
                     break;
                 }
             }

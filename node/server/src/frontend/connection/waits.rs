@@ -34,7 +34,7 @@ impl Connection {
         let Front::Blocked { len, wait } = std::mem::replace(&mut self.front, Front::Free) else { return true };
         let is_over = matches!(standing, WaitStatus::Unblocked | WaitStatus::Elsewhere | WaitStatus::Served(_));
         if is_over {
-            self.client().record_end_of_wait(self.thread.shared.ms_of(moment.now));
+            self.client().record_end_of_wait(self.thread.shared.clock.ms_of(moment.now));
         }
         let silent = is_over && is_silent(self.session.reply_mode, &mut self.session.reply_mode);
         let mark = self.replies.mark();

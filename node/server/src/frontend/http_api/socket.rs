@@ -78,7 +78,7 @@ impl AsyncWrite for Socket {
                 *has_written = true;
             }
             Poll::Ready(Err(_)) => {}
-            Poll::Pending => client.record_stall(thread.shared.now_ms()),
+            Poll::Pending => client.record_stall(thread.shared.clock.now_ms()),
         }
         written
     }

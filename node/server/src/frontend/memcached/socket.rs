@@ -85,7 +85,7 @@ impl Connection {
                         rest = rest.get(count..).unwrap_or_default();
                     }
                     Poll::Pending => {
-                        client.record_stall(thread.shared.now_ms());
+                        client.record_stall(thread.shared.clock.now_ms());
                         client.register(cx.waker());
                         return if client.should_close() { Poll::Ready(Err(Disconnect)) } else { Poll::Pending };
                     }

@@ -90,7 +90,7 @@ async fn general(adapter: &mut Adapter) -> Result<Result<Stats, Refusal<'_>>, Di
         |step| adapter.reply(step).ok().and_then(|[text, ..]| std::str::from_utf8(text?).ok()).unwrap_or_default();
     let mut stats = vec![
         ("pid", std::process::id().to_string()),
-        ("uptime", (adapter.thread.shared.uptime_ms() / 1_000).to_string()),
+        ("uptime", (adapter.thread.shared.clock.now_ms() / 1_000).to_string()),
         ("time", (wall_now_ms() / 1_000).to_string()),
         ("version", VERSION.to_owned()),
         ("pointer_size", usize::BITS.to_string()),

@@ -35,7 +35,7 @@ impl<'a> SentinelSession<'a> {
 
     pub(super) fn execute(&mut self, request: &[&[u8]], reply: &mut ReplyBuf) {
         let Some((name, args)) = request.split_first() else { return };
-        let now_ms = self.thread.shared.now_ms();
+        let now_ms = self.thread.shared.clock.now_ms();
         match lookup(name) {
             Some(spec) => self.client.record_command(spec, now_ms),
             None => self.client.record_end_of_wait(now_ms),

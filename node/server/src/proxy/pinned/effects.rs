@@ -86,9 +86,9 @@ impl PinnedConnection {
     /// Determines the current request's effect. Returns `None` if the request gets no reply, as for an empty line.
     fn classify(&mut self, marks: bool, now: Mono) -> Option<Effect> {
         let (spec, shared) = (lookup(self.input.args().next()?), &self.thread.shared);
-        shared.record_use(now);
+        shared.clock.record_use(now);
         if let Some(spec) = spec {
-            self.client.record_command(spec, shared.ms_of(now));
+            self.client.record_command(spec, shared.clock.ms_of(now));
             self.announce_move(spec, now);
         }
         Some(match spec.map_or("", |spec| spec.name).as_bytes() {

@@ -35,7 +35,7 @@ impl Budget {
             && let Some(next) = shared.scripts.next_start_ms.get(usize::from(self.bucket))
         {
             let wait_ms = u64::try_from(used.as_millis() / 2).unwrap_or(0);
-            next.fetch_max(shared.now_ms().saturating_add(wait_ms), Ordering::Relaxed);
+            next.fetch_max(shared.clock.now_ms().saturating_add(wait_ms), Ordering::Relaxed);
         }
     }
 
