@@ -8,10 +8,9 @@ use bytes::Bytes;
 use clap::{Args, value_parser};
 use futures::StreamExt;
 use hyper::{Method, StatusCode};
+use ringmaster_client::members::{Cluster, Members, unexpected};
 use ringmaster_plan::counted;
 use ringmaster_ring::{Feature, MemberId, ShardId};
-
-use crate::members::{Cluster, Members, unexpected};
 
 /// Outside Kubernetes, each concurrent check needs a `kubectl port-forward` process.
 const CONCURRENT_SHARDS: usize = 16;

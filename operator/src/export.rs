@@ -14,13 +14,12 @@ use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use dialect::Dialect;
 use pages::Pages;
+use ringmaster_client::members::Cluster;
 use ringmaster_engine::UnixMs;
 use ringmaster_engine::export::{ExportError, RdbFile, RdbVersion, Summary, check_serving};
 use ringmaster_plan::Timestamp;
 use ringmaster_plan::backups::size;
 use ringmaster_ring::{Database, Feature, Ring};
-
-use crate::members::Cluster;
 
 const WRITE_BYTES: usize = 1 << 20;
 

@@ -7,7 +7,6 @@ mod relay;
 use std::io;
 use std::time::Duration;
 
-use tokio::io::copy_bidirectional;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -32,6 +31,7 @@ impl Drop for LocalProxy {
 
 impl LocalProxy {
     /// Listens on the first free port, starting at `from`.
+    #[cfg(feature = "node")]
     pub(crate) fn open(from: u16) -> anyhow::Result<Self> {
         Self::open_with(from, proxy_connection)
     }
@@ -65,6 +65,7 @@ impl LocalProxy {
     }
 
     /// The listening port, even while no member can serve clients.
+    #[cfg(feature = "node")]
     pub(crate) fn local_port(&self) -> u16 {
         self.port
     }
@@ -76,11 +77,12 @@ impl LocalProxy {
 
 /// Proxies a connection until either side closes. If no member is available, the connection is closed and the client
 /// retries.
+#[cfg(feature = "node")]
 async fn proxy_connection(mut client: TcpStream, newest: watch::Receiver<Option<u16>>) -> io::Result<()> {
     let Some(port) = *newest.borrow() else { return Ok(()) };
     let mut member = connect(port).await?;
     client.set_nodelay(true)?;
-    copy_bidirectional(&mut client, &mut member).await.map(drop)
+    tokio::io::copy_bidirectional(&mut client, &mut member).await.map(drop)
 }
 
 async fn connect(port: u16) -> io::Result<TcpStream> {

@@ -1,43 +1,26 @@
-//! The `ringmaster` binary: the controller and the command-line tool.
+//! The `ringmaster` binary: the command line, the playground and the live page. It also starts the controller and Jobs.
 //!
 //! Without the feature `node`, only the kubectl plugin is built, which needs nothing Linux-specific.
 
-#![cfg_attr(
-    not(feature = "node"),
-    allow(dead_code, unused_imports, reason = "the plugin uses parts of the controller")
-)]
-
-#[cfg(feature = "node")]
-mod backup;
-#[cfg(feature = "node")]
-mod bridge;
-mod certificate;
 mod check;
-mod cluster;
-mod commands;
-mod controller;
+mod cli;
 #[cfg(feature = "export")]
 mod export;
-mod lease;
 mod local_proxy;
 mod loopback;
 mod manifest;
-mod members;
-mod metrics;
 mod migration;
 #[cfg(feature = "node")]
 mod playground;
-mod recovery;
-mod signals;
-mod top;
 mod traffic;
 mod view;
 
-use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+#[cfg(feature = "node")]
+use ringmaster_jobs::backup;
 
 /// A Kubernetes operator and command-line tool for Redis- and memcached-compatible cache clusters.
 #[derive(Debug, Parser)]
@@ -54,41 +37,41 @@ enum Command {
     Playground(playground::Playground),
     /// Run the operator against a Kubernetes cluster.
     #[cfg(feature = "node")]
-    Run(commands::Run),
+    Run(cli::Run),
     /// Show what the operator would do next for a cluster, or for a node drain, without changing anything.
-    Plan(commands::Plan),
+    Plan(cli::Plan),
     /// Show a cluster's members, replacements in progress, and conditions.
-    Status(commands::Target),
+    Status(cli::Target),
     /// Serve a live, read-only web page that shows a cluster.
-    View(commands::ViewOptions),
+    View(cli::ViewOptions),
     /// Show a cluster's busiest and largest keys, slots and buckets.
-    Top(commands::Top),
+    Top(cli::Top),
     /// Compare all data of every replica with its primary now. Fails unless all copies are equal.
-    Check(commands::Check),
+    Check(cli::Check),
     /// Make a replica the primary of its shard, with a planned handover.
-    Promote(commands::Promote),
+    Promote(cli::Promote),
     /// Connect to a cluster with redis-cli or valkey-cli, through kubectl.
-    Cli(commands::Cli),
+    Cli(cli::RedisCli),
     /// Forward a local port to all shards of a cluster. Forwarding continues while members are replaced.
-    PortForward(commands::PortForward),
+    PortForward(cli::PortForward),
     /// Print a diagnostic report about a cluster, for troubleshooting. It contains no Secrets.
-    Report(commands::Target),
+    Report(cli::Target),
     /// Recover a cluster from its surviving copies after it has permanently lost quorum.
-    Recover(commands::Recover),
+    Recover(cli::Recover),
     /// Back up a cluster: create a CacheBackup and wait for it to finish.
-    Backup(commands::Backup),
+    Backup(cli::Backup),
     /// Read a whole backup from object storage and check its integrity.
     #[cfg(feature = "node")]
     VerifyBackup(backup::VerifyOptions),
     /// Compare every key of a cluster with the Redis or Valkey that it follows.
-    Verify(commands::Verify),
+    Verify(cli::Verify),
     /// Make a cluster that follows a Redis or Valkey replace its copy with a new one.
-    CopyAgain(commands::CopyAgain),
+    CopyAgain(cli::CopyAgain),
     /// Make a cluster that follows a Redis or Valkey serve its own data. The request is withdrawn if this fails.
-    CutOver(commands::CutOver),
+    CutOver(cli::CutOver),
     /// Write all shards of a cluster to standard output, as one RDB file for Redis or Valkey.
     #[cfg(feature = "export")]
-    Export(commands::Export),
+    Export(cli::Export),
     /// Take a backup, or fill a new cluster. The operator's Jobs run this command.
     #[command(hide = true)]
     #[cfg(feature = "node")]
@@ -96,14 +79,14 @@ enum Command {
     /// Print the CustomResourceDefinitions.
     Crd {
         /// The resource whose definition to print. Default: all of them.
-        kind: Option<commands::ResourceKind>,
+        kind: Option<cli::ResourceKind>,
     },
     /// Run a member of a playground.
     #[command(hide = true, disable_help_flag = true)]
     #[cfg(feature = "node")]
     Node {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        args: Vec<OsString>,
+        args: Vec<std::ffi::OsString>,
     },
 }
 
@@ -118,31 +101,31 @@ fn main() -> ExitCode {
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let result = match cli.command {
         #[cfg(feature = "node")]
-        Command::Run(options) => commands::run(options),
-        Command::Plan(options) => commands::plan(&options),
-        Command::Status(target) => commands::status(&target),
-        Command::View(options) => commands::view(options),
-        Command::Top(options) => commands::top(options),
-        Command::Check(options) => commands::check(options),
-        Command::Promote(options) => commands::promote(options),
-        Command::Cli(options) => commands::cli(options),
-        Command::PortForward(options) => commands::port_forward(&options),
-        Command::Report(target) => commands::report(&target),
-        Command::Recover(options) => commands::recover(options),
-        Command::Backup(options) => commands::backup(options),
+        Command::Run(options) => cli::run(options),
+        Command::Plan(options) => cli::plan(&options),
+        Command::Status(target) => cli::status(&target),
+        Command::View(options) => cli::view(options),
+        Command::Top(options) => cli::top(options),
+        Command::Check(options) => cli::check(options),
+        Command::Promote(options) => cli::promote(options),
+        Command::Cli(options) => cli::redis_cli(options),
+        Command::PortForward(options) => cli::port_forward(&options),
+        Command::Report(target) => cli::report(&target),
+        Command::Recover(options) => cli::recover(options),
+        Command::Backup(options) => cli::backup(options),
         #[cfg(feature = "node")]
         Command::VerifyBackup(options) => backup::verify(&options),
-        Command::Verify(options) => commands::verify(options),
-        Command::CopyAgain(options) => commands::copy_again(options),
-        Command::CutOver(options) => commands::cut_over(options),
+        Command::Verify(options) => cli::verify(options),
+        Command::CopyAgain(options) => cli::copy_again(options),
+        Command::CutOver(options) => cli::cut_over(options),
         #[cfg(feature = "export")]
-        Command::Export(options) => commands::export(options),
+        Command::Export(options) => cli::export(options),
         #[cfg(feature = "node")]
         Command::Job(options) => match backup::run_job(options) {
             Ok(code) => return code,
             Err(error) => Err(error),
         },
-        Command::Crd { kind } => commands::crd(kind),
+        Command::Crd { kind } => cli::crd(kind),
         #[cfg(feature = "node")]
         Command::Playground(options) => playground::run(options),
         #[cfg(feature = "node")]

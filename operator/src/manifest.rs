@@ -2,6 +2,8 @@
 //! UTF-16.
 
 mod field_path;
+#[cfg(feature = "node")]
+mod secrets;
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -9,13 +11,11 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
 use k8s_openapi::api::core::v1::Secret;
-use ringmaster_plan::crd::{CacheBucket, CacheCluster, SecretKey};
-use ringmaster_plan::observed::{PasswordDigests, PasswordProblem};
+use ringmaster_plan::crd::{CacheBucket, CacheCluster};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::certificate::{CERTIFICATE, KEY};
 use field_path::FieldPath;
 
 const GROUP: &str = "cache.ringmaster.dev/";
@@ -23,62 +23,12 @@ const API_VERSION: &str = "cache.ringmaster.dev/v1alpha1";
 
 /// The objects of one cluster in a manifest file.
 #[derive(Debug)]
+#[cfg_attr(not(feature = "node"), allow(dead_code, reason = "only the playground reads Secrets and buckets"))]
 pub(crate) struct Documents {
     pub(crate) cluster: CacheCluster,
     /// The Secrets in the same file, by name.
     pub(crate) secrets: BTreeMap<String, Secret>,
     pub(crate) buckets: Vec<CacheBucket>,
-}
-
-impl Documents {
-    /// Does what the operator does for `auth.generatePassword`. Returns the password if the file had no Secret for it.
-    pub(crate) fn generate_password(&mut self) -> Option<String> {
-        let SecretKey { name, key } = self.cluster.generated_password()?;
-        self.cluster = self.cluster.with_password_secret().into_owned();
-        let password = (!self.secrets.contains_key(&name)).then(crate::cluster::new_password)?;
-        self.secrets.insert(name, Secret { string_data: Some([(key, password.clone())].into()), ..Secret::default() });
-        Some(password)
-    }
-
-    /// The password that `auth.passwordSecret` refers to, if the field is set and the file has the Secret.
-    pub(crate) fn password(&self) -> Option<Vec<u8>> {
-        let SecretKey { name, key } = self.cluster.spec.auth.password_secret.as_ref()?;
-        self.secret_value(name, key)
-    }
-
-    /// The passwords in the Secrets that `auth.users` refers to, by user name.
-    pub(crate) fn passwords_of_users(&self) -> BTreeMap<String, Result<PasswordDigests, PasswordProblem>> {
-        let users = self.cluster.spec.auth.users.iter();
-        let read = users.filter_map(|user| {
-            let SecretKey { name, key } = user.password_secret.as_ref()?;
-            let secret = self.secrets.contains_key(name);
-            let missing = if secret { PasswordProblem::KeyMissing(Vec::new()) } else { PasswordProblem::SecretMissing };
-            let passwords = self.secret_value(name, key).ok_or(missing);
-            let digests = passwords.and_then(|text| PasswordDigests::of(&text).ok_or(PasswordProblem::Empty));
-            Some((user.name.clone(), digests))
-        });
-        read.collect()
-    }
-
-    /// The certificate and key in the Secret that `tls.secretName` refers to.
-    pub(crate) fn certificate(&self) -> Option<[Vec<u8>; 2]> {
-        let name = &self.cluster.spec.tls.as_ref()?.secret_name;
-        Some([self.secret_value(name, CERTIFICATE)?, self.secret_value(name, KEY)?])
-    }
-
-    /// All keys of a Secret, with their values.
-    pub(crate) fn secret_data(&self, name: &str) -> Option<BTreeMap<String, Vec<u8>>> {
-        let Secret { string_data, data, .. } = self.secrets.get(name)?;
-        let keys = string_data.iter().flat_map(BTreeMap::keys).chain(data.iter().flat_map(BTreeMap::keys));
-        keys.map(|key| Some((key.clone(), self.secret_value(name, key)?))).collect()
-    }
-
-    pub(crate) fn secret_value(&self, secret: &str, key: &str) -> Option<Vec<u8>> {
-        let Secret { string_data, data, .. } = self.secrets.get(secret)?;
-        // `stringData` overrides `data`, as in the API server.
-        let text = string_data.as_ref().and_then(|all| all.get(key)).map(|text| text.clone().into_bytes());
-        text.or_else(|| data.as_ref()?.get(key).map(|bytes| bytes.0.clone()))
-    }
 }
 
 /// Reads a file, or standard input if the path is `-`.
@@ -264,6 +214,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(feature = "node")]
     fn the_password_is_that_of_the_secret_beside_the_cluster() {
         let with_auth = format!("{PLAIN}  auth: {{passwordSecret: {{name: password}}}}\n");
         let password = |text: &str| read(text.as_bytes()).unwrap().password();

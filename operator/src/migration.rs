@@ -11,14 +11,15 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use ringmaster_plan::crd::{CacheCluster, Follow, FollowProblem, FollowStatus, Loss, Serve, Stage, VerificationStatus};
+use ringmaster_plan::crd::{
+    CANNOT_FENCE, CLIENTS_AT_SOURCE, CacheCluster, Follow, FollowProblem, FollowStatus, Loss, Serve, Stage,
+    VerificationStatus,
+};
 use ringmaster_plan::{CAUGHT_UP, Timestamp, counted, names};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-pub(crate) const CLIENTS_AT_SOURCE: &str = "ClientsAtSource";
-pub(crate) const CANNOT_FENCE: &str = "CannotFence";
 /// Cut-over problems that need the user, as does any [`Loss`]. After other problems the bridge retries by itself.
 const NEED_USER_ACTION: [&str; 4] = [CLIENTS_AT_SOURCE, "VerifyFailed", CANNOT_FENCE, "CopyIncomplete"];
 const TOO_LATE: &str = "the cluster has cut over, so its data is no longer a copy of the source";
@@ -110,6 +111,7 @@ impl Edit {
     }
 
     /// Applies the edit locally, as the API server would.
+    #[cfg(any(test, feature = "node"))]
     pub(crate) fn apply(self, cluster: &mut CacheCluster) {
         match (self, &mut cluster.spec.follow) {
             (Self::Annotate { key, value }, _) => {
@@ -170,7 +172,7 @@ async fn compare(store: &impl ClusterStore, wait: &WaitOptions, kind: &str) -> a
     ensure!(Migration::read(store).await?.status.stage != Stage::Serving, TOO_LATE);
     let request = format!("{kind} {}", Timestamp::now()).trim().to_owned();
     let annotate = |value| store.edit(Edit::Annotate { key: names::ANNOTATION_VERIFY.to_owned(), value });
-    let interrupted = crate::signals::interruption()?;
+    let interrupted = ringmaster_client::signals::interruption()?;
     annotate(Some(request.clone())).await?;
     let result = watch(store, wait, |now| {
         ensure!(now.status.stage != Stage::Serving, TOO_LATE);
@@ -204,7 +206,7 @@ pub(crate) async fn cut_over(store: &impl ClusterStore, options: &CutOverOptions
         );
     }
     let request = Edit::serve(Serve::Here, follow);
-    let interrupted = crate::signals::interruption()?;
+    let interrupted = ringmaster_client::signals::interruption()?;
     // This edit is not interruptible, or it could arrive after its own withdrawal.
     let outcome = match store.edit(request.clone()).await {
         Err(error) => Err(error),

@@ -24,6 +24,10 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
+use ringmaster_client::recovery::Consent;
+use ringmaster_client::signals::bind_to_parent;
+use ringmaster_client::top::{KeyNames, TopOptions};
+use ringmaster_controller::metrics::{self, Metrics};
 use ringmaster_plan::{Step, Timestamp, counted, plan};
 
 use control::Request;
@@ -34,10 +38,7 @@ use world::World;
 
 use crate::loopback;
 use crate::manifest::{self, Documents};
-use crate::metrics::{self, Metrics};
 use crate::migration::{CutOverOptions, VerifyOptions, copy_again, cut_over, verify};
-use crate::recovery::Consent;
-use crate::top::{KeyNames, TopOptions};
 use crate::view::LivePage;
 
 /// The cluster that runs if no file is given. It is small, and its retired members linger only briefly.
@@ -176,14 +177,6 @@ pub(crate) fn node(args: Vec<OsString>) -> ExitCode {
         return ExitCode::FAILURE;
     }
     ringmaster_node::run(std::iter::once(OsString::from("ringmaster-node")).chain(args))
-}
-
-/// Arranges for this process to be killed when its parent exits. Returns false if the parent has already exited.
-pub(crate) fn bind_to_parent() -> bool {
-    use rustix::process::{Signal, getppid, set_parent_process_death_signal};
-    let bound = set_parent_process_death_signal(Some(Signal::KILL));
-    let is_orphan = getppid().is_none_or(|parent| parent.is_init());
-    bound.is_ok() && (!is_orphan || std::process::id() == 1)
 }
 
 async fn play(Playground { file, import, tls, port, metrics, order: _ }: Playground) -> anyhow::Result<()> {

@@ -5,7 +5,7 @@
 //! `RINGMASTER_CLUSTERS=1000`, preferably with a `dist` build in `RINGMASTER`. The clusters then idle until the
 //! operator has reconciled each of them once, or for `RINGMASTER_QUIET_S` seconds.
 
-#[path = "../src/cluster/tests/api.rs"]
+#[path = "../controller/src/reconcile/tests/api.rs"]
 #[allow(dead_code, reason = "the operator's own tests use the rest")]
 mod api;
 mod members;

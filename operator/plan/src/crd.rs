@@ -39,7 +39,10 @@ pub use canary::*;
 pub use definition::definitions;
 pub use embedded::Embedded;
 pub use expose::{Expose, ExposeType};
-pub use follow::{Follow, FollowProblem, FollowStatus, Loss, Sentinel, Serve, Stage, VerificationStatus};
+pub use follow::{
+    CANNOT_FENCE, CLIENTS_AT_SOURCE, Follow, FollowProblem, FollowStatus, Loss, Sentinel, Serve, Stage,
+    VerificationStatus,
+};
 pub use maintenance::{Day, Maintenance, OnCordon, OnNoRoom, Window};
 pub use network::{NetworkPolicySettings, ServiceSettings};
 pub(crate) use pod::OWN_LABELS;

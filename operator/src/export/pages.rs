@@ -10,13 +10,13 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use http_body_util::BodyExt;
 use hyper::{Request, header};
+use ringmaster_client::members::{Cluster, Endpoint, Members};
 use ringmaster_engine::export::{ExportError, ExportRequest, RdbVersion, Summary};
 use ringmaster_ring::{Database, Ring, Slot, SlotRange};
 use tempfile::SpooledTempFile;
 use tokio::time::timeout;
 
 use super::progress::Progress;
-use crate::members::{Cluster, Endpoint, Members};
 
 /// The member ends a page after the slot in which it reaches this many bytes.
 const PAGE_BYTES: u64 = 16 << 20;

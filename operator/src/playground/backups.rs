@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
+use ringmaster_client::top::{Measurement, TopOptions};
+use ringmaster_jobs::backup::{self, BackupTrigger, Credentials, RingClient};
 use ringmaster_plan::backups::{Location, size};
 use ringmaster_plan::{Observed, Timestamp};
 use ringmaster_ring::ClusterUuid;
@@ -12,10 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use super::control::{self, Request};
 use super::world::World;
-use crate::backup::{self, BackupTrigger, Credentials, RingClient};
 use crate::export::ExportOptions;
 use crate::manifest::Documents;
-use crate::top::{Measurement, TopOptions};
 
 #[derive(Debug, Args)]
 pub(super) struct BackupOptions {
@@ -117,7 +117,7 @@ impl PlaygroundBackups {
 
 pub(super) async fn top(options: TopOptions) -> anyhow::Result<Measurement> {
     let access = MemberAccess::fetch(0).await?;
-    crate::top::measure(move || access.clone().reach(), options).await
+    ringmaster_client::top::measure(move || access.clone().reach(), options).await
 }
 
 pub(super) async fn check(options: crate::check::CheckOptions) -> anyhow::Result<()> {

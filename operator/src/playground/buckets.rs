@@ -3,11 +3,11 @@
 
 use anyhow::ensure;
 use kube::ResourceExt;
+use ringmaster_controller::reconcile::new_password;
 use ringmaster_plan::buckets::{BucketsPlan, DesiredBucket, KEY_OF_PASSWORD, password_of, plan_buckets, status};
 use ringmaster_plan::{Blocker, Observed, Timestamp};
 use ringmaster_ring::Command;
 
-use crate::cluster::new_password;
 use crate::loopback::HOST;
 use crate::manifest::Documents;
 

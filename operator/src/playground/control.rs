@@ -7,13 +7,13 @@ use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use ringmaster_client::recovery::{Consent, StaleChoice};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use crate::migration::Edit;
-use crate::recovery::{Consent, StaleChoice};
 
 /// The timeout for the playground's response, and for reading a client's request line.
 const TIMEOUT: Duration = Duration::from_secs(5);

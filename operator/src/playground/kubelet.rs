@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use ringmaster_client::members::Endpoint;
 use ringmaster_node::CertificateFiles;
 use ringmaster_plan::observed::{Node, Pod, PodProblem, StatefulSet, VolumeClaim, Workload};
 use ringmaster_plan::persistence::VolumePart;
@@ -15,7 +16,6 @@ use ringmaster_ring::{Generation, Holder, MemberId, MemberStatus, Ring, ShardId}
 use tokio::process::{Child, Command};
 
 use crate::loopback::HOST;
-use crate::members::Endpoint;
 
 /// The delay before an exited process is restarted.
 const RESTART_AFTER: Duration = Duration::from_secs(1);

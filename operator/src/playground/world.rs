@@ -5,6 +5,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use rand::Rng;
+use ringmaster_client::members::{Endpoint, Members, proposal_endpoint};
+use ringmaster_client::recovery::{self, Consent, Site, Survey};
+use ringmaster_controller::certificate::{self, CERTIFICATE, KEY};
+use ringmaster_controller::reconcile::{bridge_report, validate_acl_and_config};
 use ringmaster_node::{Certificate, CertificateFiles};
 use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, ClientAddresses, StorageType, Tls, TlsMode};
 use ringmaster_plan::observed::{
@@ -15,14 +19,10 @@ use ringmaster_ring::{BridgeReport, MemberId, MemberStatus, Ring};
 
 use super::backups::MemberAccess;
 use super::kubelet::{Kubelet, SENTINEL_NAME};
-use crate::certificate::{self, CERTIFICATE, KEY};
-use crate::cluster::{bridge_report, validate_acl_and_config};
 use crate::local_proxy::LocalProxy;
 use crate::loopback::HOST;
 use crate::manifest::Documents;
-use crate::members::{Endpoint, Members, proposal_endpoint};
 use crate::migration::Edit;
-use crate::recovery::{self, Consent, Site, Survey};
 use crate::traffic::Traffic;
 use crate::view::{NodeView, Note, Picture, RaftRole};
 

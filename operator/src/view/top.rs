@@ -9,10 +9,10 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures::future::BoxFuture;
+use ringmaster_client::top::{KeyNames, Measurement};
 use tokio::sync::Mutex;
 
 use super::is_local_host;
-use crate::top::{KeyNames, Measurement};
 
 /// Browsers do not let other sites send this header, so other sites cannot start a measurement.
 const SECRET_HEADER: &str = "x-page-secret";

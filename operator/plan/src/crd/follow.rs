@@ -66,6 +66,11 @@ pub enum Serve {
     Here,
 }
 
+/// The reason for refusing a cut-over that `follow.ignoreClients` overrides.
+pub const CLIENTS_AT_SOURCE: &str = "ClientsAtSource";
+/// The reason for refusing a cut-over that `follow.unfenced` overrides.
+pub const CANNOT_FENCE: &str = "CannotFence";
+
 /// A loss that stops a migration unless `follow.accept` names it.
 #[derive(JsonSchema, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Loss {

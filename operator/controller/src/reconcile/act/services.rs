@@ -1,0 +1,79 @@
+//! Reconciles a cluster's Services and PDBs with the plan, and reports those that had to be restored.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::time::Duration;
+
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use kube::ResourceExt;
+use kube::api::{Api, Patch};
+use kube::runtime::events::EventType;
+use ringmaster_plan::{Observed, Plan, build, names};
+use serde_json::json;
+
+use super::{RESTORED, network_policy, patch_params, publish};
+use crate::reconcile::observe::Handles;
+use crate::reconcile::refusals::Refusals;
+use crate::reconcile::{Context, addresses, guards, reference, with_timeout};
+
+/// Longer than the time between two reconciliations.
+const CACHE_TTL: Duration = Duration::from_secs(3_600);
+
+/// Returns whether it changed anything.
+pub(super) async fn reconcile(
+    context: &Context,
+    (observed, handles): (&Observed, &Handles),
+    plan: &Plan,
+    refusals: &mut Refusals,
+) -> bool {
+    let mut changed = plan.blocks_evictions && close_pdbs(context, observed, &handles.pdbs, refusals).await;
+    let Some((spec, wanted)) = &plan.desired else { return changed };
+    let (client, uid, cluster) = (&context.client, spec.uid.as_str(), &observed.cluster);
+    let budgets = if plan.blocks_evictions { Vec::new() } else { build::pdbs(spec, wanted) };
+    let (mut services, mut applied) = (build::services(spec).to_vec(), Vec::new());
+    if let Some(addresses) = &plan.addresses {
+        services.extend(build::addresses(spec, addresses));
+        changed |= addresses::delete_unwanted(client, uid, &services, &handles.services, refusals).await;
+        applied.extend(addresses::reclaim(client, uid, &services, observed).await);
+    }
+    services.extend(build::proxy_service(spec, observed.ring.as_ref()));
+    applied.extend(guards::reconcile(client, uid, &services, &handles.services, refusals).await);
+    if spec.expose.is_none() {
+        let name = names::proxy_service(&spec.name);
+        changed |= guards::remove(client, uid, &name, &handles.services, refusals).await;
+    }
+    applied.extend(guards::reconcile(client, uid, &budgets, &handles.pdbs, refusals).await);
+
+    let mut hasher = DefaultHasher::new();
+    json!([services, budgets]).to_string().hash(&mut hasher);
+    // The same objects were up to date after the last reconciliation, so someone else has changed them.
+    let was_up_to_date = context.rendered.get(uid) == Some(hasher.finish());
+    for object in applied.iter().filter(|_| was_up_to_date) {
+        let note = format!(
+            "Restored the {object}, which was edited or deleted. Change service, expose or maintenance in the CacheCluster instead."
+        );
+        publish(context, &reference(cluster), EventType::Warning, RESTORED, &note, object.replace(' ', "/")).await;
+    }
+    context.rendered.insert(uid, if refusals.first().is_none() { hasher.finish() } else { 0 }, CACHE_TTL);
+    network_policy::reconcile(client, cluster, spec, refusals).await || changed || !applied.is_empty()
+}
+
+async fn close_pdbs(
+    context: &Context,
+    observed: &Observed,
+    budgets: &[PodDisruptionBudget],
+    refusals: &mut Refusals,
+) -> bool {
+    let (cluster, mut changed) = (&observed.cluster, false);
+    let (Some(ring), Some(uid)) = (&observed.ring, cluster.uid()) else { return false };
+    let api: Api<PodDisruptionBudget> =
+        Api::namespaced(context.client.clone(), &cluster.namespace().unwrap_or_default());
+    for budget in budgets.iter().filter(|budget| guards::belongs_to(*budget, &uid)) {
+        let Some(patch) = build::block_evictions_patch(budget, ring) else { continue };
+        context.rendered.insert(&uid, 0, CACHE_TTL);
+        match with_timeout("patch budget", api.patch(&budget.name_any(), &patch_params(), &Patch::Merge(patch))).await {
+            Ok(_) => changed = true,
+            Err(error) => refusals.record(&format!("Closing PodDisruptionBudget {}.", budget.name_any()), error),
+        }
+    }
+    changed
+}
