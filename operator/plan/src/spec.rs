@@ -4,8 +4,9 @@ mod embedded;
 mod migration;
 mod network;
 mod pod;
+mod validate;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::LocalObjectReference;
 use ringmaster_ring::{Acks, ClusterUuid, OnDataLoss, Settings, ShardId, TlsUse};
@@ -89,12 +90,6 @@ pub struct SpecProblem {
 
 /// The greatest number of members that a cluster may ask for.
 pub const MEMBERS_MAX: i32 = 400;
-/// The CPU request if the resource sets neither a request nor a limit. Without any, a member gets almost no CPU time on
-/// a busy node, and loses its lease. It needs more under load, but at this value six members and a spare fit on a
-/// four-CPU test cluster along with everything else. At 500m they would not.
-const CPU_REQUEST: &str = "100m";
-/// With less, a client could not even send values that would fit in the data memory.
-const CLIENT_MEMORY_MIN: Bytes = Bytes(64 << 20);
 /// Names of pods and Services add a suffix to the cluster's, within 63 characters.
 pub const NAME_LENGTH_MAX: usize = 40;
 
@@ -107,121 +102,33 @@ impl Spec {
         let cluster = &*cluster.with_password_secret();
         let mut problems = Vec::new();
         let mut reject = |field: &'static str, why: &str| problems.push(SpecProblem { field, why: why.to_owned() });
-        let meta = &cluster.metadata;
-        let spec = &cluster.spec;
-        let name = meta.name.clone().unwrap_or_default();
-        let uid = meta.uid.clone().unwrap_or_default();
-        let uuid = parse_uid(cluster.ring_uid());
-        if uuid.is_none() {
-            reject(if spec.adopt_volumes_of.is_empty() { "metadata.uid" } else { "spec.adoptVolumesOf" }, "is no UUID");
-        }
-        let is_label = name.starts_with(|c: char| c.is_ascii_lowercase())
-            && !name.ends_with('-')
-            && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
-        if name.len() > NAME_LENGTH_MAX || !is_label {
-            reject("metadata.name", "must be at most 40 lower-case letters, digits and '-', and begin with a letter");
-        }
-        if !(1..=200).contains(&spec.shards) {
-            reject("spec.shards", "must be between 1 and 200");
-        }
-        if !(1..=5).contains(&spec.copies) {
-            reject("spec.copies", "must be between 1 and 5, the primary included");
-        }
-        if spec.shards.saturating_mul(spec.copies) > MEMBERS_MAX {
-            reject("spec.shards", "times spec.copies must be at most 400");
-        }
-        if !spec.cluster_mode && spec.shards != 1 {
-            reject("spec.clusterMode", "false needs shards: 1");
-        }
-        let consistency = &spec.consistency;
-        if !(1..=spec.copies.max(1)).contains(&consistency.min_in_sync) {
-            reject("spec.consistency.minInSync", "must be between 1 and copies");
-        }
-        let maintenance = &spec.maintenance;
-        if maintenance.surge_max() == Some(0) {
-            reject("spec.maintenance.maxSurge", "must be at least 1");
-        }
-        let memory_max = Bytes::parse(&spec.memory.max).ok().filter(|max| *max >= Bytes(16 << 20));
-        if memory_max.is_none() {
-            reject(
-                "spec.memory.max",
-                "must be a quantity of at least 16Mi, in units such as Mi or Gi, for example 1Gi",
-            );
-        }
-        let persistence = Persistence::of(&spec.storage, memory_max.unwrap_or_default()).unwrap_or_else(|problem| {
-            reject(problem.field, &problem.why);
-            None
-        });
-        if spec.storage.sync == Some(crd::StorageSync::Always) && consistency.acks == crd::Acks::Primary {
-            reject("spec.storage.sync", "always needs consistency.acks: inSync");
-        }
-        let on_data_loss = consistency.on_data_loss.unwrap_or(match spec.storage.r#type {
-            crd::StorageType::Volume => crd::OnDataLoss::Wait,
-            crd::StorageType::Memory | crd::StorageType::Ephemeral => crd::OnDataLoss::StartEmpty,
-        });
-        let client_memory = Some(&*spec.memory.clients).filter(|own| !own.is_empty()).map(Bytes::parse).transpose();
-        if !client_memory.as_ref().is_ok_and(|own| own.is_none_or(|own| own >= CLIENT_MEMORY_MIN)) {
-            reject("spec.memory.clients", "must be empty or a quantity of at least 64Mi, for example 256Mi");
-        }
-        let resources = &spec.resources;
-        let (cpu_request, cpu_limit) =
-            (parse_microcores(&resources.requests.cpu), parse_microcores(&resources.limits.cpu));
-        for (field, cpu) in [("spec.resources.requests.cpu", &cpu_request), ("spec.resources.limits.cpu", &cpu_limit)] {
-            if cpu.is_err() {
-                reject(field, "must be a quantity such as 500m or 2");
-            }
-        }
-        if let (Ok(Some(request)), Ok(Some(limit))) = (&cpu_request, &cpu_limit)
-            && request > limit
-        {
-            reject("spec.resources.requests.cpu", "must not be above resources.limits.cpu");
-        }
-        let sync_limit = Some(&*maintenance.sync_bytes_per_second).filter(|limit| !limit.is_empty());
-        let sync_bytes_per_second = sync_limit.map(Bytes::parse).transpose();
-        if sync_bytes_per_second.is_err() {
-            reject("spec.maintenance.syncBytesPerSecond", "must be empty or a quantity such as 50Mi");
-        }
-        let window = maintenance.window.as_ref().map(MaintenanceWindow::of).transpose();
-        if let Err(why) = &window {
-            reject("spec.maintenance.window", why);
-        }
+        let (meta, spec) = (&cluster.metadata, &cluster.spec);
+        let CacheClusterSpec { consistency, maintenance, .. } = spec;
+        // The status lists problems in the order of these calls.
+        let (name, uuid) = validate::identity(cluster, &mut reject);
+        validate::member_counts(spec, &mut reject);
+        let memory_max = validate::memory_max(&spec.memory.max, &mut reject);
+        let persistence = validate::storage(spec, memory_max, &mut reject);
+        let client_memory = validate::client_memory(&spec.memory.clients, &mut reject);
+        let (cpu_request, cpu_limit) = validate::cpu(spec, &mut reject);
+        let (sync_bytes_per_second, window) = validate::maintenance(maintenance, &mut reject);
         let pod_extras = pod::read(&spec.pod, &mut reject);
         let service = spec.service.clone().unwrap_or_default();
         network::check_annotations(&service, &mut reject);
         let network_policy = spec.network_policy.as_ref().map(|policy| network::peers(policy, &mut reject));
-        if let Some((field, why)) = auth_problem(&spec.auth) {
-            reject(field, &why);
-        }
-        if spec.tls.as_ref().is_some_and(|tls| tls.requires_client_certificates() && tls.mode == crd::TlsMode::Optional)
-        {
-            reject(
-                "spec.tls.clientCertificates.mode",
-                "must be Optional while tls.mode is Optional, because plaintext clients have no certificate",
-            );
-        }
+        validate::auth(spec, &mut reject);
         migration::check(spec, &mut reject);
-        let config: BTreeMap<String, String> =
-            spec.config.iter().map(|(name, value)| (name.to_ascii_lowercase(), value.0.clone())).collect();
-        if config.len() < spec.config.len() {
-            reject("spec.config", "lists a setting twice (names are case-insensitive)");
-        }
-        let image = Some(spec.image.as_str()).filter(|own| !own.is_empty()).unwrap_or(image);
-        if image.is_empty() {
-            reject("spec.image", "is required because the operator has no default image");
-        }
-        let (Some(uuid), Some(memory_max), Ok(client_memory), Ok(sync_bytes_per_second), Ok(window), true) =
-            (uuid, memory_max, client_memory, sync_bytes_per_second, window, problems.is_empty())
-        else {
-            return Err(problems);
-        };
-        let some = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
-        let cpu_limit = some(&spec.resources.limits.cpu);
-        // Without a request, Kubernetes uses the limit as the request.
-        let cpu_default = cpu_limit.is_none().then(|| CPU_REQUEST.to_owned());
+        let config = validate::config(spec, &mut reject);
+        let image = validate::image(&spec.image, image, &mut reject);
+        let Some(uuid) = uuid.filter(|_| problems.is_empty()) else { return Err(problems) };
+        let on_data_loss = consistency.on_data_loss.unwrap_or(match spec.storage.r#type {
+            crd::StorageType::Volume => crd::OnDataLoss::Wait,
+            crd::StorageType::Memory | crd::StorageType::Ephemeral => crd::OnDataLoss::StartEmpty,
+        });
         Ok(Self {
             name,
             namespace: meta.namespace.clone().unwrap_or_default(),
-            uid,
+            uid: meta.uid.clone().unwrap_or_default(),
             ring_uid: cluster.ring_uid().to_owned(),
             uuid,
             observed_generation: meta.generation.unwrap_or_default(),
@@ -233,7 +140,7 @@ impl Spec {
             memory_max,
             client_memory,
             policy: spec.memory.policy,
-            cpu_request: some(&spec.resources.requests.cpu).or(cpu_default),
+            cpu_request,
             cpu_limit,
             threads: Some(saturating_u16(spec.threads)).filter(|threads| *threads > 0),
             min_in_sync: saturating_u16(consistency.min_in_sync),
@@ -436,54 +343,6 @@ impl Spec {
 pub fn parse_uid(uid: &str) -> Option<ClusterUuid> {
     let digits: String = uid.chars().filter(|c| *c != '-').collect();
     if digits.len() == 32 { digits.parse().ok() } else { None }
-}
-
-/// Repeats the API server's checks of `auth`. The ACL rules themselves are checked with the members' code: see
-/// [`crate::observed::Environment::invalid_settings`].
-fn auth_problem(auth: &crd::Auth) -> Option<(&'static str, String)> {
-    if auth.generate_password && auth.password_secret.is_some() {
-        return Some(("spec.auth.generatePassword", "cannot be combined with auth.passwordSecret".to_owned()));
-    }
-    let names: BTreeSet<&str> = auth.users.iter().map(|user| user.name.as_str()).collect();
-    if names.len() < auth.users.len() {
-        return Some(("spec.auth.users", "lists a user twice".to_owned()));
-    }
-    if auth.users.len() > crd::USERS_MAX {
-        return Some(("spec.auth.users", format!("must have at most {} entries", crd::USERS_MAX)));
-    }
-    if !auth.users.is_empty() && auth.password_secret.is_some() == names.contains("default") {
-        let why = "must define the default user exactly once: either set auth.passwordSecret or list default. auth.generatePassword counts as auth.passwordSecret";
-        return Some(("spec.auth.users", why.to_owned()));
-    }
-    auth.users.iter().find_map(|crd::User { name, rules, password_secret }| {
-        let mut words = rules.split(|c: char| c.is_ascii_whitespace() || c == '(');
-        let is_word = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_graphic());
-        if !is_word {
-            Some(("spec.auth.users.name", format!("must be printable ASCII without spaces, but is {name:?}")))
-        } else if words.clone().any(|word| word.starts_with(['<', '>', '#', '!'])) {
-            Some((
-                "spec.auth.users.rules",
-                format!("the rules of {name} contain a password: put passwords into a Secret"),
-            ))
-        } else if rules.len() > crd::RULES_LENGTH_MAX {
-            Some((
-                "spec.auth.users.rules",
-                format!("the rules of {name} must be at most {} characters long", crd::RULES_LENGTH_MAX),
-            ))
-        } else if password_secret.is_none() && !words.any(|word| matches!(word, "nopass" | "off" | "resetpass")) {
-            Some(("spec.auth.users", format!("the user {name} needs passwordSecret, or nopass or off in its rules, or resetpass to log in by certificate")))
-        } else {
-            None
-        }
-    })
-}
-
-/// Parses a CPU quantity into millionths of a core. `None` if it is empty.
-fn parse_microcores(cpu: &str) -> Result<Option<Bytes>, ()> {
-    match cpu {
-        "" => Ok(None),
-        cpu => Bytes::parse_scaled(cpu, 1_000_000).filter(|cpu| cpu.0 > 0).map(Some).ok_or(()),
-    }
 }
 
 fn saturating_u16(number: i32) -> u16 {
