@@ -22,6 +22,7 @@ mod layout;
 mod list_block;
 mod lists;
 mod packed;
+mod policy;
 mod prefetch;
 mod queues;
 mod relocator;
@@ -63,6 +64,7 @@ pub use hints::HintCursor;
 pub(crate) use lane::{Lane, LaneShared, SlotTable};
 pub(crate) use layout::{EmptySlots, LANE_COUNT, SLOTS_PER_LANE, index_in_lane, lane_of, lanes_of, slot_at};
 pub(crate) use lists::List;
+pub use policy::{Eviction, UnknownEviction};
 pub(crate) use prefetch::{prefetch, prefetch_bytes};
 pub(crate) use queues::protect_small_queue;
 pub(crate) use sampling::{Hand, Pool};
@@ -77,6 +79,7 @@ pub(crate) use tokens::{TOKEN_KEY_BYTES, TokenCounts, Tokens};
 pub(crate) use undo::{LockedLanes, UndoLog};
 pub(crate) use usage::{Usage, UsageHint, UsageKind};
 pub(crate) use value::{Kind, Value, ValueRef};
+pub(crate) use waiting::BlockedRequest;
 
 use ringmaster_ring::{Database, Slot};
 

@@ -39,10 +39,10 @@ use serde::{Deserialize, Serialize};
 use self::cold::ColdEntry;
 pub use self::cold::PendingChunk;
 pub use self::scan::{Scan, ScanScope, ScanStep};
-use crate::engine::{Engine, Import, UnreadableValue};
+use crate::engine::{Engine, UnreadableValue};
 use crate::keyspace::{Entry, Key, Lane, Seed, StreamPosition, ValueRef, lane_of, prefetch_bytes};
 use crate::log::{Batch, LONG_RECORD_BYTES, Trimmed};
-use crate::record::{self, BadRecord, Change, Effect, RecordWriter};
+use crate::record::{self, BadRecord, CacheChange, Change, Effect, Import, RecordWriter};
 use crate::slots::overlap;
 use crate::time::UnixMs;
 
@@ -396,7 +396,7 @@ fn restrict_to_slots<'a>(slots: &SlotRange, effect: Effect<'a>) -> Option<Effect
         }
         // An extra script is harmless at a shard where clients did not load it.
         Effect::Script { .. } | Effect::Keyed { .. } => Some(effect),
-        Effect::BucketScripts { change, .. } => (change != crate::CacheChange::Flush).then_some(effect),
+        Effect::BucketScripts { change, .. } => (change != CacheChange::Flush).then_some(effect),
         // The receiver decides which library changes to apply.
         Effect::Libraries { .. } => Some(effect),
         // Clients flush each shard's scripts themselves, and may have loaded new ones at the receiver since. This

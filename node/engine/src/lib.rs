@@ -13,16 +13,22 @@
 //!                                    │ lanes held   └─ ShardLog ─ Batch ─▶ Engine::apply (replicas)
 //!                                 keyspace ─ Engine::walk ─ chunk ──────▶ Engine::apply_walk
 //! ```
+//!
+//! The upper layer executes requests: `engine`, `commands`, `table`, `keyspace_scan` and `export`. All other modules
+//! define the data and its formats, and import nothing from the upper layer. `ci/tidy` checks this.
 
 mod bloom;
 mod commands;
 mod engine;
+pub mod export;
 mod hyperloglog;
 mod keyspace;
 mod keyspace_scan;
+mod libraries;
 mod listeners;
 mod log;
 pub mod memcached;
+mod permit;
 mod rdb;
 mod record;
 mod resp;
@@ -36,23 +42,23 @@ pub use commands::{
     sort_refusal_in_cluster,
 };
 pub use engine::{
-    Access, BadPiece, BlockingOutcome, BucketLimits, CallOutcome, Cause, Ctx, Engine, EngineConfig, Eviction,
-    ExecOutcome, Function, GarbageBatch, Import, KeyChange, KeyEvent, KeyLocation, LaneBusy, Library, LibraryChange,
-    PREFETCH_MAX, Permit, PieceBuilder, QueuedScript, QueuedScriptFn, RefillCounts, ScriptCall, ScriptFn, ScriptId,
-    ScriptTxn, SessionFn, SuspendFn, TransactionHooks, TxnCommand, UnknownEviction, Waiter, WaiterReply, Watch,
-    script_id,
+    BadPiece, BlockingOutcome, BucketLimits, CallOutcome, Cause, Ctx, Engine, EngineConfig, ExecOutcome, GarbageBatch,
+    KeyChange, KeyEvent, KeyLocation, LaneBusy, PREFETCH_MAX, PieceBuilder, QueuedScript, QueuedScriptFn, RefillCounts,
+    ScriptCall, ScriptFn, ScriptTxn, SessionFn, SuspendFn, TransactionHooks, TxnCommand, Waiter, WaiterReply, Watch,
 };
-pub use engine::{BucketId, CacheChange};
 pub use engine::{CheckCursor, Comparison, Probe};
 pub use engine::{ColdStore, Fetch, Fetches, OffloadBatch, ReadAhead, TierConfig, TierCounts, UnreadableValue};
 pub use engine::{Fingerprint, KeySize, SlotSize};
 pub use engine::{FollowError, FollowPiece, FollowSteps, SourcePosition, SourceProgress, SourceState};
-pub use keyspace::{DefragPass, HintCursor, Locator, OutgoingValue, Page, Segment, SparsePages, Tag, tag_of};
+pub use keyspace::{
+    DefragPass, Eviction, HintCursor, Locator, OutgoingValue, Page, Segment, SparsePages, Tag, UnknownEviction, tag_of,
+};
 pub use keyspace_scan::{ChunkInfo, Cursor, PendingChunk, Scan, ScanError, ScanScope, ScanStep};
+pub use libraries::{Function, Library, LibraryChange};
 pub use log::{Batch, HeldThrough, Lag, ShardLog, Trimmed};
-pub use rdb::export;
+pub use permit::{Access, Permit};
 pub use rdb::{BadRdb, Pieces, RdbKey, RdbReader, dump_libraries, read_libraries};
-pub use record::BadRecord;
+pub use record::{BadRecord, BucketId, CacheChange, Import, ScriptId, script_id};
 pub use resp::{
     Lookups, ParseLimits, ParseStatus, Protocol, ProtocolError, ReplyBuf, RequestParser, parse_int, reserve_for,
     short_request, text_of, write_double,

@@ -18,8 +18,8 @@ use bytes::Bytes;
 use ringmaster_ring::{Position, Seq, ShardEpoch};
 
 use self::runs::{LONG_DIVISOR, OWN_RUN_BYTES_MIN, RUN_BYTES_MIN, Runs};
-use crate::engine::WritePermit;
 use crate::listeners::Listeners;
+use crate::permit::WritePermit;
 use crate::record::BadRecord;
 
 /// A longer record takes a while to send and to apply. A replica reports its progress meanwhile.

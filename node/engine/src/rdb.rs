@@ -12,21 +12,22 @@
 
 mod compact;
 mod error;
-pub mod export;
+mod file;
 mod input;
 mod pieces;
 mod read;
 mod reader;
-mod write;
+pub(crate) mod write;
 
 pub use error::BadRdb;
+pub use file::{RdbFile, RdbVersion};
 use input::{Fault, Input};
 pub use pieces::Pieces;
 pub use reader::{RdbKey, RdbReader};
 
-use crate::commands::CommandError;
 use crate::keyspace::ValueRef;
 use crate::record::Change;
+use crate::resp::{OUT_OF_MEMORY, STRING_TOO_LONG};
 
 /// The first version that supports everything written here except streams, and the first that supports streams in the
 /// form written here.
@@ -54,9 +55,9 @@ pub(crate) enum BadPayload {
     Frame,
     #[error("ERR Bad data format")]
     Format,
-    #[error("{}", CommandError::StringTooLong)]
+    #[error("{STRING_TOO_LONG}")]
     TooLong,
-    #[error("{}", CommandError::OutOfMemory)]
+    #[error("{OUT_OF_MEMORY}")]
     TooLarge,
 }
 
@@ -196,21 +197,21 @@ mod kind {
 }
 
 /// The opcodes that appear between the keys of a file.
-mod opcode {
+pub(crate) mod opcode {
     /// In Redis.
-    pub(super) const KEY_METADATA: u8 = 243;
+    pub(crate) const KEY_METADATA: u8 = 243;
     /// In Valkey.
-    pub(super) const SLOT_IMPORT: u8 = 243;
-    pub(super) const SLOT_INFO: u8 = 244;
-    pub(super) const MODULE_AUX: u8 = 247;
-    pub(super) const IDLE: u8 = 248;
-    pub(super) const FREQUENCY: u8 = 249;
-    pub(super) const AUX: u8 = 250;
-    pub(super) const RESIZE_DB: u8 = 251;
-    pub(super) const EXPIRE_MS: u8 = 252;
-    pub(super) const EXPIRE_S: u8 = 253;
-    pub(super) const SELECT_DB: u8 = 254;
-    pub(super) const EOF: u8 = 255;
+    pub(crate) const SLOT_IMPORT: u8 = 243;
+    pub(crate) const SLOT_INFO: u8 = 244;
+    pub(crate) const MODULE_AUX: u8 = 247;
+    pub(crate) const IDLE: u8 = 248;
+    pub(crate) const FREQUENCY: u8 = 249;
+    pub(crate) const AUX: u8 = 250;
+    pub(crate) const RESIZE_DB: u8 = 251;
+    pub(crate) const EXPIRE_MS: u8 = 252;
+    pub(crate) const EXPIRE_S: u8 = 253;
+    pub(crate) const SELECT_DB: u8 = 254;
+    pub(crate) const EOF: u8 = 255;
 }
 
 fn crc64(bytes: &[u8]) -> u64 {

@@ -15,11 +15,12 @@
 //! Integers are little-endian; varint is LEB128.
 
 mod encoding;
+mod import;
+mod scripts;
 mod writer;
 
 use ringmaster_ring::{Database, Position, RingEpoch, Seq, ShardEpoch, ShardId, SlotRange};
 
-use crate::engine::{BucketId, CacheChange, Import};
 use crate::keyspace::{Extension, Marks, Tag, UsageHint, UsageKind};
 use crate::stream_change::StreamChange;
 use crate::time::UnixMs;
@@ -30,6 +31,8 @@ pub(crate) use encoding::write_frame;
 pub(crate) use encoding::{
     split_frame, take_bytes, take_range, take_u8, take_u64, take_varint, write_bytes, write_range, write_varint,
 };
+pub use import::Import;
+pub use scripts::{BucketId, CacheChange, ScriptId, script_id};
 pub(crate) use writer::RecordWriter;
 
 /// The version of the format that this build writes. A reader refuses any other.
@@ -154,7 +157,7 @@ pub(crate) enum Effect<'a> {
         bucket: BucketId,
         change: CacheChange<'a>,
     },
-    /// Changes the function libraries. `engine::functions` defines the format. Requires
+    /// Changes the function libraries. `libraries` defines the format. Requires
     /// [`Feature::Functions`](ringmaster_ring::Feature::Functions).
     Libraries {
         change: &'a [u8],

@@ -13,3 +13,7 @@ pub use number::{parse_int, write_double};
 pub use reply::{Lookups, Protocol, ReplyBuf, reserve_for};
 pub use request::{ParseLimits, ParseStatus, ProtocolError, RequestParser, short_request};
 pub use text::text_of;
+
+/// The error replies that both commands and the reader of RESTORE payloads give.
+pub(crate) const OUT_OF_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
+pub(crate) const STRING_TOO_LONG: &str = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";

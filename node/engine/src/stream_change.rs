@@ -4,6 +4,10 @@ use std::fmt;
 
 use crate::record::{BadRecord, take_bytes, take_u8, take_varint, write_bytes, write_varint};
 
+/// Records and dumps require a consumer for each pending entry. Entries released by XNACK have this placeholder, which
+/// replies hide.
+pub(crate) const NO_OWNER: &[u8] = b"\0released";
+
 /// The ID of a stream entry: milliseconds, and a sequence number within that millisecond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct EntryId {

@@ -1,5 +1,6 @@
 //! The errors of commands. The texts are the same as in Redis, because clients and test suites match on them.
 
+use crate::resp::{OUT_OF_MEMORY, STRING_TOO_LONG};
 use crate::table::SubcommandError;
 
 /// The reason why a command was refused. A refused command has had no effect.
@@ -12,7 +13,7 @@ pub(crate) enum CommandError {
     Arity(&'static str),
     #[error("ERR '{0}' is executed by the connection that it concerns")]
     NotData(&'static str),
-    #[error("OOM command not allowed when used memory > 'maxmemory'.")]
+    #[error("{OUT_OF_MEMORY}")]
     OutOfMemory,
     #[error("WRONGTYPE Operation against a key holding the wrong kind of value")]
     WrongType,
@@ -54,7 +55,7 @@ pub(crate) enum CommandError {
     NotPositive,
     #[error("ERR offset is out of range")]
     OffsetOutOfRange,
-    #[error("ERR string exceeds maximum allowed size (proto-max-bulk-len)")]
+    #[error("{STRING_TOO_LONG}")]
     StringTooLong,
     #[error("ERR invalid expire time in '{0}' command")]
     InvalidExpire(&'static str),

@@ -12,11 +12,8 @@ use super::{CommandError, CommandResult};
 use crate::engine::Txn;
 use crate::keyspace::{Consumer, Group, Key, Pending, Stream};
 use crate::resp::{ReplyBuf, text_of};
-use crate::stream_change::{EntryId, StreamChange};
+use crate::stream_change::{EntryId, NO_OWNER, StreamChange};
 
-/// Records and dumps require a consumer for each pending entry. Entries released by XNACK have this placeholder, which
-/// replies hide.
-pub(crate) const NO_OWNER: &[u8] = b"\0released";
 /// The delivery count that marks an entry as permanently failed.
 const FATAL_DELIVERIES: u64 = i64::MAX.cast_unsigned();
 

@@ -20,8 +20,9 @@ use std::time::Duration;
 
 use ringmaster_ring::{Database, Seq};
 
-use super::{Access, Ctx, Engine, ExecOutcome, Lanes, Permit, Txn, run};
-use crate::keyspace::{Key, Kind, lane_of};
+use super::{Ctx, Engine, ExecOutcome, Lanes, Txn, run};
+use crate::keyspace::{BlockedRequest, Key, Kind, lane_of};
+use crate::permit::{Access, Permit};
 use crate::resp::{Protocol, ReplyBuf};
 use crate::slots::SlotState;
 use crate::table::{CommandSpec, Flags};
@@ -142,17 +143,6 @@ impl Waiter {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the request reads from a consumer group, which may be deleted before data arrives.
-    pub(crate) fn reads_group(&self) -> bool {
-        self.spec.name == "xreadgroup"
-    }
-
-    /// Whether the request waits for another client to refill the key. If that refill fails, this request takes it
-    /// over.
-    pub(crate) fn awaits_refill(&self) -> bool {
-        self.spec.flags.has(Flags::WAIT_OPTION)
-    }
-
     fn awaited_kind(&self) -> Option<Kind> {
         match *self.state() {
             State::Waiting(kind) => Some(kind),
@@ -162,6 +152,16 @@ impl Waiter {
 
     fn is_finished(&self) -> bool {
         matches!(*self.state(), State::Finished | State::Served(_))
+    }
+}
+
+impl BlockedRequest for Waiter {
+    fn reads_group(&self) -> bool {
+        self.spec.name == "xreadgroup"
+    }
+
+    fn awaits_refill(&self) -> bool {
+        self.spec.flags.has(Flags::WAIT_OPTION)
     }
 }
 
@@ -206,7 +206,7 @@ impl Engine {
         for key in args.get(wait.keys.clone()).unwrap_or_default() {
             let key = txn.key(key);
             if let Some(lane) = txn.held_mut(lane_of(key.slot)) {
-                lane.waiting.push(&key, &waiter);
+                lane.waiting.push(&key, Arc::<Waiter>::clone(&waiter));
             }
         }
         // The execution may have deleted expired keys or evicted others, which still needs a record.
@@ -251,10 +251,12 @@ impl Engine {
         while let Some((db, bytes)) = txn.take_ready_key() {
             let key = Key::new(self.seed, db, &bytes);
             let mut index = 0;
-            while let Some(waiter) = txn.held_mut(lane_of(key.slot)).and_then(|lane| lane.waiting.get(&key, index)) {
+            while let Some(waiter) =
+                txn.held_mut(lane_of(key.slot)).and_then(|lane| lane.waiting.get::<Waiter>(&key, index))
+            {
                 if waiter.is_finished() {
                     if let Some(lane) = txn.held_mut(lane_of(key.slot)) {
-                        lane.waiting.remove(db, &bytes, &waiter);
+                        lane.waiting.remove(db, &bytes, &*waiter);
                     }
                     continue;
                 }
@@ -312,7 +314,7 @@ impl Engine {
                     self.schedule_retry((db, bytes));
                     break;
                 };
-                let Some(waiter) = lane.waiting.get(&key, index) else { break };
+                let Some(waiter) = lane.waiting.get::<Waiter>(&key, index) else { break };
                 drop(lane);
                 let Ok(lanes) = self.lanes_of(waiter.db, waiter.spec, &waiter.args()) else { break };
                 let lanes = Lanes::many(lanes.numbers().chain([lane_of(key.slot)]).collect());
@@ -405,7 +407,7 @@ impl Engine {
         }
         for key in keys {
             if let Some(lane) = txn.held_mut(lane_of(key.slot)) {
-                lane.waiting.remove(key.db, key.bytes, waiter);
+                lane.waiting.remove(key.db, key.bytes, &**waiter);
             }
         }
         *state = State::Served(WaiterReply { reply: reply.take(), after, wrote });

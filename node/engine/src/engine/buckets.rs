@@ -10,11 +10,12 @@ use ringmaster_ring::{BUCKET_DATABASES, BucketPlacement, BucketUse, Database};
 
 use super::eviction::OVERSHOOT_DIVISOR;
 use super::victims::{EvictionRequest, VictimQueue};
-use super::{Access, Ctx, Engine, Eviction, Lanes, Permit, Txn};
+use super::{Ctx, Engine, Lanes, Txn};
 use crate::commands::CommandError;
-use crate::keyspace::{ELEMENT_BYTES, Key, LANE_COUNT, is_bucket};
+use crate::keyspace::{ELEMENT_BYTES, Eviction, Key, LANE_COUNT, is_bucket};
 use crate::log::LONG_RECORD_BYTES;
 use crate::memcached::{Counter, Counters};
+use crate::permit::{Access, Permit};
 use crate::record::Change;
 use crate::time::UnixMs;
 

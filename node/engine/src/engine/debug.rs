@@ -10,9 +10,10 @@ use std::ops::ControlFlow;
 use ringmaster_ring::Database;
 use sha1::{Digest, Sha1};
 
-use super::{Access, Ctx, Engine, Eviction, ExecOutcome, Lanes, UnreadableValue};
+use super::{Ctx, Engine, ExecOutcome, Lanes, UnreadableValue};
 use crate::commands::CommandError;
-use crate::keyspace::{Entry, Key, Kind, Lane, LaneShared, Tokens, ValueRef};
+use crate::keyspace::{Entry, Eviction, Key, Kind, Lane, LaneShared, Tokens, ValueRef};
+use crate::permit::Access;
 use crate::rdb;
 use crate::record::{Change, Effect, RecordWriter, effects};
 use crate::resp::ReplyBuf;

@@ -5,9 +5,10 @@
 use ringmaster_ring::Database;
 
 use super::victims::EvictionRequest;
-use super::{Access, Ctx, Engine, Eviction, Permit, Txn};
+use super::{Ctx, Engine, Txn};
 use crate::commands::CommandError;
-use crate::keyspace::{Key, is_bucket};
+use crate::keyspace::{Eviction, Key, is_bucket};
+use crate::permit::{Access, Permit};
 use crate::table::CommandSpec;
 use crate::time::UnixMs;
 

@@ -18,9 +18,10 @@ pub use position::{SourcePosition, SourceState};
 use ringmaster_ring::{Database, Feature, Seq, Slot, SlotRange};
 use serde::{Deserialize, Serialize};
 
-use super::{Access, BadPiece, Ctx, Engine, Permit, Txn, run};
+use super::{BadPiece, Ctx, Engine, Txn, run};
 use crate::commands::CommandError;
 use crate::keyspace::LANE_COUNT;
+use crate::permit::{Access, Permit};
 use crate::record::{BadRecord, Effect};
 use crate::resp::{Protocol, ReplyBuf};
 use crate::slots::{LaneSlots, SlotState};

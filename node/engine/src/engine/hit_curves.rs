@@ -15,8 +15,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use ringmaster_ring::{BUCKET_DATABASES, Database, HitCurve};
 
 use self::miniature::{Miniature, ReplayParams};
-use super::{Engine, Eviction};
-use crate::keyspace::{Entry, Key};
+use super::Engine;
+use crate::keyspace::{Entry, Eviction, Key};
 use crate::resp::Lookups;
 use crate::time::UnixMs;
 

@@ -14,41 +14,18 @@
 
 use std::sync::{MutexGuard, PoisonError};
 
-use ringmaster_ring::{Database, Position, RingEpoch, Rule, Seq, ShardId, Slot, SlotRange};
+use ringmaster_ring::{Database, RingEpoch, Rule, Seq, Slot, SlotRange};
 
-use super::{Ctx, Engine, ExecOutcome, LaneGuard, Libraries, Permit, WritePermit};
+use super::{Ctx, Engine, ExecOutcome, LaneGuard};
 use crate::keyspace::{lane_of, prefetch_bytes};
+use crate::libraries::Libraries;
 use crate::log::Batch;
-use crate::record::{self, BadRecord, Effect, RecordWriter};
+use crate::permit::{Permit, WritePermit};
+use crate::record::{self, BadRecord, Effect, Import, RecordWriter};
 use crate::slots::{LaneSlots, SlotStates, lanes_of, overlap, ranges_of};
 
 /// How much of a chunk is prefetched: as much as fits into the CPU cache next to the entries built from it.
 const CHUNK_PREFETCH_BYTES: usize = 256 << 10;
-
-/// The progress of an import of slots.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Import {
-    pub slots: SlotRange,
-    /// The ring epoch in which the migration started. An import is resumed only for the same migration.
-    pub started_in: RingEpoch,
-    pub from: ShardId,
-    /// The last record of the source shard's log that the complete slots reflect.
-    pub position: Position,
-    /// How many slots, from the first on, have arrived completely. If the import is interrupted, the others must be
-    /// sent again.
-    pub slots_done: u16,
-    /// The latest ring epoch that the target shard's primary knew.
-    pub ring: RingEpoch,
-}
-
-impl Import {
-    /// The slots that have not arrived completely.
-    #[must_use]
-    pub fn missing(&self) -> Option<SlotRange> {
-        let first = self.slots.first.number().checked_add(self.slots_done).and_then(Slot::new)?;
-        (first <= self.slots.last).then_some(SlotRange { first, ..self.slots })
-    }
-}
 
 impl Engine {
     /// Which slots this member serves.

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use ringmaster_ring::{Database, Position, Slot, SlotRange};
 
-use super::{Access, Ctx, Engine, LaneBusy, LaneGuard, Txn};
+use super::{Ctx, Engine, LaneBusy, LaneGuard, Txn};
 use crate::keyspace::{LANE_COUNT, lane_of};
+use crate::permit::Access;
 use crate::slots::{self, LaneSlots};
 use crate::table::{CommandSpec, Flags, Keys, KeysError};
 

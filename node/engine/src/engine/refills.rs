@@ -17,8 +17,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use ringmaster_ring::{BootId, Database, ShardEpoch};
 
-use super::{Access, Ctx, Engine, Permit, Txn};
+use super::{Ctx, Engine, Txn};
 use crate::keyspace::{Key, LANE_COUNT, TOKEN_KEY_BYTES, Tag, TokenCounts, Tokens};
+use crate::permit::{Access, Permit};
 use crate::slots::SlotState;
 use crate::time::UnixMs;
 

@@ -7,12 +7,11 @@ use ringmaster_ring::{Position, Seq, SlotRange};
 
 use super::lanes::Lanes;
 use super::{
-    CacheChange, Cause, Engine, KeyChange, KeyEvent, KeyLocation, LaneGuard, PREFETCH_MAX, SourcePosition,
-    UnreadableValue,
+    Cause, Engine, KeyChange, KeyEvent, KeyLocation, LaneGuard, PREFETCH_MAX, SourcePosition, UnreadableValue,
 };
 use crate::keyspace::{Key, LANE_COUNT, lane_of};
 use crate::log::{Batch, LONG_RECORD_BYTES};
-use crate::record::{self, BadRecord, Change, Effect};
+use crate::record::{self, BadRecord, CacheChange, Change, Effect};
 use crate::slots::{self, LaneSlots};
 
 /// Applying this many effects of a record takes at most a few milliseconds, unless one of them is itself large.

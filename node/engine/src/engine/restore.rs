@@ -11,9 +11,11 @@ use bytes::Bytes;
 use ringmaster_ring::{Database, Seq, Slot, SlotRange};
 
 use super::replica::lanes_of;
-use super::{Engine, Libraries, Permit, SourcePosition, WritePermit};
+use super::{Engine, SourcePosition};
 use crate::keyspace::Tag;
+use crate::libraries::Libraries;
 use crate::log::Batch;
+use crate::permit::{Permit, WritePermit};
 use crate::record::{self, BadRecord, Effect, RecordWriter};
 use crate::slots::{SlotState, overlap};
 

@@ -17,9 +17,11 @@ use ringmaster_ring::{Database, Slot};
 
 use super::buckets::stored_bytes;
 use super::quota::BucketSize;
-use super::{Access, BucketId, ColdStubs, Ctx, Engine, ExecOutcome, Lanes, Txn, access_of, run};
+use super::{ColdStubs, Ctx, Engine, ExecOutcome, Lanes, Txn, access_of, run};
 use crate::commands::CommandError;
 use crate::keyspace::{LANE_COUNT, is_bucket, lane_of};
+use crate::permit::Access;
+use crate::record::BucketId;
 use crate::resp::ReplyBuf;
 use crate::slots::SlotState;
 use crate::table::{CommandSpec, Flags, Handler, Keys};

@@ -8,10 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use ringmaster_ring::Feature;
-use sha1::{Digest, Sha1};
 
 use super::{Ctx, Engine, ExecOutcome, Txn};
-use crate::record::Effect;
+use crate::record::{BucketId, CacheChange, Effect, ScriptId, script_id};
 
 /// How many bodies from EVAL are cached: otherwise clients that generate scripts would fill the memory. Bodies from
 /// SCRIPT LOAD are pinned, and never evicted.
@@ -30,46 +29,6 @@ const REMOVED_MAX: usize = 64;
 const CODE_DIVISOR: u64 = 4;
 /// The approximate overhead of a body, in addition to its text.
 const BODY_OVERHEAD_BYTES: usize = 128;
-
-/// The id of a script: the SHA-1 of its body.
-pub type ScriptId = [u8; 20];
-
-#[must_use]
-pub fn script_id(body: &[u8]) -> ScriptId {
-    Sha1::digest(body).into()
-}
-
-/// Identifies a bucket's cache. Unlike a bucket's number, it is never reused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct BucketId(pub(crate) u64);
-
-impl BucketId {
-    #[must_use]
-    pub fn of(unique_name: &[u8]) -> Self {
-        Self(u64::from_le_bytes(script_id(unique_name).first_chunk().copied().unwrap_or_default()))
-    }
-}
-
-/// A change of one cache.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CacheChange<'a> {
-    /// Adds a body. Unless it is pinned, it may later be evicted.
-    Insert {
-        body: &'a [u8],
-        is_pinned: bool,
-    },
-    Flush,
-}
-
-impl<'a> CacheChange<'a> {
-    pub(crate) fn effect(self, bucket: Option<BucketId>) -> Effect<'a> {
-        match (bucket, self) {
-            (Some(bucket), change) => Effect::BucketScripts { bucket, change },
-            (None, Self::Insert { body, is_pinned }) => Effect::Script { body, stays: is_pinned },
-            (None, Self::Flush) => Effect::FlushScripts,
-        }
-    }
-}
 
 #[derive(Debug, Default)]
 pub(crate) struct ScriptCaches {

@@ -6,8 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use ringmaster_ring::{Database, Slot};
 
-use super::{BucketId, CacheChange, Engine, ScriptCall, ScriptFn, Txn};
+use super::{Engine, ScriptCall, ScriptFn, Txn};
 use crate::keyspace::LANE_COUNT;
+use crate::record::{BucketId, CacheChange};
 use crate::resp::ReplyBuf;
 use crate::table::{CommandSpec, Handler, SessionCommand};
 use crate::time::UnixMs;

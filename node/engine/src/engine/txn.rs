@@ -9,16 +9,14 @@ use ringmaster_ring::{Database, Seq, Slot};
 
 use super::lookups::LookupCounter;
 use super::savepoint::Savepoint;
-use super::{
-    Access, Cause, Ctx, Engine, Eviction, Fetches, KeyChange, KeyEvent, KeyLocation, LaneBusy, Permit, WaitSpec,
-    WritePermit,
-};
+use super::{Cause, Ctx, Engine, Fetches, KeyChange, KeyEvent, KeyLocation, LaneBusy, WaitSpec};
 use crate::commands::CommandError;
 use crate::keyspace::{
-    Entry, HashRef, Key, Lane, List, Rng, STRING_BYTES_MAX, Set, SortedSet, Stream, Usage, ValueRef, is_bucket,
-    lane_of, lanes_of,
+    Entry, Eviction, HashRef, Key, Lane, List, Rng, STRING_BYTES_MAX, Set, SortedSet, Stream, Usage, ValueRef,
+    is_bucket, lane_of, lanes_of,
 };
 use crate::log::LONG_RECORD_BYTES;
+use crate::permit::{Access, Permit, WritePermit};
 use crate::record::{Change, Effect};
 use crate::time::UnixMs;
 

@@ -9,9 +9,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use ringmaster_ring::Database;
 
 use super::sampler::{SAMPLE_KEYS, Sampler};
-use super::{Cause, Engine, Eviction, LaneGuard, Txn, WritePermit};
-use crate::keyspace::{DEAD_RANK, Entry, Hand, Key, LANE_COUNT, Pool, Rng, is_bucket, lanes_of, protect_small_queue};
+use super::{Cause, Engine, LaneGuard, Txn};
+use crate::keyspace::{
+    DEAD_RANK, Entry, Eviction, Hand, Key, LANE_COUNT, Pool, Rng, is_bucket, lanes_of, protect_small_queue,
+};
 use crate::memcached::Counter;
+use crate::permit::WritePermit;
 use crate::time::UnixMs;
 
 /// One sampled key in this many is evicted.

@@ -15,11 +15,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use ringmaster_ring::{Database, Slot};
 
 use super::hash::Seed;
-use super::index_in_lane;
 use super::table::Element;
 use super::value::Value;
 use super::{Entry, Extension, Key, Kind, Lane, SLOTS_PER_LANE, ValueRef, is_bucket};
-use crate::engine::Eviction;
+use super::{Eviction, index_in_lane};
 use crate::record::{Change, take_bytes, take_u64, write_bytes};
 use crate::time::UnixMs;
 

@@ -2,8 +2,7 @@
 
 use super::queues::queue_rank;
 use super::usage::Usage;
-use super::{Entry, Hand, Lane};
-use crate::engine::Eviction;
+use super::{Entry, Eviction, Hand, Lane};
 use crate::time::UnixMs;
 
 /// The rank of a key that has expired, or whose tag was flushed.

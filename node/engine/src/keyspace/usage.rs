@@ -1,6 +1,6 @@
 //! When and how often a key was used: 32 bits in each entry, whose layout depends on the eviction policy.
 
-use crate::engine::Eviction;
+use super::Eviction;
 use crate::time::UnixMs;
 
 /// A time in the high bits, and a count in the low bits. [`UsageKind`] gives their widths and meanings.

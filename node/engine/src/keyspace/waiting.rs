@@ -1,20 +1,31 @@
 //! The clients that are blocked on a lane's keys, queued per key in order of arrival.
 
+use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Debug;
 use std::sync::Arc;
 
 use ringmaster_ring::Database;
 
 use super::Key;
-use crate::engine::Waiter;
 
 /// A database and a key in it.
 type DbKey = (Database, Box<[u8]>);
 
+/// A blocked request, as far as its queues know it. The engine defines the request's type, and executes it.
+pub(crate) trait BlockedRequest: Any + Debug + Send + Sync {
+    /// Whether the request reads from a consumer group, which may be deleted before data arrives.
+    fn reads_group(&self) -> bool;
+
+    /// Whether the request waits for another client to refill the key. If that refill fails, this request takes it
+    /// over.
+    fn awaits_refill(&self) -> bool;
+}
+
 /// Nearly always empty, so a write usually pays only an emptiness check.
 #[derive(Debug, Default)]
 pub(crate) struct BlockedQueues {
-    queues: BTreeMap<DbKey, VecDeque<Arc<Waiter>>>,
+    queues: BTreeMap<DbKey, VecDeque<Arc<dyn BlockedRequest>>>,
     /// Keys with a queue that have changed since the queue was last served, in order of change and without duplicates.
     touched: Vec<DbKey>,
 }
@@ -29,24 +40,25 @@ impl BlockedQueues {
     }
 
     /// Appends a waiter to a key's queue, unless it is already there.
-    pub(crate) fn push(&mut self, key: &Key<'_>, waiter: &Arc<Waiter>) {
+    pub(crate) fn push(&mut self, key: &Key<'_>, waiter: Arc<dyn BlockedRequest>) {
         let queue = self.queues.entry((key.db, key.bytes.into())).or_default();
         // A request queues all its keys in one go, so a duplicate can only be the last waiter.
-        if !queue.back().is_some_and(|last| Arc::ptr_eq(last, waiter)) {
-            queue.push_back(Arc::clone(waiter));
+        if !queue.back().is_some_and(|last| Arc::ptr_eq(last, &waiter)) {
+            queue.push_back(waiter);
         }
     }
 
-    pub(crate) fn get(&self, key: &Key<'_>, index: usize) -> Option<Arc<Waiter>> {
-        self.queues.get(&(key.db, key.bytes.into()))?.get(index).cloned()
+    pub(crate) fn get<W: BlockedRequest>(&self, key: &Key<'_>, index: usize) -> Option<Arc<W>> {
+        let waiter = self.queues.get(&(key.db, key.bytes.into()))?.get(index).cloned()?;
+        Arc::downcast(waiter).ok()
     }
 
     /// The index of the next waiter, from `index` on, that is served although its key is absent. Either it must be told
     /// that its consumer group is gone, or it gets a token because no other caller holds the refill.
     pub(crate) fn next_without_data(&self, key: &Key<'_>, index: usize, is_held: bool) -> Option<usize> {
         let queue = self.queues.get(&(key.db, key.bytes.into()))?;
-        let is_served = |waiter: &Waiter| waiter.reads_group() || !is_held && waiter.awaits_refill();
-        queue.iter().enumerate().skip(index).find(|(_, waiter)| is_served(waiter)).map(|(index, _)| index)
+        let is_served = |waiter: &dyn BlockedRequest| waiter.reads_group() || !is_held && waiter.awaits_refill();
+        queue.iter().enumerate().skip(index).find(|(_, waiter)| is_served(waiter.as_ref())).map(|(index, _)| index)
     }
 
     /// The keys for whose refill a request waits.
@@ -54,13 +66,13 @@ impl BlockedQueues {
         self.queues.iter().filter(|(_, queue)| queue.iter().any(|waiter| waiter.awaits_refill())).map(|(name, _)| name)
     }
 
-    pub(crate) fn remove(&mut self, db: Database, key: &[u8], waiter: &Waiter) {
+    pub(crate) fn remove(&mut self, db: Database, key: &[u8], waiter: &dyn BlockedRequest) {
         if self.queues.is_empty() {
             return;
         }
         let name = (db, key.into());
         let Some(queue) = self.queues.get_mut(&name) else { return };
-        queue.retain(|other| !std::ptr::eq(Arc::as_ptr(other), waiter));
+        queue.retain(|other| !std::ptr::addr_eq(Arc::as_ptr(other), waiter));
         if queue.is_empty() {
             self.queues.remove(&name);
         }

@@ -7,8 +7,8 @@ use super::error::quoted;
 use super::input::Input;
 use super::read::{self, Buffers, foreign};
 use super::{BadRdb, RdbKey, checked_body, payload_kind};
-use crate::engine::{Library, LibraryChange};
 use crate::keyspace::{Extension, Marks, STRING_BYTES_MAX};
+use crate::libraries::{Library, LibraryChange};
 use crate::record::{Change, Effect, RecordWriter};
 use crate::time::UnixMs;
 

@@ -2,25 +2,24 @@
 
 mod stream;
 
-pub(super) use stream::depends_on_padding;
+pub(crate) use stream::depends_on_padding;
 
-use super::export::RdbVersion;
-use super::{NO_EXPIRY, kind};
+use super::{NO_EXPIRY, RdbVersion, kind};
 use crate::keyspace::{HashRef, Seed, ValueRef};
 
 /// The latest field expiry that Redis accepts, in the year 4199.
 const REDIS_FIELD_EXPIRY_MS_MAX: u64 = (1 << 46) - 1;
 
 /// Where in a value a piece starts: an index, an element's hash or a stream ID. The first piece starts at 0.
-pub(super) type Offset = u128;
+pub(crate) type Offset = u128;
 
 /// Writes a value with its type, for DUMP.
-pub(super) fn value(value: ValueRef<'_>, out: &mut Vec<u8>) {
+pub(crate) fn value(value: ValueRef<'_>, out: &mut Vec<u8>) {
     out.push(kind_of(value, RdbVersion::Valkey80));
     Piece::whole(RdbVersion::Valkey80).write(value, out);
 }
 
-pub(super) fn kind_of(value: ValueRef<'_>, version: RdbVersion) -> u8 {
+pub(crate) fn kind_of(value: ValueRef<'_>, version: RdbVersion) -> u8 {
     match (value, version) {
         (ValueRef::String(_) | ValueRef::Cold(_), _) => kind::STRING,
         (ValueRef::List(_), _) => kind::LIST,
@@ -36,25 +35,25 @@ pub(super) fn kind_of(value: ValueRef<'_>, version: RdbVersion) -> u8 {
 
 /// A part of a value. The value must not change between its pieces.
 #[derive(Clone, Copy)]
-pub(super) struct Piece {
-    pub(super) version: RdbVersion,
-    /// See [`ExportRequest::pads_lengths`](super::export::ExportRequest::pads_lengths).
-    pub(super) pads_lengths: bool,
+pub(crate) struct Piece {
+    pub(crate) version: RdbVersion,
+    /// See [`ExportRequest::pads_lengths`](crate::export::ExportRequest::pads_lengths).
+    pub(crate) pads_lengths: bool,
     /// If set, hashes and sets are written in hash order, so that a later piece can resume.
-    pub(super) seed: Option<Seed>,
-    pub(super) from: Offset,
+    pub(crate) seed: Option<Seed>,
+    pub(crate) from: Offset,
     /// The piece ends once the output is this long, but not before its first element.
-    pub(super) full_at: usize,
+    pub(crate) full_at: usize,
 }
 
 impl Piece {
     /// All of a value, without its type. Small hashes and sets keep their order.
-    pub(super) fn whole(version: RdbVersion) -> Self {
+    pub(crate) fn whole(version: RdbVersion) -> Self {
         Self { version, pads_lengths: true, seed: None, from: 0, full_at: usize::MAX }
     }
 
     /// Returns where the next piece starts, if there is one.
-    pub(super) fn write(self, value: ValueRef<'_>, out: &mut Vec<u8>) -> Option<Offset> {
+    pub(crate) fn write(self, value: ValueRef<'_>, out: &mut Vec<u8>) -> Option<Offset> {
         let (from, index) = (self.from as u64, self.from as usize);
         match value {
             ValueRef::String(bytes) => {
@@ -135,7 +134,7 @@ impl Piece {
     }
 }
 
-pub(super) fn length(length: u64, out: &mut Vec<u8>) {
+pub(crate) fn length(length: u64, out: &mut Vec<u8>) {
     match length {
         0..0x40 => out.push(length as u8),
         0x40..0x4000 => out.extend_from_slice(&[0x40 | (length >> 8) as u8, length as u8]),
@@ -150,7 +149,7 @@ pub(super) fn length(length: u64, out: &mut Vec<u8>) {
     }
 }
 
-pub(super) fn string(bytes: &[u8], out: &mut Vec<u8>) {
+pub(crate) fn string(bytes: &[u8], out: &mut Vec<u8>) {
     length(bytes.len() as u64, out);
     out.extend_from_slice(bytes);
 }

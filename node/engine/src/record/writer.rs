@@ -6,8 +6,7 @@ use bytes::Bytes;
 use ringmaster_ring::{Database, Position, RingEpoch};
 
 use super::encoding::{FRAME_BYTES_MAX, varint, write_bytes, write_operation, write_range, write_varint};
-use super::{Change, Effect, Effects, SAME_KEY, VERSION, op};
-use crate::engine::Import;
+use super::{Change, Effect, Effects, Import, SAME_KEY, VERSION, op};
 use crate::keyspace::{Extension, UsageHint};
 use crate::time::UnixMs;
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use ringmaster_ring::{DATABASES, Database, SlotRange};
 
 use super::SourcePosition;
-use crate::engine::LibraryChange;
+use crate::libraries::LibraryChange;
 use crate::record::{BadRecord, Effect, RecordWriter, take_bytes, take_u8, take_varint, write_bytes, write_varint};
 
 const EFFECTS: u8 = 0;

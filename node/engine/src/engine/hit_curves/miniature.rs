@@ -2,8 +2,7 @@
 
 use ringmaster_ring::Database;
 
-use crate::engine::Eviction;
-use crate::keyspace::{DEAD_RANK, Element, Entry, HashTable, Key, Seed, Usage};
+use crate::keyspace::{DEAD_RANK, Element, Entry, Eviction, HashTable, Key, Seed, Usage};
 use crate::time::UnixMs;
 
 /// How many keys one eviction compares.

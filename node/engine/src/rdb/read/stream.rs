@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 
 use super::Buffers;
-use crate::commands::run::NO_OWNER;
 use crate::keyspace::STRING_BYTES_MAX;
 use crate::rdb::compact::{Form, Items};
 use crate::rdb::input::{Fault, Input};
 use crate::rdb::{SAME_FIELDS, UNKNOWN, kind};
 use crate::record::write_bytes;
-use crate::stream_change::{EntryId, StreamChange};
+use crate::stream_change::{EntryId, NO_OWNER, StreamChange};
 
 const DELETED: i64 = 1;
 

@@ -3,8 +3,7 @@
 use super::{Offset, Piece};
 use crate::keyspace::{Consumer, Fields, Group, Pending, Stream};
 use crate::rdb::compact::ListpackWriter;
-use crate::rdb::export::RdbVersion;
-use crate::rdb::{SAME_FIELDS, UNKNOWN, write};
+use crate::rdb::{RdbVersion, SAME_FIELDS, UNKNOWN, write};
 use crate::stream_change::EntryId;
 
 /// How many entries one listpack takes (`stream-node-max-entries`).
@@ -39,7 +38,7 @@ pub(super) fn write(stream: &Stream, piece: Piece, out: &mut Vec<u8>) -> Option<
 
 /// Whether a piece has a string that older and newer servers encode differently. With its header of 5 bytes, such a
 /// string is 2^14-1, 2^21-1 or 2^28-1 bytes long.
-pub(in crate::rdb) fn depends_on_padding(stream: &Stream, from: Offset, next: Option<Offset>) -> bool {
+pub(crate) fn depends_on_padding(stream: &Stream, from: Offset, next: Option<Offset>) -> bool {
     let entries = stream.range(id_at(from), next.map_or(EntryId::MAX, id_at));
     entries.flat_map(|(_, fields)| fields).any(|word| matches!(word.len(), 16_378 | 2_097_146 | 268_435_450))
 }

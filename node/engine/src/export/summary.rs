@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::RdbVersion;
 use crate::bloom::Filter;
-use crate::engine::Library;
 use crate::keyspace::{Entry, Extension, ValueRef};
+use crate::libraries::Library;
 
 const SHOWN_BYTES_MAX: usize = 100;
 

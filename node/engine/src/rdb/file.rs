@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::rdb::{checksum, kind, opcode, write};
+use super::{checksum, kind, opcode, write};
 use crate::time::UnixMs;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

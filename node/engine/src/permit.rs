@@ -15,7 +15,7 @@ pub type Permit<'a> = &'a dyn Fn(Access) -> bool;
 /// Proof that the gate allowed a write. The log appends nothing without one, so a replica cannot add its own records.
 ///
 /// It covers the lanes that were locked when it was requested, until they are unlocked:
-/// [`Engine::barrier`](super::Engine::barrier) relies on that.
+/// [`Engine::barrier`](crate::Engine::barrier) relies on that.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WritePermit(());
 

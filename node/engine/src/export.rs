@@ -4,23 +4,22 @@
 //! throughout is written exactly once, with a value that it had at one instant. Different keys are read at different
 //! instants. The output of any whole slots can be concatenated, whichever members wrote it.
 
-mod file;
 mod large;
 mod summary;
 
 use std::time::Duration;
 
-pub use file::{RdbFile, RdbVersion};
 use ringmaster_ring::{Database, Ring, Slot, SlotRange};
 use serde::{Deserialize, Serialize};
 pub use summary::{Affected, ExportError, ExportedLibrary, Loss, Summary};
 
-use super::opcode;
-use super::write::{self, Offset, Piece};
-use crate::engine::{Engine, Eviction, Fetches, LaneGuard};
+use crate::engine::{Engine, Fetches, LaneGuard};
 use crate::keyspace::{
-    Entry, Extension, Key, Kind, Lane, LaneShared, Locator, Tokens, ValueRef, describe_cold, lane_of,
+    Entry, Eviction, Extension, Key, Kind, Lane, LaneShared, Locator, Tokens, ValueRef, describe_cold, lane_of,
 };
+use crate::rdb::opcode;
+use crate::rdb::write::{self, Offset, Piece};
+pub use crate::rdb::{RdbFile, RdbVersion};
 use crate::slots::SlotState;
 use crate::time::UnixMs;
 
