@@ -75,7 +75,7 @@ pub use follow::{FollowError, FollowPiece, FollowSteps, SourcePosition, SourcePr
 pub use inspect::Fingerprint;
 use lanes::Lanes;
 pub(crate) use observe::ChangeNotifier;
-pub use observe::{Cause, KeyChange, KeyEvent};
+pub use observe::{Cause, KeyChange};
 pub use prefetch::PREFETCH_MAX;
 pub use refills::RefillCounts;
 use refills::Refills;

@@ -16,10 +16,11 @@ pub use summary::{Affected, ExportError, ExportedLibrary, Loss, Summary};
 use crate::engine::{Engine, Fetches, LaneGuard};
 use crate::keyspace::{
     Entry, Eviction, Extension, Key, Kind, Lane, LaneShared, Locator, Tokens, ValueRef, describe_cold, lane_of,
+    with_value,
 };
-use crate::rdb::opcode;
 use crate::rdb::write::{self, Offset, Piece};
 pub use crate::rdb::{RdbFile, RdbVersion};
+use crate::rdb::{RdbType, opcode};
 use crate::slots::SlotState;
 use crate::time::UnixMs;
 
@@ -184,7 +185,7 @@ impl<'a> Export<'a> {
             self.begin_entry(entry, value, piece.version);
         }
         let next = Piece { pads_lengths: self.request.pads_lengths, ..piece }.write(value, &mut self.out);
-        if matches!(value, ValueRef::Stream(stream) if write::depends_on_padding(stream, piece.from, next)) {
+        if with_value!(value, value => value.depends_on_padding(piece.from, next), _ => false) {
             self.summary.unportable_stream = Some(summary::quote_name(entry.key()));
         }
         next

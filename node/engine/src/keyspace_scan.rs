@@ -40,7 +40,10 @@ use self::cold::ColdEntry;
 pub use self::cold::PendingChunk;
 pub use self::scan::{Scan, ScanScope, ScanStep};
 use crate::engine::{Engine, UnreadableValue};
-use crate::keyspace::{Entry, Key, Lane, Seed, StreamPosition, ValueRef, lane_of, prefetch_bytes};
+use crate::keyspace::{
+    DataType, Entry, Key, Lane, ScanPosition, Seed, StreamPosition, ValueRef, ValueScan, lane_of, prefetch_bytes,
+    with_value,
+};
 use crate::log::{Batch, LONG_RECORD_BYTES, Trimmed};
 use crate::record::{self, BadRecord, CacheChange, Change, Effect, Import, RecordWriter};
 use crate::slots::overlap;
@@ -133,6 +136,10 @@ impl Cursor {
         slot.map_or(Self::end(), |slot| Self::at_key(slot, 0))
     }
 
+    fn in_value(&self) -> ScanPosition {
+        ScanPosition { element: self.element, index: self.index, stream: self.stream.clone() }
+    }
+
     /// Returns the part of a change that is behind the cursor, which must be sent as a record; later chunks contain the
     /// rest. If the change inserts or removes elements of the list at the cursor, it also adjusts the cursor.
     fn filter_change<'a>(&mut self, seed: Seed, key: &Key<'_>, change: Change<'a>) -> Option<Change<'a>> {
@@ -142,46 +149,13 @@ impl Cursor {
         match (key.slot, key.hash).cmp(&(self.slot, self.position)) {
             std::cmp::Ordering::Less => Some(change),
             std::cmp::Ordering::Greater => None,
-            std::cmp::Ordering::Equal => self.filter_partial_key(seed, change),
+            std::cmp::Ordering::Equal => {
+                let mut in_value = self.in_value();
+                let behind = in_value.filter_change(seed, change);
+                self.index = in_value.index;
+                behind
+            }
         }
-    }
-
-    /// Like [`filter_change`](Self::filter_change), for a change of the partly sent collection at the cursor.
-    ///
-    /// Of this collection, the receiver holds the elements before `element` or `stream`, or the first `index` elements
-    /// of a list, if there are any. It does not have the key's expiry yet, and has nothing at all if the key is absent.
-    /// This stays true however the key changes. The scan then continues with the value that it finds. If no part of
-    /// that value is behind the cursor, the scan sends the whole value, which replaces anything that the receiver has.
-    fn filter_partial_key<'a>(&mut self, seed: Seed, change: Change<'a>) -> Option<Change<'a>> {
-        let Self { element, ref mut index, ref stream, .. } = *self;
-        let has_begun = element > 0 || *index > 0 || stream.is_some();
-        let is_behind = match change {
-            Change::HashSet { field: bytes, .. }
-            | Change::HashExpire { field: bytes, .. }
-            | Change::HashDel { field: bytes }
-            | Change::ZSet { member: bytes, .. }
-            | Change::ZDel { member: bytes }
-            | Change::SetAdd { member: bytes }
-            | Change::SetDel { member: bytes } => seed.hash(bytes) < element,
-            Change::Stream(change) => stream.as_ref().is_some_and(|next| StreamPosition::of(&change) < *next),
-            Change::ListInsert { index: at, .. } => {
-                let is_behind = at < *index;
-                *index = index.saturating_add(is_behind.into());
-                is_behind
-            }
-            Change::ListReplace { index: at, .. } => at < *index,
-            Change::ListRemove { index: at, count } => {
-                let removed = index.saturating_sub(at).min(count);
-                *index -= removed;
-                return (removed > 0).then_some(Change::ListRemove { index: at, count: removed });
-            }
-            Change::Del => has_begun,
-            // The new string's tag may be flushed before the scan reaches it. Then nothing would replace the pieces
-            // that the receiver holds, so delete them now.
-            Change::PutExtended { .. } => return has_begun.then_some(Change::Del),
-            Change::Put { .. } | Change::Mark { .. } | Change::Splice { .. } | Change::Expire { .. } => false,
-        };
-        is_behind.then_some(change)
     }
 }
 
@@ -467,89 +441,15 @@ impl Chunk {
     /// Writes an entry from the cursor on, which may point into the middle of it. Returns the cursor at which to
     /// resume, if a part of the entry is left.
     fn entry(&mut self, entry: &Entry, from: &Cursor) -> Option<Cursor> {
-        let (seed, &Cursor { element, index, .. }) = (self.seed, from);
-        let at_key = || Cursor::at_key(from.slot, from.position);
-        let at_element = |element| Cursor { element, ..at_key() };
         self.entries += 1;
-        let resume_at = match entry.value() {
-            ValueRef::String(value) => {
-                self.push(entry, Change::put(value, entry.expires_at(), entry.extension()));
-                return None;
-            }
+        let full_at = self.bytes_max.saturating_sub(self.cold_bytes);
+        let mut scan = ValueScan { entry, seed: self.seed, writer: &mut self.writer, full_at };
+        let next = with_value!(entry.value(), value => value.scan_value(&from.in_value(), &mut scan), cold => {
             // A cold value is sent whole, and replaces any pieces of it that the receiver has.
-            ValueRef::Cold(cold) => {
-                self.cold_bytes += cold.locator().len as usize;
-                self.cold.push(ColdEntry::new(entry, cold.locator().clone()));
-                return None;
-            }
-            ValueRef::List(list) => {
-                let start = usize::try_from(index).unwrap_or(usize::MAX);
-                let elements = (index..).zip(list.range(start, usize::MAX));
-                let elements = elements.map(|(index, value)| (index, Change::ListInsert { index, value }));
-                self.add_elements(entry, index == 0, elements).map(|index| Cursor { index, ..at_key() })
-            }
-            ValueRef::Hash(hash) => {
-                let elements = hash.iter_from(seed, element);
-                let elements = elements.flat_map(|(at, (field, value))| {
-                    let expires = hash.expiry(field);
-                    let expires = expires.map(|expires| (at, Change::HashExpire { field, at: Some(expires) }));
-                    std::iter::once((at, Change::HashSet { field, value })).chain(expires)
-                });
-                self.add_elements(entry, element == 0, elements).map(at_element)
-            }
-            ValueRef::Stream(stream) => {
-                let start = from.stream.clone().unwrap_or(StreamPosition::START);
-                if matches!(start, StreamPosition::Group(..)) {
-                    // The receiver lacks the key if a group ahead of the cursor created it, and that group may have
-                    // been deleted since.
-                    self.push(entry, Change::Stream(stream.describe_counters()));
-                }
-                let parts = stream.describe_from(&start).map(|part| (StreamPosition::of(&part), Change::Stream(part)));
-                let next = self.add_elements(entry, from.stream.is_none(), parts);
-                next.map(|next| Cursor { stream: Some(next.into_owned()), ..at_key() })
-            }
-            ValueRef::Set(set) => {
-                let elements = set.iter_from(seed, element);
-                let elements = elements.map(|(at, member)| (at, Change::SetAdd { member }));
-                self.add_elements(entry, element == 0, elements).map(at_element)
-            }
-            ValueRef::SortedSet(set) => {
-                let elements = set.iter_from(seed, element);
-                let elements = elements.map(|(at, (member, score))| (at, Change::ZSet { member, score }));
-                self.add_elements(entry, element == 0, elements).map(at_element)
-            }
-        };
-        if resume_at.is_none() && entry.expires_at().is_some() {
-            self.push(entry, Change::Expire { at: entry.expires_at() });
-        }
-        resume_at
-    }
-
-    /// Writes elements until the chunk is full. Each comes with its position in the collection's order. Returns the
-    /// position at which to resume, if elements are left.
-    fn add_elements<'a, P: PartialEq>(
-        &mut self,
-        entry: &Entry,
-        is_first_piece: bool,
-        elements: impl Iterator<Item = (P, Change<'a>)>,
-    ) -> Option<P> {
-        if is_first_piece {
-            // The receiver may hold this key from an interrupted attempt.
-            self.push(entry, Change::Del);
-        }
-        let mut last = None;
-        for (position, change) in elements {
-            // Elements with the same position stay together, because the cursor cannot point between them.
-            if last.is_some_and(|last| last != position) && self.is_full() {
-                return Some(position);
-            }
-            last = Some(position);
-            self.push(entry, change);
-        }
-        None
-    }
-
-    fn push(&mut self, entry: &Entry, change: Change<'_>) {
-        self.writer.push(&Effect::Keyed { db: entry.db(), key: entry.key(), change });
+            self.cold_bytes += cold.locator().len as usize;
+            self.cold.push(ColdEntry::new(entry, cold.locator().clone()));
+            None
+        });
+        next.map(|ScanPosition { element, index, stream }| Cursor { element, index, stream, ..*from })
     }
 }

@@ -33,7 +33,6 @@ mod rdb;
 mod record;
 mod resp;
 mod slots;
-mod stream_change;
 mod table;
 mod time;
 
@@ -43,7 +42,7 @@ pub use commands::{
 };
 pub use engine::{
     BadPiece, BlockingOutcome, BucketLimits, CallOutcome, Cause, Ctx, Engine, EngineConfig, ExecOutcome, GarbageBatch,
-    KeyChange, KeyEvent, KeyLocation, LaneBusy, PREFETCH_MAX, PieceBuilder, QueuedScript, QueuedScriptFn, RefillCounts,
+    KeyChange, KeyLocation, LaneBusy, PREFETCH_MAX, PieceBuilder, QueuedScript, QueuedScriptFn, RefillCounts,
     ScriptCall, ScriptFn, ScriptTxn, SessionFn, SuspendFn, TransactionHooks, TxnCommand, Waiter, WaiterReply, Watch,
 };
 pub use engine::{CheckCursor, Comparison, Probe};
@@ -51,7 +50,8 @@ pub use engine::{ColdStore, Fetch, Fetches, OffloadBatch, ReadAhead, TierConfig,
 pub use engine::{Fingerprint, KeySize, SlotSize};
 pub use engine::{FollowError, FollowPiece, FollowSteps, SourcePosition, SourceProgress, SourceState};
 pub use keyspace::{
-    DefragPass, Eviction, HintCursor, Locator, OutgoingValue, Page, Segment, SparsePages, Tag, UnknownEviction, tag_of,
+    DefragPass, Eviction, HintCursor, KeyEvent, Locator, OutgoingValue, Page, Segment, SparsePages, Tag,
+    UnknownEviction, tag_of,
 };
 pub use keyspace_scan::{ChunkInfo, Cursor, PendingChunk, Scan, ScanError, ScanScope, ScanStep};
 pub use libraries::{Function, Library, LibraryChange};

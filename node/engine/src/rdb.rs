@@ -10,12 +10,12 @@
 //!
 //! Source: the format is documented by its code alone (`rdb.c`, `listpack.c`, `ziplist.c`, `t_stream.c`).
 
-mod compact;
+pub(crate) mod compact;
 mod error;
 mod file;
-mod input;
+pub(crate) mod input;
 mod pieces;
-mod read;
+pub(crate) mod read;
 mod reader;
 pub(crate) mod write;
 
@@ -23,30 +23,51 @@ pub use error::BadRdb;
 pub use file::{RdbFile, RdbVersion};
 use input::{Fault, Input};
 pub use pieces::Pieces;
+use read::{Buffers, Visit};
 pub use reader::{RdbKey, RdbReader};
+use write::{Offset, Piece};
 
-use crate::keyspace::ValueRef;
+use crate::keyspace::{ValueRef, with_value};
 use crate::record::Change;
 use crate::resp::{OUT_OF_MEMORY, STRING_TOO_LONG};
 
-/// The first version that supports everything written here except streams, and the first that supports streams in the
-/// form written here.
-const VERSION_WRITTEN: u16 = 9;
-const VERSION_WRITTEN_STREAM: u16 = 11;
+/// The first version that supports the plain form of every type except streams.
+pub(crate) const VERSION_WRITTEN: u16 = 9;
 /// The first version that has functions.
 const VERSION_WRITTEN_LIBRARIES: u16 = 10;
 /// From this version on, Redis has types that Valkey lacks.
 const VERSION_OF_REDIS_7_4: u16 = 12;
 const VERSION_OF_REDIS_8_8: u16 = 14;
 /// This version added Valkey's hashes with expiring fields.
-const VERSION_OF_VALKEY_9: u16 = 80;
+pub(crate) const VERSION_OF_VALKEY_9: u16 = 80;
 const FOOTER_BYTES: usize = 10;
 /// The stored expiry of a field that has none.
-const NO_EXPIRY: i64 = -1;
-/// Flags a stream entry that has the same field names as the first entry of its listpack.
-const SAME_FIELDS: i64 = 2;
-/// Stored as a consumer group's count of read entries when that is unknown.
-const UNKNOWN: u64 = u64::MAX;
+pub(crate) const NO_EXPIRY: i64 = -1;
+
+/// How one data type is read and written.
+pub(crate) trait RdbType: Sized {
+    /// The type bytes of all forms that [`read_rdb`](Self::read_rdb) reads.
+    const RDB_KINDS: &'static [u8];
+
+    /// Reads a value in the form `kind`, and visits the changes that recreate it.
+    fn read_rdb(kind: u8, input: &mut Input<'_>, buffers: &mut Buffers, visit: Visit<'_>) -> Option<()>;
+
+    /// The type byte of the form in which the value is written.
+    fn rdb_kind(self, version: RdbVersion) -> u8;
+
+    /// Writes a piece of the value, without its type. Returns where the next piece starts, if there is one.
+    fn write_rdb(self, piece: Piece, out: &mut Vec<u8>) -> Option<Offset>;
+
+    /// The lowest version that supports the form that DUMP writes.
+    fn dump_version(self) -> u16 {
+        VERSION_WRITTEN
+    }
+
+    /// Whether the piece from `from` to `next` depends on [`Piece::pads_lengths`].
+    fn depends_on_padding(self, _from: Offset, _next: Option<Offset>) -> bool {
+        false
+    }
+}
 
 /// Why a payload is refused. The texts are those of Redis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -64,12 +85,9 @@ pub(crate) enum BadPayload {
 /// Serializes a value as DUMP does: its type, the value and the footer.
 pub(crate) fn dump(value: ValueRef<'_>) -> Vec<u8> {
     let mut out = Vec::new();
-    write::value(value, &mut out);
-    let version = match value {
-        ValueRef::Stream(_) => VERSION_WRITTEN_STREAM,
-        ValueRef::Hash(hash) if hash.is_expiring() => VERSION_OF_VALKEY_9,
-        _ => VERSION_WRITTEN,
-    };
+    out.push(write::kind_of(value, RdbVersion::Valkey80));
+    Piece::whole(RdbVersion::Valkey80).write(value, &mut out);
+    let version = with_value!(value, value => value.dump_version(), _ => VERSION_WRITTEN);
     out.extend_from_slice(&version.to_le_bytes());
     let crc = crc64(&out);
     out.extend_from_slice(&crc.to_le_bytes());
@@ -89,7 +107,7 @@ pub(crate) fn restore(
     let (len, mut is_empty) = (body.len() as u64, true);
     let mut input = Input::of_payload(&mut body, version, string_bytes_max, bytes_max);
     let kind = payload_kind(&mut input).ok_or(BadPayload::Format)?;
-    let read = read::value(kind, &mut input, &mut read::Buffers::default(), &mut |change| {
+    let read = read::value(kind, &mut input, &mut Buffers::default(), &mut |change| {
         is_empty = false;
         visit(change);
     });
@@ -158,39 +176,12 @@ fn payload_kind(input: &mut Input<'_>) -> Option<u8> {
     }
 }
 
-/// The type bytes of values.
-mod kind {
-    pub(super) const STRING: u8 = 0;
-    pub(super) const LIST: u8 = 1;
-    pub(super) const SET: u8 = 2;
-    pub(super) const ZSET: u8 = 3;
-    pub(super) const HASH: u8 = 4;
-    pub(super) const ZSET_2: u8 = 5;
+/// The type bytes that this module handles itself. Each collection lists its own in [`RdbType::RDB_KINDS`].
+pub(crate) mod kind {
+    pub(crate) const STRING: u8 = 0;
     pub(super) const MODULE_2: u8 = 7;
-    pub(super) const HASH_ZIPMAP: u8 = 9;
-    pub(super) const LIST_ZIPLIST: u8 = 10;
-    pub(super) const SET_INTSET: u8 = 11;
-    pub(super) const ZSET_ZIPLIST: u8 = 12;
-    pub(super) const HASH_ZIPLIST: u8 = 13;
-    pub(super) const LIST_QUICKLIST: u8 = 14;
-    pub(super) const STREAM_LISTPACKS: u8 = 15;
-    pub(super) const HASH_LISTPACK: u8 = 16;
-    pub(super) const ZSET_LISTPACK: u8 = 17;
-    pub(super) const LIST_QUICKLIST_2: u8 = 18;
-    pub(super) const STREAM_LISTPACKS_2: u8 = 19;
-    pub(super) const SET_LISTPACK: u8 = 20;
-    pub(super) const STREAM_LISTPACKS_3: u8 = 21;
-    /// The form of Valkey 9, in which each field may have an expiry.
-    pub(super) const HASH_2: u8 = 22;
-    /// The types from here on exist only in Redis. The first two were written by release candidates of 7.4.
-    pub(super) const HASH_METADATA_PRE_GA: u8 = 22;
-    pub(super) const HASH_LISTPACK_EX_PRE_GA: u8 = 23;
-    pub(super) const HASH_METADATA: u8 = 24;
-    pub(super) const HASH_LISTPACK_EX: u8 = 25;
-    /// Adds idempotent producers.
-    pub(super) const STREAM_LISTPACKS_4: u8 = 26;
-    /// Adds the entries that XNACK has released.
-    pub(super) const STREAM_LISTPACKS_5: u8 = 27;
+    /// The types after this one exist only in Redis.
+    pub(super) const LAST_OF_VALKEY: u8 = 22;
     pub(super) const ARRAY: u8 = 28;
     /// Not a value type: introduces the code of a function library.
     pub(super) const LIBRARY: u8 = 245;

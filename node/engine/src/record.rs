@@ -21,8 +21,7 @@ mod writer;
 
 use ringmaster_ring::{Database, Position, RingEpoch, Seq, ShardEpoch, ShardId, SlotRange};
 
-use crate::keyspace::{Extension, Marks, Tag, UsageHint, UsageKind};
-use crate::stream_change::StreamChange;
+use crate::keyspace::{Extension, Marks, StreamChange, Tag, UsageHint, UsageKind};
 use crate::time::UnixMs;
 
 use encoding::take_database;
@@ -229,7 +228,7 @@ mod op {
     pub(super) const LIST_REMOVE: u8 = 15;
     pub(super) const FLUSH_DB: u8 = 16;
     pub(super) const FLUSH_ALL: u8 = 17;
-    /// `stream_change` owns the format of what follows.
+    /// [`StreamChange`](crate::keyspace::StreamChange) owns the format of what follows.
     pub(super) const STREAM: u8 = 18;
     pub(super) const HASH_EXPIRE: u8 = 19;
     pub(super) const HASH_PERSIST: u8 = 20;
@@ -427,7 +426,7 @@ fn read_change<'a>(op: u8, rest: &mut &'a [u8]) -> Result<Option<Change<'a>>, Ba
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stream_change::EntryId;
+    use crate::keyspace::EntryId;
     use proptest::prelude::*;
     use ringmaster_ring::Slot;
 
@@ -452,7 +451,7 @@ mod tests {
             (any::<u64>(), bytes()).prop_map(|(index, value)| Change::ListInsert { index, value }),
             (any::<u64>(), bytes()).prop_map(|(index, value)| Change::ListReplace { index, value }),
             (any::<u64>(), any::<u64>()).prop_map(|(index, count)| Change::ListRemove { index, count }),
-            crate::stream_change::tests::stream_change().prop_map(Change::Stream),
+            crate::keyspace::streams::change::tests::stream_change().prop_map(Change::Stream),
         ]
     }
 

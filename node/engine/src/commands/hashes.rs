@@ -3,7 +3,7 @@
 use super::options::{int, is, signed_count, signed_pair_count};
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
-use crate::keyspace::{HashRef, Key};
+use crate::keyspace::{Entry, HashRef, Key, ValueRef};
 use crate::record::Change;
 use crate::resp::{Protocol, ReplyBuf, fixed_add, parse_double, parse_int, write_int};
 use crate::time::UnixMs;
@@ -241,3 +241,15 @@ pub(crate) fn hrandfield(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
 
 /// The maximum number of random elements returned for a negative count, which allows duplicates.
 pub(super) const RANDOM_COUNT_MAX: usize = 1 << 20;
+
+impl Txn<'_> {
+    /// The key's hash value, without its expired fields.
+    pub(crate) fn hash(&mut self, key: &Key<'_>) -> Result<Option<HashRef<'_>>, CommandError> {
+        let now = self.now;
+        match self.entry(key).map(Entry::value) {
+            None => Ok(None),
+            Some(ValueRef::Hash(hash)) => Ok(Some(hash.at(now))),
+            Some(_) => Err(CommandError::WrongType),
+        }
+    }
+}

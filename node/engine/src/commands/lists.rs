@@ -3,7 +3,7 @@
 use super::options::{int, is, non_negative, rank_range, signed_count};
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
-use crate::keyspace::Key;
+use crate::keyspace::{Entry, Key, List, ValueRef};
 use crate::record::Change;
 use crate::resp::ReplyBuf;
 
@@ -322,4 +322,14 @@ fn remove(txn: &mut Txn<'_>, key: &Key<'_>, index: usize, count: usize) {
 fn resolve_index(index: i64, len: usize) -> Option<usize> {
     let index = if index < 0 { index.checked_add(i64::try_from(len).ok()?)? } else { index };
     usize::try_from(index).ok()
+}
+
+impl Txn<'_> {
+    pub(crate) fn list(&mut self, key: &Key<'_>) -> Result<Option<&List>, CommandError> {
+        match self.entry(key).map(Entry::value) {
+            None => Ok(None),
+            Some(ValueRef::List(list)) => Ok(Some(list)),
+            Some(_) => Err(CommandError::WrongType),
+        }
+    }
 }

@@ -6,7 +6,7 @@ use super::hashes::RANDOM_COUNT_MAX;
 use super::options::{is, non_negative, signed_count};
 use super::{CommandError, CommandResult};
 use crate::engine::{CopyBudget, Txn};
-use crate::keyspace::{Rng, Set};
+use crate::keyspace::{Entry, Key, Rng, Set, ValueRef};
 use crate::record::Change;
 use crate::resp::{ReplyBuf, parse_int};
 
@@ -306,4 +306,14 @@ fn combine(
         members.dedup();
     }
     Ok(members)
+}
+
+impl Txn<'_> {
+    pub(crate) fn set(&mut self, key: &Key<'_>) -> Result<Option<&Set>, CommandError> {
+        match self.entry(key).map(Entry::value) {
+            None => Ok(None),
+            Some(ValueRef::Set(set)) => Ok(Some(set)),
+            Some(_) => Err(CommandError::WrongType),
+        }
+    }
 }

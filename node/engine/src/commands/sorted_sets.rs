@@ -3,7 +3,7 @@
 use super::options::{float, is, non_negative, signed_count, signed_pair_count};
 use super::{CommandError, CommandResult};
 use crate::engine::{CopyBudget, Txn};
-use crate::keyspace::Key;
+use crate::keyspace::{Entry, Key, SortedSet, ValueRef};
 use crate::record::Change;
 use crate::resp::{Protocol, ReplyBuf};
 
@@ -311,4 +311,14 @@ pub(crate) fn zrandmember(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
 fn score_of(txn: &mut Txn<'_>, key: &Key<'_>, member: &[u8]) -> Result<Option<f64>, CommandError> {
     let seed = txn.engine.seed;
     Ok(txn.sorted_set(key)?.and_then(|set| set.score(seed, member)))
+}
+
+impl Txn<'_> {
+    pub(crate) fn sorted_set(&mut self, key: &Key<'_>) -> Result<Option<&SortedSet>, CommandError> {
+        match self.entry(key).map(Entry::value) {
+            None => Ok(None),
+            Some(ValueRef::SortedSet(set)) => Ok(Some(set)),
+            Some(_) => Err(CommandError::WrongType),
+        }
+    }
 }

@@ -10,9 +10,8 @@ use super::stream_options::{id, interval_start, split_ids};
 use super::streams::{change, reply_entry, reply_id};
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
-use crate::keyspace::{Consumer, Group, Key, Pending, Stream};
+use crate::keyspace::{Consumer, EntryId, Group, Key, NO_OWNER, Pending, Stream, StreamChange};
 use crate::resp::{ReplyBuf, text_of};
-use crate::stream_change::{EntryId, NO_OWNER, StreamChange};
 
 /// The delivery count that marks an entry as permanently failed.
 const FATAL_DELIVERIES: u64 = i64::MAX.cast_unsigned();

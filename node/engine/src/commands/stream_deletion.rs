@@ -9,9 +9,8 @@ use super::stream_options::{ReferencePolicy, Trim, id, split_ids};
 use super::streams::change;
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
-use crate::keyspace::{Key, Stream};
+use crate::keyspace::{EntryId, Key, Stream, StreamChange};
 use crate::resp::ReplyBuf;
-use crate::stream_change::{EntryId, StreamChange};
 
 /// The reply codes for each ID.
 const NOT_FOUND: i64 = -1;

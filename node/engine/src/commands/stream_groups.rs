@@ -6,9 +6,8 @@ use super::stream_options::{id, id_or_end, interval_end, interval_start};
 use super::streams::{ReadRequest, begin_stream, begin_streams, change, reply_entry, reply_entry_with, reply_id};
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
-use crate::keyspace::{Group, Key, Pending, Stream};
+use crate::keyspace::{EntryId, Group, Key, Pending, Stream, StreamChange};
 use crate::resp::{ReplyBuf, text_of};
-use crate::stream_change::{EntryId, StreamChange};
 use crate::table::SubcommandError;
 use crate::time::UnixMs;
 

@@ -4,9 +4,8 @@ use super::options::{int, is, reply_help};
 use super::streams::{reply_entry, reply_id};
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
-use crate::keyspace::{Consumer, Group, Pending, Stream};
+use crate::keyspace::{Consumer, EntryId, Group, Pending, Stream};
 use crate::resp::{ReplyBuf, text_of};
-use crate::stream_change::EntryId;
 use crate::table::SubcommandError;
 
 /// Redis tools expect the size of a radix tree. XINFO reports the size that a tree with this many entries per leaf

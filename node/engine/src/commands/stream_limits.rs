@@ -8,8 +8,7 @@ use super::stream_groups::ReadMode;
 use super::stream_options::ReferencePolicy;
 use super::streams::ReadRequest;
 use crate::engine::Txn;
-use crate::keyspace::{ELEMENT_BYTES, Entry, Fields, Key, ValueRef};
-use crate::stream_change::EntryId;
+use crate::keyspace::{ELEMENT_BYTES, Entry, EntryId, Fields, Key, ValueRef};
 
 /// Checks the limit for a command that changes at most `count` pending entries.
 pub(super) fn check_pending(txn: &Txn<'_>, count: usize, names: (&[u8], &[u8])) -> CommandResult {

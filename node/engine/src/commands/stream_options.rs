@@ -2,8 +2,7 @@
 
 use super::CommandError;
 use super::options::{Words, int, is, unsigned};
-use crate::keyspace::Stream;
-use crate::stream_change::EntryId;
+use crate::keyspace::{EntryId, Stream};
 
 const INVALID_ID: CommandError = CommandError::Other("ERR Invalid stream ID specified as stream command argument");
 /// The maximum number of entries that an approximate trim removes, unless LIMIT is given.

@@ -10,10 +10,9 @@ use super::stream_limits::check_references;
 use super::stream_options::{AddOrTrim, id, interval_end, interval_start};
 use super::{CommandError, CommandResult};
 use crate::engine::{Txn, WaitSpec};
-use crate::keyspace::{Fields, Key, Kind};
+use crate::keyspace::{Entry, EntryId, Fields, Key, Kind, Stream, StreamChange, ValueRef};
 use crate::record::{Change, write_bytes};
 use crate::resp::ReplyBuf;
-use crate::stream_change::{EntryId, StreamChange};
 
 pub(crate) fn xadd(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, rest @ ..] = args else { return Err(CommandError::Syntax) };
@@ -357,4 +356,14 @@ pub(super) fn reply_entry_with(id: EntryId, fields: Fields<'_>, numbers: &[u64],
 
 pub(super) fn change(txn: &mut Txn<'_>, key: &Key<'_>, change: StreamChange<'_>) {
     txn.apply(key, &Change::Stream(change));
+}
+
+impl Txn<'_> {
+    pub(crate) fn stream(&mut self, key: &Key<'_>) -> Result<Option<&Stream>, CommandError> {
+        match self.entry(key).map(Entry::value) {
+            None => Ok(None),
+            Some(ValueRef::Stream(stream)) => Ok(Some(stream)),
+            Some(_) => Err(CommandError::WrongType),
+        }
+    }
 }

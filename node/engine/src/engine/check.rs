@@ -7,18 +7,15 @@
 //! Neither side waits for a lane, reads the disk tier, checks the time, or counts a use of a key.
 
 mod item;
-mod parts;
 
 use ringmaster_ring::{Database, Seq, Slot};
 
-use self::item::{Item, Part};
+use self::item::Item;
 use super::{Engine, PREFETCH_MAX};
-use crate::keyspace::{Entry, Key, LANE_COUNT, Lane, PREFETCH_STEPS, lane_of, slot_at};
+use crate::keyspace::{Entry, ITEM_BYTES, Key, LANE_COUNT, Lane, PREFETCH_STEPS, Part, lane_of, slot_at};
 use crate::record::{Change, take_u64};
 use crate::time::UnixMs;
 
-/// The fixed cost of an item in a probe's budget, in addition to its data.
-const ITEM_BYTES: usize = 32;
 /// How many entries one step may visit to count keys in slots that may contain keys with flushed tags.
 const COUNTED_ENTRIES_MAX: usize = 8_192;
 /// The largest budget of a probe.
@@ -141,14 +138,14 @@ impl Engine {
 
     /// Adds parts of a large key until the budget is spent. Returns whether it reached the last part.
     fn probe_parts(&self, entry: &Entry, probe: &mut Probe) -> bool {
-        probe.push(Item::KeyHeader(entry.db(), entry.key()), parts::header_digest(entry));
+        probe.push(Item::KeyHeader(entry.db(), entry.key()), entry.header_digest());
         let from = std::mem::take(&mut probe.next.part);
-        for part in parts::list(self.seed, entry.value(), Part::take(&mut &from[..])) {
+        for part in entry.value().parts(self.seed, Part::take(&mut &from[..])) {
             if probe.budget_bytes == 0 {
                 part.write(&mut probe.next.part);
                 return false;
             }
-            if let Some(digest) = parts::digest(self.seed, entry.value(), part) {
+            if let Some(digest) = entry.value().digest_part(self.seed, part) {
                 probe.push(Item::Part(part), digest.hash);
                 probe.spend(digest.bytes);
             }
@@ -213,8 +210,8 @@ impl Engine {
         let found = match expected.item {
             Item::KeyCount(slot) => self.count_unflushed(lane, slot, count_budget).or(Some(expected.digest)),
             Item::WholeKey(..) => entry().filter(|it| value_bytes(it) <= WHOLE_BYTES_MAX).map(Entry::digest),
-            Item::KeyHeader(..) => entry().map(parts::header_digest),
-            Item::Part(part) => entry().and_then(|it| parts::digest(self.seed, it.value(), part)).map(|it| it.hash),
+            Item::KeyHeader(..) => entry().map(Entry::header_digest),
+            Item::Part(part) => entry().and_then(|it| it.value().digest_part(self.seed, part)).map(|it| it.hash),
         };
         found == Some(expected.digest)
     }

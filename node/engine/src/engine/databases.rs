@@ -2,9 +2,9 @@
 
 use ringmaster_ring::{Database, Feature};
 
-use super::{Cause, Engine, KeyChange, KeyEvent, Txn};
+use super::{Cause, Engine, KeyChange, Txn};
 use crate::commands::{CommandError, parse_database};
-use crate::keyspace::{Entry, Key, Lane};
+use crate::keyspace::{Entry, Key, KeyEvent, Lane};
 use crate::record::{Change, Effect};
 use crate::slots::LaneSlots;
 

@@ -8,11 +8,10 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use ringmaster_ring::Database;
-use sha1::{Digest, Sha1};
 
 use super::{Ctx, Engine, ExecOutcome, Lanes, UnreadableValue};
 use crate::commands::CommandError;
-use crate::keyspace::{Entry, Eviction, Key, Kind, Lane, LaneShared, Tokens, ValueRef};
+use crate::keyspace::{DataType, Entry, Eviction, Key, Lane, LaneShared, Sha1Sum, Tokens, with_kind, with_value};
 use crate::permit::Access;
 use crate::rdb;
 use crate::record::{Change, Effect, RecordWriter, effects};
@@ -22,64 +21,17 @@ const NO_SUCH_KEY: &str = "ERR no such key";
 /// The size of a DUMP payload without the value.
 const FOOTER_BYTES: usize = 11;
 
-/// SHA-1 hashes, combined either in an order-dependent way ([`Sha1Sum::mix`]) or not ([`Sha1Sum::add`]).
-#[derive(Clone, Copy, Default)]
-struct Sha1Sum([u8; 20]);
-
 impl Sha1Sum {
-    fn add(&mut self, bytes: &[u8]) {
-        let hash: [u8; 20] = Sha1::digest(bytes).into();
-        self.0.iter_mut().zip(hash).for_each(|(sum, byte)| *sum ^= byte);
-    }
-
-    fn mix(&mut self, bytes: &[u8]) {
-        self.add(bytes);
-        self.0 = Sha1::digest(self.0).into();
-    }
-
-    fn combine(&mut self, other: Self) {
-        self.0.iter_mut().zip(other.0).for_each(|(sum, byte)| *sum ^= byte);
-    }
-
-    fn of(parts: &[&[u8]]) -> Self {
-        let mut sum = Self::default();
-        parts.iter().for_each(|part| sum.mix(part));
-        sum
-    }
-
     fn to_hex(self) -> String {
         self.0.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
     /// Adds an entry's type, value and expiry flag to the digest of its key.
     fn add_value(&mut self, entry: &Entry) {
-        let value = entry.value();
-        let number: u32 = match value.kind() {
-            Kind::String => 0,
-            Kind::List => 1,
-            Kind::Set => 2,
-            Kind::SortedSet => 3,
-            Kind::Hash => 4,
-            Kind::Stream => 6,
-        };
-        self.mix(&number.to_be_bytes());
-        match value {
-            ValueRef::String(string) => self.mix(string),
-            ValueRef::List(list) => list.range(0, usize::MAX).for_each(|element| self.mix(element)),
-            ValueRef::Set(set) => set.iter().for_each(|member| self.add(member)),
-            ValueRef::SortedSet(set) => set.iter().for_each(|(member, score)| {
-                self.add(&Self::of(&[member, format_score(score).as_bytes()]).0);
-            }),
-            ValueRef::Hash(hash) => hash.iter().for_each(|(field, value)| self.add(&Self::of(&[field, value]).0)),
-            ValueRef::Stream(stream) => {
-                for (id, fields) in stream.range(crate::stream_change::EntryId::MIN, crate::stream_change::EntryId::MAX)
-                {
-                    self.mix(format!("{}.{}", id.ms, id.seq).as_bytes());
-                    fields.for_each(|part| self.mix(part));
-                }
-            }
-            ValueRef::Cold(_) => debug_assert!(false, "{entry:?} is summed up without its value"),
-        }
+        self.mix(&with_kind!(entry.value().kind(), Type => Type::VALKEY_NUMBER).to_be_bytes());
+        with_value!(entry.value(), value => value.add_to_debug_digest(self), _ => {
+            debug_assert!(false, "{entry:?} is summed up without its value");
+        });
         if entry.expires_at().is_some() {
             self.add(b"!!expire!!");
         }
@@ -211,59 +163,5 @@ impl Engine {
         let same = scratch.entry(&key).is_some_and(|other| other.value().digest() == entry.value().digest());
         let removed = scratch.apply(&key, &Change::Del, ctx.now).is_ok();
         read.is_ok() && applied && same && removed
-    }
-}
-
-/// Formats a score as Valkey 9 does for digests: with the fewest digits that round-trip, and with an exponent where
-/// that is much shorter.
-fn format_score(number: f64) -> String {
-    let scientific = format!("{:e}", number.abs());
-    let sign = if number.is_sign_negative() { "-" } else { "" };
-    let Some((mantissa, exponent)) = scientific.split_once('e') else { return format!("{sign}{scientific}") };
-    let exponent: i32 = exponent.parse().unwrap_or(0);
-    let digits: String = mantissa.chars().filter(|c| *c != '.').collect();
-    let count = i32::try_from(digits.len()).unwrap_or(0);
-    // How many zeros follow the last digit; if negative, how many digits follow the decimal point.
-    let zeros = exponent - (count - 1);
-    let magnitude = exponent.abs();
-    let text = match usize::try_from(zeros) {
-        Ok(zeros) if magnitude < count + 7 => format!("{digits}{}", "0".repeat(zeros)),
-        Err(_) if zeros > -7 || magnitude < 4 => match usize::try_from(count + zeros) {
-            Ok(whole) if whole > 0 => {
-                let (whole, fraction) = digits.split_at_checked(whole).unwrap_or((&digits, ""));
-                format!("{whole}.{fraction}")
-            }
-            _ => format!("0.{}{digits}", "0".repeat((count + zeros).unsigned_abs() as usize)),
-        },
-        _ => format!("{mantissa}e{}{magnitude}", if exponent < 0 { '-' } else { '+' }),
-    };
-    format!("{sign}{text}")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn scores_are_written_as_in_valkey() {
-        for (number, text) in [
-            (1.0, "1"),
-            (0.1, "0.1"),
-            (-2.5, "-2.5"),
-            (1e300, "1e+300"),
-            (3.012345678901, "3.012345678901"),
-            (1e20, "1e+20"),
-            (1e5, "100000"),
-            (1e8, "1e+8"),
-            (123_456_789.125, "123456789.125"),
-            (0.00001, "0.00001"),
-            (5e-324, "5e-324"),
-            (1_234_567_890_123_456_789.0, "1234567890123456800"),
-            (0.0, "0"),
-            (f64::INFINITY, "inf"),
-            (f64::NEG_INFINITY, "-inf"),
-        ] {
-            assert_eq!(format_score(number), text);
-        }
     }
 }

@@ -9,7 +9,7 @@
 
 use super::{Engine, Txn};
 use crate::commands::CommandError;
-use crate::keyspace::{Entry, Key, ValueRef, is_bucket};
+use crate::keyspace::{DataType, Entry, Key, is_bucket, with_kind};
 use crate::log::LONG_RECORD_BYTES;
 use crate::record::{Change, Effect, RecordWriter};
 
@@ -63,9 +63,9 @@ impl Txn<'_> {
 
     /// Reserves the record space for recreating the value of `from` under the key `to`.
     pub(super) fn reserve_description(&mut self, from: &Key<'_>, to: &Key<'_>) -> Result<(), CommandError> {
-        // The description of a stream repeats two names for each pending entry.
         let may_be_long = |entry: &&Entry| {
-            entry.bytes() > LONG_RECORD_BYTES / DESCRIPTION_FACTOR_MAX || matches!(entry.value(), ValueRef::Stream(_))
+            entry.bytes() > LONG_RECORD_BYTES / DESCRIPTION_FACTOR_MAX
+                || with_kind!(entry.value().kind(), Type => Type::HAS_LONG_DESCRIPTION)
         };
         let bytes = self.peek(from).filter(may_be_long).map_or(0, |entry| description_bytes(entry, to));
         self.check_copies(bytes)?;

@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 
 use ringmaster_ring::Position;
 
-use super::{Cause, Engine, GarbageBatch, KeyChange, KeyEvent, LaneBusy, LaneGuard};
-use crate::keyspace::{DefragPass, Eviction, Garbage, Key, KeyNames, LANE_COUNT};
+use super::{Cause, Engine, GarbageBatch, KeyChange, LaneBusy, LaneGuard};
+use crate::keyspace::{DefragPass, Eviction, Garbage, Key, KeyEvent, KeyNames, LANE_COUNT};
 use crate::permit::{Permit, WritePermit};
 use crate::record::{Change, Effect, RecordWriter};
 use crate::slots::LaneSlots;

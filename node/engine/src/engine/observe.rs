@@ -9,10 +9,8 @@ use ringmaster_ring::Database;
 
 use super::Engine;
 use super::savepoint::Savepoint;
-use crate::keyspace::{Key, LANE_COUNT};
+use crate::keyspace::{Key, KeyEvent, LANE_COUNT};
 use crate::listeners::Listeners;
-use crate::record::Change;
-use crate::stream_change::StreamChange;
 
 /// A change of a key that has just been made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,41 +41,6 @@ pub enum Cause {
     Evicted,
     /// This member is a replica, and applied a record from its primary.
     Primary,
-}
-
-/// The kind of change to a key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeyEvent {
-    /// The key is about to be created. The change that creates it follows.
-    New,
-    /// A read did not find the key. Nothing has changed.
-    Miss,
-    /// The key was set to a string, with or without an expiry.
-    Put {
-        expires: bool,
-    },
-    /// A part of a string was written.
-    Splice,
-    Del,
-    Expire,
-    Persist,
-    /// Fields of a hash got an expiry, or lost theirs.
-    ExpireFields,
-    PersistFields,
-    /// An element of a collection was set, added or inserted. `at_start` means the head of a list.
-    Add {
-        at_start: bool,
-    },
-    Remove {
-        at_start: bool,
-    },
-    Replace,
-    /// The oldest entries of a stream were removed.
-    Trim,
-    /// A stream's ids, groups or consumers were changed.
-    StreamMetadata,
-    /// A change that has no keyspace notification.
-    Other,
 }
 
 type Observer = dyn Fn(&KeyChange<'_>) + Send + Sync;
@@ -134,36 +97,6 @@ impl Engine {
             for number in 0..LANE_COUNT {
                 drop(self.lock_unless_busy(number));
             }
-        }
-    }
-}
-
-impl KeyEvent {
-    pub(crate) fn of(change: &Change<'_>) -> Self {
-        #[allow(unreachable_patterns, reason = "kinds of changes are added by themselves")]
-        match change {
-            Change::Put { expires_at, .. } | Change::PutExtended { expires_at, .. } => {
-                Self::Put { expires: expires_at.is_some() }
-            }
-            Change::Splice { .. } => Self::Splice,
-            Change::Del => Self::Del,
-            Change::Expire { at: Some(_) } => Self::Expire,
-            Change::Expire { at: None } => Self::Persist,
-            Change::HashExpire { at: Some(_), .. } => Self::ExpireFields,
-            Change::HashExpire { at: None, .. } => Self::PersistFields,
-            Change::HashSet { .. } | Change::ZSet { .. } | Change::SetAdd { .. } => Self::Add { at_start: false },
-            Change::HashDel { .. } | Change::ZDel { .. } | Change::SetDel { .. } => Self::Remove { at_start: false },
-            Change::ListInsert { index, .. } => Self::Add { at_start: *index == 0 },
-            Change::ListRemove { index, .. } => Self::Remove { at_start: *index == 0 },
-            Change::ListReplace { .. } => Self::Replace,
-            Change::Stream(change) => match change {
-                StreamChange::Add { .. } => Self::Add { at_start: false },
-                StreamChange::Delete { .. } => Self::Remove { at_start: false },
-                StreamChange::Trim { .. } => Self::Trim,
-                StreamChange::Pending { .. } | StreamChange::PendingDelete { .. } => Self::Other,
-                _ => Self::StreamMetadata,
-            },
-            _ => Self::Other,
         }
     }
 }

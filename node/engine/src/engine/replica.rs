@@ -6,10 +6,8 @@ use std::sync::atomic::Ordering;
 use ringmaster_ring::{Position, Seq, SlotRange};
 
 use super::lanes::Lanes;
-use super::{
-    Cause, Engine, KeyChange, KeyEvent, KeyLocation, LaneGuard, PREFETCH_MAX, SourcePosition, UnreadableValue,
-};
-use crate::keyspace::{Key, LANE_COUNT, lane_of};
+use super::{Cause, Engine, KeyChange, KeyLocation, LaneGuard, PREFETCH_MAX, SourcePosition, UnreadableValue};
+use crate::keyspace::{Key, KeyEvent, LANE_COUNT, lane_of};
 use crate::log::{Batch, LONG_RECORD_BYTES};
 use crate::record::{self, BadRecord, CacheChange, Change, Effect};
 use crate::slots::{self, LaneSlots};

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use ringmaster_ring::{Database, SlotRange};
 
-use super::{KeyChange, KeyEvent, Txn};
-use crate::keyspace::{Key, Lane, LockedLanes, UndoLog};
+use super::{KeyChange, Txn};
+use crate::keyspace::{Key, KeyEvent, Lane, LockedLanes, UndoLog};
 use crate::record::Change;
 
 /// Miss events are dropped once the buffered events take this many bytes: no other limit bounds a script that only

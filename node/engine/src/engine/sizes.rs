@@ -4,7 +4,7 @@
 use ringmaster_ring::{Database, Slot};
 
 use super::{Engine, LaneBusy};
-use crate::keyspace::{Entry, ValueRef, lane_of};
+use crate::keyspace::{DataType, Entry, Kind, lane_of, with_value};
 use crate::time::UnixMs;
 
 /// The size of a slot over all databases and buckets. Values in the disk tier count as if they were in memory.
@@ -54,14 +54,8 @@ impl Engine {
 
 fn size_of_key(entry: &Entry) -> KeySize<'_> {
     let value = entry.value();
-    let elements = match value {
-        ValueRef::String(_) | ValueRef::Cold(_) => None,
-        ValueRef::Hash(hash) => Some(hash.len()),
-        ValueRef::List(list) => Some(list.len()),
-        ValueRef::Set(set) => Some(set.len()),
-        ValueRef::SortedSet(set) => Some(set.len()),
-        ValueRef::Stream(stream) => Some(stream.len()),
-    };
+    let elements =
+        with_value!(value, value => Some(value.length()), _ => None).filter(|_| value.kind() != Kind::String);
     KeySize {
         db: entry.db(),
         name: entry.key(),

@@ -9,11 +9,10 @@ use ringmaster_ring::{Database, Seq, Slot};
 
 use super::lookups::LookupCounter;
 use super::savepoint::Savepoint;
-use super::{Cause, Ctx, Engine, Fetches, KeyChange, KeyEvent, KeyLocation, LaneBusy, WaitSpec};
+use super::{Cause, Ctx, Engine, Fetches, KeyChange, KeyLocation, LaneBusy, WaitSpec};
 use crate::commands::CommandError;
 use crate::keyspace::{
-    Entry, Eviction, HashRef, Key, Lane, List, Rng, STRING_BYTES_MAX, Set, SortedSet, Stream, Usage, ValueRef,
-    is_bucket, lane_of, lanes_of,
+    Entry, Eviction, Key, KeyEvent, Lane, Rng, STRING_BYTES_MAX, Usage, is_bucket, lane_of, lanes_of,
 };
 use crate::log::LONG_RECORD_BYTES;
 use crate::permit::{Access, Permit, WritePermit};
@@ -207,48 +206,6 @@ impl<'e> Txn<'e> {
             self.engine.report_lookup(key, entry, self.now, self.command, self.savepoint.as_deref());
         }
         entry
-    }
-
-    /// The key's hash value, without its expired fields.
-    pub(crate) fn hash(&mut self, key: &Key<'_>) -> Result<Option<HashRef<'_>>, CommandError> {
-        let now = self.now;
-        match self.entry(key).map(Entry::value) {
-            None => Ok(None),
-            Some(ValueRef::Hash(hash)) => Ok(Some(hash.at(now))),
-            Some(_) => Err(CommandError::WrongType),
-        }
-    }
-
-    pub(crate) fn list(&mut self, key: &Key<'_>) -> Result<Option<&List>, CommandError> {
-        match self.entry(key).map(Entry::value) {
-            None => Ok(None),
-            Some(ValueRef::List(list)) => Ok(Some(list)),
-            Some(_) => Err(CommandError::WrongType),
-        }
-    }
-
-    pub(crate) fn set(&mut self, key: &Key<'_>) -> Result<Option<&Set>, CommandError> {
-        match self.entry(key).map(Entry::value) {
-            None => Ok(None),
-            Some(ValueRef::Set(set)) => Ok(Some(set)),
-            Some(_) => Err(CommandError::WrongType),
-        }
-    }
-
-    pub(crate) fn sorted_set(&mut self, key: &Key<'_>) -> Result<Option<&SortedSet>, CommandError> {
-        match self.entry(key).map(Entry::value) {
-            None => Ok(None),
-            Some(ValueRef::SortedSet(set)) => Ok(Some(set)),
-            Some(_) => Err(CommandError::WrongType),
-        }
-    }
-
-    pub(crate) fn stream(&mut self, key: &Key<'_>) -> Result<Option<&Stream>, CommandError> {
-        match self.entry(key).map(Entry::value) {
-            None => Ok(None),
-            Some(ValueRef::Stream(stream)) => Ok(Some(stream)),
-            Some(_) => Err(CommandError::WrongType),
-        }
     }
 
     /// Refuses a string that would become too long. `None` means that the length overflowed.

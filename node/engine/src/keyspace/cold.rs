@@ -1,10 +1,8 @@
 //! Cold values, which are stored in the disk tier: the stub that stays in memory, the payload on disk, and how a lane
 //! swaps one for the other.
 //!
-//! ```text
-//! payload of a string = its bytes
-//! of a hash = (bytes(field) bytes(value))*      of a set = bytes(member)*      of a sorted set = (bytes(member) score:f64)*
-//! ```
+//! Each type defines its payload ([`DataType::tier_payload`]).
+//!
 //! A swap does not change the data, so it writes no record and notifies neither watchers nor blocked clients. Keys of
 //! buckets stay in memory. So do lists and streams, because their blocked clients are served in the middle of another
 //! request.
@@ -15,11 +13,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use ringmaster_ring::{Database, Slot};
 
 use super::hash::Seed;
+use super::relocator::{DefragCursor, Relocator};
 use super::table::Element;
-use super::value::Value;
+use super::value::{DataType, Stored, Value, with_kind, with_value};
 use super::{Entry, Extension, Key, Kind, Lane, SLOTS_PER_LANE, ValueRef, is_bucket};
 use super::{Eviction, index_in_lane};
-use crate::record::{Change, take_bytes, take_u64, write_bytes};
+use crate::record::Change;
 use crate::time::UnixMs;
 
 /// Longer strings and larger collections stay in memory, because a value is copied while its lane is locked.
@@ -101,6 +100,24 @@ impl Cold {
 impl Drop for Cold {
     fn drop(&mut self) {
         self.locator.segment.live_bytes.fetch_sub(self.locator.len.into(), Ordering::Relaxed);
+    }
+}
+
+impl Stored for Cold {
+    fn heap_bytes(&self) -> usize {
+        0
+    }
+
+    fn element_count(&self) -> usize {
+        1
+    }
+
+    fn drop_some(&mut self, _count: usize) -> usize {
+        0
+    }
+
+    fn defragment(&mut self, _from: DefragCursor, _relocator: &mut Relocator) -> Option<DefragCursor> {
+        None
     }
 }
 
@@ -222,11 +239,11 @@ impl Entry {
         match self.value() {
             _ if is_bucket(self.db()) => false,
             ValueRef::String(bytes) => bytes.len() <= MOVED_STRING_BYTES_MAX,
-            ValueRef::Hash(_) | ValueRef::Set(_) | ValueRef::SortedSet(_) => {
-                self.bytes().saturating_sub(self.key().len()) <= 2 * COLLECTION_BYTES_MAX
-            }
-            ValueRef::List(_) | ValueRef::Stream(_) => false,
             ValueRef::Cold(_) => true,
+            value => {
+                with_kind!(value.kind(), Type => Type::HAS_TIER_FORMAT)
+                    && self.bytes().saturating_sub(self.key().len()) <= 2 * COLLECTION_BYTES_MAX
+            }
         }
     }
 
@@ -235,7 +252,7 @@ impl Entry {
     pub(crate) fn warmed(&self, seed: Seed, payload: &[u8]) -> Option<Self> {
         let mut warm = match self.cold()?.kind {
             Kind::String => self.with_string(payload),
-            kind => self.with_value(decode_collection(seed, kind, payload)?),
+            kind => self.with_value(with_kind!(kind, Type => Type::load_tier_payload(seed, payload))?),
         };
         warm.set_usage(self.usage());
         Some(warm)
@@ -357,7 +374,7 @@ pub(crate) fn describe_cold(
         visit(Change::put(payload, expires_at, extension));
         return Some(());
     }
-    visit_elements(kind, payload, &mut visit)?;
+    with_kind!(kind, Type => Type::describe_tier_payload(payload, &mut visit))?;
     if expires_at.is_some() {
         visit(Change::Expire { at: expires_at });
     }
@@ -371,56 +388,13 @@ fn is_stored_at(entry: &Entry, locator: &Locator) -> bool {
 fn is_movable(entry: &Entry, bytes_min: usize) -> bool {
     match entry.value() {
         ValueRef::String(bytes) => (bytes_min..=MOVED_STRING_BYTES_MAX).contains(&bytes.len()),
-        // The search for expired fields would have to load the hash from disk.
-        ValueRef::Hash(hash) if hash.is_expiring() => false,
-        ValueRef::Hash(_) | ValueRef::Set(_) | ValueRef::SortedSet(_) => {
-            (bytes_min..=COLLECTION_BYTES_MAX).contains(&entry.bytes().saturating_sub(entry.key().len()))
+        value => {
+            with_value!(value, value => value.can_move_to_tier(), _ => false)
+                && (bytes_min..=COLLECTION_BYTES_MAX).contains(&entry.bytes().saturating_sub(entry.key().len()))
         }
-        ValueRef::List(_) | ValueRef::Stream(_) | ValueRef::Cold(_) => false,
     }
 }
 
 fn payload_of(value: ValueRef<'_>) -> Option<Vec<u8>> {
-    let mut out = Vec::new();
-    match value {
-        ValueRef::String(bytes) => return Some(bytes.to_vec()),
-        ValueRef::Hash(hash) => hash.iter().flat_map(<[_; 2]>::from).for_each(|item| write_bytes(item, &mut out)),
-        ValueRef::Set(set) => set.iter().for_each(|member| write_bytes(member, &mut out)),
-        ValueRef::SortedSet(set) => set.iter().for_each(|(member, score)| {
-            write_bytes(member, &mut out);
-            out.extend_from_slice(&score.to_le_bytes());
-        }),
-        ValueRef::List(_) | ValueRef::Stream(_) | ValueRef::Cold(_) => return None,
-    }
-    Some(out)
-}
-
-/// Decodes a collection's payload, and visits each element as the change that adds it.
-fn visit_elements<'a>(kind: Kind, mut rest: &'a [u8], mut visit: impl FnMut(Change<'a>)) -> Option<()> {
-    while !rest.is_empty() {
-        let name = take_bytes(&mut rest)?;
-        visit(match kind {
-            Kind::Hash => Change::HashSet { field: name, value: take_bytes(&mut rest)? },
-            Kind::Set => Change::SetAdd { member: name },
-            Kind::SortedSet => Change::ZSet { member: name, score: f64::from_bits(take_u64(&mut rest)?) },
-            Kind::String | Kind::List | Kind::Stream => return None,
-        });
-    }
-    Some(())
-}
-
-fn decode_collection(seed: Seed, kind: Kind, payload: &[u8]) -> Option<Value> {
-    let mut value = match kind {
-        Kind::Hash => Value::Hash(Box::default()),
-        Kind::Set => Value::Set(Box::default()),
-        Kind::SortedSet => Value::SortedSet(Box::default()),
-        Kind::String | Kind::List | Kind::Stream => return None,
-    };
-    visit_elements(kind, payload, |change| match (&mut value, change) {
-        (Value::Hash(hash), Change::HashSet { field, value }) => hash.set(seed, field, value),
-        (Value::Set(set), Change::SetAdd { member }) => set.add(seed, member),
-        (Value::SortedSet(set), Change::ZSet { member, score }) => set.set(seed, member, score),
-        _ => {}
-    })?;
-    Some(value)
+    with_value!(value, value => value.tier_payload(), _ => None)
 }

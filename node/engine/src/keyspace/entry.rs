@@ -6,18 +6,15 @@ use ringmaster_ring::Database;
 
 use super::block::{AREA_BYTES_MAX, Area, Block};
 use super::cold::Cold;
-use super::expiring_hash::ExpiringHash;
 use super::extension::{Extension, Marks};
 use super::hash::Seed;
-use super::hashes::{Hash, HashRef};
 use super::packed::{PACKED_ITEM_BYTES_MAX, PackedElement, PackedRef};
 use super::prefetch::prefetch_lines;
 use super::relocator::Relocator;
 use super::size_class::allocated;
-use super::stream_position::StreamPosition;
 use super::table::{Element, POINTER_BYTES};
 use super::usage::Usage;
-use super::value::{Value, ValueRef, digest_of};
+use super::value::{DataType, ExpiringHash, Hash, HashRef, Value, ValueRef, digest_of, with_value};
 use crate::record::{BadRecord, Change};
 use crate::time::UnixMs;
 
@@ -493,22 +490,12 @@ impl Entry {
     /// Visits the changes that recreate this entry under any absent key.
     pub(crate) fn describe(&self, mut visit: impl FnMut(Change<'_>)) {
         let expires_at = self.expires_at();
-        match self.value() {
-            ValueRef::String(value) => return visit(Change::put(value, expires_at, self.extension())),
-            ValueRef::Hash(hash) => {
-                hash.iter().for_each(|(field, value)| visit(Change::HashSet { field, value }));
-                hash.expiries().for_each(|(field, at)| visit(Change::HashExpire { field, at: Some(at) }));
-            }
-            ValueRef::Set(set) => set.iter().for_each(|member| visit(Change::SetAdd { member })),
-            ValueRef::SortedSet(set) => set.iter().for_each(|(member, score)| visit(Change::ZSet { member, score })),
-            ValueRef::Stream(stream) => {
-                stream.describe_from(&StreamPosition::START).for_each(|change| visit(Change::Stream(change)));
-            }
-            ValueRef::List(list) => (0..).zip(list.range(0, usize::MAX)).for_each(|(index, value)| {
-                visit(Change::ListInsert { index, value });
-            }),
-            ValueRef::Cold(_) => debug_assert!(false, "{self:?} is described without its value"),
+        if let Some(string) = self.value().string() {
+            return visit(Change::put(string, expires_at, self.extension()));
         }
+        with_value!(self.value(), value => value.describe(&mut visit), _ => {
+            debug_assert!(false, "{self:?} is described without its value");
+        });
         if expires_at.is_some() {
             visit(Change::Expire { at: expires_at });
         }

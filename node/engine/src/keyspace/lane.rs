@@ -1,4 +1,4 @@
-//! A lane: the tables of 64 slots, and the code that applies each [`Change`] to them.
+//! A lane: the tables of 64 slots, and their counts of keys, memory and expiry times.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicBool;
 use ringmaster_ring::{Database, Seq, Slot};
 
 use super::buckets::{BucketTables, BucketTallies, is_bucket};
+use super::change::may_unblock;
 use super::cold::{Cold, ColdCounts, ColdTally};
 use super::entry::Entry;
 use super::extension::Extension;
@@ -19,13 +20,11 @@ use super::tables::KeyCounts;
 use super::tags::FlushedTags;
 use super::tokens::Tokens;
 use super::usage::{Usage, UsageKind};
-use super::value::{Kind, Value};
 use super::waiting::BlockedQueues;
 use super::watches::{WatchEffect, Watches};
-use super::{Eviction, Key, SLOTS_PER_LANE, STRING_BYTES_MAX, index_in_lane};
+use super::{Eviction, Key, SLOTS_PER_LANE, index_in_lane};
 use crate::record::{BadRecord, Change, RecordWriter};
 use crate::slots::LaneSlots;
-use crate::stream_change::StreamChange;
 use crate::time::UnixMs;
 
 #[derive(Debug)]
@@ -184,150 +183,6 @@ impl Lane {
         }
     }
 
-    /// Applies a change to a key, from a command or from a record. An error means that a record does not match the
-    /// data. The key may then be partly changed.
-    pub(crate) fn apply(&mut self, key: &Key<'_>, change: &Change<'_>, now: UnixMs) -> Result<(), BadRecord> {
-        self.notify_change(key, change, now);
-        let seed = self.seed;
-        match *change {
-            Change::Put { value, expires_at } => {
-                let mut replaced = None;
-                self.change(
-                    key,
-                    now,
-                    || Entry::string(key.db, key.bytes, value, expires_at),
-                    |entry| {
-                        replaced = entry.put_string(value, expires_at);
-                        Ok(())
-                    },
-                )?;
-                self.garbage.extend(replaced);
-                Ok(())
-            }
-            Change::PutExtended { value, expires_at, extension } => {
-                let (stamp, mut replaced) = (self.stamp(key, &extension), None);
-                self.change(
-                    key,
-                    now,
-                    || Entry::extended((key.db, key.bytes), value, expires_at, &extension, stamp),
-                    |entry| {
-                        replaced = entry.put_extended(value, expires_at, &extension, stamp);
-                        Ok(())
-                    },
-                )?;
-                self.garbage.extend(replaced);
-                Ok(())
-            }
-            Change::Mark { marks } => self.change_present(key, now, |entry| {
-                (entry.value().kind() == Kind::String).then_some(()).ok_or(BadRecord::Diverged)?;
-                entry.set_marks(marks, entry.stamped_extension().1);
-                Ok(())
-            }),
-            Change::Splice { offset, bytes } => {
-                // No command writes at a larger offset, and filling a larger gap would abort the process for lack of
-                // memory.
-                let offset = usize::try_from(offset).ok().filter(|offset| *offset <= STRING_BYTES_MAX);
-                let offset = offset.ok_or(BadRecord::Diverged)?;
-                if self.entry(key).is_none() {
-                    self.apply(key, &Change::Put { value: b"", expires_at: None }, now)?;
-                }
-                self.change_present(key, now, |entry| entry.splice(offset, bytes))
-            }
-            Change::Del => {
-                self.remove(key);
-                Ok(())
-            }
-            Change::Expire { at } => self.change_present(key, now, |entry| {
-                entry.set_expires_at(at);
-                Ok(())
-            }),
-            Change::HashSet { field, value } => self.change(
-                key,
-                now,
-                || Entry::with_field(key.db, key.bytes, seed, field, value),
-                |entry| entry.set_field(seed, field, value).then_some(()).ok_or(BadRecord::Diverged),
-            ),
-            Change::HashExpire { field, at } => {
-                self.change_present(key, now, |entry| {
-                    entry.set_field_expiry(seed, field, at).then_some(()).ok_or(BadRecord::Diverged)
-                })?;
-                if let Some(at) = at {
-                    self.schedule_expiry(key, at);
-                }
-                Ok(())
-            }
-            Change::HashDel { field } => self.shrink_entry(key, now, |entry| entry.remove_field(seed, field)),
-            Change::ZSet { member, score } => self.update(
-                key,
-                now,
-                || Value::SortedSet(Box::default()),
-                |stored| match stored {
-                    Value::SortedSet(set) if !score.is_nan() => {
-                        set.set(seed, member, score);
-                        Ok(())
-                    }
-                    _ => Err(BadRecord::Diverged),
-                },
-            ),
-            Change::ZDel { member } => self.shrink(key, now, |value| match value {
-                Value::SortedSet(set) => set.remove(seed, member),
-                _ => false,
-            }),
-            Change::SetAdd { member } => self.update(
-                key,
-                now,
-                || Value::Set(Box::default()),
-                |stored| match stored {
-                    Value::Set(set) => {
-                        set.add(seed, member);
-                        Ok(())
-                    }
-                    _ => Err(BadRecord::Diverged),
-                },
-            ),
-            Change::SetDel { member } => self.shrink(key, now, |value| match value {
-                Value::Set(set) => set.remove(seed, member),
-                _ => false,
-            }),
-            Change::ListInsert { index, value } => {
-                let index = usize::try_from(index).map_err(|_| BadRecord::Diverged)?;
-                self.update(
-                    key,
-                    now,
-                    || Value::List(Box::default()),
-                    |stored| match stored {
-                        Value::List(list) if index <= list.len() => {
-                            list.insert(index, value);
-                            Ok(())
-                        }
-                        _ => Err(BadRecord::Diverged),
-                    },
-                )
-            }
-            Change::ListReplace { index, value } => {
-                self.shrink(key, now, |entry| match (entry, usize::try_from(index)) {
-                    (Value::List(list), Ok(index)) => list.replace(index, value),
-                    _ => false,
-                })
-            }
-            Change::Stream(change) => self.update(
-                key,
-                now,
-                || Value::Stream(Box::default()),
-                |stored| match stored {
-                    Value::Stream(stream) => stream.apply(&change).ok_or(BadRecord::Diverged),
-                    _ => Err(BadRecord::Diverged),
-                },
-            ),
-            Change::ListRemove { index, count } => {
-                self.shrink(key, now, |value| match (value, usize::try_from(index), usize::try_from(count)) {
-                    (Value::List(list), Ok(index), Ok(count)) => list.remove(index, count),
-                    _ => false,
-                })
-            }
-        }
-    }
-
     /// Removes every key of `db`, or of all databases, in the slots of `among`.
     pub(crate) fn flush(&mut self, db: Option<Database>, among: LaneSlots, now: UnixMs) {
         self.waiting.touch_all(db);
@@ -415,7 +270,7 @@ impl Lane {
     }
 
     /// The stamp for an entry that is being written now.
-    fn stamp(&mut self, key: &Key<'_>, extension: &Extension<'_>) -> u64 {
+    pub(super) fn stamp(&mut self, key: &Key<'_>, extension: &Extension<'_>) -> u64 {
         if extension.tags.is_empty() {
             return 0;
         }
@@ -423,30 +278,8 @@ impl Lane {
         self.flushed_tags.stamp()
     }
 
-    /// Modifies any value except a short string. If the key is absent, starts from `empty()`.
-    fn update(
-        &mut self,
-        key: &Key<'_>,
-        now: UnixMs,
-        empty: impl FnOnce() -> Value,
-        change: impl Fn(&mut Value) -> Result<(), BadRecord>,
-    ) -> Result<(), BadRecord> {
-        let change_entry = |entry: &mut Entry| match entry.value_mut() {
-            Some(value) => change(value),
-            None => Err(BadRecord::Diverged),
-        };
-        let mut created = Ok(());
-        let create = || {
-            let mut entry = Entry::new(key.db, key.bytes, empty());
-            created = change_entry(&mut entry);
-            entry
-        };
-        self.change(key, now, create, change_entry)?;
-        created
-    }
-
     /// Modifies an entry, which must exist.
-    fn change_present(
+    pub(super) fn change_present(
         &mut self,
         key: &Key<'_>,
         now: UnixMs,
@@ -461,7 +294,7 @@ impl Lane {
     }
 
     /// Modifies an entry, or creates it if it is missing. This counts as a use of the key, on every copy of the shard.
-    fn change(
+    pub(super) fn change(
         &mut self,
         key: &Key<'_>,
         now: UnixMs,
@@ -566,29 +399,6 @@ impl Lane {
         }
     }
 
-    /// Modifies the value of an entry, which must exist, and removes the entry if that leaves an empty collection.
-    fn shrink(&mut self, key: &Key<'_>, now: UnixMs, change: impl FnOnce(&mut Value) -> bool) -> Result<(), BadRecord> {
-        self.shrink_entry(key, now, |entry| entry.value_mut().is_some_and(change))
-    }
-
-    fn shrink_entry(
-        &mut self,
-        key: &Key<'_>,
-        now: UnixMs,
-        change: impl FnOnce(&mut Entry) -> bool,
-    ) -> Result<(), BadRecord> {
-        let mut is_empty = false;
-        self.change_present(key, now, |entry| {
-            let fits = change(entry);
-            is_empty = entry.is_empty_collection();
-            fits.then_some(()).ok_or(BadRecord::Diverged)
-        })?;
-        if is_empty {
-            self.remove(key);
-        }
-        Ok(())
-    }
-
     /// Removes and returns an entry, so that it can be inserted elsewhere.
     pub(crate) fn take(&mut self, key: &Key<'_>, now: UnixMs) -> Option<Entry> {
         self.notify_change(key, &Change::Del, now);
@@ -648,7 +458,7 @@ impl Lane {
         Some(entry)
     }
 
-    fn notify_change(&mut self, key: &Key<'_>, change: &Change<'_>, now: UnixMs) {
+    pub(super) fn notify_change(&mut self, key: &Key<'_>, change: &Change<'_>, now: UnixMs) {
         if !self.waiting.is_empty() && may_unblock(change) {
             self.waiting.touch(key);
         }
@@ -676,23 +486,4 @@ pub(super) fn table_of<'l>(
 /// Identifies a table by its database (0 for the shared tables) and its slot's index in the lane.
 fn sweep_of(db: Database, slot_index: usize) -> (Database, usize) {
     (if is_bucket(db) { db } else { Database::ZERO }, slot_index)
-}
-
-/// Whether a change may unblock a client that is blocked on the key. Consumers' bookkeeping on existing stream entries
-/// cannot.
-fn may_unblock(change: &Change<'_>) -> bool {
-    use StreamChange::{Consumer, ConsumerDelete, Delete, Pending, PendingDelete, Trim};
-    let is_bookkeeping = |change: &StreamChange<'_>| {
-        matches!(
-            change,
-            Consumer { .. }
-                | ConsumerDelete { .. }
-                // XNACK makes an entry claimable by giving it the time 0.
-                | Pending { delivered_ms: 1.., .. }
-                | PendingDelete { .. }
-                | Delete { .. }
-                | Trim { .. }
-        )
-    };
-    !matches!(change, Change::Stream(change) if is_bookkeeping(change))
 }

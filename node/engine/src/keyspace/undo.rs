@@ -7,9 +7,8 @@ use std::rc::Rc;
 
 use ringmaster_ring::{Database, Slot};
 
-use super::{Consumer, Entry, Group, Key, Lane, Pending, Seed, Stream, Value, ValueRef};
+use super::{DataType, Entry, Key, Lane, Seed, Value, with_value};
 use crate::record::{Change, Effect, RecordWriter};
-use crate::stream_change::{EntryId, StreamChange};
 use crate::time::UnixMs;
 
 #[derive(Debug, Default)]
@@ -181,95 +180,16 @@ fn put_back(lane: &mut Lane, key: &Key<'_>, entry: Option<Entry>, now: UnixMs) {
 
 /// Emits the changes that restore an entry's value after `change`.
 fn invert(entry: &Entry, change: &Change<'_>, seed: Seed, emit: &mut impl FnMut(Change<'_>)) {
-    match (*change, entry.value()) {
-        (Change::Expire { .. }, _) => {}
-        (Change::Mark { .. }, _) => emit(Change::Mark { marks: entry.marks() }),
-        (Change::Splice { .. }, _) if entry.heap_value().is_none() => entry.describe(emit),
-        (Change::Splice { offset, bytes }, ValueRef::String(old)) => {
-            let tail = old.get(offset as usize..).unwrap_or_default();
-            emit(Change::Splice { offset, bytes: tail.get(..bytes.len()).unwrap_or(tail) });
-            if entry.marks().cas != 0 {
+    match change {
+        Change::Expire { .. } => {}
+        Change::Mark { .. } => emit(Change::Mark { marks: entry.marks() }),
+        Change::Splice { .. } if entry.heap_value().is_none() => entry.describe(emit),
+        _ => {
+            let inverted = with_value!(entry.value(), value => value.invert(seed, *change, &mut *emit), _ => None);
+            debug_assert!(inverted.is_some(), "{change:?} has no inverse for {entry:?}");
+            if matches!(change, Change::Splice { .. }) && entry.marks().cas != 0 {
                 emit(Change::Mark { marks: entry.marks() });
             }
         }
-        (
-            Change::HashSet { field, .. } | Change::HashDel { field } | Change::HashExpire { field, .. },
-            ValueRef::Hash(hash),
-        ) => {
-            emit(hash.get(seed, field).map_or(Change::HashDel { field }, |value| Change::HashSet { field, value }));
-            if let at @ Some(_) = hash.expiry(field) {
-                emit(Change::HashExpire { field, at });
-            }
-        }
-        (Change::ZSet { member, .. } | Change::ZDel { member }, ValueRef::SortedSet(set)) => {
-            emit(set.score(seed, member).map_or(Change::ZDel { member }, |score| Change::ZSet { member, score }));
-        }
-        (Change::SetAdd { member } | Change::SetDel { member }, ValueRef::Set(set)) => {
-            emit(if set.contains(seed, member) { Change::SetAdd { member } } else { Change::SetDel { member } });
-        }
-        (Change::ListInsert { index, .. }, _) => emit(Change::ListRemove { index, count: 1 }),
-        (Change::ListReplace { index, .. }, ValueRef::List(list)) => {
-            emit(Change::ListReplace { index, value: list.get(index as usize).unwrap_or_default() });
-        }
-        (Change::ListRemove { index, count }, ValueRef::List(list)) => {
-            let removed = list.range(index as usize, (index + count) as usize);
-            (index..).zip(removed).for_each(|(index, value)| emit(Change::ListInsert { index, value }));
-        }
-        (Change::Stream(change), ValueRef::Stream(stream)) => {
-            invert_stream(stream, change, &mut |change| emit(Change::Stream(change)));
-        }
-        _ => debug_assert!(false, "{change:?} has no inverse for {entry:?}"),
-    }
-}
-
-fn invert_stream(stream: &Stream, change: StreamChange<'_>, emit: &mut dyn FnMut(StreamChange<'_>)) {
-    match change {
-        StreamChange::Add { id, .. } | StreamChange::Delete { id } => emit(match stream.range(id, id).next() {
-            Some((id, fields)) => StreamChange::Add { id, fields: fields.0 },
-            None => StreamChange::Delete { id },
-        }),
-        StreamChange::Trim { before } => {
-            let trimmed = stream.range(EntryId::MIN, before).filter(|(id, _)| *id < before);
-            trimmed.for_each(|(id, fields)| emit(StreamChange::Add { id, fields: fields.0 }));
-        }
-        StreamChange::Meta { .. } => {}
-        StreamChange::Group { group, .. }
-        | StreamChange::GroupDelete { group }
-        | StreamChange::Consumer { group, .. }
-        | StreamChange::ConsumerDelete { group, .. }
-        | StreamChange::Pending { group, .. }
-        | StreamChange::PendingDelete { group, .. } => match stream.group(group) {
-            Some(old) => invert_group(group, old, change, emit),
-            None => emit(StreamChange::GroupDelete { group }),
-        },
-    }
-    emit(StreamChange::Meta { last_id: stream.last_id, added: stream.added, deleted_max: stream.deleted_max });
-}
-
-fn invert_group<'a>(group: &'a [u8], old: &'a Group, change: StreamChange<'a>, emit: &mut dyn FnMut(StreamChange<'_>)) {
-    let old_consumer = |consumer: &'a [u8]| match old.consumers.get(consumer) {
-        Some(&Consumer { seen_ms, active_ms, .. }) => StreamChange::Consumer { group, consumer, seen_ms, active_ms },
-        None => StreamChange::ConsumerDelete { group, consumer },
-    };
-    let old_pending = |id: EntryId| match old.pending.get(&id) {
-        Some(&Pending { ref consumer, delivered_ms, deliveries }) => {
-            StreamChange::Pending { group, consumer, id, delivered_ms, deliveries }
-        }
-        None => StreamChange::PendingDelete { group, id },
-    };
-    emit(StreamChange::Group { group, last_id: old.last_id, read: old.read });
-    match change {
-        StreamChange::GroupDelete { .. } => {
-            old.consumers.keys().for_each(|consumer| emit(old_consumer(consumer)));
-            old.pending.keys().for_each(|id| emit(old_pending(*id)));
-        }
-        StreamChange::Consumer { consumer, .. } => emit(old_consumer(consumer)),
-        StreamChange::ConsumerDelete { consumer, .. } => {
-            emit(old_consumer(consumer));
-            let pending = old.consumers.get(consumer).into_iter().flat_map(|consumer| &consumer.pending);
-            pending.for_each(|id| emit(old_pending(*id)));
-        }
-        StreamChange::Pending { id, .. } | StreamChange::PendingDelete { id, .. } => emit(old_pending(id)),
-        _ => {}
     }
 }

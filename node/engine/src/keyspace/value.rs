@@ -1,27 +1,41 @@
 //! Values: what a key can hold.
+//!
+//! Each data type has a module that implements [`DataType`] and [`Stored`]. This file lists the types, and its three
+//! macros dispatch to them statically. Bloom filters and HyperLogLogs are strings, and geo indexes are sorted sets.
+
+mod data_type;
+mod digest;
+mod hashes;
+mod lists;
+mod parts;
+mod scan;
+mod sets;
+mod sorted_sets;
+pub(crate) mod streams;
+mod strings;
 
 use std::ptr::from_ref;
 
+pub(crate) use data_type::DataType;
+pub(super) use data_type::Stored;
+pub(crate) use digest::{Sha1Sum, digest_of};
+pub(crate) use hashes::{ExpiringHash, Hash, HashRef};
+pub(crate) use lists::List;
+pub(crate) use parts::{ITEM_BYTES, Part, PartDigest, Parts};
+pub(crate) use scan::{ScanPosition, ValueScan};
+pub(crate) use sets::Set;
+use sorted_sets::ScoredMember;
+pub(crate) use sorted_sets::SortedSet;
+pub(crate) use streams::{Consumer, EntryId, Fields, Group, NO_OWNER, Pending, Stream, StreamChange, StreamPosition};
+
 use super::cold::Cold;
-use super::expiring_hash::ExpiringHash;
-use super::hash::Seed;
-use super::hashes::{Hash, HashRef};
-use super::lists::List;
 use super::prefetch::{prefetch, prefetch_lines};
 use super::relocator::{DefragCursor, Relocator, reboxed};
-use super::sets::Set;
-use super::sorted_sets::{ScoredMember, SortedSet};
-use super::streams::Stream;
 use super::thin::Thin;
-use crate::resp::parse_int;
 
 /// A value with more elements or more bytes than these is freed lazily, by a background thread.
 const DROP_PIECES_MAX: usize = 64;
 const DROP_BYTES_MAX: usize = 8 << 20;
-
-/// OBJECT ENCODING reports strings up to the first size as `embstr`, and lists up to the second as `listpack`.
-const EMBEDDED_BYTES_MAX: usize = 44;
-const LISTPACK_BYTES_MAX: usize = 8 << 10;
 
 /// A value that is stored outside its entry's allocation: anything but a short string or a small hash.
 #[derive(Debug)]
@@ -50,7 +64,7 @@ pub(crate) enum ValueRef<'a> {
     SortedSet(&'a SortedSet),
     Stream(&'a Stream),
     /// Provides only its kind and its digest. The value is loaded before any command that needs more runs: see
-    /// `engine::warm`.
+    /// `engine::cold_load`.
     Cold(&'a Cold),
 }
 
@@ -65,18 +79,62 @@ pub(crate) enum Kind {
     Stream,
 }
 
+/// Evaluates `$body` with `$value` bound to the [`DataType`] in a [`ValueRef`], or `$if_cold` for a cold value.
+macro_rules! with_value {
+    ($any:expr, $value:ident => $body:expr, $cold:pat => $if_cold:expr) => {
+        match $any {
+            $crate::keyspace::ValueRef::String($value) => $body,
+            $crate::keyspace::ValueRef::Hash($value) => $body,
+            $crate::keyspace::ValueRef::List($value) => $body,
+            $crate::keyspace::ValueRef::Set($value) => $body,
+            $crate::keyspace::ValueRef::SortedSet($value) => $body,
+            $crate::keyspace::ValueRef::Stream($value) => $body,
+            $crate::keyspace::ValueRef::Cold($cold) => $if_cold,
+        }
+    };
+}
+
+/// Evaluates `$body` with `$type` as the name of a [`Kind`]'s [`DataType`].
+macro_rules! with_kind {
+    ($kind:expr, $type:ident => $body:expr) => {
+        match $kind {
+            $crate::keyspace::Kind::String => with_kind!(@ $type = &'static [u8], $body),
+            $crate::keyspace::Kind::Hash => with_kind!(@ $type = $crate::keyspace::HashRef<'static>, $body),
+            $crate::keyspace::Kind::List => with_kind!(@ $type = &'static $crate::keyspace::List, $body),
+            $crate::keyspace::Kind::Set => with_kind!(@ $type = &'static $crate::keyspace::Set, $body),
+            $crate::keyspace::Kind::SortedSet => with_kind!(@ $type = &'static $crate::keyspace::SortedSet, $body),
+            $crate::keyspace::Kind::Stream => with_kind!(@ $type = &'static $crate::keyspace::Stream, $body),
+        }
+    };
+    (@ $type:ident = $actual:ty, $body:expr) => {{
+        type $type = $actual;
+        $body
+    }};
+}
+
+/// Evaluates `$body` with `$stored` bound to the boxed [`Stored`] in a [`Value`].
+macro_rules! with_stored {
+    ($value:expr, $stored:ident => $body:expr) => {
+        match $value {
+            Value::Bytes($stored) => $body,
+            Value::Hash($stored) => $body,
+            Value::ExpiringHash($stored) => $body,
+            Value::List($stored) => $body,
+            Value::Set($stored) => $body,
+            Value::SortedSet($stored) => $body,
+            Value::Stream($stored) => $body,
+            Value::Cold($stored) => $body,
+        }
+    };
+}
+
+pub(crate) use {with_kind, with_value};
+
 impl Kind {
     pub(crate) const ALL: [Self; 6] = [Self::String, Self::Hash, Self::List, Self::Set, Self::SortedSet, Self::Stream];
 
     pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::String => "string",
-            Self::Hash => "hash",
-            Self::List => "list",
-            Self::Set => "set",
-            Self::SortedSet => "zset",
-            Self::Stream => "stream",
-        }
+        with_kind!(self, Type => Type::NAME)
     }
 }
 
@@ -157,58 +215,22 @@ impl Value {
 
     /// The memory that the value uses outside its entry.
     pub(crate) fn heap_bytes(&self) -> usize {
-        match self {
-            Self::Bytes(bytes) => size_of::<Vec<u8>>() + bytes.capacity(),
-            Self::Hash(hash) => size_of::<Hash>() + hash.heap_bytes(),
-            Self::ExpiringHash(hash) => size_of::<ExpiringHash>() + hash.heap_bytes(),
-            Self::List(list) => size_of::<List>() + list.heap_bytes(),
-            Self::Set(set) => size_of::<Set>() + set.heap_bytes(),
-            Self::SortedSet(set) => size_of::<SortedSet>() + set.heap_bytes(),
-            Self::Stream(stream) => size_of::<Stream>() + stream.heap_bytes(),
-            Self::Cold(_) => size_of::<Cold>(),
-        }
+        with_stored!(self, stored => size_of_val(&**stored) + stored.heap_bytes())
     }
 
     /// Whether the value should be freed lazily, by a background thread.
     pub(crate) fn is_slow_to_drop(&self) -> bool {
-        let pieces = match self {
-            Self::Bytes(_) | Self::Cold(_) => 1,
-            Self::Hash(hash) => hash.len(),
-            Self::ExpiringHash(hash) => hash.fields.len(),
-            Self::List(list) => list.len(),
-            Self::Set(set) => set.len(),
-            Self::SortedSet(set) => set.len(),
-            Self::Stream(stream) => stream.len(),
-        };
-        pieces > DROP_PIECES_MAX || self.heap_bytes() > DROP_BYTES_MAX
+        with_stored!(self, stored => stored.element_count()) > DROP_PIECES_MAX || self.heap_bytes() > DROP_BYTES_MAX
     }
 
-    /// Drops about `count` elements of a large collection that is being freed, and returns how many. After 0, the rest
-    /// is quick to drop.
+    /// See [`Stored::drop_some`].
     pub(super) fn drop_some(&mut self, count: usize) -> usize {
-        match self {
-            Self::Hash(hash) => hash.drop_some(),
-            Self::ExpiringHash(hash) => hash.drop_some(count),
-            Self::Set(set) => set.drop_some(),
-            Self::SortedSet(set) => set.drop_some(count),
-            Self::Stream(stream) => stream.drop_some(count),
-            // A list is quick to drop, since each block holds many elements.
-            Self::Bytes(_) | Self::List(_) | Self::Cold(_) => 0,
-        }
+        with_stored!(self, stored => stored.drop_some(count))
     }
 
     /// The address of the value's box.
     pub(super) fn as_ptr(&self) -> *const u8 {
-        match self {
-            Self::Bytes(bytes) => from_ref::<Vec<u8>>(bytes).cast(),
-            Self::Hash(hash) => from_ref(&**hash).cast(),
-            Self::ExpiringHash(hash) => from_ref(&**hash).cast(),
-            Self::List(list) => from_ref(&**list).cast(),
-            Self::Set(set) => from_ref(&**set).cast(),
-            Self::SortedSet(set) => from_ref(&**set).cast(),
-            Self::Stream(stream) => from_ref(&**stream).cast(),
-            Self::Cold(cold) => from_ref(&**cold).cast(),
-        }
+        with_stored!(self, stored => from_ref(&**stored).cast())
     }
 
     /// Moves the value into a new box.
@@ -225,68 +247,25 @@ impl Value {
         }
     }
 
-    /// Moves a few dozen of its allocations out of sparse pages. Returns where to continue, if there are more.
+    /// See [`Stored::defragment`].
     pub(super) fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
-        match self {
-            Self::Bytes(bytes) => {
-                relocator.vec(bytes);
-                None
-            }
-            Self::Hash(hash) => hash.defragment(from, relocator),
-            Self::ExpiringHash(hash) => hash.defragment(from, relocator),
-            Self::List(list) => list.defragment(from, relocator),
-            Self::Set(set) => set.defragment(from, relocator),
-            Self::SortedSet(set) => set.defragment(from, relocator),
-            Self::Stream(stream) => stream.defragment(from, relocator),
-            Self::Cold(_) => None,
-        }
+        with_stored!(self, stored => stored.defragment(from, relocator))
     }
 
-    /// Whether it is a collection without elements, whose key must be deleted.
+    /// See [`Stored::is_empty_collection`].
     pub(crate) fn is_empty_collection(&self) -> bool {
-        match self {
-            // A stream without entries still has its last id and its groups.
-            Self::Bytes(_) | Self::Stream(_) | Self::Cold(_) => false,
-            Self::Hash(hash) => hash.len() == 0,
-            Self::ExpiringHash(hash) => hash.fields.len() == 0,
-            Self::List(list) => list.len() == 0,
-            Self::Set(set) => set.len() == 0,
-            Self::SortedSet(set) => set.len() == 0,
-        }
+        with_stored!(self, stored => stored.is_empty_collection())
     }
 }
 
 impl<'a> ValueRef<'a> {
     pub(crate) fn kind(self) -> Kind {
-        match self {
-            Self::String(_) => Kind::String,
-            Self::Hash(_) => Kind::Hash,
-            Self::List(_) => Kind::List,
-            Self::Set(_) => Kind::Set,
-            Self::SortedSet(_) => Kind::SortedSet,
-            Self::Stream(_) => Kind::Stream,
-            Self::Cold(cold) => cold.kind,
-        }
+        with_value!(self, value => kind_of(value), cold => cold.kind)
     }
 
-    /// The name that OBJECT ENCODING reports: the Redis encoding that is closest to how the value is stored here.
+    /// See [`DataType::encoding`].
     pub(crate) fn encoding(self) -> &'static str {
-        match self {
-            Self::String(bytes) if is_int(bytes) => "int",
-            Self::String(bytes) if bytes.len() <= EMBEDDED_BYTES_MAX => "embstr",
-            Self::String(_) => "raw",
-            Self::Hash(hash) if hash.is_packed() => "listpack",
-            Self::Hash(_) => "hashtable",
-            Self::List(list) if list.estimated_bytes() <= LISTPACK_BYTES_MAX => "listpack",
-            Self::List(_) => "quicklist",
-            Self::Set(set) if set.is_packed() && set.iter().all(|member| parse_int(member).is_some()) => "intset",
-            Self::Set(set) if set.is_packed() => "listpack",
-            Self::Set(_) => "hashtable",
-            Self::SortedSet(set) if set.is_packed() => "listpack",
-            Self::SortedSet(_) => "skiplist",
-            Self::Stream(_) => "stream",
-            Self::Cold(_) => "cold",
-        }
+        with_value!(self, value => value.encoding(), _ => "cold")
     }
 
     /// The bytes of a string; `None` for the other kinds.
@@ -304,41 +283,10 @@ impl<'a> ValueRef<'a> {
 
     /// A digest of the value's contents, independent of how it is stored.
     pub(crate) fn digest(self) -> u64 {
-        match self {
-            Self::String(bytes) => digest_of(1, &[bytes]),
-            Self::Hash(hash) => {
-                let fields = sum(hash.iter().map(|(field, value)| digest_of(2, &[field, value])));
-                let expiries = hash.expiries().map(|(field, at)| digest_of(6, &[&at.0.to_le_bytes(), field]));
-                fields.wrapping_add(sum(expiries))
-            }
-            Self::Set(set) => sum(set.iter().map(|member| digest_of(3, &[member]))),
-            Self::SortedSet(set) => {
-                sum(set.iter().map(|(member, score)| digest_of(4, &[&score.to_le_bytes(), member])))
-            }
-            Self::Stream(stream) => stream.digest(),
-            Self::Cold(cold) => cold.digest,
-            Self::List(list) => sum(list
-                .range(0, usize::MAX)
-                .zip(0u64..)
-                .map(|(element, index)| digest_of(5, &[&index.to_le_bytes(), element]))),
-        }
+        with_value!(self, value => value.digest(), cold => cold.digest)
     }
 }
 
-/// Whether a string is an integer in canonical form, which is at most 20 bytes long.
-fn is_int(bytes: &[u8]) -> bool {
-    bytes.len() <= 20 && parse_int(bytes).is_some()
-}
-
-/// Digests are compared between members, so their seed is the same everywhere.
-const DIGEST_SEED: Seed = Seed([0x52_69_6e_67, 0x6d_61_73_74]);
-
-pub(crate) fn digest_of(tag: u8, parts: &[&[u8]]) -> u64 {
-    // Each part's hash seeds the next, so that ("ab", "c") and ("a", "bc") differ.
-    let Seed([k0, k1]) = DIGEST_SEED;
-    parts.iter().fold(u64::from(tag), |before, part| Seed([k0 ^ before, k1]).hash(part))
-}
-
-fn sum(digests: impl Iterator<Item = u64>) -> u64 {
-    digests.fold(0, u64::wrapping_add)
+fn kind_of<'a, Type: DataType<'a>>(_: Type) -> Kind {
+    Type::KIND
 }

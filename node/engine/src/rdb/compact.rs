@@ -3,13 +3,13 @@
 
 /// An item: bytes as they are, or an integer that stands for its text.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Item<'a> {
+pub(crate) enum Item<'a> {
     Bytes(&'a [u8]),
     Int(i64),
 }
 
 impl Item<'_> {
-    pub(super) fn with_text<R>(&self, read: impl FnOnce(&[u8]) -> R) -> R {
+    pub(crate) fn with_text<R>(&self, read: impl FnOnce(&[u8]) -> R) -> R {
         match self {
             Self::Bytes(bytes) => read(bytes),
             Self::Int(int) => read(crate::resp::write_int(*int, &mut [0; 20])),
@@ -17,13 +17,13 @@ impl Item<'_> {
     }
 }
 
-pub(super) fn take<'a>(rest: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
+pub(crate) fn take<'a>(rest: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
     let (taken, tail) = rest.split_at_checked(len)?;
     *rest = tail;
     Some(taken)
 }
 
-pub(super) fn take_array<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
+pub(crate) fn take_array<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
     let (taken, tail) = rest.split_first_chunk::<N>()?;
     *rest = tail;
     Some(*taken)
@@ -40,7 +40,7 @@ fn take_int(rest: &mut &[u8], len: usize) -> Option<i64> {
 const END: u8 = 0xff;
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Form {
+pub(crate) enum Form {
     Listpack,
     Ziplist,
     Zipmap,
@@ -49,7 +49,7 @@ pub(super) enum Form {
 
 /// The items that have not been taken yet.
 #[derive(Clone, Debug)]
-pub(super) struct Items<'a> {
+pub(crate) struct Items<'a> {
     form: Form,
     rest: &'a [u8],
     /// The width of an intset's integers.
@@ -60,7 +60,7 @@ pub(super) struct Items<'a> {
 
 impl Form {
     /// `None` if the header or the end is wrong.
-    pub(super) fn open(self, bytes: &[u8]) -> Option<Items<'_>> {
+    pub(crate) fn open(self, bytes: &[u8]) -> Option<Items<'_>> {
         let word = |at: usize| Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?) as usize);
         let after = |header_bytes: usize| bytes.get(header_bytes..)?.strip_suffix(&[END]);
         let (rest, int_bytes) = match self {
@@ -77,12 +77,12 @@ impl Form {
 }
 
 impl<'a> Items<'a> {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
     /// `None` if the next item is missing or malformed.
-    pub(super) fn take(&mut self) -> Option<Item<'a>> {
+    pub(crate) fn take(&mut self) -> Option<Item<'a>> {
         let (rest, is_value) = (&mut self.rest, self.is_value);
         self.is_value = !is_value;
         match self.form {
@@ -93,7 +93,7 @@ impl<'a> Items<'a> {
         }
     }
 
-    pub(super) fn take_int(&mut self) -> Option<i64> {
+    pub(crate) fn take_int(&mut self) -> Option<i64> {
         match self.take()? {
             Item::Bytes(bytes) => crate::resp::parse_int(bytes),
             Item::Int(int) => Some(int),
@@ -179,19 +179,19 @@ fn back_length_bytes(len: usize, is_padded: bool) -> usize {
 
 /// Writes a listpack, item by item.
 #[derive(Debug)]
-pub(super) struct ListpackWriter {
+pub(crate) struct ListpackWriter {
     bytes: Vec<u8>,
     count: usize,
     /// Whether it writes lengths as Redis 7.0 does: see [`back_length_bytes`].
-    pub(super) pads_lengths: bool,
+    pub(crate) pads_lengths: bool,
 }
 
 impl ListpackWriter {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { bytes: vec![0; 6], count: 0, pads_lengths: true }
     }
 
-    pub(super) fn push(&mut self, item: &[u8]) {
+    pub(crate) fn push(&mut self, item: &[u8]) {
         if let Some(int) = if item.len() <= 20 { crate::resp::parse_int(item) } else { None } {
             return self.push_int(int);
         }
@@ -208,7 +208,7 @@ impl ListpackWriter {
         self.end_item(start);
     }
 
-    pub(super) fn push_int(&mut self, int: i64) {
+    pub(crate) fn push_int(&mut self, int: i64) {
         let start = self.bytes.len();
         let wide = |out: &mut Vec<u8>, tag: u8, len: usize| {
             out.push(tag);
@@ -225,7 +225,7 @@ impl ListpackWriter {
         self.end_item(start);
     }
 
-    pub(super) fn finish(mut self) -> Vec<u8> {
+    pub(crate) fn finish(mut self) -> Vec<u8> {
         self.bytes.push(0xff);
         let total = (self.bytes.len() as u32).to_le_bytes();
         // If the count does not fit in the header, it saturates, and readers count the items themselves.

@@ -12,7 +12,7 @@ use crate::resp::write_int;
 const LZF_RATIO_MAX: usize = 88;
 
 #[derive(Debug, Default)]
-pub(super) enum Fault {
+pub(crate) enum Fault {
     #[default]
     Format,
     Truncated,
@@ -23,7 +23,7 @@ pub(super) enum Fault {
     TooLarge,
 }
 
-pub(super) struct Input<'a> {
+pub(crate) struct Input<'a> {
     reader: &'a mut dyn BufRead,
     /// How much of the reader's buffer has been parsed. It is consumed in one step, which keeps the checksum fast.
     parsed: usize,
@@ -33,10 +33,10 @@ pub(super) struct Input<'a> {
     compressed: Vec<u8>,
     string_bytes_max: usize,
     /// The limit for the whole value, and what its compressed strings have expanded to so far.
-    pub(super) bytes_max: usize,
+    pub(crate) bytes_max: usize,
     expanded_bytes: usize,
-    pub(super) version: u16,
-    pub(super) fault: Fault,
+    pub(crate) version: u16,
+    pub(crate) fault: Fault,
 }
 
 /// A length, or how a string is encoded instead.
@@ -46,7 +46,7 @@ enum Length {
 }
 
 impl<'a> Input<'a> {
-    pub(super) fn of_payload(
+    pub(crate) fn of_payload(
         reader: &'a mut dyn BufRead,
         version: u16,
         string_bytes_max: usize,
@@ -67,30 +67,30 @@ impl<'a> Input<'a> {
         }
     }
 
-    pub(super) fn of_file(reader: &'a mut dyn BufRead) -> Self {
+    pub(crate) fn of_file(reader: &'a mut dyn BufRead) -> Self {
         Self { checksum: Some(Box::new(checksum())), ..Self::of_payload(reader, 0, STRING_BYTES_MAX, usize::MAX) }
     }
 
-    pub(super) fn is_file(&self) -> bool {
+    pub(crate) fn is_file(&self) -> bool {
         self.checksum.is_some()
     }
 
     /// Since their fork, Redis and Valkey give different meanings to new types and opcodes.
-    pub(super) fn is_redis_dialect(&self) -> bool {
+    pub(crate) fn is_redis_dialect(&self) -> bool {
         (VERSION_OF_REDIS_7_4..VERSION_OF_VALKEY_9).contains(&self.version)
     }
 
-    pub(super) fn offset(&self) -> u64 {
+    pub(crate) fn offset(&self) -> u64 {
         self.consumed + self.parsed as u64
     }
 
-    pub(super) fn fail<T>(&mut self, fault: Fault) -> Option<T> {
+    pub(crate) fn fail<T>(&mut self, fault: Fault) -> Option<T> {
         self.fault = fault;
         None
     }
 
     /// Leaves the reader at the first byte that has not been parsed.
-    pub(super) fn consume(&mut self) -> Option<()> {
+    pub(crate) fn consume(&mut self) -> Option<()> {
         // An empty buffer would make the reader wait for more.
         if let Some(checksum) = self.checksum.as_mut().filter(|_| self.parsed > 0) {
             checksum.update(self.reader.fill_buf().ok()?.get(..self.parsed)?);
@@ -101,7 +101,7 @@ impl<'a> Input<'a> {
     }
 
     /// The checksum of a file up to here.
-    pub(super) fn checksum(&mut self) -> Option<u64> {
+    pub(crate) fn checksum(&mut self) -> Option<u64> {
         self.consume()?;
         Some(self.checksum.as_ref()?.finalize())
     }
@@ -131,7 +131,7 @@ impl<'a> Input<'a> {
     }
 
     #[inline]
-    pub(super) fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+    pub(crate) fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
         let mut array = [0; N];
         let mut targets = array.iter_mut();
         self.pass(N, |part| part.iter().zip(&mut targets).for_each(|(byte, target)| *target = *byte))?;
@@ -139,12 +139,12 @@ impl<'a> Input<'a> {
     }
 
     #[inline]
-    pub(super) fn byte(&mut self) -> Option<u8> {
+    pub(crate) fn byte(&mut self) -> Option<u8> {
         self.array().map(|[byte]| byte)
     }
 
     /// Replaces the contents of `out` with the next `len` bytes.
-    pub(super) fn bytes(&mut self, len: u64, out: &mut Vec<u8>) -> Option<()> {
+    pub(crate) fn bytes(&mut self, len: u64, out: &mut Vec<u8>) -> Option<()> {
         if self.is_file() && len > STRING_BYTES_MAX as u64 {
             return self.fail(Fault::TooLong);
         }
@@ -152,7 +152,7 @@ impl<'a> Input<'a> {
         self.pass(usize::try_from(len).ok()?, |part| out.extend_from_slice(part))
     }
 
-    pub(super) fn skip(&mut self, len: u64) -> Option<()> {
+    pub(crate) fn skip(&mut self, len: u64) -> Option<()> {
         self.pass(usize::try_from(len).ok()?, |_| {})
     }
 
@@ -168,19 +168,19 @@ impl<'a> Input<'a> {
         })
     }
 
-    pub(super) fn length(&mut self) -> Option<u64> {
+    pub(crate) fn length(&mut self) -> Option<u64> {
         match self.length_or_encoding()? {
             Length::Plain(length) => Some(length),
             Length::Encoded(_) => None,
         }
     }
 
-    pub(super) fn skip_lengths(&mut self, count: usize) -> Option<()> {
+    pub(crate) fn skip_lengths(&mut self, count: usize) -> Option<()> {
         (0..count).try_for_each(|_| self.length().map(drop))
     }
 
     /// Replaces the contents of `out` with a string, which may be plain, an integer, or compressed.
-    pub(super) fn string<'b>(&mut self, out: &'b mut Vec<u8>) -> Option<&'b [u8]> {
+    pub(crate) fn string<'b>(&mut self, out: &'b mut Vec<u8>) -> Option<&'b [u8]> {
         out.clear();
         let mut put = |int: i64| out.extend_from_slice(write_int(int, &mut [0; 20]));
         match self.length_or_encoding()? {
@@ -194,7 +194,7 @@ impl<'a> Input<'a> {
         Some(out)
     }
 
-    pub(super) fn skip_string(&mut self) -> Option<()> {
+    pub(crate) fn skip_string(&mut self) -> Option<()> {
         let len = match self.length_or_encoding()? {
             Length::Plain(len) => len,
             Length::Encoded(width @ 0..3) => 1 << width,

@@ -1,36 +1,13 @@
-//! Writes a value in the plainest encoding of its type, at once or in pieces.
+//! Writes a value at once or in pieces, and provides the lengths and strings that each type builds its form from.
 
-mod stream;
-
-pub(crate) use stream::depends_on_padding;
-
-use super::{NO_EXPIRY, RdbVersion, kind};
-use crate::keyspace::{HashRef, Seed, ValueRef};
-
-/// The latest field expiry that Redis accepts, in the year 4199.
-const REDIS_FIELD_EXPIRY_MS_MAX: u64 = (1 << 46) - 1;
+use super::{RdbType, RdbVersion, kind};
+use crate::keyspace::{Seed, ValueRef, with_value};
 
 /// Where in a value a piece starts: an index, an element's hash or a stream ID. The first piece starts at 0.
 pub(crate) type Offset = u128;
 
-/// Writes a value with its type, for DUMP.
-pub(crate) fn value(value: ValueRef<'_>, out: &mut Vec<u8>) {
-    out.push(kind_of(value, RdbVersion::Valkey80));
-    Piece::whole(RdbVersion::Valkey80).write(value, out);
-}
-
 pub(crate) fn kind_of(value: ValueRef<'_>, version: RdbVersion) -> u8 {
-    match (value, version) {
-        (ValueRef::String(_) | ValueRef::Cold(_), _) => kind::STRING,
-        (ValueRef::List(_), _) => kind::LIST,
-        (ValueRef::Set(_), _) => kind::SET,
-        (ValueRef::Hash(hash), RdbVersion::Valkey80) if hash.is_expiring() => kind::HASH_2,
-        (ValueRef::Hash(hash), RdbVersion::Redis12) if hash.is_expiring() => kind::HASH_METADATA,
-        (ValueRef::Hash(_), _) => kind::HASH,
-        (ValueRef::SortedSet(_), _) => kind::ZSET_2,
-        (ValueRef::Stream(_), RdbVersion::Redis10) => kind::STREAM_LISTPACKS_2,
-        (ValueRef::Stream(_), _) => kind::STREAM_LISTPACKS_3,
-    }
+    with_value!(value, value => value.rdb_kind(version), _ => kind::STRING)
 }
 
 /// A part of a value. The value must not change between its pieces.
@@ -54,61 +31,13 @@ impl Piece {
 
     /// Returns where the next piece starts, if there is one.
     pub(crate) fn write(self, value: ValueRef<'_>, out: &mut Vec<u8>) -> Option<Offset> {
-        let (from, index) = (self.from as u64, self.from as usize);
-        match value {
-            ValueRef::String(bytes) => {
-                self.count(bytes.len(), out);
-                let end = index.saturating_add(self.full_at.saturating_sub(out.len()).max(1)).min(bytes.len());
-                out.extend_from_slice(bytes.get(index..end)?);
-                (end < bytes.len()).then_some(end as Offset)
-            }
-            ValueRef::List(list) => self.elements(list.len(), (from..).zip(list.range(index, usize::MAX)), string, out),
-            ValueRef::Set(set) => match self.seed {
-                Some(seed) => self.elements(set.len(), set.iter_from(seed, from), string, out),
-                None => self.elements(set.len(), (0..).zip(set.iter()), string, out),
-            },
-            ValueRef::Hash(hash) => self.hash(hash, out),
-            ValueRef::SortedSet(set) => {
-                let write = |(member, score): (&[u8], f64), out: &mut Vec<u8>| {
-                    string(member, out);
-                    out.extend_from_slice(&score.to_le_bytes());
-                };
-                // Highest first, because a skip list inserts fastest at its head.
-                self.elements(set.len(), (from..).zip(set.range(0, set.len() - index, true)), write, out)
-            }
-            ValueRef::Stream(stream) => stream::write(stream, self, out),
-            ValueRef::Cold(_) => {
-                debug_assert!(false, "a value in the disk tier must be read first");
-                None
-            }
-        }
+        with_value!(value, value => value.write_rdb(self, out), _ => {
+            debug_assert!(false, "a value in the disk tier must be read first");
+            None
+        })
     }
 
-    fn hash(self, hash: HashRef<'_>, out: &mut Vec<u8>) -> Option<Offset> {
-        let kind = kind_of(ValueRef::Hash(hash), self.version);
-        // Redis stores field expiries relative to the earliest one, plus 1, and 0 for none.
-        let earliest = hash.expiries().next().map_or(0, |(_, at)| at.0.min(REDIS_FIELD_EXPIRY_MS_MAX));
-        if kind == kind::HASH_METADATA && self.from == 0 {
-            out.extend_from_slice(&earliest.to_le_bytes());
-        }
-        let write = |(field, value): (&[u8], &[u8]), out: &mut Vec<u8>| {
-            if kind == kind::HASH_METADATA {
-                length(hash.expiry(field).map_or(0, |at| at.0.min(REDIS_FIELD_EXPIRY_MS_MAX) - earliest + 1), out);
-            }
-            string(field, out);
-            string(value, out);
-            if kind == kind::HASH_2 {
-                let at = hash.expiry(field).and_then(|at| i64::try_from(at.0).ok());
-                out.extend_from_slice(&at.unwrap_or(NO_EXPIRY).to_le_bytes());
-            }
-        };
-        match self.seed {
-            Some(seed) => self.elements(hash.len(), hash.iter_from(seed, self.from as u64), write, out),
-            None => self.elements(hash.len(), (0..).zip(hash.iter()), write, out),
-        }
-    }
-
-    fn elements<T>(
+    pub(crate) fn elements<T>(
         self,
         count: usize,
         elements: impl Iterator<Item = (u64, T)>,
@@ -127,7 +56,7 @@ impl Piece {
         None
     }
 
-    fn count(self, count: usize, out: &mut Vec<u8>) {
+    pub(crate) fn count(self, count: usize, out: &mut Vec<u8>) {
         if self.from == 0 {
             length(count as u64, out);
         }

@@ -6,8 +6,8 @@
 
 use ringmaster_ring::{Database, Slot};
 
+use crate::keyspace::{EntryId, Part};
 use crate::record::{take_bytes, take_u8, take_varint, write_bytes, write_varint};
-use crate::stream_change::EntryId;
 
 const KEY_COUNT: u8 = 0;
 const WHOLE_KEY: u8 = 1;
@@ -27,27 +27,6 @@ pub(super) enum Item<'a> {
     KeyHeader(Database, &'a [u8]),
     /// A part of the key in the preceding `KeyHeader`.
     Part(Part<'a>),
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Part<'a> {
-    /// Bytes of a string, or elements of a list.
-    Range {
-        start: usize,
-        end: usize,
-    },
-    /// A field of a hash, or a member of a set or sorted set.
-    Element(&'a [u8]),
-    StreamEntry(EntryId),
-    Group(&'a [u8]),
-    Consumer {
-        group: &'a [u8],
-        name: &'a [u8],
-    },
-    Pending {
-        group: &'a [u8],
-        id: EntryId,
-    },
 }
 
 impl<'a> Item<'a> {

@@ -9,10 +9,9 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::hyperloglog::Registers;
-use crate::keyspace::Entry;
+use crate::keyspace::{Entry, StreamChange};
 use crate::rdb;
 use crate::record::Change;
-use crate::stream_change::StreamChange;
 use crate::time::UnixMs;
 
 /// Each digest is a sum over elements, so their order does not matter.

@@ -9,9 +9,9 @@
 
 use std::ops::Range;
 
-use super::prefetch::prefetch;
-use super::relocator::Relocator;
-use super::size_class::shrink;
+use crate::keyspace::prefetch::prefetch;
+use crate::keyspace::relocator::Relocator;
+use crate::keyspace::size_class::shrink;
 
 /// The size beyond which a block does not grow.
 pub(super) const BLOCK_BYTES_MAX: usize = 2 << 10;

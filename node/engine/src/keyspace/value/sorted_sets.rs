@@ -1,15 +1,23 @@
 //! Sorted sets: members ordered by (score, bytes). Small ones are packed in that order. Large ones have a table by
 //! member and a sequence by score, which share each member's bytes.
 
+mod rdb;
+mod score_text;
+
 use std::cmp::Ordering;
 
-use super::hash::{Rng, Seed};
-use super::packed::{PACKED_ELEMENTS_MAX, PACKED_ITEM_BYTES_MAX, Packed, PackedElement};
-use super::prefetch::prefetch;
-use super::relocator::{DefragCursor, Relocator};
-use super::sequence::{HANDLE_BYTES, Sequence};
-use super::table::{Element, HashTable, POINTER_BYTES, in_hash_order};
-use super::thin::Thin;
+use self::score_text::format_score;
+use super::digest::{digest_of, sum};
+use super::parts::elements;
+use super::{DataType, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, Value, ValueScan};
+use crate::keyspace::hash::{Rng, Seed};
+use crate::keyspace::packed::{PACKED_ELEMENTS_MAX, PACKED_ITEM_BYTES_MAX, Packed, PackedElement};
+use crate::keyspace::prefetch::prefetch;
+use crate::keyspace::relocator::{DefragCursor, Relocator};
+use crate::keyspace::sequence::{HANDLE_BYTES, Sequence};
+use crate::keyspace::table::{Element, HashTable, POINTER_BYTES, in_hash_order};
+use crate::keyspace::thin::Thin;
+use crate::record::{Change, take_bytes, take_u64, write_bytes};
 
 #[derive(Debug)]
 pub(crate) enum SortedSet {
@@ -87,49 +95,6 @@ impl SortedSet {
 
     pub(crate) fn is_packed(&self) -> bool {
         matches!(self, Self::Packed(_))
-    }
-
-    pub(crate) fn heap_bytes(&self) -> usize {
-        match self {
-            Self::Packed(packed) => packed.heap_bytes(),
-            Self::Indexed { heap_bytes, .. } => *heap_bytes,
-        }
-    }
-
-    /// A member is freed when the second of its two handles is dropped.
-    pub(super) fn drop_some(&mut self, count: usize) -> usize {
-        match self {
-            Self::Packed(_) => 0,
-            Self::Indexed { by_member, by_score, .. } => match by_score.drop_some(count) {
-                0 => by_member.take_some().map_or(0, |members| members.len()),
-                handles => handles,
-            },
-        }
-    }
-
-    pub(super) fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
-        match self {
-            Self::Packed(packed) => {
-                packed.defragment(relocator);
-                None
-            }
-            Self::Indexed { by_member, by_score, .. } if from.part == 0 => {
-                relocator.boxed(by_member);
-                let next = by_member.defragment(from.at.0, relocator, |scored, relocator| {
-                    if scored.0.defragment(relocator) {
-                        let moved = (scored.score(), scored.member());
-                        let rank =
-                            by_score.partition_point(|other| order((other.score(), other.member()), moved).is_lt());
-                        by_score.replace(rank, scored.clone());
-                    }
-                });
-                Some(next.map_or(DefragCursor::start_of(1), |hash| from.at(hash)))
-            }
-            Self::Indexed { by_score, .. } => {
-                relocator.boxed(by_score);
-                by_score.defragment(from.at.0 as usize, relocator).map(|rank| from.at(rank as u64))
-            }
-        }
     }
 
     pub(crate) fn score(&self, seed: Seed, member: &[u8]) -> Option<f64> {
@@ -260,6 +225,129 @@ impl SortedSet {
             by_score.insert(by_score.len(), scored);
         }
         *self = Self::Indexed { by_member, by_score, heap_bytes };
+    }
+}
+
+impl Stored for SortedSet {
+    fn heap_bytes(&self) -> usize {
+        match self {
+            Self::Packed(packed) => packed.heap_bytes(),
+            Self::Indexed { heap_bytes, .. } => *heap_bytes,
+        }
+    }
+
+    fn element_count(&self) -> usize {
+        self.len()
+    }
+
+    /// A member is freed when the second of its two handles is dropped.
+    fn drop_some(&mut self, count: usize) -> usize {
+        match self {
+            Self::Packed(_) => 0,
+            Self::Indexed { by_member, by_score, .. } => match by_score.drop_some(count) {
+                0 => by_member.take_some().map_or(0, |members| members.len()),
+                handles => handles,
+            },
+        }
+    }
+
+    fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
+        match self {
+            Self::Packed(packed) => {
+                packed.defragment(relocator);
+                None
+            }
+            Self::Indexed { by_member, by_score, .. } if from.part == 0 => {
+                relocator.boxed(by_member);
+                let next = by_member.defragment(from.at.0, relocator, |scored, relocator| {
+                    if scored.0.defragment(relocator) {
+                        let moved = (scored.score(), scored.member());
+                        let rank =
+                            by_score.partition_point(|other| order((other.score(), other.member()), moved).is_lt());
+                        by_score.replace(rank, scored.clone());
+                    }
+                });
+                Some(next.map_or(DefragCursor::start_of(1), |hash| from.at(hash)))
+            }
+            Self::Indexed { by_score, .. } => {
+                relocator.boxed(by_score);
+                by_score.defragment(from.at.0 as usize, relocator).map(|rank| from.at(rank as u64))
+            }
+        }
+    }
+}
+
+impl<'a> DataType<'a> for &'a SortedSet {
+    const KIND: Kind = Kind::SortedSet;
+    const NAME: &'static str = "zset";
+    const VALKEY_NUMBER: u32 = 3;
+    const HAS_TIER_FORMAT: bool = true;
+
+    fn length(self) -> usize {
+        self.len()
+    }
+
+    fn encoding(self) -> &'static str {
+        if self.is_packed() { "listpack" } else { "skiplist" }
+    }
+
+    fn describe(self, mut visit: impl FnMut(Change<'_>)) {
+        self.iter().for_each(|(member, score)| visit(Change::ZSet { member, score }));
+    }
+
+    fn invert(self, seed: Seed, change: Change<'_>, mut emit: impl FnMut(Change<'_>)) -> Option<()> {
+        let (Change::ZSet { member, .. } | Change::ZDel { member }) = change else { return None };
+        emit(self.score(seed, member).map_or(Change::ZDel { member }, |score| Change::ZSet { member, score }));
+        Some(())
+    }
+
+    fn scan_value(self, from: &ScanPosition, scan: &mut ValueScan<'_>) -> Option<ScanPosition> {
+        let members = self.iter_from(scan.seed, from.element);
+        scan.add_in_hash_order(from, members.map(|(at, (member, score))| (at, Change::ZSet { member, score })))
+    }
+
+    fn digest(self) -> u64 {
+        sum(self.iter().map(|(member, score)| digest_of(4, &[&score.to_le_bytes(), member])))
+    }
+
+    fn add_to_debug_digest(self, sum: &mut Sha1Sum) {
+        self.iter().for_each(|(member, score)| sum.add(&Sha1Sum::of(&[member, format_score(score).as_bytes()]).0));
+    }
+
+    fn parts(self, seed: Seed, from: Option<Part<'a>>) -> Parts<'a> {
+        elements(seed, from, |hash| self.iter_from(seed, hash).map(|(_, (name, _))| name))
+    }
+
+    fn digest_part(self, seed: Seed, part: Part<'_>) -> Option<PartDigest> {
+        let Part::Element(name) = part else { return None };
+        Some(PartDigest::default().with(name).with(&self.score(seed, name)?.to_le_bytes()))
+    }
+
+    /// `(bytes(member) score:f64)*`
+    fn tier_payload(self) -> Option<Vec<u8>> {
+        let mut out = Vec::new();
+        self.iter().for_each(|(member, score)| {
+            write_bytes(member, &mut out);
+            out.extend_from_slice(&score.to_le_bytes());
+        });
+        Some(out)
+    }
+
+    fn describe_tier_payload(mut payload: &[u8], mut visit: impl FnMut(Change<'_>)) -> Option<()> {
+        while !payload.is_empty() {
+            visit(Change::ZSet { member: take_bytes(&mut payload)?, score: f64::from_bits(take_u64(&mut payload)?) });
+        }
+        Some(())
+    }
+
+    fn load_tier_payload(seed: Seed, payload: &[u8]) -> Option<Value> {
+        let mut set = Box::<SortedSet>::default();
+        Self::describe_tier_payload(payload, |change| {
+            if let Change::ZSet { member, score } = change {
+                set.set(seed, member, score);
+            }
+        })?;
+        Some(Value::SortedSet(set))
     }
 }
 

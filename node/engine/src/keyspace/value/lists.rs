@@ -1,17 +1,27 @@
-//! Lists. Elements are packed into blocks (`list_block`), and blocks into groups that track their element count.
+//! Lists. Elements are packed into blocks (`block`), and blocks into groups that track their element count.
 //!
 //! Finding a position visits each group and each block of one group: a few hundred steps for a million short elements.
 
+mod block;
+mod rdb;
+
 use std::collections::VecDeque;
 
-use super::list_block::Block;
-use super::prefetch::prefetch;
-use super::relocator::{DefragCursor, Relocator};
+use self::block::Block;
+use super::digest::{digest_of, sum};
+use super::parts::{ITEM_BYTES, RANGE_BYTES, ranges};
+use super::{DataType, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, ValueScan};
+use crate::keyspace::Seed;
+use crate::keyspace::prefetch::prefetch;
+use crate::keyspace::relocator::{DefragCursor, Relocator};
+use crate::record::Change;
 
 /// This many blocks fill a group's deque exactly.
 const GROUP_BLOCKS_MAX: usize = 128;
 /// The overhead assumed per element when lists are classified by size for clients.
 const ELEMENT_OVERHEAD_BYTES: usize = 24;
+/// OBJECT ENCODING reports lists up to this size as `listpack`.
+const LISTPACK_BYTES_MAX: usize = 8 << 10;
 
 #[derive(Debug, Default)]
 pub(crate) struct List {
@@ -51,19 +61,6 @@ impl List {
 
     pub(crate) fn len(&self) -> usize {
         self.len
-    }
-
-    pub(crate) fn heap_bytes(&self) -> usize {
-        self.heap_bytes
-    }
-
-    /// Defragments one group per call. `from.part` is the group's index.
-    pub(super) fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
-        relocator.vec(&mut self.groups);
-        let group = self.groups.get_mut(from.part)?;
-        relocator.deque(&mut group.blocks);
-        group.blocks.iter_mut().for_each(|block| block.defragment(relocator));
-        (from.part + 1 < self.groups.len()).then(|| DefragCursor::start_of(from.part + 1))
     }
 
     /// The estimated size, which depends only on the elements.
@@ -305,6 +302,98 @@ impl List {
         self.heap_bytes = self.heap_bytes + block.heap_bytes() - heap_bytes;
         group.len = group.len + block.len() - len;
     }
+}
+
+impl Stored for List {
+    fn heap_bytes(&self) -> usize {
+        self.heap_bytes
+    }
+
+    fn element_count(&self) -> usize {
+        self.len()
+    }
+
+    /// A list is quick to drop, since each block holds many elements.
+    fn drop_some(&mut self, _count: usize) -> usize {
+        0
+    }
+
+    /// Defragments one group per call. `from.part` is the group's index.
+    fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
+        relocator.vec(&mut self.groups);
+        let group = self.groups.get_mut(from.part)?;
+        relocator.deque(&mut group.blocks);
+        group.blocks.iter_mut().for_each(|block| block.defragment(relocator));
+        (from.part + 1 < self.groups.len()).then(|| DefragCursor::start_of(from.part + 1))
+    }
+}
+
+impl<'a> DataType<'a> for &'a List {
+    const KIND: Kind = Kind::List;
+    const NAME: &'static str = "list";
+    const VALKEY_NUMBER: u32 = 1;
+
+    fn length(self) -> usize {
+        self.len()
+    }
+
+    fn encoding(self) -> &'static str {
+        if self.estimated_bytes() <= LISTPACK_BYTES_MAX { "listpack" } else { "quicklist" }
+    }
+
+    fn describe(self, mut visit: impl FnMut(Change<'_>)) {
+        (0..).zip(self.range(0, usize::MAX)).for_each(|(index, value)| visit(Change::ListInsert { index, value }));
+    }
+
+    fn invert(self, _: Seed, change: Change<'_>, mut emit: impl FnMut(Change<'_>)) -> Option<()> {
+        match change {
+            Change::ListInsert { index, .. } => emit(Change::ListRemove { index, count: 1 }),
+            Change::ListReplace { index, .. } => {
+                emit(Change::ListReplace { index, value: self.get(index as usize).unwrap_or_default() });
+            }
+            Change::ListRemove { index, count } => {
+                let removed = self.range(index as usize, (index + count) as usize);
+                (index..).zip(removed).for_each(|(index, value)| emit(Change::ListInsert { index, value }));
+            }
+            _ => return None,
+        }
+        Some(())
+    }
+
+    fn scan_value(self, from: &ScanPosition, scan: &mut ValueScan<'_>) -> Option<ScanPosition> {
+        let start = usize::try_from(from.index).unwrap_or(usize::MAX);
+        let elements = (from.index..).zip(self.range(start, usize::MAX));
+        let changes = elements.map(|(index, value)| (index, Change::ListInsert { index, value }));
+        scan.add_elements(from.index == 0, changes).map(|index| ScanPosition { index, ..ScanPosition::default() })
+    }
+
+    fn digest(self) -> u64 {
+        let elements = self.range(0, usize::MAX).zip(0u64..);
+        sum(elements.map(|(element, index)| digest_of(5, &[&index.to_le_bytes(), element])))
+    }
+
+    fn add_to_debug_digest(self, sum: &mut Sha1Sum) {
+        self.range(0, usize::MAX).for_each(|element| sum.mix(element));
+    }
+
+    fn parts(self, _: Seed, from: Option<Part<'a>>) -> Parts<'a> {
+        ranges(from, self.len(), move |end| range_len(self, end))
+    }
+
+    fn digest_part(self, _: Seed, part: Part<'_>) -> Option<PartDigest> {
+        let Part::Range { start, end } = part else { return None };
+        Some(self.range(start, end).fold(PartDigest::default(), PartDigest::with))
+    }
+}
+
+/// How many elements before `end` fit into one part.
+fn range_len(list: &List, end: usize) -> usize {
+    let mut bytes = 0;
+    let fitting = list.range_rev(0, end).take_while(|element| {
+        bytes += element.len() + ITEM_BYTES;
+        bytes <= RANGE_BYTES
+    });
+    fitting.count().max(1)
 }
 
 impl Group {

@@ -2,15 +2,24 @@
 //!
 //! All of a stream's state is modified through [`StreamChange`], and can be described as a series of such changes.
 
+pub(crate) mod change;
+mod parts;
+mod position;
+mod rdb;
+mod undo;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Included, Unbounded};
 use std::sync::Arc;
 
-use super::relocator::{DefragCursor, Relocator};
-use super::stream_position::{GroupPosition, StreamPosition};
-use super::value::digest_of;
-use crate::record::take_bytes;
-use crate::stream_change::{EntryId, StreamChange};
+pub(crate) use self::change::{EntryId, NO_OWNER, StreamChange};
+use self::position::GroupPosition;
+pub(crate) use self::position::StreamPosition;
+use super::digest::digest_of;
+use super::{DataType, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, ValueScan};
+use crate::keyspace::Seed;
+use crate::keyspace::relocator::{DefragCursor, Relocator};
+use crate::record::{Change, take_bytes};
 
 /// The overhead accounted for an entry, a pending entry, a consumer and a group.
 const ENTRY_OVERHEAD_BYTES: usize = 56;
@@ -68,36 +77,8 @@ impl<'a> Iterator for Fields<'a> {
 }
 
 impl Stream {
-    /// Drops up to `count` entries. Returns how many it dropped.
-    pub(super) fn drop_some(&mut self, count: usize) -> usize {
-        (0..count).take_while(|_| self.entries.pop_last().is_some()).count()
-    }
-
-    /// Part 0 is the entries, and each further part is the pending entries of one group. Only the first few dozen
-    /// groups and consumers are moved, since they are small compared with their entries.
-    pub(super) fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
-        let id = Some(EntryId { ms: from.at.0, seq: from.at.1 });
-        let next = match from.part.checked_sub(1) {
-            None => relocator.map(&mut self.entries, id, |fields, relocator| relocator.bytes(fields)),
-            Some(number) => relocator.map(&mut self.groups.values_mut().nth(number)?.pending, id, |_, _| {}),
-        };
-        if from == DefragCursor::default() {
-            relocator.map(&mut self.groups, None, |group, relocator| {
-                relocator.map(&mut group.consumers, None, |_, _| {});
-            });
-        }
-        match next {
-            Some(id) => Some(DefragCursor { at: (id.ms, id.seq), ..from }),
-            None => (from.part < self.groups.len()).then(|| DefragCursor::start_of(from.part + 1)),
-        }
-    }
-
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
-    }
-
-    pub(crate) fn heap_bytes(&self) -> usize {
-        self.heap_bytes
     }
 
     pub(crate) fn contains(&self, id: EntryId) -> bool {
@@ -175,7 +156,7 @@ impl Stream {
     }
 
     /// The change that sets the stream's counters, and creates its key if that is missing.
-    pub(crate) fn describe_counters(&self) -> StreamChange<'_> {
+    fn describe_counters(&self) -> StreamChange<'_> {
         StreamChange::Meta { last_id: self.last_id, added: self.added, deleted_max: self.deleted_max }
     }
 
@@ -194,8 +175,85 @@ impl Stream {
         });
         entries.chain(counters).chain(groups)
     }
+}
 
-    pub(crate) fn digest(&self) -> u64 {
+impl Stored for Stream {
+    fn heap_bytes(&self) -> usize {
+        self.heap_bytes
+    }
+
+    fn element_count(&self) -> usize {
+        self.len()
+    }
+
+    /// A stream without entries still has its last id and its groups.
+    fn is_empty_collection(&self) -> bool {
+        false
+    }
+
+    /// Drops up to `count` entries. Returns how many it dropped.
+    fn drop_some(&mut self, count: usize) -> usize {
+        (0..count).take_while(|_| self.entries.pop_last().is_some()).count()
+    }
+
+    /// Part 0 is the entries, and each further part is the pending entries of one group. Only the first few dozen
+    /// groups and consumers are moved, since they are small compared with their entries.
+    fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
+        let id = Some(EntryId { ms: from.at.0, seq: from.at.1 });
+        let next = match from.part.checked_sub(1) {
+            None => relocator.map(&mut self.entries, id, |fields, relocator| relocator.bytes(fields)),
+            Some(number) => relocator.map(&mut self.groups.values_mut().nth(number)?.pending, id, |_, _| {}),
+        };
+        if from == DefragCursor::default() {
+            relocator.map(&mut self.groups, None, |group, relocator| {
+                relocator.map(&mut group.consumers, None, |_, _| {});
+            });
+        }
+        match next {
+            Some(id) => Some(DefragCursor { at: (id.ms, id.seq), ..from }),
+            None => (from.part < self.groups.len()).then(|| DefragCursor::start_of(from.part + 1)),
+        }
+    }
+}
+
+impl<'a> DataType<'a> for &'a Stream {
+    const KIND: Kind = Kind::Stream;
+    const NAME: &'static str = "stream";
+    const VALKEY_NUMBER: u32 = 6;
+    /// The description repeats two names for each pending entry.
+    const HAS_LONG_DESCRIPTION: bool = true;
+
+    fn length(self) -> usize {
+        self.len()
+    }
+
+    fn encoding(self) -> &'static str {
+        "stream"
+    }
+
+    fn describe(self, mut visit: impl FnMut(Change<'_>)) {
+        self.describe_from(&StreamPosition::START).for_each(|change| visit(Change::Stream(change)));
+    }
+
+    fn invert(self, _: Seed, change: Change<'_>, mut emit: impl FnMut(Change<'_>)) -> Option<()> {
+        let Change::Stream(change) = change else { return None };
+        undo::invert_stream(self, change, &mut |change| emit(Change::Stream(change)));
+        Some(())
+    }
+
+    fn scan_value(self, from: &ScanPosition, scan: &mut ValueScan<'_>) -> Option<ScanPosition> {
+        let start = from.stream.clone().unwrap_or(StreamPosition::START);
+        if matches!(start, StreamPosition::Group(..)) {
+            // The receiver lacks the key if a group ahead of the cursor created it, and that group may have been
+            // deleted since.
+            scan.push(Change::Stream(self.describe_counters()));
+        }
+        let parts = self.describe_from(&start).map(|part| (StreamPosition::of(&part), Change::Stream(part)));
+        let next = scan.add_elements(from.stream.is_none(), parts)?;
+        Some(ScanPosition { stream: Some(next.into_owned()), ..ScanPosition::default() })
+    }
+
+    fn digest(self) -> u64 {
         let mut sum = 0u64;
         for (id, fields) in &self.entries {
             sum = sum.wrapping_add(digest_of(6, &[&id.ms.to_le_bytes(), &id.seq.to_le_bytes(), fields]));
@@ -207,6 +265,26 @@ impl Stream {
             sum = sum.wrapping_add(digest_of(7, &[&text]));
         });
         sum
+    }
+
+    fn add_to_debug_digest(self, sum: &mut Sha1Sum) {
+        for (id, fields) in self.range(EntryId::MIN, EntryId::MAX) {
+            sum.mix(format!("{}.{}", id.ms, id.seq).as_bytes());
+            fields.for_each(|part| sum.mix(part));
+        }
+    }
+
+    fn parts(self, _: Seed, from: Option<Part<'a>>) -> Parts<'a> {
+        parts::stream_parts(self, from.unwrap_or(Part::StreamEntry(EntryId::MAX)))
+    }
+
+    fn digest_part(self, _: Seed, part: Part<'_>) -> Option<PartDigest> {
+        parts::digest(self, part)
+    }
+
+    fn digest_header(self, digest: PartDigest) -> PartDigest {
+        let (last, deleted, groups) = (self.last_id, self.deleted_max, self.groups.len() as u64);
+        digest.with_numbers([last.ms, last.seq, deleted.ms, deleted.seq, self.added, groups, self.len() as u64])
     }
 }
 

@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::Buffers;
-use crate::keyspace::STRING_BYTES_MAX;
+use super::{SAME_FIELDS, UNKNOWN, kind};
+use crate::keyspace::{EntryId, NO_OWNER, STRING_BYTES_MAX, StreamChange};
 use crate::rdb::compact::{Form, Items};
 use crate::rdb::input::{Fault, Input};
-use crate::rdb::{SAME_FIELDS, UNKNOWN, kind};
+use crate::rdb::read::Buffers;
 use crate::record::write_bytes;
-use crate::stream_change::{EntryId, NO_OWNER, StreamChange};
 
 const DELETED: i64 = 1;
 

@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use crate::stream_change::{EntryId, StreamChange};
+use super::{EntryId, StreamChange};
 
 /// A part of a stream. The position stays valid when that part is deleted.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

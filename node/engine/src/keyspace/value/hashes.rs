@@ -1,13 +1,21 @@
 //! Hashes: fields and their values. Small ones are packed, in the order of insertion; large ones are tables, in hash
 //! order.
 
-use super::expiring_hash::ExpiringRef;
-use super::hash::{Rng, Seed};
-use super::packed::{PACKED_ELEMENTS_MAX, PACKED_ITEM_BYTES_MAX, Packed, PackedElement, PackedRef};
-use super::prefetch::prefetch;
-use super::relocator::{DefragCursor, Relocator};
-use super::table::{Element, HashTable, POINTER_BYTES, in_hash_order};
-use super::thin::Thin;
+mod expiring;
+mod rdb;
+
+pub(crate) use self::expiring::ExpiringHash;
+use self::expiring::ExpiringRef;
+use super::digest::{digest_of, sum};
+use super::parts::elements;
+use super::{DataType, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, Value, ValueScan};
+use crate::keyspace::hash::{Rng, Seed};
+use crate::keyspace::packed::{PACKED_ELEMENTS_MAX, PACKED_ITEM_BYTES_MAX, Packed, PackedElement, PackedRef};
+use crate::keyspace::prefetch::prefetch;
+use crate::keyspace::relocator::{DefragCursor, Relocator};
+use crate::keyspace::table::{Element, HashTable, POINTER_BYTES, in_hash_order};
+use crate::keyspace::thin::Thin;
+use crate::record::{Change, take_bytes, write_bytes};
 use crate::time::UnixMs;
 
 #[derive(Debug)]
@@ -173,36 +181,6 @@ impl Hash {
         self.view().len()
     }
 
-    pub(crate) fn heap_bytes(&self) -> usize {
-        match self {
-            Self::Packed(packed) => packed.heap_bytes(),
-            Self::Table { heap_bytes, .. } => *heap_bytes,
-        }
-    }
-
-    pub(super) fn drop_some(&mut self) -> usize {
-        match self {
-            Self::Packed(_) => 0,
-            Self::Table { fields, .. } => fields.take_some().map_or(0, |fields| fields.len()),
-        }
-    }
-
-    pub(super) fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
-        match self {
-            Self::Packed(packed) => {
-                packed.defragment(relocator);
-                None
-            }
-            Self::Table { fields, .. } => {
-                relocator.boxed(fields);
-                let next = fields.defragment(from.at.0, relocator, |stored, relocator| {
-                    stored.defragment(relocator);
-                });
-                next.map(|hash| from.at(hash))
-            }
-        }
-    }
-
     pub(crate) fn set(&mut self, seed: Seed, field: &[u8], value: &[u8]) {
         if let Self::Packed(packed) = self {
             if value.len() <= PACKED_ITEM_BYTES_MAX && field.len() <= PACKED_ITEM_BYTES_MAX {
@@ -262,6 +240,132 @@ impl Hash {
             fields.insert(seed, seed.hash(field), new_field(field, value));
         }
         *self = Self::Table { fields, heap_bytes };
+    }
+}
+
+impl Stored for Hash {
+    fn heap_bytes(&self) -> usize {
+        match self {
+            Self::Packed(packed) => packed.heap_bytes(),
+            Self::Table { heap_bytes, .. } => *heap_bytes,
+        }
+    }
+
+    fn element_count(&self) -> usize {
+        self.len()
+    }
+
+    fn drop_some(&mut self, _count: usize) -> usize {
+        match self {
+            Self::Packed(_) => 0,
+            Self::Table { fields, .. } => fields.take_some().map_or(0, |fields| fields.len()),
+        }
+    }
+
+    fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
+        match self {
+            Self::Packed(packed) => {
+                packed.defragment(relocator);
+                None
+            }
+            Self::Table { fields, .. } => {
+                relocator.boxed(fields);
+                let next = fields.defragment(from.at.0, relocator, |stored, relocator| {
+                    stored.defragment(relocator);
+                });
+                next.map(|hash| from.at(hash))
+            }
+        }
+    }
+}
+
+impl<'a> DataType<'a> for HashRef<'a> {
+    const KIND: Kind = Kind::Hash;
+    const NAME: &'static str = "hash";
+    const VALKEY_NUMBER: u32 = 4;
+    const HAS_TIER_FORMAT: bool = true;
+
+    fn length(self) -> usize {
+        self.len()
+    }
+
+    fn encoding(self) -> &'static str {
+        if self.is_packed() { "listpack" } else { "hashtable" }
+    }
+
+    fn describe(self, mut visit: impl FnMut(Change<'_>)) {
+        self.iter().for_each(|(field, value)| visit(Change::HashSet { field, value }));
+        self.expiries().for_each(|(field, at)| visit(Change::HashExpire { field, at: Some(at) }));
+    }
+
+    fn invert(self, seed: Seed, change: Change<'_>, mut emit: impl FnMut(Change<'_>)) -> Option<()> {
+        let (Change::HashSet { field, .. } | Change::HashDel { field } | Change::HashExpire { field, .. }) = change
+        else {
+            return None;
+        };
+        emit(self.get(seed, field).map_or(Change::HashDel { field }, |value| Change::HashSet { field, value }));
+        if let at @ Some(_) = self.expiry(field) {
+            emit(Change::HashExpire { field, at });
+        }
+        Some(())
+    }
+
+    fn scan_value(self, from: &ScanPosition, scan: &mut ValueScan<'_>) -> Option<ScanPosition> {
+        let changes = self.iter_from(scan.seed, from.element).flat_map(|(at, (field, value))| {
+            let expires = self.expiry(field).map(|expires| (at, Change::HashExpire { field, at: Some(expires) }));
+            std::iter::once((at, Change::HashSet { field, value })).chain(expires)
+        });
+        scan.add_in_hash_order(from, changes)
+    }
+
+    fn digest(self) -> u64 {
+        let fields = sum(self.iter().map(|(field, value)| digest_of(2, &[field, value])));
+        let expiries = self.expiries().map(|(field, at)| digest_of(6, &[&at.0.to_le_bytes(), field]));
+        fields.wrapping_add(sum(expiries))
+    }
+
+    fn add_to_debug_digest(self, sum: &mut Sha1Sum) {
+        self.iter().for_each(|(field, value)| sum.add(&Sha1Sum::of(&[field, value]).0));
+    }
+
+    fn parts(self, seed: Seed, from: Option<Part<'a>>) -> Parts<'a> {
+        elements(seed, from, |hash| self.iter_from(seed, hash).map(|(_, (name, _))| name))
+    }
+
+    fn digest_part(self, seed: Seed, part: Part<'_>) -> Option<PartDigest> {
+        let Part::Element(name) = part else { return None };
+        Some(
+            PartDigest::default().with(name).with(self.get(seed, name)?).with_numbers(self.expiry(name).map(|at| at.0)),
+        )
+    }
+
+    /// The search for expired fields would have to load an expiring hash from disk.
+    fn can_move_to_tier(self) -> bool {
+        !self.is_expiring()
+    }
+
+    /// `(bytes(field) bytes(value))*`
+    fn tier_payload(self) -> Option<Vec<u8>> {
+        let mut out = Vec::new();
+        self.iter().flat_map(<[_; 2]>::from).for_each(|item| write_bytes(item, &mut out));
+        Some(out)
+    }
+
+    fn describe_tier_payload(mut payload: &[u8], mut visit: impl FnMut(Change<'_>)) -> Option<()> {
+        while !payload.is_empty() {
+            visit(Change::HashSet { field: take_bytes(&mut payload)?, value: take_bytes(&mut payload)? });
+        }
+        Some(())
+    }
+
+    fn load_tier_payload(seed: Seed, payload: &[u8]) -> Option<Value> {
+        let mut hash = Box::<Hash>::default();
+        Self::describe_tier_payload(payload, |change| {
+            if let Change::HashSet { field, value } = change {
+                hash.set(seed, field, value);
+            }
+        })?;
+        Some(Value::Hash(hash))
     }
 }
 

@@ -1,11 +1,18 @@
 //! Sets. Small ones are packed, in the order of insertion; large ones are tables, in hash order.
 
-use super::hash::{Rng, Seed};
-use super::packed::{PACKED_ELEMENTS_MAX, PACKED_ITEM_BYTES_MAX, Packed, PackedElement};
-use super::prefetch::prefetch;
-use super::relocator::{DefragCursor, Relocator};
-use super::table::{Element, HashTable, POINTER_BYTES, in_hash_order};
-use super::thin::Thin;
+mod rdb;
+
+use super::digest::{digest_of, sum};
+use super::parts::elements;
+use super::{DataType, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, Value, ValueScan};
+use crate::keyspace::hash::{Rng, Seed};
+use crate::keyspace::packed::{PACKED_ELEMENTS_MAX, PACKED_ITEM_BYTES_MAX, Packed, PackedElement};
+use crate::keyspace::prefetch::prefetch;
+use crate::keyspace::relocator::{DefragCursor, Relocator};
+use crate::keyspace::table::{Element, HashTable, POINTER_BYTES, in_hash_order};
+use crate::keyspace::thin::Thin;
+use crate::record::{Change, take_bytes, write_bytes};
+use crate::resp::parse_int;
 
 #[derive(Debug)]
 pub(crate) enum Set {
@@ -53,36 +60,6 @@ impl Set {
 
     pub(crate) fn is_packed(&self) -> bool {
         matches!(self, Self::Packed(_))
-    }
-
-    pub(crate) fn heap_bytes(&self) -> usize {
-        match self {
-            Self::Packed(packed) => packed.heap_bytes(),
-            Self::Table { heap_bytes, .. } => *heap_bytes,
-        }
-    }
-
-    pub(super) fn drop_some(&mut self) -> usize {
-        match self {
-            Self::Packed(_) => 0,
-            Self::Table { members, .. } => members.take_some().map_or(0, |members| members.len()),
-        }
-    }
-
-    pub(super) fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
-        match self {
-            Self::Packed(packed) => {
-                packed.defragment(relocator);
-                None
-            }
-            Self::Table { members, .. } => {
-                relocator.boxed(members);
-                let next = members.defragment(from.at.0, relocator, |held, relocator| {
-                    held.defragment(relocator);
-                });
-                next.map(|hash| from.at(hash))
-            }
-        }
     }
 
     pub(crate) fn contains(&self, seed: Seed, member: &[u8]) -> bool {
@@ -170,6 +147,117 @@ impl Set {
             members.insert(seed, seed.hash(member), Thin::new((), &[member]));
         }
         *self = Self::Table { members, heap_bytes };
+    }
+}
+
+impl Stored for Set {
+    fn heap_bytes(&self) -> usize {
+        match self {
+            Self::Packed(packed) => packed.heap_bytes(),
+            Self::Table { heap_bytes, .. } => *heap_bytes,
+        }
+    }
+
+    fn element_count(&self) -> usize {
+        self.len()
+    }
+
+    fn drop_some(&mut self, _count: usize) -> usize {
+        match self {
+            Self::Packed(_) => 0,
+            Self::Table { members, .. } => members.take_some().map_or(0, |members| members.len()),
+        }
+    }
+
+    fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
+        match self {
+            Self::Packed(packed) => {
+                packed.defragment(relocator);
+                None
+            }
+            Self::Table { members, .. } => {
+                relocator.boxed(members);
+                let next = members.defragment(from.at.0, relocator, |held, relocator| {
+                    held.defragment(relocator);
+                });
+                next.map(|hash| from.at(hash))
+            }
+        }
+    }
+}
+
+impl<'a> DataType<'a> for &'a Set {
+    const KIND: Kind = Kind::Set;
+    const NAME: &'static str = "set";
+    const VALKEY_NUMBER: u32 = 2;
+    const HAS_TIER_FORMAT: bool = true;
+
+    fn length(self) -> usize {
+        self.len()
+    }
+
+    fn encoding(self) -> &'static str {
+        match self.is_packed() {
+            true if self.iter().all(|member| parse_int(member).is_some()) => "intset",
+            true => "listpack",
+            false => "hashtable",
+        }
+    }
+
+    fn describe(self, mut visit: impl FnMut(Change<'_>)) {
+        self.iter().for_each(|member| visit(Change::SetAdd { member }));
+    }
+
+    fn invert(self, seed: Seed, change: Change<'_>, mut emit: impl FnMut(Change<'_>)) -> Option<()> {
+        let (Change::SetAdd { member } | Change::SetDel { member }) = change else { return None };
+        emit(if self.contains(seed, member) { Change::SetAdd { member } } else { Change::SetDel { member } });
+        Some(())
+    }
+
+    fn scan_value(self, from: &ScanPosition, scan: &mut ValueScan<'_>) -> Option<ScanPosition> {
+        let members = self.iter_from(scan.seed, from.element);
+        scan.add_in_hash_order(from, members.map(|(at, member)| (at, Change::SetAdd { member })))
+    }
+
+    fn digest(self) -> u64 {
+        sum(self.iter().map(|member| digest_of(3, &[member])))
+    }
+
+    fn add_to_debug_digest(self, sum: &mut Sha1Sum) {
+        self.iter().for_each(|member| sum.add(member));
+    }
+
+    fn parts(self, seed: Seed, from: Option<Part<'a>>) -> Parts<'a> {
+        elements(seed, from, |hash| self.iter_from(seed, hash).map(|(_, name)| name))
+    }
+
+    fn digest_part(self, seed: Seed, part: Part<'_>) -> Option<PartDigest> {
+        let Part::Element(name) = part else { return None };
+        self.contains(seed, name).then(|| PartDigest::default().with(name))
+    }
+
+    /// `bytes(member)*`
+    fn tier_payload(self) -> Option<Vec<u8>> {
+        let mut out = Vec::new();
+        self.iter().for_each(|member| write_bytes(member, &mut out));
+        Some(out)
+    }
+
+    fn describe_tier_payload(mut payload: &[u8], mut visit: impl FnMut(Change<'_>)) -> Option<()> {
+        while !payload.is_empty() {
+            visit(Change::SetAdd { member: take_bytes(&mut payload)? });
+        }
+        Some(())
+    }
+
+    fn load_tier_payload(seed: Seed, payload: &[u8]) -> Option<Value> {
+        let mut set = Box::<Set>::default();
+        Self::describe_tier_payload(payload, |change| {
+            if let Change::SetAdd { member } = change {
+                set.add(seed, member);
+            }
+        })?;
+        Some(Value::Set(set))
     }
 }
 

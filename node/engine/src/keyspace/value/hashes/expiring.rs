@@ -4,15 +4,15 @@
 //! memory. A hash whose last time is removed becomes an ordinary hash again. An expired field stays stored until it is
 //! deleted, but a view at a given time omits it.
 
-use super::hash::{Rng, Seed};
-use super::hashes::{Hash, HashRef};
-use super::relocator::{DefragCursor, Relocator};
-use super::sorted_sets::SortedSet;
+use super::{Hash, HashRef};
+use crate::keyspace::hash::{Rng, Seed};
+use crate::keyspace::relocator::{DefragCursor, Relocator};
+use crate::keyspace::value::{SortedSet, Stored};
 use crate::time::UnixMs;
 
 #[derive(Debug)]
 pub(crate) struct ExpiringHash {
-    pub(super) fields: Hash,
+    pub(in crate::keyspace) fields: Hash,
     /// The expiring fields, scored by their expiry times (see [`score_of`]).
     expiries: SortedSet,
     seed: Seed,
@@ -41,45 +41,26 @@ fn time_of(score: f64) -> UnixMs {
 }
 
 impl ExpiringHash {
-    pub(super) fn new(seed: Seed, fields: Hash) -> Self {
+    pub(in crate::keyspace) fn new(seed: Seed, fields: Hash) -> Self {
         Self { fields, expiries: SortedSet::default(), seed }
     }
 
-    pub(super) fn heap_bytes(&self) -> usize {
-        self.fields.heap_bytes() + self.expiries.heap_bytes()
-    }
-
-    pub(super) fn drop_some(&mut self, count: usize) -> usize {
-        match self.expiries.drop_some(count) {
-            0 => self.fields.drop_some(),
-            expiries => expiries,
-        }
-    }
-
-    /// Defragments the expiry times first, using a sorted set's part numbers, and then the fields.
-    pub(super) fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
-        if from.part < SortedSet::PARTS {
-            return self.expiries.defragment(from, relocator).or(Some(DefragCursor::start_of(SortedSet::PARTS)));
-        }
-        self.fields.defragment(from, relocator)
-    }
-
-    pub(super) fn view(&self) -> ExpiringRef<'_> {
+    pub(in crate::keyspace) fn view(&self) -> ExpiringRef<'_> {
         ExpiringRef { hash: self, now: UnixMs(0) }
     }
 
     /// When the next field expires.
-    pub(super) fn next_expiry(&self) -> Option<UnixMs> {
+    pub(in crate::keyspace) fn next_expiry(&self) -> Option<UnixMs> {
         self.expiries.range(0, 1, false).next().map(|(_, score)| time_of(score))
     }
 
     /// Sets the expiry of a field, which must exist.
-    pub(super) fn set_expiry(&mut self, field: &[u8], at: UnixMs) {
+    pub(in crate::keyspace) fn set_expiry(&mut self, field: &[u8], at: UnixMs) {
         self.expiries.set(self.seed, field, score_of(at));
     }
 
     /// Clears a field's expiry. If no expiry remains, returns the fields as an ordinary hash.
-    pub(super) fn persist(&mut self, field: &[u8]) -> Option<Hash> {
+    pub(in crate::keyspace) fn persist(&mut self, field: &[u8]) -> Option<Hash> {
         self.expiries.remove(self.seed, field);
         (self.expiries.len() == 0).then(|| std::mem::take(&mut self.fields))
     }
@@ -90,6 +71,31 @@ impl ExpiringHash {
         }
         let now = score_of(now);
         self.expiries.partition_point(|score, _| score <= now)
+    }
+}
+
+impl Stored for ExpiringHash {
+    fn heap_bytes(&self) -> usize {
+        self.fields.heap_bytes() + self.expiries.heap_bytes()
+    }
+
+    fn element_count(&self) -> usize {
+        self.fields.len()
+    }
+
+    fn drop_some(&mut self, count: usize) -> usize {
+        match self.expiries.drop_some(count) {
+            0 => self.fields.drop_some(count),
+            expiries => expiries,
+        }
+    }
+
+    /// Defragments the expiry times first, using a sorted set's part numbers, and then the fields.
+    fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
+        if from.part < SortedSet::PARTS {
+            return self.expiries.defragment(from, relocator).or(Some(DefragCursor::start_of(SortedSet::PARTS)));
+        }
+        self.fields.defragment(from, relocator)
     }
 }
 

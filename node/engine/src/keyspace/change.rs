@@ -1,0 +1,322 @@
+//! What each kind of [`Change`] means: how a lane applies it, whether it can unblock a client, whether a keyspace scan
+//! has passed it, and which event it causes.
+
+use super::{Entry, Key, Kind, Lane, STRING_BYTES_MAX, ScanPosition, Seed, StreamChange, StreamPosition, Value};
+use crate::record::{BadRecord, Change};
+use crate::time::UnixMs;
+
+impl Lane {
+    /// Applies a change to a key, from a command or from a record. An error means that a record does not match the
+    /// data. The key may then be partly changed.
+    pub(crate) fn apply(&mut self, key: &Key<'_>, change: &Change<'_>, now: UnixMs) -> Result<(), BadRecord> {
+        self.notify_change(key, change, now);
+        let seed = self.seed;
+        match *change {
+            Change::Put { value, expires_at } => {
+                let mut replaced = None;
+                self.change(
+                    key,
+                    now,
+                    || Entry::string(key.db, key.bytes, value, expires_at),
+                    |entry| {
+                        replaced = entry.put_string(value, expires_at);
+                        Ok(())
+                    },
+                )?;
+                self.garbage.extend(replaced);
+                Ok(())
+            }
+            Change::PutExtended { value, expires_at, extension } => {
+                let (stamp, mut replaced) = (self.stamp(key, &extension), None);
+                self.change(
+                    key,
+                    now,
+                    || Entry::extended((key.db, key.bytes), value, expires_at, &extension, stamp),
+                    |entry| {
+                        replaced = entry.put_extended(value, expires_at, &extension, stamp);
+                        Ok(())
+                    },
+                )?;
+                self.garbage.extend(replaced);
+                Ok(())
+            }
+            Change::Mark { marks } => self.change_present(key, now, |entry| {
+                (entry.value().kind() == Kind::String).then_some(()).ok_or(BadRecord::Diverged)?;
+                entry.set_marks(marks, entry.stamped_extension().1);
+                Ok(())
+            }),
+            Change::Splice { offset, bytes } => {
+                // No command writes at a larger offset, and filling a larger gap would abort the process for lack of
+                // memory.
+                let offset = usize::try_from(offset).ok().filter(|offset| *offset <= STRING_BYTES_MAX);
+                let offset = offset.ok_or(BadRecord::Diverged)?;
+                if self.entry(key).is_none() {
+                    self.apply(key, &Change::Put { value: b"", expires_at: None }, now)?;
+                }
+                self.change_present(key, now, |entry| entry.splice(offset, bytes))
+            }
+            Change::Del => {
+                self.remove(key);
+                Ok(())
+            }
+            Change::Expire { at } => self.change_present(key, now, |entry| {
+                entry.set_expires_at(at);
+                Ok(())
+            }),
+            Change::HashSet { field, value } => self.change(
+                key,
+                now,
+                || Entry::with_field(key.db, key.bytes, seed, field, value),
+                |entry| entry.set_field(seed, field, value).then_some(()).ok_or(BadRecord::Diverged),
+            ),
+            Change::HashExpire { field, at } => {
+                self.change_present(key, now, |entry| {
+                    entry.set_field_expiry(seed, field, at).then_some(()).ok_or(BadRecord::Diverged)
+                })?;
+                if let Some(at) = at {
+                    self.schedule_expiry(key, at);
+                }
+                Ok(())
+            }
+            Change::HashDel { field } => self.shrink_entry(key, now, |entry| entry.remove_field(seed, field)),
+            Change::ZSet { member, score } => self.update(
+                key,
+                now,
+                || Value::SortedSet(Box::default()),
+                |stored| match stored {
+                    Value::SortedSet(set) if !score.is_nan() => {
+                        set.set(seed, member, score);
+                        Ok(())
+                    }
+                    _ => Err(BadRecord::Diverged),
+                },
+            ),
+            Change::ZDel { member } => self.shrink(key, now, |value| match value {
+                Value::SortedSet(set) => set.remove(seed, member),
+                _ => false,
+            }),
+            Change::SetAdd { member } => self.update(
+                key,
+                now,
+                || Value::Set(Box::default()),
+                |stored| match stored {
+                    Value::Set(set) => {
+                        set.add(seed, member);
+                        Ok(())
+                    }
+                    _ => Err(BadRecord::Diverged),
+                },
+            ),
+            Change::SetDel { member } => self.shrink(key, now, |value| match value {
+                Value::Set(set) => set.remove(seed, member),
+                _ => false,
+            }),
+            Change::ListInsert { index, value } => {
+                let index = usize::try_from(index).map_err(|_| BadRecord::Diverged)?;
+                self.update(
+                    key,
+                    now,
+                    || Value::List(Box::default()),
+                    |stored| match stored {
+                        Value::List(list) if index <= list.len() => {
+                            list.insert(index, value);
+                            Ok(())
+                        }
+                        _ => Err(BadRecord::Diverged),
+                    },
+                )
+            }
+            Change::ListReplace { index, value } => {
+                self.shrink(key, now, |entry| match (entry, usize::try_from(index)) {
+                    (Value::List(list), Ok(index)) => list.replace(index, value),
+                    _ => false,
+                })
+            }
+            Change::Stream(change) => self.update(
+                key,
+                now,
+                || Value::Stream(Box::default()),
+                |stored| match stored {
+                    Value::Stream(stream) => stream.apply(&change).ok_or(BadRecord::Diverged),
+                    _ => Err(BadRecord::Diverged),
+                },
+            ),
+            Change::ListRemove { index, count } => {
+                self.shrink(key, now, |value| match (value, usize::try_from(index), usize::try_from(count)) {
+                    (Value::List(list), Ok(index), Ok(count)) => list.remove(index, count),
+                    _ => false,
+                })
+            }
+        }
+    }
+
+    /// Modifies any value except a short string. If the key is absent, starts from `empty()`.
+    fn update(
+        &mut self,
+        key: &Key<'_>,
+        now: UnixMs,
+        empty: impl FnOnce() -> Value,
+        change: impl Fn(&mut Value) -> Result<(), BadRecord>,
+    ) -> Result<(), BadRecord> {
+        let change_entry = |entry: &mut Entry| match entry.value_mut() {
+            Some(value) => change(value),
+            None => Err(BadRecord::Diverged),
+        };
+        let mut created = Ok(());
+        let create = || {
+            let mut entry = Entry::new(key.db, key.bytes, empty());
+            created = change_entry(&mut entry);
+            entry
+        };
+        self.change(key, now, create, change_entry)?;
+        created
+    }
+
+    /// Modifies the value of an entry, which must exist, and removes the entry if that leaves an empty collection.
+    fn shrink(&mut self, key: &Key<'_>, now: UnixMs, change: impl FnOnce(&mut Value) -> bool) -> Result<(), BadRecord> {
+        self.shrink_entry(key, now, |entry| entry.value_mut().is_some_and(change))
+    }
+
+    fn shrink_entry(
+        &mut self,
+        key: &Key<'_>,
+        now: UnixMs,
+        change: impl FnOnce(&mut Entry) -> bool,
+    ) -> Result<(), BadRecord> {
+        let mut is_empty = false;
+        self.change_present(key, now, |entry| {
+            let fits = change(entry);
+            is_empty = entry.is_empty_collection();
+            fits.then_some(()).ok_or(BadRecord::Diverged)
+        })?;
+        if is_empty {
+            self.remove(key);
+        }
+        Ok(())
+    }
+}
+
+/// Whether a change may unblock a client that is blocked on the key. Consumers' bookkeeping on existing stream entries
+/// cannot.
+pub(super) fn may_unblock(change: &Change<'_>) -> bool {
+    use StreamChange::{Consumer, ConsumerDelete, Delete, Pending, PendingDelete, Trim};
+    let is_bookkeeping = |change: &StreamChange<'_>| {
+        matches!(
+            change,
+            Consumer { .. }
+                | ConsumerDelete { .. }
+                // XNACK makes an entry claimable by giving it the time 0.
+                | Pending { delivered_ms: 1.., .. }
+                | PendingDelete { .. }
+                | Delete { .. }
+                | Trim { .. }
+        )
+    };
+    !matches!(change, Change::Stream(change) if is_bookkeeping(change))
+}
+
+impl ScanPosition {
+    /// Returns the part of a change of the partly sent collection that is behind this position. If the change inserts
+    /// or removes elements of a list, it also adjusts the position.
+    ///
+    /// Of this collection, the receiver holds the elements before `element` or `stream`, or the first `index` elements
+    /// of a list, if there are any. It does not have the key's expiry yet, and has nothing at all if the key is absent.
+    /// This stays true however the key changes. The scan then continues with the value that it finds. If no part of
+    /// that value is behind the cursor, the scan sends the whole value, which replaces anything that the receiver has.
+    pub(crate) fn filter_change<'a>(&mut self, seed: Seed, change: Change<'a>) -> Option<Change<'a>> {
+        let Self { element, ref mut index, ref stream } = *self;
+        let has_begun = element > 0 || *index > 0 || stream.is_some();
+        let is_behind = match change {
+            Change::HashSet { field: bytes, .. }
+            | Change::HashExpire { field: bytes, .. }
+            | Change::HashDel { field: bytes }
+            | Change::ZSet { member: bytes, .. }
+            | Change::ZDel { member: bytes }
+            | Change::SetAdd { member: bytes }
+            | Change::SetDel { member: bytes } => seed.hash(bytes) < element,
+            Change::Stream(change) => stream.as_ref().is_some_and(|next| StreamPosition::of(&change) < *next),
+            Change::ListInsert { index: at, .. } => {
+                let is_behind = at < *index;
+                *index = index.saturating_add(is_behind.into());
+                is_behind
+            }
+            Change::ListReplace { index: at, .. } => at < *index,
+            Change::ListRemove { index: at, count } => {
+                let removed = index.saturating_sub(at).min(count);
+                *index -= removed;
+                return (removed > 0).then_some(Change::ListRemove { index: at, count: removed });
+            }
+            Change::Del => has_begun,
+            // The new string's tag may be flushed before the scan reaches it. Then nothing would replace the pieces
+            // that the receiver holds, so delete them now.
+            Change::PutExtended { .. } => return has_begun.then_some(Change::Del),
+            Change::Put { .. } | Change::Mark { .. } | Change::Splice { .. } | Change::Expire { .. } => false,
+        };
+        is_behind.then_some(change)
+    }
+}
+
+/// The kind of change to a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyEvent {
+    /// The key is about to be created. The change that creates it follows.
+    New,
+    /// A read did not find the key. Nothing has changed.
+    Miss,
+    /// The key was set to a string, with or without an expiry.
+    Put {
+        expires: bool,
+    },
+    /// A part of a string was written.
+    Splice,
+    Del,
+    Expire,
+    Persist,
+    /// Fields of a hash got an expiry, or lost theirs.
+    ExpireFields,
+    PersistFields,
+    /// An element of a collection was set, added or inserted. `at_start` means the head of a list.
+    Add {
+        at_start: bool,
+    },
+    Remove {
+        at_start: bool,
+    },
+    Replace,
+    /// The oldest entries of a stream were removed.
+    Trim,
+    /// A stream's ids, groups or consumers were changed.
+    StreamMetadata,
+    /// A change that has no keyspace notification.
+    Other,
+}
+
+impl KeyEvent {
+    pub(crate) fn of(change: &Change<'_>) -> Self {
+        #[allow(unreachable_patterns, reason = "kinds of changes are added by themselves")]
+        match change {
+            Change::Put { expires_at, .. } | Change::PutExtended { expires_at, .. } => {
+                Self::Put { expires: expires_at.is_some() }
+            }
+            Change::Splice { .. } => Self::Splice,
+            Change::Del => Self::Del,
+            Change::Expire { at: Some(_) } => Self::Expire,
+            Change::Expire { at: None } => Self::Persist,
+            Change::HashExpire { at: Some(_), .. } => Self::ExpireFields,
+            Change::HashExpire { at: None, .. } => Self::PersistFields,
+            Change::HashSet { .. } | Change::ZSet { .. } | Change::SetAdd { .. } => Self::Add { at_start: false },
+            Change::HashDel { .. } | Change::ZDel { .. } | Change::SetDel { .. } => Self::Remove { at_start: false },
+            Change::ListInsert { index, .. } => Self::Add { at_start: *index == 0 },
+            Change::ListRemove { index, .. } => Self::Remove { at_start: *index == 0 },
+            Change::ListReplace { .. } => Self::Replace,
+            Change::Stream(change) => match change {
+                StreamChange::Add { .. } => Self::Add { at_start: false },
+                StreamChange::Delete { .. } => Self::Remove { at_start: false },
+                StreamChange::Trim { .. } => Self::Trim,
+                StreamChange::Pending { .. } | StreamChange::PendingDelete { .. } => Self::Other,
+                _ => Self::StreamMetadata,
+            },
+            _ => Self::Other,
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! Writes one value into a chunk of a keyspace scan. A large collection is written in pieces.
+
+use super::StreamPosition;
+use crate::keyspace::{Entry, Seed};
+use crate::record::{Change, Effect, RecordWriter};
+
+/// The progress of a scan inside one collection. At most one field is set.
+#[derive(Debug, Default)]
+pub(crate) struct ScanPosition {
+    /// The hash of the next element of a hash, set or sorted set.
+    pub(crate) element: u64,
+    /// The index of the next element of a list.
+    pub(crate) index: u64,
+    pub(crate) stream: Option<StreamPosition<'static>>,
+}
+
+/// The entry that is being scanned, and the chunk that receives it.
+pub(crate) struct ValueScan<'a> {
+    pub(crate) entry: &'a Entry,
+    pub(crate) seed: Seed,
+    pub(crate) writer: &'a mut RecordWriter,
+    /// The chunk is full once its content has this many bytes.
+    pub(crate) full_at: usize,
+}
+
+impl ValueScan<'_> {
+    /// Writes elements until the chunk is full. Each comes with its position in the collection's order. Returns the
+    /// position at which to resume, if elements are left. The key's expiry follows the last element.
+    pub(super) fn add_elements<'c, P: PartialEq>(
+        &mut self,
+        is_first_piece: bool,
+        elements: impl Iterator<Item = (P, Change<'c>)>,
+    ) -> Option<P> {
+        if is_first_piece {
+            // The receiver may hold this key from an interrupted attempt.
+            self.push(Change::Del);
+        }
+        let mut last = None;
+        for (position, change) in elements {
+            // Elements with the same position stay together, because the cursor cannot point between them.
+            if last.is_some_and(|last| last != position) && self.writer.content().len() >= self.full_at {
+                return Some(position);
+            }
+            last = Some(position);
+            self.push(change);
+        }
+        if let at @ Some(_) = self.entry.expires_at() {
+            self.push(Change::Expire { at });
+        }
+        None
+    }
+
+    /// Like [`add_elements`](Self::add_elements), for elements that are ordered by their hashes.
+    pub(super) fn add_in_hash_order<'c>(
+        &mut self,
+        from: &ScanPosition,
+        elements: impl Iterator<Item = (u64, Change<'c>)>,
+    ) -> Option<ScanPosition> {
+        self.add_elements(from.element == 0, elements)
+            .map(|element| ScanPosition { element, ..ScanPosition::default() })
+    }
+
+    pub(super) fn push(&mut self, change: Change<'_>) {
+        self.writer.push(&Effect::Keyed { db: self.entry.db(), key: self.entry.key(), change });
+    }
+}
