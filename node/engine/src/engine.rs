@@ -23,10 +23,12 @@ mod hints;
 mod hit_curves;
 mod import;
 mod inspect;
+mod lane_locks;
 mod lanes;
 mod long_record;
 mod lookups;
 mod maintenance;
+mod memory_limits;
 mod observe;
 mod prefetch;
 mod quota;
@@ -45,7 +47,7 @@ mod txn;
 mod victims;
 
 use std::fmt;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use ringmaster_ring::{Database, Feature, FeatureLevel, Seq, Slot};
@@ -55,7 +57,6 @@ use crate::keyspace::{Garbage, Key, LANE_COUNT, Lane, LaneShared, Seed, is_bucke
 use crate::libraries::Libraries;
 use crate::log::ShardLog;
 use crate::permit::{Access, Permit};
-use crate::record::Import;
 use crate::resp::ReplyBuf;
 use crate::slots::{SlotState, SlotStates};
 use crate::table::{CommandSpec, Flags, Handler};
@@ -73,7 +74,10 @@ pub(crate) use copy_budget::CopyBudget;
 pub use fetch::{ColdStore, Fetch, Fetches, UnreadableValue};
 pub use follow::{FollowError, FollowPiece, FollowSteps, SourcePosition, SourceProgress, SourceState};
 pub use inspect::Fingerprint;
+pub(crate) use lane_locks::LaneGuard;
+use lane_locks::LaneLocks;
 use lanes::Lanes;
+use memory_limits::MemoryLimits;
 pub(crate) use observe::ChangeNotifier;
 pub use observe::{Cause, KeyChange};
 pub use prefetch::PREFETCH_MAX;
@@ -81,13 +85,12 @@ pub use refills::RefillCounts;
 use refills::Refills;
 pub(crate) use refills::Token;
 pub use restore::{BadPiece, PieceBuilder};
-pub(crate) use script::Suspensions;
 pub use script::{CallOutcome, ScriptCall, ScriptFn, ScriptTxn};
 pub use sizes::{KeySize, SlotSize};
 use tier::Tier;
 pub use tier::{OffloadBatch, TierConfig, TierCounts};
 pub use transaction::{QueuedScript, QueuedScriptFn, SessionFn, SuspendFn, TransactionHooks, TxnCommand, Watch};
-pub(crate) use txn::{LaneGuard, Txn};
+pub(crate) use txn::Txn;
 
 /// A long transaction may be suspended after every this many commands.
 const COMMANDS_PER_SUSPEND_CHECK: usize = 64;
@@ -181,42 +184,25 @@ impl GarbageBatch {
 /// The data of one shard's member. Shared by all serving threads as an `Arc`.
 pub struct Engine {
     pub(crate) seed: Seed,
-    lanes: Vec<Mutex<Lane>>,
-    /// The address of each lane's tables, for [`Engine::prefetch`].
-    table_addrs: Vec<usize>,
     log: ShardLog,
-    /// The memory use of all lanes. It is updated whenever a lane is unlocked.
-    used_bytes: AtomicU64,
-    /// 0 for no limit.
-    maxmemory_bytes: AtomicU64,
-    /// The configured memory limit. `maxmemory_bytes` is lower while the container is short of memory.
-    configured_bytes: AtomicU64,
-    /// See [`Engine::set_out_of_memory`].
-    is_out_of_memory: AtomicBool,
-    /// The maximum length of a string: see [`Engine::set_string_bytes_max`].
-    string_bytes_max: AtomicUsize,
-    /// The eviction policy of all lanes, as its index in [`Eviction::ALL`].
-    eviction: AtomicUsize,
+    expiry_cycle: maintenance::ExpiryCycle,
+    removals: count::RemovalCounts,
+    limits: MemoryLimits,
+    pub(crate) lanes: LaneLocks,
     /// The latest time that a caller passed to the engine. Replicas use it: see [`Engine::set_now`].
     now_ms: AtomicU64,
-    /// The lane in which the next expiry cycle begins.
-    expire_lane: AtomicUsize,
     hit_curves: hit_curves::HitCurves,
-    garbage: Mutex<Garbage>,
-    pub(crate) suspensions: Suspensions,
     pub(crate) script_caches: script_cache::ScriptCaches,
     pub(crate) libraries: Libraries,
     /// Keys with blocked requests that could not be served yet and must be retried.
-    waiter_retries: Mutex<blocking::Retries>,
+    waiter_retries: blocking::Retries,
     refills: Refills,
     shared: LaneShared,
     tag_sweep: Mutex<tags::Sweep>,
-    buckets: buckets::BucketStates,
+    pub(crate) buckets: buckets::BucketStates,
     pub(crate) slots: SlotStates,
-    imports: Mutex<Vec<Import>>,
-    sources: Mutex<Vec<SourcePosition>>,
-    /// How many threads are blocked on a lane in [`Engine::lock_lane`].
-    lane_waiters: AtomicUsize,
+    imports: import::Imports,
+    pub(crate) sources: follow::Sources,
     /// Counts the random numbers generated so far. Each number is the hash of this counter.
     random_counter: AtomicU64,
     pub(crate) notifier: ChangeNotifier,
@@ -224,12 +210,6 @@ pub struct Engine {
     steps_applied: AtomicU64,
     /// Held while a batch is applied, and taken before any lane: see [`Engine::between_batches`].
     apply_lock: Mutex<()>,
-    /// How many keys have expired, and how many were evicted.
-    expired: AtomicU64,
-    evicted: AtomicU64,
-    expired_fields: AtomicU64,
-    /// Whether expiry cycles delete expired keys. Otherwise these keys stay until a client accesses them.
-    expires_actively: AtomicBool,
     /// The ring's feature level, which determines the records that replicas can read.
     feature_level: AtomicU32,
     pub(crate) cluster_mode: bool,
@@ -238,7 +218,10 @@ pub struct Engine {
 
 impl fmt::Debug for Engine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Engine").field("log", &self.log).field("used_bytes", &self.used_bytes).finish_non_exhaustive()
+        f.debug_struct("Engine")
+            .field("log", &self.log)
+            .field("used_bytes", &self.lanes.used_bytes())
+            .finish_non_exhaustive()
     }
 }
 
@@ -247,45 +230,33 @@ impl Engine {
     pub fn new(config: EngineConfig) -> Self {
         let EngineConfig { hash_seed, maxmemory_bytes, eviction, log_bytes_max, cluster_mode } = config;
         let seed = Seed(hash_seed);
-        let (refills, shared) = (Refills::default(), LaneShared::default());
+        let (refills, shared) = (Refills::new(seed), LaneShared::default());
         let tokens = || refills.tokens_of_lane(shared.flushed_tags.counter());
         let lanes: Vec<Lane> =
             (0..LANE_COUNT).map(|number| Lane::new(seed, eviction, number, tokens(), &shared)).collect();
         Self {
             seed,
-            table_addrs: lanes.iter().map(Lane::tables_addr).collect(),
-            lanes: lanes.into_iter().map(Mutex::new).collect(),
             log: ShardLog::new(log_bytes_max),
-            used_bytes: AtomicU64::new(0),
-            maxmemory_bytes: AtomicU64::new(maxmemory_bytes),
-            configured_bytes: AtomicU64::new(maxmemory_bytes),
-            is_out_of_memory: AtomicBool::new(false),
-            string_bytes_max: AtomicUsize::new(usize::MAX),
-            eviction: AtomicUsize::new(eviction as usize),
+            expiry_cycle: maintenance::ExpiryCycle::default(),
+            removals: count::RemovalCounts::default(),
+            limits: MemoryLimits::new(maxmemory_bytes, eviction),
+            lanes: LaneLocks::new(lanes),
             now_ms: AtomicU64::new(0),
-            expire_lane: AtomicUsize::new(0),
             hit_curves: hit_curves::HitCurves::default(),
-            garbage: Mutex::default(),
-            suspensions: Suspensions::default(),
             script_caches: script_cache::ScriptCaches::default(),
             libraries: Libraries::default(),
-            waiter_retries: Mutex::default(),
+            waiter_retries: blocking::Retries::default(),
             refills,
             shared,
             tag_sweep: Mutex::default(),
             buckets: buckets::BucketStates::default(),
             slots: SlotStates::default(),
-            imports: Mutex::default(),
-            sources: Mutex::default(),
-            lane_waiters: AtomicUsize::new(0),
+            imports: import::Imports::default(),
+            sources: follow::Sources::default(),
             random_counter: AtomicU64::new(0),
             notifier: ChangeNotifier::default(),
             steps_applied: AtomicU64::new(0),
             apply_lock: Mutex::default(),
-            expired: AtomicU64::new(0),
-            evicted: AtomicU64::new(0),
-            expired_fields: AtomicU64::new(0),
-            expires_actively: AtomicBool::new(true),
             feature_level: AtomicU32::new(FeatureLevel::FIRST.0),
             cluster_mode,
             tier: OnceLock::new(),
@@ -475,7 +446,8 @@ impl Engine {
     ) -> ExecOutcome {
         let TransactionHooks { session, script, suspend, on_reply } = hooks;
         let runs_scripts = queued.iter().any(|command| command.spec.flags.has(Flags::SCRIPT));
-        let _running = (runs_scripts || suspend.is_some()).then(|| script::RunningGuard::begin(&self.suspensions));
+        let _running =
+            (runs_scripts || suspend.is_some()).then(|| script::RunningGuard::begin(&self.lanes.suspensions));
         let mut numbers = Vec::new();
         for command in queued {
             if let Some(slot) = ctx.db.slot() {
@@ -576,7 +548,7 @@ impl Engine {
     pub fn watch(&self, db: Database, key: &[u8], now: UnixMs) -> Result<Watch, LaneBusy> {
         let key = Key::new(self.seed, db, key);
         let changed = Arc::new(AtomicBool::new(false));
-        let expires_at = self.lock_unless_busy(lane_of(key.slot))?.watch(&key, &changed, now);
+        let expires_at = self.lanes.lock_unless_busy(lane_of(key.slot))?.watch(&key, &changed, now);
         Ok(Watch { changed, expires_at, slot: key.slot })
     }
 

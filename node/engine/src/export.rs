@@ -168,7 +168,7 @@ impl<'a> Export<'a> {
     fn lock(&mut self, slot: Slot) -> Result<LaneGuard<'a>, ExportError> {
         let engine = self.engine;
         loop {
-            if let Some(lane) = engine.try_lock_lane(lane_of(slot)).filter(|_| engine.slots().is_current()) {
+            if let Some(lane) = engine.lanes.try_lock(lane_of(slot)).filter(|_| engine.slots().is_current()) {
                 match engine.slots().of(slot) {
                     SlotState::Served => return Ok(lane),
                     SlotState::Elsewhere => return Err(ExportError::SlotsMoved),

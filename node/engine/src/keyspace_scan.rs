@@ -217,13 +217,13 @@ impl Engine {
         let mut cursor = cursor.clone().max(start.clone());
         let number = lane_of(cursor.slot);
         if cursor.is_end() {
-            let info = ChunkInfo { next: Cursor::end(), at: self.end_of_log(), entries: 0 };
+            let info = ChunkInfo { next: Cursor::end(), at: self.log().end(), entries: 0 };
             return Ok(PendingChunk::new(self, info, RecordWriter::default(), Vec::new()));
         }
         // Read most of the records before locking the lane, so that few remain to be read under the lock.
-        self.adjust_list_index(&mut cursor, &mut sent, self.end_of_log().seq)?;
-        let lane = self.try_lock_lane(number).ok_or(ScanError::Busy)?;
-        let at = self.end_of_log();
+        self.adjust_list_index(&mut cursor, &mut sent, self.log().end().seq)?;
+        let lane = self.lanes.try_lock(number).ok_or(ScanError::Busy)?;
+        let at = self.log().end();
         self.adjust_list_index(&mut cursor, &mut sent, at.seq)?;
         let (writer, seed) = (RecordWriter::default(), self.seed);
         let usage_at = self.has_feature(Feature::UsageHints).then(|| self.now());
@@ -236,7 +236,7 @@ impl Engine {
         }
         let stopped = chunk.add_slot(&lane, &cursor);
         let is_first = cursor == Cursor::start() && only.is_none();
-        let shard_state = is_first.then(|| (self.imports(), self.slots().required_ring(), self.lock_sources().clone()));
+        let shard_state = is_first.then(|| (self.imports(), self.slots().required_ring(), self.sources.lock().clone()));
         drop(lane);
         let last = only.map_or(Slot::LAST, |slots| slots.last);
         let next = stopped.unwrap_or_else(|| self.extend_chunk(&mut chunk, cursor.slot, last, at.seq));
@@ -255,7 +255,7 @@ impl Engine {
             if number.is_multiple_of(CHUNK_SLOTS) {
                 return cursor;
             }
-            let Some(lane) = self.try_lock_lane(lane_of(cursor.slot)).filter(|lane| lane.changed_seq() <= at) else {
+            let Some(lane) = self.lanes.try_lock(lane_of(cursor.slot)).filter(|lane| lane.changed_seq() <= at) else {
                 return cursor;
             };
             if lane.len() > 0
@@ -293,65 +293,64 @@ impl Engine {
     /// numbers are unchanged: a record without remaining changes stays as an empty record. The records adjust the
     /// cursor, so each batch must be filtered exactly once, in order.
     pub fn filter(&self, batch: &Batch, cursor: &mut Cursor) -> Result<Batch, BadRecord> {
-        self.filter_batch(None, batch, cursor)
+        filter_batch(self.seed, None, batch, cursor)
     }
 
     /// Like [`filter`](Self::filter), and also drops all changes outside `slots`.
     pub fn filter_slots(&self, slots: &SlotRange, batch: &Batch, cursor: &mut Cursor) -> Result<Batch, BadRecord> {
-        self.filter_batch(Some(slots), batch, cursor)
+        filter_batch(self.seed, Some(slots), batch, cursor)
     }
+}
 
-    fn filter_batch(&self, only: Option<&SlotRange>, batch: &Batch, cursor: &mut Cursor) -> Result<Batch, BadRecord> {
-        let mut bytes = Vec::new();
-        let (mut rest, mut writer) = (&batch.bytes[..], RecordWriter::default());
-        while let Some((content, tail)) = record::split_frame(rest) {
-            if content.len() > LONG_RECORD_BYTES {
-                writer.reserve(content.len());
-            }
-            self.filter_record(only, content, cursor, &mut writer)?;
-            if tail.is_empty() && bytes.is_empty() {
-                // The batch has only this record, as is the case for long records, so no copy is needed.
-                return Ok(Batch { filtered: true, bytes: writer.take(), ..*batch });
-            }
-            writer.finish(|framed| bytes.extend_from_slice(framed));
-            rest = tail;
+fn filter_batch(seed: Seed, only: Option<&SlotRange>, batch: &Batch, cursor: &mut Cursor) -> Result<Batch, BadRecord> {
+    let mut bytes = Vec::new();
+    let (mut rest, mut writer) = (&batch.bytes[..], RecordWriter::default());
+    while let Some((content, tail)) = record::split_frame(rest) {
+        if content.len() > LONG_RECORD_BYTES {
+            writer.reserve(content.len());
         }
-        if !rest.is_empty() {
-            return Err(BadRecord::Short);
+        filter_record(seed, only, content, cursor, &mut writer)?;
+        if tail.is_empty() && bytes.is_empty() {
+            // The batch has only this record, as is the case for long records, so no copy is needed.
+            return Ok(Batch { filtered: true, bytes: writer.take(), ..*batch });
         }
-        Ok(Batch { filtered: true, bytes: bytes.into(), ..*batch })
+        writer.finish(|framed| bytes.extend_from_slice(framed));
+        rest = tail;
     }
+    if !rest.is_empty() {
+        return Err(BadRecord::Short);
+    }
+    Ok(Batch { filtered: true, bytes: bytes.into(), ..*batch })
+}
 
-    fn filter_record(
-        &self,
-        only: Option<&SlotRange>,
-        content: &[u8],
-        cursor: &mut Cursor,
-        writer: &mut RecordWriter,
-    ) -> Result<(), BadRecord> {
-        for effect in record::effects(content) {
-            let passed = match effect? {
-                Effect::Keyed { db, key, change } => {
-                    let slot = db.slot_of(key);
-                    let is_wanted = only.is_none_or(|slots| slots.contains(slot));
-                    let passed = is_wanted
-                        .then(|| cursor.filter_change(self.seed, &Key::in_slot(self.seed, db, slot, key), change))
-                        .flatten();
-                    passed.map(|change| Effect::Keyed { db, key, change })
-                }
-                // Other effects pass regardless of the cursor: the receiver must drop whatever they remove, if it has
-                // any of it.
-                other => match only {
-                    Some(slots) => restrict_to_slots(slots, other),
-                    None => Some(other),
-                },
-            };
-            if let Some(effect) = passed {
-                writer.push(&effect);
+fn filter_record(
+    seed: Seed,
+    only: Option<&SlotRange>,
+    content: &[u8],
+    cursor: &mut Cursor,
+    writer: &mut RecordWriter,
+) -> Result<(), BadRecord> {
+    for effect in record::effects(content) {
+        let passed = match effect? {
+            Effect::Keyed { db, key, change } => {
+                let slot = db.slot_of(key);
+                let is_wanted = only.is_none_or(|slots| slots.contains(slot));
+                let passed =
+                    is_wanted.then(|| cursor.filter_change(seed, &Key::in_slot(seed, db, slot, key), change)).flatten();
+                passed.map(|change| Effect::Keyed { db, key, change })
             }
+            // Other effects pass regardless of the cursor: the receiver must drop whatever they remove, if it has
+            // any of it.
+            other => match only {
+                Some(slots) => restrict_to_slots(slots, other),
+                None => Some(other),
+            },
+        };
+        if let Some(effect) = passed {
+            writer.push(&effect);
         }
-        Ok(())
     }
+    Ok(())
 }
 
 /// Restricts an effect that concerns more than one key to the slots that a shard imports. `None` if it does not apply

@@ -123,6 +123,7 @@ impl ShardLog {
     }
 
     /// The last record that was appended or adopted: its sequence number, and the epoch in which it was appended.
+    /// While the caller holds a lane, that lane reflects all records up to this position.
     pub fn end(&self) -> Position {
         self.lock().end
     }

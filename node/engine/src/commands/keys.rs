@@ -267,7 +267,7 @@ fn flush(txn: &mut Txn<'_>, args: &[&[u8]], db: Option<Database>, reply: &mut Re
         _ => return Err(CommandError::Syntax),
     }
     txn.flush(db);
-    txn.engine.count_for_memcached(txn.db, Counter::Flushes, 0);
+    txn.engine.buckets.count_for_memcached(txn.db, Counter::Flushes, 0);
     reply.ok();
     Ok(())
 }

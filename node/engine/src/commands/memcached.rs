@@ -89,7 +89,7 @@ impl Item {
 }
 
 fn count_stat(txn: &Txn<'_>, key: &Key<'_>, counter: Counter) {
-    txn.engine.count_for_memcached(key.db, counter, key.hash);
+    txn.engine.buckets.count_for_memcached(key.db, counter, key.hash);
 }
 
 /// The CAS value that a write gives to its item.

@@ -28,8 +28,26 @@ use crate::slots::SlotState;
 use crate::table::{CommandSpec, Flags};
 use crate::time::UnixMs;
 
+/// A database and a key in it.
+type DbKey = (Database, Box<[u8]>);
+
 /// The keys whose waiters must be retried even without a write, each with the time of the retry.
-pub(super) type Retries = BTreeMap<(Database, Box<[u8]>), UnixMs>;
+#[derive(Default)]
+pub(super) struct Retries(Mutex<BTreeMap<DbKey, UnixMs>>);
+
+impl Retries {
+    pub(super) fn is_empty(&self) -> bool {
+        self.lock().is_empty()
+    }
+
+    fn schedule(&self, key: DbKey) {
+        self.lock().insert(key, UnixMs(0));
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<DbKey, UnixMs>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 /// The longest delay of a retry, so that a key whose waiters have left is soon removed from [`Retries`].
 const RETRY_DELAY_MS_MAX: u64 = 1_000;
@@ -225,7 +243,7 @@ impl Engine {
         for key in &waiter.args {
             // Removing is harmless for an argument that is not a key. If a suspended script holds the lane, a later
             // execution removes the waiter from it.
-            if let Ok(mut lane) = self.lock_unless_busy(lane_of(waiter.db.slot_of(key))) {
+            if let Ok(mut lane) = self.lanes.lock_unless_busy(lane_of(waiter.db.slot_of(key))) {
                 lane.waiting.remove(waiter.db, key, waiter);
             }
         }
@@ -239,12 +257,12 @@ impl Engine {
 
     /// Serves the requests that are blocked on the written keys, while the lanes are held. Returns the keys whose first
     /// waiter also needs other lanes.
-    pub(super) fn serve_waiters(&self, txn: &mut Txn<'_>) -> Vec<(Database, Box<[u8]>)> {
+    pub(super) fn serve_waiters(&self, txn: &mut Txn<'_>) -> Vec<DbKey> {
         let mut cross_lane = Vec::new();
         if !txn.request_access(Access::Write) {
             // The lease or the slot was lost meanwhile. It may return without another write, so schedule a retry.
             while let Some(key) = txn.take_ready_key() {
-                self.schedule_retry(key);
+                self.waiter_retries.schedule(key);
             }
             return cross_lane;
         }
@@ -286,7 +304,7 @@ impl Engine {
     /// lanes or the permit was refused. Call it periodically.
     pub fn retry_waiters(&self, now: UnixMs, permit: Permit<'_>) {
         let mut keys = Vec::new();
-        self.retries().retain(|key, at| {
+        self.waiter_retries.lock().retain(|key, at| {
             keys.extend((*at <= now).then(|| key.clone()));
             *at > now
         });
@@ -295,23 +313,15 @@ impl Engine {
         }
     }
 
-    fn schedule_retry(&self, key: (Database, Box<[u8]>)) {
-        self.retries().insert(key, UnixMs(0));
-    }
-
-    pub(super) fn retries(&self) -> MutexGuard<'_, Retries> {
-        self.waiter_retries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Serves the requests that are blocked on `keys`, each in a new execution that locks all the lanes that it needs.
-    pub(super) fn lock_and_serve(&self, keys: Vec<(Database, Box<[u8]>)>, ctx: &Ctx<'_>) {
+    pub(super) fn lock_and_serve(&self, keys: Vec<DbKey>, ctx: &Ctx<'_>) {
         let mut keys = std::collections::VecDeque::from(keys);
         while let Some((db, bytes)) = keys.pop_front() {
             let key = Key::new(self.seed, db, &bytes);
             let mut index = 0;
             loop {
-                let Ok(lane) = self.lock_unless_busy(lane_of(key.slot)) else {
-                    self.schedule_retry((db, bytes));
+                let Ok(lane) = self.lanes.lock_unless_busy(lane_of(key.slot)) else {
+                    self.waiter_retries.schedule((db, bytes));
                     break;
                 };
                 let Some(waiter) = lane.waiting.get::<Waiter>(&key, index) else { break };
@@ -319,7 +329,7 @@ impl Engine {
                 let Ok(lanes) = self.lanes_of(waiter.db, waiter.spec, &waiter.args()) else { break };
                 let lanes = Lanes::many(lanes.numbers().chain([lane_of(key.slot)]).collect());
                 let Ok(mut txn) = self.begin_unless_busy(lanes, ctx) else {
-                    self.schedule_retry((db, bytes));
+                    self.waiter_retries.schedule((db, bytes));
                     break;
                 };
                 let state = self.slots.of(key.slot);
@@ -327,7 +337,7 @@ impl Engine {
                     break;
                 }
                 if state == SlotState::Parked || !txn.request_access(Access::Write) {
-                    self.schedule_retry((db, bytes));
+                    self.waiter_retries.schedule((db, bytes));
                     break;
                 }
                 if txn.peek(&key).is_none() {
@@ -421,7 +431,7 @@ impl Txn<'_> {
     /// Makes [`Engine::retry_waiters`] rerun the key's waiters, at `at` or earlier.
     pub(crate) fn retry_waiters_at(&self, key: &Key<'_>, at: UnixMs) {
         let latest = UnixMs(self.now.0.saturating_add(RETRY_DELAY_MS_MAX));
-        let mut retries = self.engine.retries();
+        let mut retries = self.engine.waiter_retries.lock();
         let due = retries.entry((key.db, key.bytes.into())).or_insert(latest);
         *due = at.min(*due);
     }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use ringmaster_ring::{BUCKET_DATABASES, BucketPlacement, BucketUse, Database};
 
-use super::eviction::OVERSHOOT_DIVISOR;
+use super::memory_limits::OVERSHOOT_DIVISOR;
 use super::victims::{EvictionRequest, VictimQueue};
 use super::{Ctx, Engine, Lanes, Txn};
 use crate::commands::CommandError;
@@ -46,7 +46,7 @@ pub struct BucketLimits {
 /// The state of each bucket, by bucket number. A limit of 0 means none, and a `bytes_max` of 0 means that the bucket
 /// does not exist.
 #[derive(Debug)]
-pub(super) struct BucketStates {
+pub(crate) struct BucketStates {
     limits: [BucketState; 256],
     /// The sum of all `bytes_max`.
     reserved_bytes: AtomicU64,
@@ -118,6 +118,15 @@ impl BucketStates {
         self.get(db).filter(|_| is_bucket(db)).map_or(&self.victims, |limits| &limits.victims)
     }
 
+    /// Whether a bucket rejects writes above its share, instead of evicting.
+    pub(super) fn rejects_when_full(&self, db: Database) -> bool {
+        self.get(db).is_some_and(|limits| limits.rejects_when_full.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn count_for_memcached(&self, db: Database, counter: Counter, key_hash: u64) {
+        self.memcached(db).increment(counter, key_hash);
+    }
+
     fn former_bytes_max(&self, db: Database) -> u64 {
         self.get(db).map_or(0, |limits| limits.former_bytes_max.load(Ordering::Relaxed))
     }
@@ -156,10 +165,6 @@ impl Engine {
     /// The counters of memcached's `stats` that a client of this database sees.
     pub fn memcached_counts(&self, db: Database) -> impl Iterator<Item = (&'static str, u64)> {
         self.buckets.memcached(db).totals()
-    }
-
-    pub(crate) fn count_for_memcached(&self, db: Database, counter: Counter, key_hash: u64) {
-        self.buckets.memcached(db).increment(counter, key_hash);
     }
 
     /// This member's keys and bytes in all databases of a bucket, including migrating slots. Waits for no lane.
@@ -207,14 +212,9 @@ impl Engine {
         self.buckets.bytes_max(db).map_or(0, |bytes_max| self.scale_to_member(db, bytes_max))
     }
 
-    /// Whether a bucket rejects writes above its share, instead of evicting.
-    pub(super) fn rejects_when_full(&self, db: Database) -> bool {
-        self.buckets.get(db).is_some_and(|limits| limits.rejects_when_full.load(Ordering::Relaxed))
-    }
-
     /// The eviction policy that applies in a bucket.
     pub fn bucket_eviction(&self, db: Database) -> Eviction {
-        if self.rejects_when_full(db) { Eviction::NoEviction } else { self.eviction().for_buckets() }
+        if self.buckets.rejects_when_full(db) { Eviction::NoEviction } else { self.eviction().for_buckets() }
     }
 
     /// How many bytes a bucket may hold before it evicts: its share, or its former larger share while that still
@@ -230,7 +230,7 @@ impl Engine {
         let former: Vec<(Database, u64)> = former.filter(|(_, bytes_max)| *bytes_max > 0).collect();
         let has_only_own = |number| {
             let own = self.slots.own_in(number);
-            own.is_all() || self.lock_unless_busy(number).is_ok_and(|lane| lane.len_among(own) == lane.len())
+            own.is_all() || self.lanes.lock_unless_busy(number).is_ok_and(|lane| lane.len_among(own) == lane.len())
         };
         // Slots are parked before they migrate away, and a new ring may update the share before the slots' states.
         if former.is_empty() || self.slots.has_parked() || !(0..LANE_COUNT).all(has_only_own) {
@@ -252,7 +252,7 @@ impl Engine {
             room if limit > 0 && reserved > room => scaled(bytes_max, room, reserved),
             _ => u128::from(bytes_max),
         };
-        let (limit, configured) = (self.maxmemory_bytes(), self.configured_bytes.load(Ordering::Relaxed));
+        let (limit, configured) = (self.maxmemory_bytes(), self.limits.configured_bytes.load(Ordering::Relaxed));
         let mut share = share_of(limit);
         if limit != configured {
             // The container is short of memory. Buckets give up only the missing amount, and may keep using memory that
@@ -278,7 +278,7 @@ impl Engine {
         if !self.is_over_share(db) {
             return Ok(());
         }
-        if self.rejects_when_full(db) {
+        if self.buckets.rejects_when_full(db) {
             return Err(CommandError::BucketFull);
         }
         let protected = written_key.map(|key| txn.key(key));
@@ -319,7 +319,7 @@ impl Engine {
             let (bytes, bytes_max) = (self.shared.tallies.bytes(db), self.effective_share(db));
             let is_urgent = bytes > bytes_max.saturating_add(bytes_max / OVERSHOOT_DIVISOR);
             (1..bytes).contains(&bytes_max)
-                && !self.rejects_when_full(db)
+                && !self.buckets.rejects_when_full(db)
                 && self.evict_one(txn, EvictionRequest { db, protected, is_urgent })
         };
         (0..budget).take_while(evicts).count()

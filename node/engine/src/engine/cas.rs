@@ -34,7 +34,7 @@ impl Txn<'_> {
             self.engine
                 .buckets
                 .next_cas_count(key.db)
-                .wrapping_add(self.engine.mask(self.engine.tenure() ^ u64::from(key.db.account())))
+                .wrapping_add(self.engine.refills.mask(self.engine.refills.tenure() ^ u64::from(key.db.account())))
         } else {
             self.lane(key).changed_seq().0
         };
@@ -53,7 +53,7 @@ impl Txn<'_> {
             return Some(cas);
         }
         let first = self.tokens(key).first(key)?;
-        Some(self.engine.token(key, first).signature >> (u64::BITS - TOKEN_BITS) & !3 | kind as u64)
+        Some(self.engine.refills.token(key, first).signature >> (u64::BITS - TOKEN_BITS) & !3 | kind as u64)
     }
 
     /// Like [`Txn::token_cas`], but issues a token if the key has none. That token does not delay any client's refill.
@@ -61,7 +61,7 @@ impl Txn<'_> {
         let (engine, now) = (self.engine, self.now);
         if self.tokens(key).first(key).is_none() {
             // The hold ends slightly in the past, because other threads may have read the clock earlier than this one.
-            self.tokens(key).issue(key, UnixMs(now.0.saturating_sub(1_000)), engine.token_keys_max());
+            self.tokens(key).issue(key, UnixMs(now.0.saturating_sub(1_000)), engine.limits.token_keys_max());
             engine.refills.needs_cycle.store(true, Ordering::Relaxed);
         }
         self.token_cas(key, kind).unwrap_or(0)

@@ -12,7 +12,7 @@ use ringmaster_ring::{Database, Seq, Slot};
 
 use self::item::Item;
 use super::{Engine, PREFETCH_MAX};
-use crate::keyspace::{Entry, ITEM_BYTES, Key, LANE_COUNT, Lane, PREFETCH_STEPS, Part, lane_of, slot_at};
+use crate::keyspace::{Entry, ITEM_BYTES, Key, LANE_COUNT, Lane, PREFETCH_STEPS, Part, Seed, lane_of, slot_at};
 use crate::record::{Change, take_u64};
 use crate::time::UnixMs;
 
@@ -83,12 +83,12 @@ struct ExpectedItem<'a> {
 impl Engine {
     /// Digests about `bytes_max` bytes of one lane, from the cursor on. Returns `None` if the lane is busy.
     pub fn probe(&self, from: &CheckCursor, bytes_max: usize) -> Option<Probe> {
-        let lane = self.try_lock_lane((from.first_lane + from.lanes_done) % LANE_COUNT)?;
-        let (at, bytes_max) = (self.end_of_log().seq, bytes_max.clamp(1, PROBE_BYTES_MAX));
+        let lane = self.lanes.try_lock((from.first_lane + from.lanes_done) % LANE_COUNT)?;
+        let (at, bytes_max) = (self.log().end().seq, bytes_max.clamp(1, PROBE_BYTES_MAX));
         let mut probe = Probe { at, items: Vec::new(), data_bytes: 0, next: from.clone(), budget_bytes: bytes_max };
         let mut count_budget = COUNTED_ENTRIES_MAX;
         while let Some(slot) = slot_at(lane.number, probe.next.slot_index) {
-            if !self.probe_keys(&lane, slot, bytes_max, &mut probe) {
+            if !probe_keys(self.seed, &lane, slot, bytes_max, &mut probe) {
                 return Some(probe);
             }
             if let Some(count) = self.count_unflushed(&lane, slot, &mut count_budget) {
@@ -102,65 +102,26 @@ impl Engine {
 
     /// Compares the items of a primary's probe with this copy. No record may be applied meanwhile.
     pub fn compare(&self, at: Seq, items: &[u8]) -> Comparison {
-        (self.end_of_log().seq == at).then(|| self.compare_items(items)).flatten().unwrap_or(Comparison::Undecided)
+        (self.log().end().seq == at).then(|| self.compare_items(items)).flatten().unwrap_or(Comparison::Undecided)
     }
 
     /// For tests: replaces a value by a string without logging it, so that this copy differs. Returns whether it did.
     pub fn corrupt_for_test(&self, db: Database, key: &[u8], now: UnixMs) -> bool {
         let key = Key::new(self.seed, db, key);
-        let Ok(mut lane) = self.lock_unless_busy(lane_of(key.slot)) else { return false };
+        let Ok(mut lane) = self.lanes.lock_unless_busy(lane_of(key.slot)) else { return false };
         let Some(entry) = lane.entry(&key) else { return false };
         let value = format!("altered-{:x}", entry.digest());
         let change = Change::Put { value: value.as_bytes(), expires_at: entry.expires_at() };
         lane.apply(&key, &change, now).is_ok()
     }
 
-    /// Adds the keys of a slot until the budget is spent. Returns whether it reached the end of the slot.
-    fn probe_keys(&self, lane: &Lane, slot: Slot, bytes_max: usize, probe: &mut Probe) -> bool {
-        for (hash, entry) in lane.in_hash_order(slot, probe.next.hash) {
-            if std::mem::replace(&mut probe.next.hash, hash) != hash {
-                probe.next.part.clear();
-            }
-            if probe.budget_bytes == 0 {
-                return false;
-            }
-            if lane.is_flushed(entry) {
-                probe.spend(0);
-            } else if value_bytes(entry) <= bytes_max || entry.may_be_cold_elsewhere() {
-                probe.push(Item::WholeKey(entry.db(), entry.key()), entry.digest());
-                probe.spend(entry.key().len() + value_bytes(entry));
-            } else if !self.probe_parts(entry, probe) {
-                return false;
-            }
-        }
-        true
-    }
-
-    /// Adds parts of a large key until the budget is spent. Returns whether it reached the last part.
-    fn probe_parts(&self, entry: &Entry, probe: &mut Probe) -> bool {
-        probe.push(Item::KeyHeader(entry.db(), entry.key()), entry.header_digest());
-        let from = std::mem::take(&mut probe.next.part);
-        for part in entry.value().parts(self.seed, Part::take(&mut &from[..])) {
-            if probe.budget_bytes == 0 {
-                part.write(&mut probe.next.part);
-                return false;
-            }
-            if let Some(digest) = entry.value().digest_part(self.seed, part) {
-                probe.push(Item::Part(part), digest.hash);
-                probe.spend(digest.bytes);
-            }
-        }
-        probe.spend(entry.key().len());
-        true
-    }
-
     fn compare_items(&self, items: &[u8]) -> Option<Comparison> {
         let mut count_budget = COUNTED_ENTRIES_MAX;
         // The primary may run a version that maps slots to lanes differently.
-        for lane_items in self.decode(items)?.chunk_by(|a, b| lane_of(a.slot) == lane_of(b.slot)) {
-            let lane = self.try_lock_lane(lane_of(lane_items.first()?.slot))?;
+        for lane_items in decode(self.seed, items)?.chunk_by(|a, b| lane_of(a.slot) == lane_of(b.slot)) {
+            let lane = self.lanes.try_lock(lane_of(lane_items.first()?.slot))?;
             for batch in lane_items.chunks(PREFETCH_MAX) {
-                self.prefetch_expected(&lane, batch);
+                prefetch_expected(self.seed, &lane, batch);
                 if let Some(differing) = batch.iter().find(|expected| !self.matches(&lane, expected, &mut count_budget))
                 {
                     return Some(Comparison::Differs(differing.slot));
@@ -168,41 +129,6 @@ impl Engine {
             }
         }
         Some(Comparison::Equal)
-    }
-
-    fn decode<'a>(&self, mut items: &'a [u8]) -> Option<Vec<ExpectedItem<'a>>> {
-        let (mut decoded, mut key) = (Vec::new(), None);
-        while !items.is_empty() {
-            let (item, digest) = (Item::take(&mut items)?, take_u64(&mut items)?);
-            let slot = match item {
-                Item::KeyCount(slot) => slot,
-                Item::WholeKey(db, name) | Item::KeyHeader(db, name) => key.insert(Key::new(self.seed, db, name)).slot,
-                Item::Part(_) => key?.slot,
-            };
-            decoded.push(ExpectedItem { item, slot, key, digest });
-        }
-        Some(decoded)
-    }
-
-    /// The items are in the primary's hash order, so without prefetching each lookup here would miss the CPU cache.
-    fn prefetch_expected(&self, lane: &Lane, batch: &[ExpectedItem<'_>]) {
-        let (mut keys, mut elements) = (Vec::new(), Vec::new());
-        for expected in batch {
-            match (expected.item, expected.key) {
-                (Item::WholeKey(..), Some(key)) => keys.push(key),
-                (Item::Part(Part::Element(name)), Some(key)) => {
-                    let value = lane.likely_entry(key.db, key.slot, key.hash).and_then(Entry::heap_value);
-                    elements.extend(value.map(|value| (value, self.seed.hash(name))));
-                }
-                _ => {}
-            }
-        }
-        for step in 0..PREFETCH_STEPS {
-            keys.iter().for_each(|key| _ = lane.prefetch_lookup(key.db, key.slot, key.hash, step));
-            elements.iter().for_each(|(value, hash)| _ = value.prefetch_lookup(*hash, step));
-        }
-        keys.iter().filter_map(|key| lane.likely_entry(key.db, key.slot, key.hash)).for_each(|entry| entry.prefetch(2));
-        elements.iter().for_each(|(value, hash)| value.prefetch_element(*hash));
     }
 
     fn matches(&self, lane: &Lane, expected: &ExpectedItem<'_>, count_budget: &mut usize) -> bool {
@@ -238,6 +164,80 @@ impl Probe {
         self.data_bytes += bytes;
         self.budget_bytes = self.budget_bytes.saturating_sub(bytes + ITEM_BYTES);
     }
+}
+
+/// Adds the keys of a slot until the budget is spent. Returns whether it reached the end of the slot.
+fn probe_keys(seed: Seed, lane: &Lane, slot: Slot, bytes_max: usize, probe: &mut Probe) -> bool {
+    for (hash, entry) in lane.in_hash_order(slot, probe.next.hash) {
+        if std::mem::replace(&mut probe.next.hash, hash) != hash {
+            probe.next.part.clear();
+        }
+        if probe.budget_bytes == 0 {
+            return false;
+        }
+        if lane.is_flushed(entry) {
+            probe.spend(0);
+        } else if value_bytes(entry) <= bytes_max || entry.may_be_cold_elsewhere() {
+            probe.push(Item::WholeKey(entry.db(), entry.key()), entry.digest());
+            probe.spend(entry.key().len() + value_bytes(entry));
+        } else if !probe_parts(seed, entry, probe) {
+            return false;
+        }
+    }
+    true
+}
+
+/// Adds parts of a large key until the budget is spent. Returns whether it reached the last part.
+fn probe_parts(seed: Seed, entry: &Entry, probe: &mut Probe) -> bool {
+    probe.push(Item::KeyHeader(entry.db(), entry.key()), entry.header_digest());
+    let from = std::mem::take(&mut probe.next.part);
+    for part in entry.value().parts(seed, Part::take(&mut &from[..])) {
+        if probe.budget_bytes == 0 {
+            part.write(&mut probe.next.part);
+            return false;
+        }
+        if let Some(digest) = entry.value().digest_part(seed, part) {
+            probe.push(Item::Part(part), digest.hash);
+            probe.spend(digest.bytes);
+        }
+    }
+    probe.spend(entry.key().len());
+    true
+}
+
+fn decode<'a>(seed: Seed, mut items: &'a [u8]) -> Option<Vec<ExpectedItem<'a>>> {
+    let (mut decoded, mut key) = (Vec::new(), None);
+    while !items.is_empty() {
+        let (item, digest) = (Item::take(&mut items)?, take_u64(&mut items)?);
+        let slot = match item {
+            Item::KeyCount(slot) => slot,
+            Item::WholeKey(db, name) | Item::KeyHeader(db, name) => key.insert(Key::new(seed, db, name)).slot,
+            Item::Part(_) => key?.slot,
+        };
+        decoded.push(ExpectedItem { item, slot, key, digest });
+    }
+    Some(decoded)
+}
+
+/// The items are in the primary's hash order, so without prefetching each lookup here would miss the CPU cache.
+fn prefetch_expected(seed: Seed, lane: &Lane, batch: &[ExpectedItem<'_>]) {
+    let (mut keys, mut elements) = (Vec::new(), Vec::new());
+    for expected in batch {
+        match (expected.item, expected.key) {
+            (Item::WholeKey(..), Some(key)) => keys.push(key),
+            (Item::Part(Part::Element(name)), Some(key)) => {
+                let value = lane.likely_entry(key.db, key.slot, key.hash).and_then(Entry::heap_value);
+                elements.extend(value.map(|value| (value, seed.hash(name))));
+            }
+            _ => {}
+        }
+    }
+    for step in 0..PREFETCH_STEPS {
+        keys.iter().for_each(|key| _ = lane.prefetch_lookup(key.db, key.slot, key.hash, step));
+        elements.iter().for_each(|(value, hash)| _ = value.prefetch_lookup(*hash, step));
+    }
+    keys.iter().filter_map(|key| lane.likely_entry(key.db, key.slot, key.hash)).for_each(|entry| entry.prefetch(2));
+    elements.iter().for_each(|(value, hash)| value.prefetch_element(*hash));
 }
 
 /// About how many bytes a digest of the value reads. A string's spare capacity does not count.

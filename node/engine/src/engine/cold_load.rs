@@ -192,7 +192,7 @@ impl Engine {
     pub fn fetch_ahead(&self, keys: impl Iterator<Item = KeyLocation>, fetches: &Fetches) {
         let Some(tier) = self.tier.get().filter(|_| fetches.is_reading()) else { return };
         for KeyLocation { db, slot, hash } in keys {
-            let Some(lane) = self.try_lock_lane(lane_of(slot)) else { continue };
+            let Some(lane) = self.lanes.try_lock(lane_of(slot)) else { continue };
             let entry = lane.entries(db, slot).and_then(|entries| entries.get(hash, |_| true));
             if let Some(cold) = entry.and_then(Entry::cold).filter(|cold| cold.locator().len <= FETCH_AHEAD_BYTES_MAX) {
                 fetches.request(&*tier.store, cold.locator(), true);
@@ -221,7 +221,7 @@ impl Engine {
                 continue;
             }
             let key = Key::new(self.seed, db, name);
-            if let Some(cold) = self.lock_lane(lane_of(key.slot))?.cold(&key) {
+            if let Some(cold) = self.lanes.lock(lane_of(key.slot))?.cold(&key) {
                 let Some(left) = budget.checked_sub(cold.locator().len) else { break };
                 budget = left;
                 ahead.fetches.request(&*tier.store, cold.locator(), true);
@@ -276,7 +276,7 @@ impl ReadAhead<'_> {
         let now = UnixMs(engine.now_ms.load(Ordering::Relaxed));
         for (db, name) in &keys {
             let key = Key::new(engine.seed, *db, name);
-            if let Some(mut lane) = engine.lock_lane(lane_of(key.slot))
+            if let Some(mut lane) = engine.lanes.lock(lane_of(key.slot))
                 && install_value(&mut lane, &key, &fetches).is_ok()
             {
                 lane.read(&key, now);

@@ -1,6 +1,6 @@
 //! Key counts and memory statistics, read directly instead of through a command.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use ringmaster_ring::{Database, Slot, SlotRange};
 
@@ -11,6 +11,14 @@ use crate::time::UnixMs;
 
 /// How many entries of each lane are sampled to estimate the mean TTL.
 const SAMPLES_PER_LANE: usize = 4;
+
+/// How many keys and fields the engine has removed by itself.
+#[derive(Default)]
+pub(super) struct RemovalCounts {
+    pub(super) expired: AtomicU64,
+    pub(super) expired_fields: AtomicU64,
+    pub(super) evicted: AtomicU64,
+}
 
 impl Engine {
     /// How many keys a database has in the slots that the shard owns. Keys that have expired but were not deleted yet
@@ -26,22 +34,23 @@ impl Engine {
 
     /// How many keys this process removed because they had expired.
     pub fn expired_keys(&self) -> u64 {
-        self.expired.load(Ordering::Relaxed)
+        self.removals.expired.load(Ordering::Relaxed)
     }
 
     /// How many hash fields this process removed because they had expired.
     pub fn expired_fields(&self) -> u64 {
-        self.expired_fields.load(Ordering::Relaxed)
+        self.removals.expired_fields.load(Ordering::Relaxed)
     }
 
     /// Resets the counts of expired keys, expired fields and evicted keys.
     pub fn reset_stats(&self) {
-        [&self.expired, &self.expired_fields, &self.evicted].iter().for_each(|count| count.store(0, Ordering::Relaxed));
+        let RemovalCounts { expired, expired_fields, evicted } = &self.removals;
+        [expired, expired_fields, evicted].iter().for_each(|count| count.store(0, Ordering::Relaxed));
     }
 
     /// How many keys this process has evicted.
     pub fn evicted_keys(&self) -> u64 {
-        self.evicted.load(Ordering::Relaxed)
+        self.removals.evicted.load(Ordering::Relaxed)
     }
 
     /// How many keys with an expiry are in the slots that the shard owns.
@@ -57,7 +66,7 @@ impl Engine {
     /// An estimate of the mean TTL of a database's keys that have an expiry. 0 if the sample has no such key.
     pub fn mean_ttl_ms(&self, db: Database, now: UnixMs) -> u64 {
         let (mut sum_ms, mut count) = (0u128, 0);
-        for lane in (0..LANE_COUNT).filter_map(|number| self.lock_unless_busy(number).ok()) {
+        for lane in (0..LANE_COUNT).filter_map(|number| self.lanes.lock_unless_busy(number).ok()) {
             for at in lane.some_expiries(db, self.slots.own_in(lane.number), SAMPLES_PER_LANE).filter(|at| *at > now) {
                 (sum_ms, count) = (sum_ms + u128::from(at.0 - now.0), count + 1);
             }
@@ -67,13 +76,13 @@ impl Engine {
 
     /// How many keys a database has in a slot; none if another shard owns it.
     pub fn count_keys_in_slot(&self, db: Database, slot: Slot) -> Result<u64, LaneBusy> {
-        let lane = self.lock_unless_busy(lane_of(slot))?;
+        let lane = self.lanes.lock_unless_busy(lane_of(slot))?;
         Ok(lane.len_of_db(db, self.slot_if_owned(slot)) as u64)
     }
 
     /// The first `count` keys of a database in a slot, in hash order.
     pub fn keys_in_slot(&self, db: Database, slot: Slot, count: usize) -> Result<Vec<Vec<u8>>, LaneBusy> {
-        let lane = self.lock_unless_busy(lane_of(slot))?;
+        let lane = self.lanes.lock_unless_busy(lane_of(slot))?;
         let entries = lane.entries_with(db, self.slot_if_owned(slot)).filter(|entry| entry.db() == db);
         Ok(entries.take(count).map(|entry| entry.key().to_vec()).collect())
     }
@@ -81,15 +90,12 @@ impl Engine {
     /// An order-independent digest of every (database, key, value, expiry) of a slot: equal slots have equal digests on
     /// all members. Blocks until the slot's lane is free, so do not call it on threads that serve clients.
     pub fn slot_digest(&self, slot: Slot) -> u64 {
-        self.lock_lane(lane_of(slot)).map_or(0, |lane| lane.digest(slot))
+        self.lanes.lock(lane_of(slot)).map_or(0, |lane| lane.digest(slot))
     }
 
     /// An estimate of the memory that the data and the scripts take, in bytes.
     pub fn used_bytes(&self) -> u64 {
-        self.used_bytes
-            .load(Ordering::Relaxed)
-            .saturating_add(self.script_caches.bytes())
-            .saturating_add(self.libraries.bytes())
+        self.lanes.used_bytes().saturating_add(self.script_caches.bytes()).saturating_add(self.libraries.bytes())
     }
 
     fn slot_if_owned(&self, slot: Slot) -> LaneSlots {
@@ -100,7 +106,7 @@ impl Engine {
     /// Sums `count` over all lanes. It is called with each lane and the slots in it that the shard owns.
     pub(super) fn sum_over_lanes(&self, count: impl Fn(&Lane, LaneSlots) -> usize) -> u64 {
         // Lanes that a suspended script holds are skipped.
-        let lanes = (0..LANE_COUNT).filter_map(|number| self.lock_unless_busy(number).ok());
+        let lanes = (0..LANE_COUNT).filter_map(|number| self.lanes.lock_unless_busy(number).ok());
         lanes.map(|lane| count(&lane, self.slots.own_in(lane.number)) as u64).sum()
     }
 }

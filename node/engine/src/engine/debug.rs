@@ -11,7 +11,7 @@ use ringmaster_ring::Database;
 
 use super::{Ctx, Engine, ExecOutcome, Lanes, UnreadableValue};
 use crate::commands::CommandError;
-use crate::keyspace::{DataType, Entry, Eviction, Key, Lane, LaneShared, Sha1Sum, Tokens, with_kind, with_value};
+use crate::keyspace::{DataType, Entry, Eviction, Key, Lane, LaneShared, Seed, Sha1Sum, Tokens, with_kind, with_value};
 use crate::permit::Access;
 use crate::rdb;
 use crate::record::{Change, Effect, RecordWriter, effects};
@@ -131,7 +131,8 @@ impl Engine {
             let mut scratch =
                 Lane::new(self.seed, Eviction::NoEviction, number, Tokens::default(), &LaneShared::default());
             let mut entries = lane.entries_with(Database::ZERO, self.slots.own_in(number));
-            let mut round_trips = |entry| self.with_value(entry, |entry| self.round_trips(entry, &mut scratch, ctx));
+            let mut round_trips =
+                |entry| self.with_value(entry, |entry| round_trips(self.seed, entry, &mut scratch, ctx));
             failed_key = entries.find(|entry| round_trips(entry) != Ok(true)).map(|e| e.key().to_vec());
             if failed_key.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
@@ -147,21 +148,21 @@ impl Engine {
         }
         self.finish(&mut txn)
     }
+}
 
-    /// Whether a value is unchanged after DUMP and RESTORE.
-    fn round_trips(&self, entry: &Entry, scratch: &mut Lane, ctx: &Ctx<'_>) -> bool {
-        let key = Key::new(self.seed, entry.db(), entry.key());
-        let mut description = RecordWriter::default();
-        let payload = rdb::dump(entry.value());
-        let read = rdb::restore(&payload, usize::MAX, usize::MAX, &mut |change| {
-            description.push(&Effect::Keyed { db: key.db, key: key.bytes, change });
-        });
-        let applied = effects(description.content()).all(|effect| match effect {
-            Ok(Effect::Keyed { change, .. }) => scratch.apply(&key, &change, ctx.now).is_ok(),
-            _ => false,
-        });
-        let same = scratch.entry(&key).is_some_and(|other| other.value().digest() == entry.value().digest());
-        let removed = scratch.apply(&key, &Change::Del, ctx.now).is_ok();
-        read.is_ok() && applied && same && removed
-    }
+/// Whether a value is unchanged after DUMP and RESTORE.
+fn round_trips(seed: Seed, entry: &Entry, scratch: &mut Lane, ctx: &Ctx<'_>) -> bool {
+    let key = Key::new(seed, entry.db(), entry.key());
+    let mut description = RecordWriter::default();
+    let payload = rdb::dump(entry.value());
+    let read = rdb::restore(&payload, usize::MAX, usize::MAX, &mut |change| {
+        description.push(&Effect::Keyed { db: key.db, key: key.bytes, change });
+    });
+    let applied = effects(description.content()).all(|effect| match effect {
+        Ok(Effect::Keyed { change, .. }) => scratch.apply(&key, &change, ctx.now).is_ok(),
+        _ => false,
+    });
+    let same = scratch.entry(&key).is_some_and(|other| other.value().digest() == entry.value().digest());
+    let removed = scratch.apply(&key, &Change::Del, ctx.now).is_ok();
+    read.is_ok() && applied && same && removed
 }

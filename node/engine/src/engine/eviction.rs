@@ -7,7 +7,7 @@ use ringmaster_ring::Database;
 use super::victims::EvictionRequest;
 use super::{Ctx, Engine, Txn};
 use crate::commands::CommandError;
-use crate::keyspace::{Eviction, Key, is_bucket};
+use crate::keyspace::{Key, is_bucket};
 use crate::permit::{Access, Permit};
 use crate::table::CommandSpec;
 use crate::time::UnixMs;
@@ -17,8 +17,6 @@ const EVICTIONS_PER_WRITE_MAX: usize = 16;
 /// The most keys that one write evicts while memory is far over the limit. Background eviction removes the rest, and
 /// writes are refused meanwhile.
 const URGENT_EVICTIONS_MAX: usize = 20_000;
-/// With a policy that evicts, writes may exceed the limit by 1/this while eviction catches up.
-pub(super) const OVERSHOOT_DIVISOR: u64 = 16;
 
 impl Engine {
     /// Evicts at most `budget` keys while memory is over its limit, and logs the deletions. Primaries only. Returns how
@@ -26,7 +24,7 @@ impl Engine {
     pub fn evict_cycle(&self, now: UnixMs, budget: usize, permit: Permit<'_>) -> usize {
         self.evict_in_background(now, permit, |txn| {
             let evicts = |_: &usize| {
-                let is_urgent = self.counted_bytes() > self.tolerated_bytes();
+                let is_urgent = self.counted_bytes() > self.limits.tolerated_bytes();
                 self.is_over_limit()
                     && self.evict_one(txn, EvictionRequest { db: Database::ZERO, protected: None, is_urgent })
             };
@@ -56,7 +54,7 @@ impl Engine {
 
     /// Evicts before a write that needs memory, or refuses the write.
     pub(super) fn make_room(&self, txn: &mut Txn<'_>, spec: &CommandSpec, args: &[&[u8]]) -> Result<(), CommandError> {
-        self.check_container_memory()?;
+        self.limits.check_container_memory()?;
         // A request without keys holds no lane, and so has no permit. Its command rejects the arguments.
         if txn.write_permit().is_none() {
             return Ok(());
@@ -85,7 +83,7 @@ impl Engine {
         if is_bucket(txn.db) {
             self.make_room_in_bucket(txn, &[], first_key)?;
         }
-        self.check_container_memory()?;
+        self.limits.check_container_memory()?;
         if !self.is_over_limit() {
             return Ok(());
         }
@@ -97,30 +95,20 @@ impl Engine {
     pub(super) fn check_room_for_queued_script(&self, txn: &mut Txn<'_>) -> Result<(), CommandError> {
         if is_bucket(txn.db) && !txn.has_changed() {
             self.check_room_in_transaction(txn.db, &[])?;
-            if self.rejects_when_full(txn.db) && self.is_over_share(txn.db) {
+            if self.buckets.rejects_when_full(txn.db) && self.is_over_share(txn.db) {
                 return Err(CommandError::BucketFull);
             }
         }
-        self.check_container_memory()?;
-        if self.is_over_limit() { self.check_memory_limit(self.tolerated_bytes()) } else { Ok(()) }
-    }
-
-    pub(super) fn check_container_memory(&self) -> Result<(), CommandError> {
-        if self.is_out_of_memory() { Err(CommandError::OutOfMemory) } else { Ok(()) }
+        self.limits.check_container_memory()?;
+        if self.is_over_limit() { self.check_memory_limit(self.limits.tolerated_bytes()) } else { Ok(()) }
     }
 
     fn check_memory_limit(&self, tolerated_bytes: u64) -> Result<(), CommandError> {
         if self.counted_bytes() > tolerated_bytes { Err(CommandError::OutOfMemory) } else { Ok(()) }
     }
 
-    /// The memory use up to which writes are accepted. It allows for eviction that lags a little.
-    fn tolerated_bytes(&self) -> u64 {
-        let limit = self.maxmemory_bytes();
-        if self.eviction() == Eviction::NoEviction { limit } else { limit.saturating_add(limit / OVERSHOOT_DIVISOR) }
-    }
-
     fn evict_for_write(&self, txn: &mut Txn<'_>, protected: Option<&Key<'_>>) -> Result<(), CommandError> {
-        let tolerated = self.tolerated_bytes();
+        let tolerated = self.limits.tolerated_bytes();
         for evicted in 0..URGENT_EVICTIONS_MAX {
             // A few evictions per write are enough, unless the evicted keys are much smaller than the written ones.
             let is_urgent = self.counted_bytes() > tolerated;

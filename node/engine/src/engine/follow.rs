@@ -10,7 +10,7 @@
 mod piece;
 mod position;
 
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use piece::Step;
 pub use piece::{FollowPiece, FollowSteps};
@@ -52,6 +52,26 @@ pub struct SourceProgress {
     pub cluster_mode: bool,
 }
 
+/// The positions in the sources that the shard follows.
+#[derive(Default)]
+pub(crate) struct Sources(Mutex<Vec<SourcePosition>>);
+
+impl Sources {
+    /// Stores a source position. It replaces all other positions for its slots.
+    pub(super) fn set(&self, position: SourcePosition) {
+        let mut sources = self.lock();
+        sources.retain_mut(|other| {
+            other.slots = SlotRange::difference(&other.slots, &position.slots);
+            !other.slots.is_empty()
+        });
+        sources.push(position);
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Vec<SourcePosition>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 impl Engine {
     /// Applies a piece as one record, unless it repeats the last piece applied. Returns the sequence to wait for, or
     /// `None` if the write is not permitted. It blocks on lanes, so do not call it on threads that serve clients.
@@ -59,15 +79,15 @@ impl Engine {
         let FollowPiece { from, to, steps } = piece;
         steps.iter().try_for_each(|step| self.check_step(step))?;
         self.set_now(now);
-        let lanes = (0..if steps.is_empty() { 1 } else { LANE_COUNT }).filter_map(|number| self.lock_lane(number));
+        let lanes = (0..if steps.is_empty() { 1 } else { LANE_COUNT }).filter_map(|number| self.lanes.lock(number));
         let mut txn = Txn::new(self, lanes, &Ctx { now, db: Database::ZERO, touches: false, permit, fetches: None });
         if !self.has_feature(Feature::Following) || !txn.request_access(Access::Write) {
             return Ok(None);
         }
-        if to.is_among(&self.lock_sources()) {
+        if to.is_among(&self.sources.lock()) {
             return Ok(Some(self.log.end().seq));
         }
-        if from.as_ref().is_some_and(|from| !from.is_among(&self.lock_sources())) {
+        if from.as_ref().is_some_and(|from| !from.is_among(&self.sources.lock())) {
             return Err(FollowError::PositionMismatch);
         }
         txn.now = UnixMs(0);
@@ -90,25 +110,11 @@ impl Engine {
     /// Returns the source positions, the number of keys in `counted`, and the sequence that must be replicated before
     /// they are reported.
     pub fn source_progress(&self, counted: &[SlotRange]) -> (SourceProgress, Seq) {
-        let lanes = (0..LANE_COUNT).filter(|_| !counted.is_empty()).filter_map(|number| self.lock_lane(number));
+        let lanes = (0..LANE_COUNT).filter(|_| !counted.is_empty()).filter_map(|number| self.lanes.lock(number));
         let keys = lanes.map(|lane| lane.len_among(LaneSlots::of_ranges(lane.number, counted)) as u64).sum();
-        let _first = self.lock_lane(0);
-        let positions = self.lock_sources().clone();
+        let _first = self.lanes.lock(0);
+        let positions = self.sources.lock().clone();
         (SourceProgress { positions, keys, cluster_mode: self.cluster_mode }, self.log.end().seq)
-    }
-
-    /// Stores a source position. It replaces all other positions for its slots.
-    pub(super) fn set_source_position(&self, position: SourcePosition) {
-        let mut sources = self.lock_sources();
-        sources.retain_mut(|other| {
-            other.slots = SlotRange::difference(&other.slots, &position.slots);
-            !other.slots.is_empty()
-        });
-        sources.push(position);
-    }
-
-    pub(crate) fn lock_sources(&self) -> MutexGuard<'_, Vec<SourcePosition>> {
-        self.sources.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn check_step(&self, step: &Step<'_>) -> Result<(), BadPiece> {
@@ -172,7 +178,7 @@ impl Txn<'_> {
 
     fn log_source_position(&mut self, position: SourcePosition) {
         self.log_effect(&Effect::Source { position: &position.encode() });
-        self.engine.set_source_position(position);
+        self.engine.sources.set(position);
     }
 }
 

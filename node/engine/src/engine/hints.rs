@@ -31,7 +31,7 @@ impl Engine {
         for effect in record::effects(hints) {
             if let Ok(Effect::Usage { db, key, hint }) = effect {
                 let key = Key::new(self.seed, db, key);
-                if let Some(mut lane) = self.try_lock_lane(lane_of(key.slot)) {
+                if let Some(mut lane) = self.lanes.try_lock(lane_of(key.slot)) {
                     apply(&mut lane, &key, hint);
                 }
             }

@@ -12,7 +12,7 @@
 //! ```
 //! [`SlotStates`] ensures that no client is served from these slots meanwhile.
 
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use ringmaster_ring::{Database, RingEpoch, Rule, Seq, Slot, SlotRange};
 
@@ -27,6 +27,20 @@ use crate::slots::{LaneSlots, SlotStates, lanes_of, overlap, ranges_of};
 /// How much of a chunk is prefetched: as much as fits into the CPU cache next to the entries built from it.
 const CHUNK_PREFETCH_BYTES: usize = 256 << 10;
 
+/// The imports that the log has recorded.
+#[derive(Default)]
+pub(super) struct Imports(Mutex<Vec<Import>>);
+
+impl Imports {
+    pub(super) fn remove(&self, slots: &SlotRange) {
+        self.lock().retain(|import| overlap(&import.slots, slots).is_none());
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, Vec<Import>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 impl Engine {
     /// Which slots this member serves.
     pub fn slots(&self) -> &SlotStates {
@@ -35,7 +49,7 @@ impl Engine {
 
     /// The imports recorded in the log, including finished ones. An import is removed once its slots are emptied.
     pub fn imports(&self) -> Vec<Import> {
-        self.lock_imports().clone()
+        self.imports.lock().clone()
     }
 
     /// Starts or resumes an import: empties the incomplete slots, and logs the import. Returns the sequence of the last
@@ -51,7 +65,7 @@ impl Engine {
         // The first slot's lane comes last, and always gets a record, so the import is logged even if all slots were
         // empty.
         for number in emptied.iter().flat_map(lanes_of).filter(|number| *number != first).chain([first]) {
-            let Some(mut lane) = self.lock_lane(number) else { continue };
+            let Some(mut lane) = self.lanes.lock(number) else { continue };
             let selected = LaneSlots::of_ranges(number, emptied.as_slice());
             let logged = lane.slots_with_keys(selected);
             if number != first && logged == LaneSlots::NONE {
@@ -117,13 +131,13 @@ impl Engine {
         numbers.dedup();
         let mut last = None;
         for number in numbers {
-            let Some(mut lane) = self.lock_lane(number) else { continue };
+            let Some(mut lane) = self.lanes.lock(number) else { continue };
             let selected = LaneSlots::of_ranges(number, slots);
             let overlaps_lane = |import: &Import| LaneSlots::of_ranges(number, &[import.slots]).overlaps(selected);
             // A lane's slots are not adjacent, so each needs its own effect. Log only slots that have keys or an
             // import.
             let logged =
-                if self.lock_imports().iter().any(overlaps_lane) { selected } else { lane.slots_with_keys(selected) };
+                if self.imports.lock().iter().any(overlaps_lane) { selected } else { lane.slots_with_keys(selected) };
             if logged == LaneSlots::NONE {
                 // No record is needed, but clients that watch a key in these slots must still be notified.
                 lane.clear_slots(selected);
@@ -169,7 +183,7 @@ impl Engine {
         let rewritten = if numbers.first() == Some(&0) { self.without_library_deletions(contents)? } else { None };
         let rewritten = rewritten.as_ref().map(|writer| [writer.content()]);
         let contents = rewritten.as_ref().map_or(contents, |contents| &contents[..]);
-        let mut lanes = self.lock_lanes(&numbers);
+        let mut lanes = self.lanes.lock_many(&numbers);
         let Some(permit) = WritePermit::request(permit) else { return Ok(None) };
         let mut record = RecordWriter::default();
         if let Err(bad) = contents.iter().try_for_each(|content| self.apply_effects(content, &mut lanes, false)) {
@@ -219,7 +233,7 @@ impl Engine {
         if self.libraries().is_empty() || self.slots.owns_any() {
             return true;
         }
-        let lanes = self.lock_lanes(&[0]);
+        let lanes = self.lanes.lock_many(&[0]);
         let Some(permit) = WritePermit::request(permit) else { return false };
         let mut record = RecordWriter::default();
         self.libraries.clear();
@@ -245,7 +259,7 @@ impl Engine {
     fn log_emptied(&self, emptied: impl Iterator<Item = Slot>, record: &mut RecordWriter) {
         for slots in ranges_of(emptied) {
             record.push(&Effect::EmptySlots { slots });
-            self.remove_imports(&slots);
+            self.imports.remove(&slots);
         }
     }
 
@@ -253,17 +267,9 @@ impl Engine {
     /// finds the progress either here or in the log.
     pub(super) fn store_import(&self, import: &Import) {
         self.slots.require_ring(import.ring);
-        let mut imports = self.lock_imports();
+        let mut imports = self.imports.lock();
         imports.retain(|other| overlap(&other.slots, &import.slots).is_none());
         imports.push(*import);
-    }
-
-    pub(super) fn remove_imports(&self, slots: &SlotRange) {
-        self.lock_imports().retain(|import| overlap(&import.slots, slots).is_none());
-    }
-
-    pub(super) fn lock_imports(&self) -> MutexGuard<'_, Vec<Import>> {
-        self.imports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Appends a record that no command wrote, and unlocks its lanes. The caller must notify the log's readers.
@@ -285,29 +291,8 @@ impl Engine {
             record.finish(|framed| self.log.append(permit, framed))
         }
     }
-
-    /// Locks these ascending lanes. The first attempts do not wait for one lane while holding another, which clients
-    /// may need. On a busy member the lanes may never be free at the same time, so later attempts wait for commands,
-    /// and the last one also waits for suspended scripts.
-    pub(super) fn lock_lanes(&self, numbers: &[usize]) -> Vec<LaneGuard<'_>> {
-        if let [number] = numbers {
-            return self.lock_lane(*number).into_iter().collect();
-        }
-        for attempt in 0..2 * LOCK_ATTEMPTS {
-            let lock = |number| {
-                if attempt < LOCK_ATTEMPTS { self.try_lock_lane(number) } else { self.lock_unless_busy(number).ok() }
-            };
-            let lanes: Result<Vec<_>, usize> = numbers.iter().map(|number| lock(*number).ok_or(*number)).collect();
-            match lanes {
-                Ok(lanes) => return lanes,
-                Err(busy) => drop(self.lock_lane(busy)),
-            }
-        }
-        numbers.iter().filter_map(|number| self.lock_lane(*number)).collect()
-    }
 }
 
-const LOCK_ATTEMPTS: usize = 8;
 /// A longer record is moved into the log as a separate allocation, instead of being copied.
 const COPIED_BYTES_MAX: usize = 64 << 10;
 /// An upper bound on the size of an encoded [`Import`].

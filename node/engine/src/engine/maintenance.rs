@@ -1,16 +1,24 @@
-//! The engine's background maintenance (expiry, lazy free and defragmentation), and its runtime settings.
+//! The engine's background maintenance (expiry, lazy free and defragmentation), and its clock.
 
-use std::sync::PoisonError;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use ringmaster_ring::Position;
 
 use super::{Cause, Engine, GarbageBatch, KeyChange, LaneBusy, LaneGuard};
-use crate::keyspace::{DefragPass, Eviction, Garbage, Key, KeyEvent, KeyNames, LANE_COUNT};
+use crate::keyspace::{DefragPass, Garbage, Key, KeyEvent, KeyNames, LANE_COUNT};
 use crate::permit::{Permit, WritePermit};
 use crate::record::{Change, Effect, RecordWriter};
 use crate::slots::LaneSlots;
 use crate::time::UnixMs;
+
+/// The state of [`Engine::expire_cycle`].
+#[derive(Default)]
+pub(super) struct ExpiryCycle {
+    /// The lane in which the next cycle begins.
+    next_lane: AtomicUsize,
+    /// While this is set, expired keys stay until a client accesses them.
+    is_paused: AtomicBool,
+}
 
 impl Engine {
     /// Deletes expired keys and fields, checking about `budget` of them at most, and logs the deletions. Primaries
@@ -19,7 +27,7 @@ impl Engine {
     /// Call it often with a small budget. If the budget runs out, the next call continues from there.
     pub fn expire_cycle(&self, now: UnixMs, budget: usize, permit: Permit<'_>) -> usize {
         self.set_now(now);
-        if !self.expires_actively.load(Ordering::Relaxed) {
+        if self.expiry_cycle.is_paused.load(Ordering::Relaxed) {
             return 0;
         }
         let (mut left, mut deleted) = (budget, 0);
@@ -27,8 +35,8 @@ impl Engine {
             if left == 0 {
                 break;
             }
-            let number = self.expire_lane.fetch_add(1, Ordering::Relaxed) % LANE_COUNT;
-            let Ok(mut lane) = self.lock_unless_busy(number) else { continue };
+            let number = self.expiry_cycle.next_lane.fetch_add(1, Ordering::Relaxed) % LANE_COUNT;
+            let Ok(mut lane) = self.lanes.lock_unless_busy(number) else { continue };
             if !lane.may_have_expired(now) {
                 continue;
             }
@@ -47,8 +55,8 @@ impl Engine {
 
     /// Whether a primary's maintenance cycles may have work by the time `at`, even if no command arrives.
     pub fn has_maintenance_by(&self, at: UnixMs) -> bool {
-        let expires = |number| self.try_lock_lane(number).is_none_or(|lane| lane.may_have_expired(at));
-        let has_retries = !self.retries().is_empty();
+        let expires = |number| self.lanes.try_lock(number).is_none_or(|lane| lane.may_have_expired(at));
+        let has_retries = !self.waiter_retries.is_empty();
         has_retries
             || self.refills.needs_cycle.load(Ordering::Relaxed)
             || self.shared.flushed_tags.len() > 0
@@ -57,7 +65,7 @@ impl Engine {
 
     /// Enables or disables [`Self::expire_cycle`], for `DEBUG SET-ACTIVE-EXPIRE`.
     pub fn set_active_expiry(&self, on: bool) {
-        self.expires_actively.store(on, Ordering::Relaxed);
+        self.expiry_cycle.is_paused.store(!on, Ordering::Relaxed);
     }
 
     /// Takes one step of a pass: checks about `budget` allocations of one lane, and moves those in sparse pages to the
@@ -68,7 +76,7 @@ impl Engine {
     /// Another thread holds the lane. This function never waits.
     pub fn defragment(&self, pass: &mut DefragPass, budget: usize) -> Result<bool, LaneBusy> {
         if let Some(number) = pass.lane() {
-            self.try_lock_lane(number).ok_or(LaneBusy)?.defragment(pass, budget);
+            self.lanes.try_lock(number).ok_or(LaneBusy)?.defragment(pass, budget);
         }
         Ok(pass.lane().is_none())
     }
@@ -76,10 +84,10 @@ impl Engine {
     /// Discards all data and the log, without a record. The log then ends at position 0:0: call
     /// [`ShardLog::reset`](crate::ShardLog::reset) to set another.
     pub fn clear(&self) -> GarbageBatch {
-        let mut lanes: Vec<LaneGuard<'_>> = (0..LANE_COUNT).filter_map(|number| self.lock_lane(number)).collect();
+        let mut lanes: Vec<LaneGuard<'_>> = (0..LANE_COUNT).filter_map(|number| self.lanes.lock(number)).collect();
         self.script_caches.clear();
-        self.lock_imports().clear();
-        self.lock_sources().clear();
+        self.imports.lock().clear();
+        self.sources.lock().clear();
         self.slots.reset_required_ring();
         self.slots.flushed.retain(&[]);
         self.libraries.clear();
@@ -97,54 +105,7 @@ impl Engine {
 
     /// Takes the large values and flushed tables that commands have removed since the last call, to be freed lazily.
     pub fn take_garbage(&self) -> GarbageBatch {
-        let garbage = std::mem::take(&mut *self.garbage.lock().unwrap_or_else(PoisonError::into_inner));
-        GarbageBatch { garbage }
-    }
-
-    /// Changes the memory limit (0 for none) and the eviction policy. Waits for every lane, so do not call it on
-    /// threads that serve clients.
-    pub fn set_maxmemory(&self, maxmemory_bytes: u64, eviction: Eviction) {
-        self.set_memory_limit(maxmemory_bytes);
-        self.eviction.store(eviction as usize, Ordering::Relaxed);
-        for mut lane in (0..LANE_COUNT).filter_map(|number| self.lock_lane(number)) {
-            lane.eviction = eviction;
-        }
-    }
-
-    /// Changes only the memory limit. Waits for no lane.
-    pub fn set_memory_limit(&self, maxmemory_bytes: u64) {
-        self.lower_memory_limit(maxmemory_bytes, maxmemory_bytes);
-    }
-
-    /// Sets a memory limit below the configured one, for a container that is short of memory.
-    pub fn lower_memory_limit(&self, configured_bytes: u64, maxmemory_bytes: u64) {
-        self.configured_bytes.store(configured_bytes, Ordering::Relaxed);
-        self.maxmemory_bytes.store(maxmemory_bytes, Ordering::Relaxed);
-    }
-
-    /// While this is set, writes that need memory get `OOM` whatever the policy: the container is full, and eviction
-    /// does not help.
-    pub fn set_out_of_memory(&self, is_out: bool) {
-        self.is_out_of_memory.store(is_out, Ordering::Relaxed);
-    }
-
-    pub fn is_out_of_memory(&self) -> bool {
-        self.is_out_of_memory.load(Ordering::Relaxed)
-    }
-
-    /// Limits the length of strings, within the fixed maximum of 512 MiB. A single SETRANGE can allocate that much at
-    /// once.
-    pub fn set_string_bytes_max(&self, bytes_max: usize) {
-        self.string_bytes_max.store(bytes_max, Ordering::Relaxed);
-    }
-
-    /// 0 for no limit.
-    pub fn maxmemory_bytes(&self) -> u64 {
-        self.maxmemory_bytes.load(Ordering::Relaxed)
-    }
-
-    pub fn eviction(&self) -> Eviction {
-        Eviction::ALL.get(self.eviction.load(Ordering::Relaxed)).copied().unwrap_or_default()
+        GarbageBatch { garbage: self.lanes.take_garbage() }
     }
 
     /// The latest time that a caller passed to the engine.
@@ -170,7 +131,7 @@ impl Engine {
         cause: Cause,
         now: UnixMs,
     ) {
-        let counter = if cause == Cause::Expired { &self.expired } else { &self.evicted };
+        let counter = if cause == Cause::Expired { &self.removals.expired } else { &self.removals.evicted };
         // Reuse the lane's record buffer, unless it holds an execution's uncommitted changes.
         let mut record =
             if lane.record.is_empty() { std::mem::take(&mut lane.record) } else { RecordWriter::default() };
@@ -208,7 +169,7 @@ impl Engine {
             let fields = lane.expired_fields(&key, now, *budget);
             *budget -= fields.len();
             deleted += fields.len();
-            self.expired_fields.fetch_add(fields.len() as u64, Ordering::Relaxed);
+            self.removals.expired_fields.fetch_add(fields.len() as u64, Ordering::Relaxed);
             let mut record = RecordWriter::default();
             for field in &fields {
                 let change = Change::HashDel { field };

@@ -95,7 +95,7 @@ impl Engine {
             // Wait for running executions to leave their lanes. Suspended scripts are skipped: no client can read their
             // keys before they end.
             for number in 0..LANE_COUNT {
-                drop(self.lock_unless_busy(number));
+                drop(self.lanes.lock_unless_busy(number));
             }
         }
     }

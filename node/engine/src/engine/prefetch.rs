@@ -7,7 +7,7 @@ use std::sync::Mutex;
 
 use ringmaster_ring::{Database, Slot};
 
-use super::{Engine, KeyLocation};
+use super::{Engine, KeyLocation, LaneLocks};
 use crate::keyspace::{Entry, Kind, Lane, SlotTable, Value, index_in_lane, lane_of, prefetch};
 
 /// How many keys are prefetched at once.
@@ -62,17 +62,17 @@ impl Engine {
         let (mut batch, mut count) = ([(PLACEHOLDER, ()); PREFETCH_MAX], 0);
         for (item, key) in batch.iter_mut().zip(keys) {
             (*item, count) = ((key, ()), count + 1);
-            if let Some(tables) = self.table_addrs.get(lane_of(key.slot)) {
+            if let Some(tables) = self.lanes.table_addrs.get(lane_of(key.slot)) {
                 let offset = index_in_lane(key.slot) * size_of::<SlotTable>();
                 prefetch(std::ptr::without_provenance::<SlotTable>(tables.wrapping_add(offset)));
             }
         }
         let keys = batch.get_mut(..count)?;
         let first = *keys.first()?;
-        self.run_steps(keys, |lane, (KeyLocation { db, slot, hash }, ()), step| {
+        self.lanes.run_steps(keys, |lane, (KeyLocation { db, slot, hash }, ()), step| {
             lane.prefetch_lookup(db, slot, hash, step)
         });
-        self.run_steps(keys, |lane, (key, ()), _| {
+        self.lanes.run_steps(keys, |lane, (key, ()), _| {
             likely_entry(lane, key).into_iter().for_each(|entry| entry.prefetch(LINES));
             false
         });
@@ -80,11 +80,11 @@ impl Engine {
             |lane: &Lane, (key, ()), step| likely_value(lane, key).is_some_and(|value| value.prefetch(step));
         // The keys of a batch are usually alike. Test only the first, so that short strings do not pay for another
         // pass.
-        if !self.run_step(first, 0, prefetch_value) {
+        if !self.lanes.run_step(first, 0, prefetch_value) {
             return None;
         }
-        self.run_steps(keys, prefetch_value);
-        let lane = self.lanes.get(lane_of(first.0.slot))?.try_lock().ok()?;
+        self.lanes.run_steps(keys, prefetch_value);
+        let lane = self.lanes.mutexes.get(lane_of(first.0.slot))?.try_lock().ok()?;
         likely_value(&lane, first.0).filter(|value| value.has_table()).map(|value| value.view().kind())
     }
 
@@ -95,15 +95,17 @@ impl Engine {
             (*item, count) = ((key, self.seed.hash(element)), count + 1);
         }
         let elements = batch.get_mut(..count).unwrap_or_default();
-        self.run_steps(elements, |lane, (key, hash), step| {
+        self.lanes.run_steps(elements, |lane, (key, hash), step| {
             likely_value(lane, key).is_some_and(|value| value.prefetch_lookup(hash, step))
         });
-        self.run_steps(elements, |lane, (key, hash), _| {
+        self.lanes.run_steps(elements, |lane, (key, hash), _| {
             likely_value(lane, key).into_iter().for_each(|value| value.prefetch_element(hash));
             false
         });
     }
+}
 
+impl LaneLocks {
     /// Calls `action` with step 0 for all keys, then with step 1 for the keys for which it returned `true`, and so on.
     /// Reorders the keys.
     #[inline(always)]
@@ -131,7 +133,7 @@ impl Engine {
         step: u8,
         action: impl Fn(&Lane, (KeyLocation, T), u8) -> bool,
     ) -> bool {
-        matches!(self.lanes.get(lane_of(key.0.slot)).map(Mutex::try_lock), Some(Ok(lane)) if action(&lane, key, step))
+        matches!(self.mutexes.get(lane_of(key.0.slot)).map(Mutex::try_lock), Some(Ok(lane)) if action(&lane, key, step))
     }
 }
 

@@ -25,7 +25,7 @@ pub(super) struct BucketSize {
 impl Engine {
     /// Whether a bucket rejects writes when full, and would exceed its hard limit with `added_bytes` more.
     pub(super) fn exceeds_hard_limit(&self, db: Database, added_bytes: usize) -> bool {
-        if !self.rejects_when_full(db) {
+        if !self.buckets.rejects_when_full(db) {
             return false;
         }
         let share = self.effective_share(db);

@@ -18,21 +18,18 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use ringmaster_ring::{BootId, Database, ShardEpoch};
 
 use super::{Ctx, Engine, Txn};
-use crate::keyspace::{Key, LANE_COUNT, TOKEN_KEY_BYTES, Tag, TokenCounts, Tokens};
+use crate::keyspace::{Key, LANE_COUNT, Seed, Tag, TokenCounts, Tokens};
 use crate::permit::{Access, Permit};
 use crate::slots::SlotState;
 use crate::time::UnixMs;
 
-/// Tokens may take 1/this of the memory limit, in addition to the data.
-const MEMORY_DIVISOR: u64 = 64;
-/// The memory that tokens may take if there is no memory limit.
-const UNLIMITED_BYTES_MAX: u64 = 64 << 20;
 /// A token counts as abandoned this long after its hold (its client's exclusive time to refill) has ended.
 const ABANDONED_MS: u64 = 10 * 60 * 1_000;
 
 /// The token state that all lanes share.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Refills {
+    seed: Seed,
     tenure: AtomicU64,
     keys: Arc<TokenCounts>,
     /// Whether any lane may have tokens, or requests that wait for a refill.
@@ -42,6 +39,34 @@ pub(super) struct Refills {
 }
 
 impl Refills {
+    pub(super) fn new(seed: Seed) -> Self {
+        let (tenure, keys, needs_cycle, issued, refused) = Default::default();
+        Self { seed, tenure, keys, needs_cycle, issued, refused }
+    }
+
+    pub(super) fn tenure(&self) -> u64 {
+        self.tenure.load(Ordering::Acquire)
+    }
+
+    pub(super) fn token(&self, key: &Key<'_>, number: u64) -> Token {
+        let signature = self.hash_words([self.tenure(), key.hash, number]);
+        Token { signature, masked: number ^ self.mask(signature) }
+    }
+
+    fn number_of(&self, token: Token) -> u64 {
+        token.masked ^ self.mask(token.signature)
+    }
+
+    /// A hash that no client can learn. SCAN cursors reveal the hashes of keys, so it is computed for a database that
+    /// has no keys.
+    pub(super) fn mask(&self, word: u64) -> u64 {
+        self.seed.hash_key(Database::ALL, &word.to_le_bytes())
+    }
+
+    fn hash_words<const N: usize>(&self, words: [u64; N]) -> u64 {
+        self.seed.hash(words.map(u64::to_le_bytes).as_flattened())
+    }
+
     pub(super) fn tokens_of_lane(&self, counter: Arc<AtomicU64>) -> Tokens {
         Tokens::counted_in(Arc::clone(&self.keys), counter)
     }
@@ -88,7 +113,7 @@ impl Engine {
     /// Voids all tokens, because another primary may have changed their keys. Call it before this process serves an
     /// epoch. Waits for no lane.
     pub fn begin_tenure(&self, boot: BootId, epoch: ShardEpoch) {
-        self.refills.tenure.store(self.hash_words([boot.0, epoch.0]), Ordering::Release);
+        self.refills.tenure.store(self.refills.hash_words([boot.0, epoch.0]), Ordering::Release);
     }
 
     /// Issues a token to the next blocked request wherever a hold has ended without a refill, and drops abandoned
@@ -99,11 +124,11 @@ impl Engine {
         }
         let (mut due, mut needs_another) = (Vec::new(), false);
         for number in 0..LANE_COUNT {
-            let Ok(mut lane) = self.lock_unless_busy(number) else {
+            let Ok(mut lane) = self.lanes.lock_unless_busy(number) else {
                 needs_another = true;
                 continue;
             };
-            lane.tokens.enter(self.tenure());
+            lane.tokens.enter(self.refills.tenure());
             lane.tokens.forget_before(UnixMs(now.0.saturating_sub(ABANDONED_MS)));
             needs_another |= !lane.tokens.is_empty();
             let awaited = lane.waiting.awaited_refills();
@@ -120,48 +145,12 @@ impl Engine {
     }
 
     pub fn refill_counts(&self) -> RefillCounts {
-        let Refills { keys, issued, refused, tenure: _, needs_cycle: _ } = &self.refills;
+        let Refills { keys, issued, refused, seed: _, tenure: _, needs_cycle: _ } = &self.refills;
         RefillCounts {
             keys: keys.total() as u64,
             issued: issued.load(Ordering::Relaxed),
             refused: refused.load(Ordering::Relaxed),
         }
-    }
-
-    pub(super) fn tenure(&self) -> u64 {
-        self.refills.tenure.load(Ordering::Acquire)
-    }
-
-    pub(super) fn token(&self, key: &Key<'_>, number: u64) -> Token {
-        let signature = self.hash_words([self.tenure(), key.hash, number]);
-        Token { signature, masked: number ^ self.mask(signature) }
-    }
-
-    fn number_of(&self, token: Token) -> u64 {
-        token.masked ^ self.mask(token.signature)
-    }
-
-    /// A hash that no client can learn. SCAN cursors reveal the hashes of keys, so it is computed for a database that
-    /// has no keys.
-    pub(super) fn mask(&self, word: u64) -> u64 {
-        self.seed.hash_key(Database::ALL, &word.to_le_bytes())
-    }
-
-    fn hash_words<const N: usize>(&self, words: [u64; N]) -> u64 {
-        self.seed.hash(words.map(u64::to_le_bytes).as_flattened())
-    }
-
-    pub(super) fn token_keys_max(&self) -> usize {
-        self.metadata_bytes_max() / TOKEN_KEY_BYTES
-    }
-
-    /// The memory budget of tokens. Flushed tags have a separate budget of the same size.
-    pub(super) fn metadata_bytes_max(&self) -> usize {
-        let bytes = match self.maxmemory_bytes() {
-            0 => UNLIMITED_BYTES_MAX,
-            limit => limit / MEMORY_DIVISOR,
-        };
-        usize::try_from(bytes).unwrap_or(usize::MAX)
     }
 }
 
@@ -172,16 +161,16 @@ impl Txn<'_> {
             return None;
         }
         let engine = self.engine;
-        let number = self.tokens(key).issue(key, held_until, engine.token_keys_max());
+        let number = self.tokens(key).issue(key, held_until, engine.limits.token_keys_max());
         engine.refills.issued.fetch_add(1, Ordering::Relaxed);
         engine.refills.needs_cycle.store(true, Ordering::Relaxed);
-        Some(engine.token(key, number))
+        Some(engine.refills.token(key, number))
     }
 
     /// Whether a refill with this token may be stored. A refusal is counted.
     pub(crate) fn admit_refill(&mut self, key: &Key<'_>, token: Token) -> bool {
-        let number = self.engine.number_of(token);
-        let is_valid = self.tokens(key).accepts(key, number) && token == self.engine.token(key, number);
+        let number = self.engine.refills.number_of(token);
+        let is_valid = self.tokens(key).accepts(key, number) && token == self.engine.refills.token(key, number);
         if !is_valid {
             self.engine.refills.refused.fetch_add(1, Ordering::Relaxed);
         }
@@ -193,7 +182,7 @@ impl Txn<'_> {
         if !self.admit_refill(key, token) {
             return false;
         }
-        let is_void = self.engine.shared.flushed_tags.voids(self.engine.number_of(token), key, tags);
+        let is_void = self.engine.shared.flushed_tags.voids(self.engine.refills.number_of(token), key, tags);
         if is_void {
             self.engine.refills.refused.fetch_add(1, Ordering::Relaxed);
             // Void the tokens, so that the next client can refill without waiting for this token's hold to end.
@@ -215,7 +204,7 @@ impl Txn<'_> {
     }
 
     pub(super) fn tokens(&mut self, key: &Key<'_>) -> &mut Tokens {
-        let tenure = self.engine.tenure();
+        let tenure = self.engine.refills.tenure();
         let tokens = &mut self.lane_mut(key).tokens;
         tokens.enter(tenure);
         tokens

@@ -76,7 +76,7 @@ impl Engine {
     /// replicated.
     pub fn finish_scan(&self, end: Position) {
         for number in 0..LANE_COUNT {
-            if let Some(mut lane) = self.lock_lane(number) {
+            if let Some(mut lane) = self.lanes.lock(number) {
                 lane.last_seq = end.seq;
             }
         }
@@ -92,11 +92,11 @@ impl Engine {
         let (mut one, mut many);
         let lanes: &mut [LaneGuard<'_>] = match lanes_of(content)? {
             Lanes::One(number) => {
-                one = self.lock_lane(number);
+                one = self.lanes.lock(number);
                 one.as_mut_slice()
             }
             lanes => {
-                many = lanes.numbers().filter_map(|number| self.lock_lane(number)).collect::<Vec<_>>();
+                many = lanes.numbers().filter_map(|number| self.lanes.lock(number)).collect::<Vec<_>>();
                 &mut many
             }
         };
@@ -146,7 +146,7 @@ impl Engine {
                 }
                 Effect::EmptySlots { slots } => {
                     lanes_in_range(slots, lanes).for_each(|(lane, selected)| lane.clear_slots(selected));
-                    self.remove_imports(&slots);
+                    self.imports.remove(&slots);
                 }
                 Effect::Import(import) => {
                     self.store_import(&import);
@@ -154,7 +154,7 @@ impl Engine {
                     notifies = false;
                 }
                 Effect::Source { position } => {
-                    self.set_source_position(SourcePosition::decode(position).ok_or(BadRecord::Short)?)
+                    self.sources.set(SourcePosition::decode(position).ok_or(BadRecord::Short)?)
                 }
                 Effect::KnownRing(ring) => self.slots.require_ring(ring),
                 Effect::Script { body, stays } => {
@@ -192,11 +192,6 @@ impl Engine {
             }
         }
         Ok(())
-    }
-
-    /// The log's end. While the caller holds a lane, that lane reflects all records up to this position.
-    pub(crate) fn end_of_log(&self) -> Position {
-        self.log.end()
     }
 }
 

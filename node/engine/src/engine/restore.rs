@@ -139,7 +139,7 @@ impl Engine {
         let effects =
             [Effect::Flush { db: None }, Effect::FlushScripts, Effect::Libraries { change: Libraries::FLUSH }];
         effects.iter().for_each(|effect| piece.push(effect));
-        if !self.lock_sources().is_empty() {
+        if !self.sources.lock().is_empty() {
             piece.push(&Effect::Source { position: &SourcePosition::invalid().encode() });
         }
         self.restore(piece.content(), permit)
@@ -158,7 +158,7 @@ impl Engine {
             // A barrier waits only for writers that hold a lane.
             numbers.push(0);
         }
-        let mut lanes = self.lock_lanes(&numbers);
+        let mut lanes = self.lanes.lock_many(&numbers);
         let Some(permit) = WritePermit::request(permit) else { return Ok(None) };
         let mut record = RecordWriter::default();
         let applied = self.apply_effects(piece, &mut lanes, false);

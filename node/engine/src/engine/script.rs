@@ -60,7 +60,7 @@ pub(super) struct SuspendGuard<'e> {
 
 impl<'e> SuspendGuard<'e> {
     pub(super) fn begin(engine: &'e Engine, lanes: Vec<usize>) -> Self {
-        let guard = Self { suspended: &engine.suspensions.suspended, lanes };
+        let guard = Self { suspended: &engine.lanes.suspensions.suspended, lanes };
         guard.suspended.total.fetch_add(1, Ordering::AcqRel);
         for lane in guard.lanes() {
             lane.fetch_add(1, Ordering::AcqRel);
@@ -186,7 +186,7 @@ impl ScriptTxn<'_, '_> {
     /// Lets the script add data although the member or its bucket was full when it began. The limits of the container
     /// and of a running script still apply.
     pub fn allow_oom(&mut self) {
-        self.memory_check = self.engine.check_container_memory();
+        self.memory_check = self.engine.limits.check_container_memory();
     }
 
     /// Makes the script's writes undoable. Call it before the first command. After that, the script must neither swap
@@ -235,7 +235,7 @@ impl ScriptTxn<'_, '_> {
     /// Whether a background thread is waiting for a lane. Usually that thread has records to apply at a replica.
     #[must_use]
     pub fn has_lane_waiters(&self) -> bool {
-        self.engine.lane_waiters.load(Ordering::Relaxed) > 0
+        self.engine.lanes.waiting_threads.load(Ordering::Relaxed) > 0
     }
 
     #[must_use]
@@ -331,7 +331,7 @@ impl ScriptTxn<'_, '_> {
 impl Engine {
     /// Whether a script or a long transaction is suspended. A caller that needs all lanes must wait until it ends.
     pub fn is_any_suspended(&self) -> bool {
-        self.suspensions.has_suspended()
+        self.lanes.suspensions.has_suspended()
     }
 
     /// Executes a script as one record.
@@ -342,7 +342,7 @@ impl Engine {
         script: ScriptFn<'_>,
         reply: &mut ReplyBuf,
     ) -> ExecOutcome {
-        let _running = RunningGuard::begin(&self.suspensions);
+        let _running = RunningGuard::begin(&self.lanes.suspensions);
         let start = reply.len();
         let mut needs_all_lanes = !self.cluster_mode || call.access == Access::Write && !call.uses_only_declared_keys;
         loop {
@@ -411,7 +411,7 @@ impl Engine {
             one_slot: call.one_slot,
             read_only: call.access == Access::Read,
             memory_check,
-            size_at_start: self.rejects_when_full(txn.db).then(|| txn.bucket_size()),
+            size_at_start: self.buckets.rejects_when_full(txn.db).then(|| txn.bucket_size()),
             holds_all_lanes,
             wrote: txn.has_changed() && call.new_body.is_none(),
             needs_lanes: false,

@@ -31,7 +31,7 @@ impl Engine {
         if !self.slots.is_own(slot) {
             return Ok(None);
         }
-        let (keys, bytes) = self.lock_unless_busy(lane_of(slot))?.keys_and_bytes(slot);
+        let (keys, bytes) = self.lanes.lock_unless_busy(lane_of(slot))?.keys_and_bytes(slot);
         Ok(Some(SlotSize { keys, bytes }))
     }
 
@@ -44,7 +44,7 @@ impl Engine {
         now: UnixMs,
         visit: impl FnMut(KeySize<'_>),
     ) -> Result<Option<u64>, LaneBusy> {
-        let lane = self.lock_unless_busy(lane_of(slot))?;
+        let lane = self.lanes.lock_unless_busy(lane_of(slot))?;
         let mut entries = lane.in_hash_order(slot, from);
         let visited = entries.by_ref().take(count).map(|(_, entry)| entry);
         visited.filter(|entry| lane.is_live(entry, now)).map(size_of_key).for_each(visit);

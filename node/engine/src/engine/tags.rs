@@ -6,7 +6,7 @@ use std::sync::PoisonError;
 use ringmaster_ring::{Database, SlotRange};
 
 use super::{Cause, Ctx, Engine, ExecOutcome, KeyChange, LaneGuard};
-use crate::keyspace::{FLUSH_BYTES, LANE_COUNT, Tag, slot_at};
+use crate::keyspace::{LANE_COUNT, Tag, slot_at};
 use crate::record::Effect;
 use crate::slots::LaneSlots;
 
@@ -36,7 +36,7 @@ impl Engine {
     /// with that tag. Its cost does not depend on the number of keys. Not permitted unless all of the slots are served
     /// and there is room to record the flush.
     pub fn flush_tag(&self, slots: &[SlotRange], tag: Tag, ctx: &Ctx<'_>) -> ExecOutcome {
-        let (flushed, flushes_max) = (&self.shared.flushed_tags, self.flushes_max());
+        let (flushed, flushes_max) = (&self.shared.flushed_tags, self.limits.flushes_max());
         if flushed.len() >= flushes_max && flushed.len_of_db(ctx.db) > flushes_max / DATABASE_DIVISOR {
             return ExecOutcome::NotPermitted;
         }
@@ -70,7 +70,7 @@ impl Engine {
                 sweep.in_progress = Some(pass);
             }
         }
-        let is_filling_up = flushed.len() > self.flushes_max() / 2;
+        let is_filling_up = flushed.len() > self.limits.flushes_max() / 2;
         // Once a flush is forgotten, all tagged refills with older tokens are refused. So while there is room, keep
         // flushes that are newer than the oldest token.
         flushed.forget_through(
@@ -111,7 +111,7 @@ impl Engine {
 
     fn continue_sweep(&self, pass: &mut Pass, budget: &mut usize) {
         while pass.lane < LANE_COUNT {
-            let Ok(mut lane) = self.lock_unless_busy(pass.lane) else { return };
+            let Ok(mut lane) = self.lanes.lock_unless_busy(pass.lane) else { return };
             while let Some(slot) = slot_at(pass.lane, pass.slot_index) {
                 if lane.tagged().contains(slot)
                     && let Some(hash) = lane.free_flushed(slot, pass.hash, budget)
@@ -127,11 +127,8 @@ impl Engine {
 
     /// The number of the oldest refill token in any lane; 0 if a lane is busy.
     fn oldest_token(&self) -> u64 {
-        let oldest_in = |number| self.lock_unless_busy(number).map_or(Some(0), |lane| lane.tokens.oldest_number());
+        let oldest_in =
+            |number| self.lanes.lock_unless_busy(number).map_or(Some(0), |lane| lane.tokens.oldest_number());
         (0..LANE_COUNT).filter_map(oldest_in).min().unwrap_or(u64::MAX)
-    }
-
-    fn flushes_max(&self) -> usize {
-        self.metadata_bytes_max() / FLUSH_BYTES
     }
 }

@@ -221,7 +221,7 @@ impl Engine {
         for samples in 1.. {
             for number in 0..LANE_COUNT {
                 between();
-                let Ok(lane) = self.lock_unless_busy(number) else {
+                let Ok(lane) = self.lanes.lock_unless_busy(number) else {
                     was_busy = true;
                     continue;
                 };
@@ -260,7 +260,7 @@ impl Engine {
         candidates.sort_unstable_by_key(|candidate| (candidate.slot, candidate.hash));
         let copy = |candidate: TierCandidate| {
             between();
-            self.lock_unless_busy(lane_of(candidate.slot)).ok()?.copy_tier_candidate(candidate, bytes_min)
+            self.lanes.lock_unless_busy(lane_of(candidate.slot)).ok()?.copy_tier_candidate(candidate, bytes_min)
         };
         let values = candidates.into_iter().filter_map(copy).map(OutgoingValue::finish).collect();
         OffloadBatch { values, is_short }
@@ -269,7 +269,7 @@ impl Engine {
     /// Frees the memory of a value whose copy is on disk, unless the value has changed meanwhile. Returns whether it
     /// did.
     pub fn make_cold(&self, outgoing: &OutgoingValue, locator: Locator) -> bool {
-        let lane = self.lock_unless_busy(lane_of(outgoing.slot)).ok();
+        let lane = self.lanes.lock_unless_busy(lane_of(outgoing.slot)).ok();
         lane.and_then(|mut lane| lane.make_cold(outgoing, locator)).is_some()
     }
 
@@ -297,17 +297,17 @@ impl Engine {
 
     /// Whether the key with this slot and hash still refers to the value at `locator`.
     pub fn is_cold_at(&self, slot: Slot, hash: u64, locator: &Locator) -> Result<bool, LaneBusy> {
-        Ok(self.lock_unless_busy(lane_of(slot))?.refers_to(slot, hash, locator))
+        Ok(self.lanes.lock_unless_busy(lane_of(slot))?.refers_to(slot, hash, locator))
     }
 
     /// The hash and the locator of each value of a slot that is stored in `segment`. It visits every key of the slot.
     pub fn cold_in(&self, slot: Slot, segment: &Segment) -> Result<Vec<(u64, Locator)>, LaneBusy> {
-        Ok(self.lock_unless_busy(lane_of(slot))?.cold_in(slot, segment))
+        Ok(self.lanes.lock_unless_busy(lane_of(slot))?.cold_in(slot, segment))
     }
 
     /// Points a key at `to`, a copy of its value at `from`, so that the old segment can be deleted.
     pub fn relocate(&self, slot: Slot, hash: u64, from: &Locator, to: Locator) -> Result<(), LaneBusy> {
-        self.lock_unless_busy(lane_of(slot))?.relocate(slot, hash, from, to);
+        self.lanes.lock_unless_busy(lane_of(slot))?.relocate(slot, hash, from, to);
         Ok(())
     }
 

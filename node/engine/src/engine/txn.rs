@@ -1,15 +1,14 @@
 //! The state of one execution (a command, transaction or script): the lanes that it holds, its access to their keys,
 //! and the record of its changes.
 
-use std::ops::{ControlFlow, Deref, DerefMut};
+use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
-use std::sync::{MutexGuard, PoisonError};
 
 use ringmaster_ring::{Database, Seq, Slot};
 
 use super::lookups::LookupCounter;
 use super::savepoint::Savepoint;
-use super::{Cause, Ctx, Engine, Fetches, KeyChange, KeyLocation, LaneBusy, WaitSpec};
+use super::{Cause, Ctx, Engine, Fetches, KeyChange, KeyLocation, LaneBusy, LaneGuard, WaitSpec};
 use crate::commands::CommandError;
 use crate::keyspace::{
     Entry, Eviction, Key, KeyEvent, Lane, Rng, STRING_BYTES_MAX, Usage, is_bucket, lane_of, lanes_of,
@@ -18,56 +17,6 @@ use crate::log::LONG_RECORD_BYTES;
 use crate::permit::{Access, Permit, WritePermit};
 use crate::record::{Change, Effect};
 use crate::time::UnixMs;
-
-/// A locked lane. Dropping the guard updates the engine's memory usage.
-pub(crate) struct LaneGuard<'e> {
-    engine: &'e Engine,
-    pub(super) number: usize,
-    guard: MutexGuard<'e, Lane>,
-    used_bytes_before: usize,
-}
-
-impl<'e> LaneGuard<'e> {
-    pub(super) fn new(engine: &'e Engine, number: usize, guard: MutexGuard<'e, Lane>) -> Self {
-        let used_bytes_before = guard.used_bytes();
-        Self { engine, number, guard, used_bytes_before }
-    }
-
-    /// Adds the lane's change in size so far to the engine's memory usage.
-    pub(super) fn sync_used_bytes(&mut self) {
-        let used_bytes = self.guard.used_bytes();
-        let (before, after) = (self.used_bytes_before as u64, used_bytes as u64);
-        if after > before {
-            self.engine.used_bytes.fetch_add(after - before, Ordering::Relaxed);
-        } else if after < before {
-            self.engine.used_bytes.fetch_sub(before - after, Ordering::Relaxed);
-        }
-        self.used_bytes_before = used_bytes;
-    }
-}
-
-impl Drop for LaneGuard<'_> {
-    fn drop(&mut self) {
-        self.sync_used_bytes();
-        if !self.guard.garbage.is_empty() {
-            let garbage = std::mem::take(&mut self.guard.garbage);
-            self.engine.garbage.lock().unwrap_or_else(PoisonError::into_inner).append(garbage);
-        }
-    }
-}
-
-impl Deref for LaneGuard<'_> {
-    type Target = Lane;
-    fn deref(&self) -> &Lane {
-        &self.guard
-    }
-}
-
-impl DerefMut for LaneGuard<'_> {
-    fn deref_mut(&mut self) -> &mut Lane {
-        &mut self.guard
-    }
-}
 
 /// One execution. Commands read entries through it and change them through [`Txn::apply`], which also adds the change
 /// to the record.
@@ -214,7 +163,7 @@ impl<'e> Txn<'e> {
     }
 
     pub(crate) fn string_bytes_max(&self) -> usize {
-        let bytes_max = self.engine.string_bytes_max.load(Ordering::Relaxed).min(STRING_BYTES_MAX);
+        let bytes_max = self.engine.limits.string_bytes_max.load(Ordering::Relaxed).min(STRING_BYTES_MAX);
         if is_bucket(self.db) { bytes_max.min(self.engine.bucket_bytes_max(self.db)) } else { bytes_max }
     }
 
@@ -252,7 +201,7 @@ impl<'e> Txn<'e> {
         // An expired entry is invisible to readers, so the write must neither build on its value nor inherit its
         // expiry.
         if lane.may_have_expired(now) && lane.entry(key).is_some_and(|entry| entry.is_expired(now)) {
-            self.engine.expired.fetch_add(1, Ordering::Relaxed);
+            self.engine.removals.expired.fetch_add(1, Ordering::Relaxed);
             if self.engine.notifier.is_on() {
                 let (db, cause, event) = (key.db, Cause::Expired, KeyEvent::Del);
                 self.notify_or_buffer(&KeyChange { db, key: Some(key.bytes), cause, event, is_deleted: true });
@@ -397,7 +346,7 @@ impl<'e> Txn<'e> {
         if let Some(lane) = self.held_mut(number) {
             return Ok(visit(lane));
         }
-        let mut lane = self.engine.lock_unless_busy(number).map_err(|LaneBusy| CommandError::NotPermitted)?;
+        let mut lane = self.engine.lanes.lock_unless_busy(number).map_err(|LaneBusy| CommandError::NotPermitted)?;
         if !(self.permit)(Access::Read) || self.engine.slots.has_parked() {
             return Err(CommandError::NotPermitted);
         }
@@ -417,7 +366,8 @@ impl<'e> Txn<'e> {
         if let Some(lane) = self.held_mut(number) {
             return Some(write(lane, &|| granted));
         }
-        let mut lane = if may_wait { engine.lock_unless_busy(number).ok()? } else { engine.try_lock_lane(number)? };
+        let mut lane =
+            if may_wait { engine.lanes.lock_unless_busy(number).ok()? } else { engine.lanes.try_lock(number)? };
         Some(write(&mut lane, &|| WritePermit::request(gate)))
     }
 

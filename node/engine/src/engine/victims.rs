@@ -173,7 +173,7 @@ impl Engine {
             Some(false) if may_requeue && lane.requeue(key, now) => return EvictOutcome::Requeued,
             Some(false) => {
                 self.delete_keys(permit, lane, [*key], Cause::Evicted, now);
-                self.count_for_memcached(key.db, Counter::Evictions, key.hash);
+                self.buckets.count_for_memcached(key.db, Counter::Evictions, key.hash);
             }
         }
         EvictOutcome::Removed
@@ -218,7 +218,7 @@ impl Engine {
         let mut next_expiry = UnixMs(u64::MAX);
         let mut is_busy = |number: &usize| {
             let held = txn.held_lane(*number);
-            let locked = if held.is_none() { self.try_lock_lane(*number) } else { None };
+            let locked = if held.is_none() { self.lanes.try_lock(*number) } else { None };
             let Some(lane) = held.or(locked.as_ref()) else { return true };
             next_expiry = next_expiry.min(lane.next_expiry());
             sampler.sample(lane, (pool, self.slots.served_in(*number)), skipped, |at, entry| {

@@ -6,7 +6,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use ringmaster_ring::{Position, Seq, SlotRange};
 
-use super::{ChunkInfo, Cursor, PendingChunk, ScanError};
+use super::{ChunkInfo, Cursor, PendingChunk, ScanError, filter_batch};
 use crate::engine::Engine;
 use crate::log::Batch;
 
@@ -107,7 +107,7 @@ impl Scan {
             return Ok(None);
         };
         self.position = batch.end();
-        Ok(Some(engine.filter_batch(self.slots().as_ref(), &batch, &mut self.cursor)?))
+        Ok(Some(filter_batch(engine.seed, self.slots().as_ref(), &batch, &mut self.cursor)?))
     }
 
     fn begin_chunk(&mut self, engine: &Engine, bytes_max: usize) -> Result<(), ScanError> {

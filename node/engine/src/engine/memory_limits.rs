@@ -1,0 +1,122 @@
+//! The memory limit, the eviction policy, and the budgets that follow from them. They can change at runtime.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+
+use super::Engine;
+use crate::commands::CommandError;
+use crate::keyspace::{Eviction, FLUSH_BYTES, LANE_COUNT, TOKEN_KEY_BYTES};
+
+/// With a policy that evicts, writes may exceed the limit by 1/this while eviction catches up.
+pub(super) const OVERSHOOT_DIVISOR: u64 = 16;
+/// Tokens may take 1/this of the memory limit, in addition to the data.
+const MEMORY_DIVISOR: u64 = 64;
+/// The memory that tokens may take if there is no memory limit.
+const UNLIMITED_BYTES_MAX: u64 = 64 << 20;
+
+pub(super) struct MemoryLimits {
+    /// 0 for no limit.
+    maxmemory_bytes: AtomicU64,
+    /// The configured memory limit. `maxmemory_bytes` is lower while the container is short of memory.
+    pub(super) configured_bytes: AtomicU64,
+    /// See [`Engine::set_out_of_memory`].
+    is_out_of_memory: AtomicBool,
+    /// The maximum length of a string: see [`Engine::set_string_bytes_max`].
+    pub(super) string_bytes_max: AtomicUsize,
+    /// The eviction policy of all lanes, as its index in [`Eviction::ALL`].
+    eviction: AtomicUsize,
+}
+
+impl MemoryLimits {
+    pub(super) fn new(maxmemory_bytes: u64, eviction: Eviction) -> Self {
+        Self {
+            maxmemory_bytes: AtomicU64::new(maxmemory_bytes),
+            configured_bytes: AtomicU64::new(maxmemory_bytes),
+            is_out_of_memory: AtomicBool::new(false),
+            string_bytes_max: AtomicUsize::new(usize::MAX),
+            eviction: AtomicUsize::new(eviction as usize),
+        }
+    }
+
+    fn maxmemory_bytes(&self) -> u64 {
+        self.maxmemory_bytes.load(Ordering::Relaxed)
+    }
+
+    fn eviction(&self) -> Eviction {
+        Eviction::ALL.get(self.eviction.load(Ordering::Relaxed)).copied().unwrap_or_default()
+    }
+
+    pub(super) fn check_container_memory(&self) -> Result<(), CommandError> {
+        if self.is_out_of_memory.load(Ordering::Relaxed) { Err(CommandError::OutOfMemory) } else { Ok(()) }
+    }
+
+    /// The memory use up to which writes are accepted. It allows for eviction that lags a little.
+    pub(super) fn tolerated_bytes(&self) -> u64 {
+        let limit = self.maxmemory_bytes();
+        if self.eviction() == Eviction::NoEviction { limit } else { limit.saturating_add(limit / OVERSHOOT_DIVISOR) }
+    }
+
+    /// The memory budget of tokens. Flushed tags have a separate budget of the same size.
+    fn metadata_bytes_max(&self) -> usize {
+        let bytes = match self.maxmemory_bytes() {
+            0 => UNLIMITED_BYTES_MAX,
+            limit => limit / MEMORY_DIVISOR,
+        };
+        usize::try_from(bytes).unwrap_or(usize::MAX)
+    }
+
+    pub(super) fn token_keys_max(&self) -> usize {
+        self.metadata_bytes_max() / TOKEN_KEY_BYTES
+    }
+
+    pub(super) fn flushes_max(&self) -> usize {
+        self.metadata_bytes_max() / FLUSH_BYTES
+    }
+}
+
+impl Engine {
+    /// Changes the memory limit (0 for none) and the eviction policy. Waits for every lane, so do not call it on
+    /// threads that serve clients.
+    pub fn set_maxmemory(&self, maxmemory_bytes: u64, eviction: Eviction) {
+        self.set_memory_limit(maxmemory_bytes);
+        self.limits.eviction.store(eviction as usize, Ordering::Relaxed);
+        for mut lane in (0..LANE_COUNT).filter_map(|number| self.lanes.lock(number)) {
+            lane.eviction = eviction;
+        }
+    }
+
+    /// Changes only the memory limit. Waits for no lane.
+    pub fn set_memory_limit(&self, maxmemory_bytes: u64) {
+        self.lower_memory_limit(maxmemory_bytes, maxmemory_bytes);
+    }
+
+    /// Sets a memory limit below the configured one, for a container that is short of memory.
+    pub fn lower_memory_limit(&self, configured_bytes: u64, maxmemory_bytes: u64) {
+        self.limits.configured_bytes.store(configured_bytes, Ordering::Relaxed);
+        self.limits.maxmemory_bytes.store(maxmemory_bytes, Ordering::Relaxed);
+    }
+
+    /// While this is set, writes that need memory get `OOM` whatever the policy: the container is full, and eviction
+    /// does not help.
+    pub fn set_out_of_memory(&self, is_out: bool) {
+        self.limits.is_out_of_memory.store(is_out, Ordering::Relaxed);
+    }
+
+    pub fn is_out_of_memory(&self) -> bool {
+        self.limits.is_out_of_memory.load(Ordering::Relaxed)
+    }
+
+    /// Limits the length of strings, within the fixed maximum of 512 MiB. A single SETRANGE can allocate that much at
+    /// once.
+    pub fn set_string_bytes_max(&self, bytes_max: usize) {
+        self.limits.string_bytes_max.store(bytes_max, Ordering::Relaxed);
+    }
+
+    /// 0 for no limit.
+    pub fn maxmemory_bytes(&self) -> u64 {
+        self.limits.maxmemory_bytes()
+    }
+
+    pub fn eviction(&self) -> Eviction {
+        self.limits.eviction()
+    }
+}
