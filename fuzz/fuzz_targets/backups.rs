@@ -1,12 +1,12 @@
 //! Fuzzes the input of a restore. Arbitrary bytes are either rejected as `backup.json` or survive a round trip. A piece
-//! that is cut from an arbitrary chunk leaves the primary with the same data as its replica.
+//! that is builder from an arbitrary chunk leaves the primary with the same data as its replica.
 
 #![no_main]
 
 use std::collections::BTreeMap;
 
 use libfuzzer_sys::fuzz_target;
-use ringmaster_engine::{Cut, Engine, EngineConfig};
+use ringmaster_engine::{PieceBuilder, Engine, EngineConfig};
 use ringmaster_ring::{Slot, SlotRange};
 use ringmaster_store::BackupIndex;
 
@@ -22,12 +22,12 @@ fuzz_target!(|data: &[u8]| {
     if let Ok(index) = BackupIndex::decode(&with_checksum(data).unwrap_or_else(|| data.to_vec())) {
         assert_eq!(BackupIndex::decode(&index.encode()), Ok(index));
     }
-    let mut cut = Cut::new(SlotRange::split(1), BTreeMap::from([(16, 17)]));
-    if cut.add_walk(data).is_err() {
+    let mut builder = PieceBuilder::new(SlotRange::split(1), BTreeMap::from([(16, 17)]));
+    if builder.add_chunk(data).is_err() {
         return;
     }
     let [primary, replica] = [(); 2].map(|()| Engine::new(EngineConfig::default()));
-    let _ = primary.restore(&cut.take_piece(), &|_| true);
+    let _ = primary.restore(&builder.take_piece(), &|_| true);
     while let Some(batch) = primary.log().read_after(replica.log().end().seq, 1 << 20).unwrap() {
         replica.apply(&batch).unwrap();
     }

@@ -36,7 +36,7 @@ fn digest(engine: &Engine, key: &[u8]) -> Vec<u8> {
     let ctx =
         Ctx { now: UnixMs(1_700_000_000_000), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
     let mut reply = ReplyBuf::new(Protocol::Resp2);
-    engine.debug_digests_of(&[key], &ctx, &mut reply);
+    engine.debug_digest_values(&[key], &ctx, &mut reply);
     reply.take()
 }
 
@@ -106,5 +106,5 @@ fuzz_target!(|body: &[u8]| {
     }
     call(engine, &[b"DEL", b"k", b"copy"]);
     assert_eq!(engine.key_count(), 0);
-    drop(engine.take_dropped());
+    drop(engine.take_garbage());
 });

@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use ringmaster_engine::{ParseLimits, Parsed, RequestParser, short_request};
+use ringmaster_engine::{ParseLimits, ParseStatus, RequestParser, short_request};
 
 /// Feeds `bytes` to the parser in steps of the sizes in `pieces`. Returns all requests, and why parsing stopped.
 fn requests(bytes: &[u8], pieces: &[usize], limits: &ParseLimits) -> (Vec<Vec<Vec<u8>>>, String) {
@@ -16,17 +16,17 @@ fn requests(bytes: &[u8], pieces: &[usize], limits: &ParseLimits) -> (Vec<Vec<Ve
         let at_once = short_request(shown, limits, &mut ranges);
         let parsed = parser.advance(shown, limits);
         if let Some(consumed) = at_once {
-            assert_eq!(parsed, Ok(Parsed::Complete { consumed }), "the short way is the same way");
+            assert_eq!(parsed, Ok(ParseStatus::Complete { consumed }), "the short way is the same way");
             assert_eq!(parser.ranges(shown), (shown, ranges.as_slice()));
         }
         match parsed {
-            Ok(Parsed::Complete { consumed }) => {
+            Ok(ParseStatus::Complete { consumed }) => {
                 assert!(consumed > 0 && begin + consumed <= end, "a request is in what was shown");
                 found.push(parser.args(shown).map(<[u8]>::to_vec).collect());
                 begin += consumed;
             }
-            Ok(Parsed::Incomplete) if end == bytes.len() => return (found, "incomplete".into()),
-            Ok(Parsed::Incomplete) => end = bytes.len().min(end + pieces.next().unwrap_or(1).max(1)),
+            Ok(ParseStatus::Incomplete) if end == bytes.len() => return (found, "incomplete".into()),
+            Ok(ParseStatus::Incomplete) => end = bytes.len().min(end + pieces.next().unwrap_or(1).max(1)),
             Err(error) => return (found, error.to_string()),
         }
     }

@@ -58,12 +58,12 @@ fn wrap_in_a_snapshot(records: u8, bytes: &[u8]) {
     let (first, last) = (Seq(1), Seq(records.into()));
     let batch = Batch { entry_epoch: ShardEpoch(1), first, last, filtered: true, bytes: bytes.to_vec().into() };
     let mut writer = SnapshotWriter::new(Vec::new(), &ORIGIN).unwrap();
-    writer.walk(bytes).unwrap();
+    writer.write_chunk(bytes).unwrap();
     writer.records(&batch).unwrap();
     let written = writer.finish(&SnapshotEnd::default()).unwrap();
     let mut reader = SnapshotReader::new(&written[..]).unwrap();
     for part in [
-        SnapshotPart::Walk(batch.bytes.clone()),
+        SnapshotPart::Scan(batch.bytes.clone()),
         SnapshotPart::Records(batch),
         SnapshotPart::End(SnapshotEnd::default()),
     ] {

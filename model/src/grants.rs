@@ -121,7 +121,7 @@ impl Model for GrantsModel {
 
     fn add_steps(next: &mut Next<'_>) {
         next.state.running().for_each(|id| members::add_steps(next, id));
-        members::add_ends_of_grants(next);
+        members::add_grant_expiries(next);
         if next.state.succession.is_none() {
             ring::add_steps(next);
         }

@@ -1,7 +1,7 @@
 //! Compares the engine's memory accounting with the kernel's. This is the only test in its binary, because other tests
 //! would allocate at the same time.
 
-#![allow(clippy::unwrap_used, reason = "a test ends where its claim does")]
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::sync::Arc;
 use std::thread;

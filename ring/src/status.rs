@@ -30,7 +30,7 @@ pub struct MemberStatus {
     pub role: Role,
     /// Whether the member would execute a write now: it is the primary, has a lease, and enough copies are in sync. If
     /// a member omits this field, its role alone says whether it serves.
-    #[serde(default = "unless_denied")]
+    #[serde(default = "serves_by_default")]
     pub serves: bool,
     /// Whether the ring has this process in the in-sync set of its shard.
     pub in_sync: bool,
@@ -99,7 +99,7 @@ fn is_none(count: &u64) -> bool {
     *count == 0
 }
 
-fn unless_denied() -> bool {
+fn serves_by_default() -> bool {
     true
 }
 

@@ -12,7 +12,7 @@
 //! scripts ─┘                       └─ node, address or cluster ───┘
 //! ```
 
-#![allow(clippy::indexing_slicing, reason = "a test tool ends where its claim does")]
+#![allow(clippy::indexing_slicing, reason = "a test tool fails by panicking")]
 
 mod cluster;
 mod cluster_client;

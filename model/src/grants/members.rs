@@ -22,7 +22,7 @@ pub(super) fn add_steps(next: &mut Next<'_>, id: Id) {
     }
 }
 
-pub(super) fn add_ends_of_grants(next: &mut Next<'_>) {
+pub(super) fn add_grant_expiries(next: &mut Next<'_>) {
     let outlasts = next.model.has(Mutation::GrantRunsFromArrival);
     for id in ids(next.state.granting) {
         next.add(Step::GrantEnds(id), |state| {

@@ -63,11 +63,13 @@ fn promote(next: &mut Next<'_>, ring: Ring, to: Id) {
         commit(next, Step::Failover { to, drops_former: false }, promoted);
         let in_sync = ring.in_sync & !bit(ring.primary);
         commit(next, Step::Failover { to, drops_former: true }, Ring { in_sync, ..promoted });
-    } else if ring.in_sync & ring.living() == 0 && grants_are_useless(next, Mutation::EmptyStartIgnoresLongLease) {
+    } else if ring.in_sync & ring.living() == 0
+        && no_former_primary_can_serve(next, Mutation::EmptyStartIgnoresLongLease)
+    {
         commit(next, Step::StartEmpty(to), alone);
     } else if to == RESTARTED
         && ring.in_sync & next.state.replaced() != 0
-        && grants_are_useless(next, Mutation::RecoverIgnoresLongLease)
+        && no_former_primary_can_serve(next, Mutation::RecoverIgnoresLongLease)
     {
         // A complete disk is eligible even while other copies are alive.
         commit(next, Step::Recover(to), alone);
@@ -75,7 +77,7 @@ fn promote(next: &mut Next<'_>, ring: Ring, to: Id) {
 }
 
 /// Whether no former primary can still serve on its replicas' lease renewals (rules L7, L9 and L10).
-fn grants_are_useless(next: &Next<'_>, skips: Mutation) -> bool {
+fn no_former_primary_can_serve(next: &Next<'_>, skips: Mutation) -> bool {
     let (model, state) = (next.model, next.state);
     model.has(skips)
         || state.leases == Leases::BelowLevel

@@ -1,5 +1,5 @@
 //! An RDB export has each key once, with a value that the key really had, whatever is written between its steps.
-#![allow(clippy::unwrap_used, reason = "a test ends where its claim does")]
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use ringmaster_engine::export::{ExportError, ExportHost, ExportRequest, RdbFile, RdbVersion, Summary};
 use ringmaster_engine::{Engine, Pieces, RdbReader, UnixMs};

@@ -1,7 +1,7 @@
 //! Commands whose records are as large as a whole collection, on a primary and a replica with little memory. This test
 //! has its own process, because it measures the peak memory of the whole process.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
+#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test fails by panicking")]
 
 mod common;
 

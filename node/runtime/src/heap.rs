@@ -169,7 +169,7 @@ impl Purger {
     /// Returns free memory to the system between two polls, each time that part of a large data set has been dropped.
     /// mimalloc postpones doing so while more is being freed, so the next poll would return a gigabyte at once, and
     /// clients would wait 10 ms for the kernel.
-    pub fn keep_up(&mut self, used_bytes: u64) {
+    pub fn purge_between_polls(&mut self, used_bytes: u64) {
         self.record_usage(used_bytes);
         if self.purges_left > 0 && self.paused_until.is_none_or(|until| until <= Instant::now()) {
             self.purge_now();
@@ -205,13 +205,13 @@ mod tests {
     fn between_polls_memory_is_purged_only_after_data_has_shrunk_and_clients_were_served() {
         let mut purger = Purger::default();
         purger.poll(1 << 30);
-        purger.keep_up(1_000 << 20);
+        purger.purge_between_polls(1_000 << 20);
         assert_eq!(purger.paused_until, None);
-        purger.keep_up(500 << 20);
+        purger.purge_between_polls(500 << 20);
         assert!(purger.paused_until.is_some());
         let later = Some(Instant::now() + Duration::from_secs(3_600));
         purger.paused_until = later;
-        purger.keep_up(500 << 20);
+        purger.purge_between_polls(500 << 20);
         assert_eq!((purger.paused_until, purger.purges_left), (later, PURGES_IN_A_ROW));
     }
 

@@ -7,10 +7,7 @@
 //! 1. The pointer is set only while [`CurrentHost::scope`] runs, which borrows the host exclusively for that time.
 //! 2. Every user takes the pointer out first and puts it back afterwards, so at most one reference exists at a time.
 
-#![allow(
-    unsafe_code,
-    reason = "a borrow that ends with a call, seen from what lives longer; the invariants stand above"
-)]
+#![allow(unsafe_code, reason = "a borrow that ends with a call, seen from what lives longer; see the invariants above")]
 
 use std::cell::Cell;
 use std::ptr::NonNull;

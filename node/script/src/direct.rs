@@ -18,7 +18,7 @@
 
 #![allow(
     unsafe_code,
-    reason = "the C interface of Lua, since its safe wrapper costs more than most scripts; the invariants stand above"
+    reason = "the C interface of Lua, since its safe wrapper costs more than most scripts; see the invariants above"
 )]
 
 use std::ffi::{c_char, c_int, c_void};

@@ -11,7 +11,7 @@
 //! 2. A suspended fiber is never unwound, because that would pass through C frames. When it is dropped, it is resumed
 //!    with [`ResumeAction::Abort`] until it finishes.
 
-#![allow(unsafe_code, reason = "a borrow that ends with a fiber, seen from what it calls; the invariants stand above")]
+#![allow(unsafe_code, reason = "a borrow that ends with a fiber, seen from what it calls; see the invariants above")]
 
 use std::cell::Cell;
 use std::io;

@@ -7,7 +7,7 @@
 //! This is one of the modules with `unsafe` code. It keeps invariants 1 and 2 of `direct`, and one more: the registry
 //! points to a [`State`] that functions of the same interpreter keep alive.
 
-#![allow(unsafe_code, reason = "the hooks of `mlua` may raise errors of their own; the invariants stand above")]
+#![allow(unsafe_code, reason = "the hooks of `mlua` may raise errors of their own; see the invariants above")]
 
 use std::ffi::{c_char, c_int, c_void};
 use std::rc::Rc;

@@ -5,7 +5,7 @@
 //! This is one of the modules with `unsafe` code. It keeps invariants 1 and 4 of `direct`. Every function here runs in
 //! the frame of a C function that Lua called.
 
-#![allow(unsafe_code, reason = "errors must read as those of Lua's C functions; the invariants stand above")]
+#![allow(unsafe_code, reason = "errors must read as those of Lua's C functions; see the invariants above")]
 
 mod matcher;
 

@@ -274,7 +274,7 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
         ownership::restore(&view, &mut draft);
         volumes::reconcile(&view, &mut draft);
     }
-    replace::tell_of_canary(&view, &mut draft);
+    replace::report_canary(&view, &mut draft);
     reachability::report(&view, &mut draft);
     disks::report(&view, &mut draft);
     backups::report_progress(&view, &mut draft);

@@ -21,7 +21,7 @@
 
 #![allow(
     unsafe_code,
-    reason = "one allocation of a length and form that only its header knows; the invariants stand above"
+    reason = "one allocation of a length and form that only its header knows; see the invariants above"
 )]
 
 use std::alloc::{Layout, handle_alloc_error};

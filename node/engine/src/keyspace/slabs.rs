@@ -19,7 +19,7 @@
 
 #![allow(
     unsafe_code,
-    reason = "cells are parts of one allocation that have owners of their own; the invariants stand above"
+    reason = "cells are parts of one allocation that have owners of their own; see the invariants above"
 )]
 
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};

@@ -13,7 +13,7 @@
 //! 2. `handles` counts the handles. Only the handle that decrements it to 0 frees the allocation.
 //! 3. References do not outlive the borrow of the handle. Mutable access to the bytes requires being the only handle.
 
-#![allow(unsafe_code, reason = "one allocation of a length that only it knows; the invariants stand above")]
+#![allow(unsafe_code, reason = "one allocation of a length that only it knows; see the invariants above")]
 
 use std::alloc::{Layout, handle_alloc_error};
 use std::fmt;

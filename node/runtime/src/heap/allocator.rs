@@ -6,7 +6,7 @@
 //! 2. Only the owning thread visits a heap, and it does not allocate during the visit: an allocation could reorder or
 //!    free the pages.
 
-#![allow(unsafe_code, reason = "calls into the allocator; the invariants stand above")]
+#![allow(unsafe_code, reason = "calls into the allocator; see the invariants above")]
 
 use std::ffi::{c_int, c_long, c_void};
 

@@ -293,7 +293,7 @@ async fn run_maintenance(thread: Rc<Thread>) {
             returns.borrow_mut().poll(used_bytes());
         }
     };
-    let after_drops = collect_on_request_then(|| returns.borrow_mut().keep_up(used_bytes()));
+    let after_drops = collect_on_request_then(|| returns.borrow_mut().purge_between_polls(used_bytes()));
     tokio::join!(periodic, after_drops, defrag::run_on_request());
 }
 

@@ -1,7 +1,7 @@
 //! Tests of a store on an in-memory disk: faults at every call, damaged and foreign files, and golden files of the
 //! first version.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
+#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test fails by panicking")]
 
 mod backups;
 mod damage;

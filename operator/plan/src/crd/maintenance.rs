@@ -56,14 +56,14 @@ pub struct Maintenance {
     pub window: Option<Window>,
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks for it")]
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
 fn is_false(flag: &bool) -> bool {
     !flag
 }
 
 const CANARY_S: i32 = 60;
 
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks for it")]
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
 fn is_default_canary(seconds: &i32) -> bool {
     *seconds == CANARY_S
 }

@@ -26,7 +26,7 @@ use super::{NewMember, copies, disks, placement, pods, preemption, tls, volumes}
 use crate::observed::Node;
 use budget::Budget;
 pub use budget::URGENT_MAX;
-pub(super) use canary::report as tell_of_canary;
+pub(super) use canary::report as report_canary;
 
 pub use in_place::KILL_GRACE_S;
 pub(super) use in_place::make_room;
