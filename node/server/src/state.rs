@@ -185,15 +185,15 @@ impl Shared {
         })
     }
 
-    /// Sets the source of ring updates. Call this before [`start`]. Later calls have no effect.
+    /// Sets the channel on which new rings arrive. Call this before [`start`]. Later calls have no effect.
     ///
-    /// A ring must be sent before the gate derived from it is published, because a request that the gate rejects is
-    /// redirected using the ring that is current at that moment.
+    /// A ring must be sent before the gate state derived from it is published, because a request that the gate rejects
+    /// is redirected using the ring that is current at that moment.
     pub fn follow_ring(&self, rings: watch::Receiver<Option<Arc<Ring>>>) {
         let _first_wins = self.rings.set(rings);
     }
 
-    /// Whether, in the newest ring, another member serves the shard and expects no more records from this one.
+    /// Whether, in the newest ring, another member serves the shard and expects no more log records from this member.
     pub(crate) fn has_successor(&self) -> bool {
         let Some(ring) = self.ring() else { return false };
         let shard = ring.shard_of_member(self.holder.member);
@@ -226,7 +226,7 @@ impl Shared {
         let _first_wins = self.tls.set(tls);
     }
 
-    /// Sets the bus that carries messages to other members. Later calls have no effect.
+    /// Sets the `Bus`, which carries pub/sub messages to other members. Later calls have no effect.
     pub fn set_bus(&self, bus: Bus) {
         let _first_wins = self.bus.set(bus);
     }
@@ -321,7 +321,8 @@ impl fmt::Debug for Shared {
     }
 }
 
-/// Whether the gate allows an access that no client requested, or that a client may make only on the primary.
+/// Whether the gate allows an access that is not a client's replica read: an internal access, or one that only the
+/// primary may serve.
 #[must_use]
 pub fn permits(gate: &Gate, access: ringmaster_engine::Access, now: Mono) -> bool {
     gate.may_execute(gate_access(access), now) == Admission::Yes

@@ -31,7 +31,7 @@ pub(crate) struct BlockedRequest {
     shared: Arc<Shared>,
     client: Arc<Client>,
     waiter: Arc<Waiter>,
-    /// The gate's ticket, taken before the wait began.
+    /// The gate's ticket, which records this member's role and epoch from before the wait began.
     pub(crate) ticket: Ticket,
     slot: Option<Slot>,
     /// Whether the waiter's arguments differ from those that the client sent: `$` has been replaced by the ID at which

@@ -14,7 +14,7 @@ use crate::state::registry::Client;
 use crate::state::thread::Thread;
 use crate::state::traffic::Execution;
 
-/// The result of dispatching a request that was neither refused nor parked.
+/// The result of dispatching a request that was neither refused nor queued for a retry.
 pub(crate) struct DispatchResult<'a> {
     pub(crate) id: CommandId,
     pub(crate) spec: &'static CommandSpec,
@@ -47,7 +47,7 @@ impl DispatchResult<'_> {
         thread.counters.add_lookups(session.db.bucket(), self.lookups);
         let error = error_in(self.replied).inspect(|error| count_error(thread, error));
         command.count(error, self.took.map(|took| u64::try_from(took.as_nanos()).unwrap_or(u64::MAX)));
-        // An error that did not pass the gate, such as a redirect, has touched no key.
+        // An error that was produced before the gate admitted the command, such as a redirect, has touched no key.
         if self.is_observed && (error.is_none() || matches!(self.outcome, RequestOutcome::Gated { .. })) {
             let Self { spec, args, replied, took, .. } = self;
             let execution = Execution { db: session.db, spec, args, reply_bytes: replied.len(), took };

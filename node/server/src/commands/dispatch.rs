@@ -93,7 +93,7 @@ pub(crate) fn request(
 
 // Each stage has one caller. Inlining them keeps `Request` out of memory on the path of a GET or SET.
 impl<'a> Request<'a> {
-    /// Refuses or parks a request that its client may not send now, whichever member would execute it.
+    /// Refuses or delays a request that its client may not send now, whichever member would execute it.
     #[inline(always)]
     fn admit(self, session: &mut Session, reply: &mut ReplyBuf) -> ControlFlow<RequestOutcome> {
         let Self { thread, id, spec, args, moment, .. } = self;
@@ -213,7 +213,7 @@ impl<'a> Request<'a> {
         }
         if session.is_tracked() && !matches!(spec.handler, Handler::Session(SessionCommand::Client)) {
             session.track_reads(thread, (spec, args), reply.protocol(), true);
-            // A request that is to be forwarded on a pinned connection may be dispatched again before it is sent.
+            // A request that is to be forwarded on a dedicated connection may be dispatched again before it is sent.
             if !matches!(outcome, RequestOutcome::Forward(_)) {
                 session.reset_caching();
             }

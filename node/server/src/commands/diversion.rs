@@ -32,7 +32,7 @@ pub(crate) enum Diversion {
     Forward(Option<Slot>),
     /// The client gets a MOVED error. If following it may lead back to this connection, the connection is closed.
     Moved { error: String, closes: bool },
-    /// A forwarding member learns that neither this request nor any later one is executed here. That member resends
+    /// Tells the forwarding member that neither this request nor any later one is executed here. That member resends
     /// them all to the primary, which it looks up in its own ring.
     NotPrimary,
     /// The client gets this error.
@@ -48,7 +48,7 @@ impl From<&'static str> for Diversion {
 }
 
 impl Diversion {
-    /// Decides for a request that the gate says another member must serve.
+    /// Decides what to do with a request that, according to the gate, another member must serve.
     pub(crate) fn elsewhere(thread: &Thread, session: &Session, slot: Option<Slot>, access: Access) -> Self {
         if let Some(slot) = slot {
             return Self::to_primary(thread, session, slot);
@@ -94,7 +94,8 @@ impl Diversion {
         }
     }
 
-    /// Redirects to the slot's primary. The ring that names it is at least as new as the gate that refused the request.
+    /// Redirects to the slot's primary. The ring used here is at least as new as the gate state that refused the
+    /// request.
     pub(crate) fn redirect(thread: &Thread, client: &Client, slot: Slot) -> Self {
         let Some(topology) = thread.rings.newest() else { return Self::Refuse(NO_RING) };
         let Some(owner) = topology.owner_of(slot) else { return Self::Refuse(NOT_SERVED) };

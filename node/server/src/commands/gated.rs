@@ -1,7 +1,7 @@
 //! Runs a command in the engine under the gate.
 //!
 //! The gate and the engine's slot table decide whether a command may run here, while the engine holds the command's
-//! lanes. If it may not, the ring, which is read after them, names the member that runs it.
+//! lanes. If it may not, the ring is read afterwards to find the member that can run it.
 
 use std::cell::Cell;
 
@@ -110,8 +110,8 @@ pub(crate) fn run_gated_with_session(
                 Some(Admission::Refused) => Diversion::Refuse(TOO_FEW_COPIES),
                 Some(Admission::Elsewhere) => Diversion::elsewhere(thread, session, slot, access),
                 Some(Admission::Yes) if session.waits_for_tier() => Diversion::Park,
-                // The command was permitted but not executed: a suspended script holds its lanes, or its record has to
-                // wait for replicas.
+                // The command was permitted but not executed: a suspended script holds its lanes, or its log record has
+                // to wait for replicas.
                 Some(Admission::Yes) | None if thread.shared.scripts.are_busy() => Diversion::Refuse(BUSY),
                 Some(Admission::Park | Admission::Yes) | None => Diversion::Park,
             };

@@ -82,7 +82,8 @@ pub(crate) enum HoldStatus {
     NoneHeld,
     /// The first reply is waiting for the gate.
     Waiting(Ticket, Seq),
-    /// The first reply is no longer valid: execute its source again, and pass the result to [`Replies::replace_front`].
+    /// The first reply is no longer valid: execute its request or transaction again, and pass the result to
+    /// [`Replies::replace_front`].
     Void(RerunSource),
     /// The first reply can never be sent: close the connection.
     Unanswerable,
@@ -126,8 +127,8 @@ impl Replies {
         }
     }
 
-    /// Holds the bytes written since `mark` until the gate approves them and all earlier replies have been released.
-    /// `since` is when the member started on the request.
+    /// Holds the bytes written since offset `mark` until the gate approves them and all earlier replies have been
+    /// released. `since` is when the member started on the request.
     pub(crate) fn hold_for_gate(
         &mut self,
         mark: usize,
@@ -227,8 +228,8 @@ impl Replies {
         HoldStatus::NoneHeld
     }
 
-    /// Records in the tickets of the later reads that their lease is valid now. The gate checks them only when they
-    /// reach the front, and the lease may have expired by then.
+    /// Records in the tickets of the later held reads that the primary's lease is valid now. The gate checks those
+    /// replies only when they reach the front, and the lease may have expired by then.
     fn record_lease_for_rest(&mut self, snapshot: &GateSnapshot) {
         for held in self.held.iter_mut().skip(1) {
             if let HoldReason::Gate { ticket, .. } = &mut held.reason {
@@ -249,7 +250,7 @@ impl Replies {
         matches!(self.held.front(), Some(HeldReply { reason: HoldReason::Void { .. }, .. }))
     }
 
-    /// Replaces the first held reply. Without a ticket, the new reply may be sent at once.
+    /// Replaces the first held reply. If `ticket` is `None`, the new reply does not wait for the gate.
     pub(crate) fn replace_front(&mut self, reply: &[u8], ticket: Option<(Ticket, Seq)>) {
         let Some(front) = self.held.front_mut() else { return };
         let source = match std::mem::replace(&mut front.reason, HoldReason::Order) {

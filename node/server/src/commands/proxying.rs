@@ -46,7 +46,7 @@ pub(super) enum Transport {
 pub(crate) struct ProxyState {
     caller: Option<Rc<Caller>>,
     settings: Option<Rc<ClientSettings>>,
-    /// Whether the client's writes since the WAIT that preceded them went to more than one primary.
+    /// Whether the writes that the client's next WAIT has to cover went to more than one primary.
     has_spread_writes: bool,
     /// Whether the client has sent WAIT since its last write.
     has_waited: bool,
@@ -129,7 +129,7 @@ pub(super) fn plan(call: Call<'_>, protocol: Protocol) -> Result<Option<PooledPl
 }
 
 impl PooledPlan {
-    /// Sends the request, or parks it if it has to wait for the client's earlier requests.
+    /// Sends the request, or queues it for a retry if it has to wait for the client's earlier requests.
     pub(super) fn send(self, call: Call<'_>, protocol: Protocol) -> RequestOutcome {
         let Self { topology, route, parts, join } = self;
         let Call { thread, session, spec, .. } = call;
@@ -150,7 +150,8 @@ impl PooledPlan {
         }
         let proxied = ProxiedRequest::new(caller, &settings, parts, join);
         match spec.handler {
-            // The first part targets this member. It runs in this session, which alone knows the calling client.
+            // The first part of the request is for this member. It runs in this session, because only this session
+            // knows the calling client.
             Handler::Session(command) if is_admin => {
                 let mut own = ReplyBuf::new(protocol);
                 let outcome = Call { session, ..call }.run(command, &mut own);
@@ -270,7 +271,7 @@ fn stateful_transport(
             Transport::Pinned(slot.unwrap_or(Slot::FIRST))
         }
         _ if session.is_queueing() => Transport::Local,
-        // An earlier watch was lost, so EXEC will fail anyway.
+        // The state of an earlier WATCH was lost, so EXEC will fail anyway.
         _ if session.forwarding.has_lost_watch() => Transport::NoOp,
         _ => match (slot_of(db, spec, args, true), session.forwarding.watched()) {
             (Ok(Some(slot)), watched) if watched.is_none_or(|watched| watched == slot) => Transport::Pinned(slot),

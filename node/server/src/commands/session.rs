@@ -205,8 +205,8 @@ impl<'a> Call<'a> {
         self.thread.rings.newest()
     }
 
-    /// Whether the client is connected directly to a replica in cluster mode, which keyless requests are then meant
-    /// for.
+    /// Whether the client is connected directly to a replica in cluster mode. Its keyless requests are then about that
+    /// replica.
     fn targets_replica(&self) -> bool {
         !self.session.peer.is_forwarded && is_replica(self.thread, self.now)
     }

@@ -68,7 +68,7 @@ impl Session {
                 self.invalidate_all();
             }
             if self.reply_mode == ReplyMode::Skip {
-                // The forwarded request was the one that CLIENT REPLY SKIP applied to.
+                // CLIENT REPLY SKIP applied to the forwarded request, so replies are on again.
                 self.reply_mode = ReplyMode::On;
             }
         }

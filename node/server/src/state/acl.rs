@@ -1,8 +1,8 @@
 //! Users and their permissions: access control lists with the rules of Valkey 9.1.
 //!
 //! Owns this member's users and the ACL log. Rules come from ACL SETUSER or a file. The module authenticates users and
-//! authorizes their requests. Users are immutable values, so a holder checks [`Acl::version`] to learn that its copy
-//! may be stale.
+//! authorizes their requests. Users are immutable values, so code that keeps one checks [`Acl::version`] to learn that
+//! its copy may be stale.
 //!
 //! The ring stores the users that all members share. [`Sources`] describes the other sources and their precedence.
 
@@ -90,7 +90,7 @@ impl Acl {
         !self.default_user().is_some_and(|user| user.no_password)
     }
 
-    /// Costs one atomic load.
+    /// A counter that increases with each change of users. Reading it costs one atomic load.
     pub(crate) fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }

@@ -15,7 +15,7 @@ use super::acl::OwnBucket;
 
 pub(crate) const NS_PER_MS: u64 = 1_000_000;
 const NS_PER_S: u64 = 1_000 * NS_PER_MS;
-/// An idle bucket may send a burst of this much time's worth of requests.
+/// An idle bucket may send a burst of as many requests as its rate limit allows in this time.
 const BURST_NS: u64 = NS_PER_S;
 
 /// Each bucket's rate limiter on this member, indexed by its database.
@@ -48,7 +48,8 @@ impl Default for BucketRates {
 }
 
 impl Rate {
-    /// Returns when a request may run. Takes its turn, unless that is later than `now` and the request does not wait.
+    /// Returns when a request may run, and reserves that time. Reserves nothing if the time is later than `now` and
+    /// `waits` is false.
     pub(crate) fn take_turn(&self, Mono(now_ns): Mono, waits: bool) -> Mono {
         let interval_ns = self.interval_ns.load(Ordering::Relaxed);
         if interval_ns == 0 {
@@ -75,7 +76,7 @@ pub(crate) fn apply_ring(shared: &Shared, former: &Arc<Buckets>, ring: &Ring, is
     }
     // A member without slots runs little besides topology commands, so it gets the full limits.
     let shard = ring.shard_of_member(shared.holder.member).map(|(shard, _)| shard);
-    // A bucket on one shard has its whole quota everywhere, so that no limit changes while its slot moves.
+    // A single-shard bucket gets its whole quota on every shard, so that no limit changes while its slot migrates.
     let share = |bucket: &Bucket, whole| {
         let shard = shard.filter(|_| bucket.placement.is_spread());
         let by_slots = shard.map(|shard| ring.share_of(shard, whole)).filter(|share| *share > 0);

@@ -9,10 +9,11 @@ use super::registry::Client;
 /// A behaviour of a client library that the server works around.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Quirk {
-    /// The pools learn of a closed connection only by a PING, which they send every 30 s. A retired member lingers for
-    /// the full time, and closes the connection at a PING.
+    /// The library's connection pools detect a closed connection only by a PING, which they send every 30 s. A retired
+    /// member lingers for the full time, and closes the connection at a PING.
     ChecksByPing,
-    /// The pools check a socket before they use it. A retired member closes the connection together with a reply.
+    /// The library's connection pools check a socket before they use it. A retired member closes the connection
+    /// together with a reply.
     ChecksSocket,
     /// The library does not wait for the confirmation of a SUBSCRIBE. A retired member closes with a TCP reset.
     SubscribesWithoutWaiting,
@@ -26,8 +27,8 @@ pub(crate) enum Quirk {
     /// redirects its subscribers before it exits. Other libraries query the Service again or refresh the topology
     /// periodically, and are left alone: node-redis 6.3 loses its subscriptions if it is redirected.
     LearnsOnlyFromRedirects,
-    /// The library discards the CLUSTER NODES replies of all members if one has no usable `myself` line. An unlisted
-    /// member flags a listed one as `myself`.
+    /// The library discards the CLUSTER NODES replies of all members if one has no usable `myself` line. So a member
+    /// that is not advertised to clients flags an advertised member as `myself`.
     NeedsMyselfLine,
     /// The library asks for an endpoint in the `MOVING` push, but also follows a push without one, so it gets the push.
     MovesWithoutEndpoint,

@@ -220,7 +220,7 @@ pub(crate) fn redacted<'a>(spec: &CommandSpec, args: &'a [&'a [u8]]) -> impl Ite
     with_secrets(spec, args).map(|(arg, is_secret)| if is_secret { REDACTED } else { arg })
 }
 
-/// Each argument, and whether it may hold a password or a proof.
+/// Each argument, and whether it may hold a password or a member's authentication proof.
 fn with_secrets<'a>(spec: &CommandSpec, args: &'a [&'a [u8]]) -> impl Iterator<Item = (&'a [u8], bool)> + use<'a> {
     let name = spec.name;
     let is = |at: usize, word: &[u8]| args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(word));

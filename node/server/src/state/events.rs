@@ -1,4 +1,4 @@
-//! Passes key changes and published messages to their listeners, at this member and at others.
+//! Passes key changes and published messages to their listeners, at this member and at other members.
 
 use std::sync::atomic::Ordering;
 
@@ -44,13 +44,14 @@ impl Shared {
         });
     }
 
-    /// Whether all members support the write fence and the barriers that another cluster needs in order to migrate from
-    /// this one.
+    /// Whether all members support what another cluster needs in order to migrate from this one: refusing writes on
+    /// request, and `INFO follow TOKEN`.
     pub(crate) fn can_be_followed(&self) -> bool {
         self.ring().is_some_and(|ring| ring.has(Feature::Followed))
     }
 
-    /// Sends a message that reaches a follower after all earlier keyspace notifications of this member.
+    /// Publishes `token`, so that a cluster migrating from this one receives it after all earlier keyspace
+    /// notifications of this member.
     pub(crate) fn send_barrier(&self, token: &[u8]) {
         let channel = BARRIER_CHANNEL.as_bytes();
         self.pubsub.send(None, Scope::Ring, channel, token, |_| true);

@@ -23,7 +23,7 @@ use super::registry::Client;
 pub(crate) struct PendingFlush(Mutex<Option<bool>>);
 
 impl PendingFlush {
-    /// Creates a pending flush, and the callback that stores its outcome and pokes the client.
+    /// Creates a pending flush, and the callback that stores its outcome and wakes the client.
     fn awaited_by(client: &Arc<Client>) -> (Arc<Self>, OnFlushed) {
         let (flushing, client) = (Arc::<Self>::default(), Arc::clone(client));
         let answered = Arc::clone(&flushing);
@@ -40,15 +40,15 @@ impl PendingFlush {
 }
 
 impl Shared {
-    /// Flushes a tag in all shards, and pokes the client with the outcome. `None` if this server cannot reach any
-    /// shard.
+    /// Flushes a tag in all shards, and wakes the client when the outcome is known. `None` if this server cannot reach
+    /// any shard.
     pub(crate) fn flush_tag(&self, db: Database, tag: Tag, client: &Arc<Client>) -> Option<Arc<PendingFlush>> {
         let (flushing, flushed) = PendingFlush::awaited_by(client);
         self.control().flush_tag(db, tag, flushed).then_some(flushing)
     }
 
-    /// Flushes the slots that have left this shard, and pokes the client with the outcome. `None` if there are no such
-    /// slots.
+    /// Flushes the slots that have left this shard, and wakes the client when the outcome is known. `None` if there are
+    /// no such slots.
     pub(crate) fn flush_moved_slots(
         &self,
         databases: Vec<Option<Database>>,

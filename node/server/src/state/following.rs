@@ -1,10 +1,10 @@
-//! Shared state while the cluster follows a migration source: the source's servers, and the requests in flight to it.
+//! Shared state while the cluster migrates from a source: the source's servers, and the requests in flight to it.
 //!
 //! Three rules keep a cut-over from losing a write that the source has acknowledged:
 //!
-//! 1. A request counts as in flight before the lease and the stage are checked ([`Permit::new`]).
-//! 2. Its reply is passed on only under that lease, or soon after it ([`Permit::is_valid`]).
-//! 3. A primary confirms a hold only when nothing is in flight ([`Shared::is_held`]).
+//! 1. A request counts as in flight before the lease and the migration stage are checked ([`Permit::new`]).
+//! 2. Its reply is passed on only while that lease is valid, or soon afterwards ([`Permit::is_valid`]).
+//! 3. A primary confirms that it has paused for the cut-over only when nothing is in flight ([`Shared::is_held`]).
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -83,7 +83,8 @@ impl Shared {
     pub fn is_held(&self, version: Version, epoch: ShardEpoch) -> bool {
         let ring = self.ring().filter(|ring| ring.settings_version == version);
         let is_holding = ring.is_some_and(|ring| ring.settings.stage() == Some(&FollowStage::Holding));
-        // Pairs with the fence in `Permit::new`: either the request sees the hold, or the hold sees the request.
+        // Pairs with the fence in `Permit::new`: either the request sees the pause before the cut-over, or this check
+        // sees the request.
         fence(Ordering::SeqCst);
         is_holding
             && self.following.in_flight.load(Ordering::SeqCst) == 0
@@ -108,7 +109,7 @@ pub(crate) struct Permit {
 }
 
 impl Permit {
-    /// Counts a request as in flight. The caller must check the follow stage afterwards.
+    /// Counts a request as in flight. The caller must check the migration stage afterwards.
     pub(crate) fn new(shared: &Arc<Shared>, now: Mono) -> Self {
         shared.following.in_flight.fetch_add(1, Ordering::SeqCst);
         fence(Ordering::SeqCst);

@@ -94,8 +94,8 @@ impl Handovers {
         (left.successor != Successor::Unreachable).then_some(left.at)
     }
 
-    /// Records whether the slot's next primary was reachable. After one success, a failure concerns only its own
-    /// connection.
+    /// Records whether the slot's next primary was reachable. Once one connection to it has succeeded, a later failure
+    /// affects only the connection that failed.
     pub(crate) fn record_reachable(&self, slot: Slot, is_reachable: bool) {
         let mut history = self.history.lock();
         let Some(left) = history.handed_over.iter_mut().rev().find(|left| left.holds(slot)) else { return };

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
-/// One client may hold the clients' memory divided by this.
+/// The memory limit for one client is the total for all clients divided by this.
 const ONE_CLIENT_DIVISOR: usize = 2;
 
 /// The approximate memory for tracking one key for client-side caching.
@@ -76,10 +76,10 @@ impl ClientLimits {
     }
 
     /// Whether to keep reading from a client that is not reading its replies, and has `requests` queued requests of
-    /// `bytes` in total. A client that writes a whole pipeline reads nothing until it has sent all of it. It may queue
-    /// part of one client's limit, as long as all clients (`together_bytes`) have memory to spare. Each request counts
-    /// for at least [`QUEUED_REQUEST_BYTES`], so a client that sends short requests and never reads costs little
-    /// memory.
+    /// `bytes` in total. A client that writes a whole pipeline reads nothing until it has sent all of it. Its queue may
+    /// use part of the per-client memory limit, as long as the total of all clients (`together_bytes`) leaves memory to
+    /// spare. Each request counts for at least [`QUEUED_REQUEST_BYTES`], so a client that sends short requests and
+    /// never reads costs little memory.
     pub(crate) fn can_queue(&self, requests: u64, bytes: usize, together_bytes: usize) -> bool {
         let most_of = |bytes: usize| bytes / 4 * 3;
         let has_spare_memory = self.memory_bytes_max == 0 || together_bytes <= most_of(self.memory_bytes_max);

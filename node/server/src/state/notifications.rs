@@ -1,6 +1,6 @@
 //! Keyspace notifications: which classes are on (`notify-keyspace-events`), and the name of each change's event.
 //!
-//! Events follow effects, so a command that changes nothing has none.
+//! Events describe actual changes, so a command that changes nothing causes no event.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU32, Ordering};

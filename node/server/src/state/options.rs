@@ -17,8 +17,8 @@ pub struct ServeConfig {
     /// The ports for memcached and HTTP clients.
     pub memcached_port: ProtocolPort,
     pub http_api_port: ProtocolPort,
-    /// How long their requests wait for a reply before they get an error. memcached clients usually time out after a
-    /// second, and then avoid the server for a long time.
+    /// How long memcached and HTTP requests wait for a reply before they get an error. memcached clients usually time
+    /// out after a second, and then avoid the server for a long time.
     pub memcached_timeout_ms: u64,
     pub http_timeout_ms: u64,
     pub sentinel: Option<SentinelConfig>,

@@ -1,4 +1,4 @@
-//! Pausing and refusing clients: CLIENT PAUSE, and the write fence after a cut-over to another cluster.
+//! Pausing and refusing clients: CLIENT PAUSE, and refusing all writes after a cut-over to another cluster.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 

@@ -1,7 +1,8 @@
 //! Pub/Sub: the subscribers of this member, and how a message reaches them.
 //!
 //! Each bucket has a namespace of its own. The one exception is a channel that begins with a bucket's name and a colon,
-//! which the bucket shares with the cluster's ordinary users. Messages reach other members over the bus, at most once.
+//! which the bucket shares with clients outside any bucket. Messages reach other members at most once, through the
+//! `Bus`.
 
 pub(crate) mod mirror;
 mod subscriptions;
@@ -84,7 +85,8 @@ impl PubSub {
                     || !self.followers.is_complete(namespace, Kind::ShardChannel))
         };
         Message {
-            // A shared channel travels as an ordinary one, which older members understand.
+            // A channel that a bucket shares with other clients is sent without its bucket, which older members
+            // understand.
             bucket: namespace.filter(|_| self.bucket_sharing(channel) != namespace),
             leaves_shard: scope == Scope::Shard && self.audience(namespace, channel).any(has_proxy_subscriber),
             ..Message::new(scope, channel, payload)
@@ -148,7 +150,7 @@ impl PubSub {
         total
     }
 
-    /// The names that have subscribers, and match the pattern if there is one.
+    /// The channels or patterns that have subscribers, filtered by `pattern` if it is given.
     pub(crate) fn names(&self, view: View, kind: Kind, pattern: Option<&[u8]>) -> BTreeSet<Box<[u8]>> {
         let mut namespaces = BTreeSet::from([None, view.namespace]);
         if view.namespace.is_none() {
@@ -170,7 +172,7 @@ impl PubSub {
         found
     }
 
-    /// How many names have subscribers at this member, in all namespaces.
+    /// How many channels or patterns have subscribers at this member, in all namespaces.
     pub(crate) fn count(&self, kind: Kind) -> usize {
         self.names.read().iter().filter(|((_, other), _)| *other == kind).map(|(_, names)| names.len()).sum()
     }

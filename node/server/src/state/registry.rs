@@ -134,7 +134,7 @@ impl Registry {
         self.clients.lock().values().cloned().collect()
     }
 
-    /// Pokes the connections that listen to changes of the member's role.
+    /// Wakes the connections that listen to changes of the member's role.
     pub(crate) fn poke_role_listeners(&self) {
         self.clients
             .lock()
@@ -154,7 +154,7 @@ impl Registry {
         open.max(has_ended.into())
     }
 
-    /// How many connections wait for the member's role, for acknowledgements or for data.
+    /// How many connections are waiting for a role change of this member, for replicas' acknowledgements or for data.
     pub(crate) fn blocked(&self) -> usize {
         self.clients.lock().values().filter(|client| client.blocked.load(Ordering::Relaxed)).count()
     }
@@ -228,13 +228,14 @@ pub(crate) struct Client {
     pub(crate) names: Mutex<Names>,
     /// The client has been idle for long, so its buffers should be freed.
     should_shrink: AtomicBool,
-    /// Whether the first queued request is waiting for the member's role, for acknowledgements or for data.
+    /// Whether the first queued request is waiting for a role change of this member, for replicas' acknowledgements or
+    /// for data.
     pub(crate) blocked: AtomicBool,
     pub(crate) block: Block,
     pub(crate) mail: Mail,
     /// Another thread has changed something that the connection must check.
     poked: AtomicBool,
-    /// Whether the connection is also poked when the member's role changes.
+    /// Whether the connection is also woken when the member's role changes.
     listens_to_role: AtomicBool,
 }
 
@@ -403,7 +404,7 @@ impl Client {
         self.blocked.load(Ordering::Relaxed) && self.info.query_bytes.load(Ordering::Relaxed) >= READ_AHEAD_BYTES_MAX
     }
 
-    /// Clears the poke flag, and returns whether it was set. Call this before checking for the cause.
+    /// Clears the flag that `poke` sets, and returns whether it was set. Call this before checking what has changed.
     pub(crate) fn take_poke(&self) -> bool {
         self.is_poked() && self.poked.swap(false, Ordering::SeqCst)
     }
@@ -420,7 +421,7 @@ impl Client {
         self.should_shrink.swap(false, Ordering::SeqCst)
     }
 
-    /// Has the connection poked whenever the member's role changes. Call this before reading the role.
+    /// Makes the connection wake whenever the member's role changes. Call this before reading the role.
     pub(crate) fn listen_to_role(&self) {
         self.listens_to_role.store(true, Ordering::SeqCst);
         fence(Ordering::SeqCst);

@@ -24,7 +24,8 @@ use crate::net::input::Input;
 
 /// A client that has sent no request for this long is pausing. Everything that it sent has arrived by then.
 const PAUSE: Duration = Duration::from_millis(100);
-/// A forwarded connection may be closed in a pause of at least the remaining closing time divided by this.
+/// A forwarded connection may be closed once its client has been silent for 1/N of the time that remains for closing
+/// connections.
 const PAUSE_DIVISOR: u32 = 4;
 /// A shorter gap between two requests is not a pause: the second request is a reaction to the first one's reply.
 pub(crate) const SHORTEST_PAUSE_MS: u64 = 20;
@@ -47,7 +48,7 @@ pub(crate) struct ClientPauses {
 struct Schedule {
     /// How long after the retirement the connection always stays open.
     open: Duration,
-    /// How long after that it is closed only during a pause.
+    /// How long after `open` the connection is closed only while its client pauses.
     closing: Duration,
 }
 
@@ -127,8 +128,9 @@ fn is_address_kept(thread: &Thread, topology: &Topology) -> bool {
 }
 
 impl Shared {
-    /// How long ago a client last needed this member, in ms. Normally that is the last command. With quick lingering, a
-    /// silent client that would fail if the member exited also counts, for up to `linger_s`.
+    /// How long ago a client last needed this member, in ms. Normally that is the time since the last command. If the
+    /// member may exit before `linger_s` has passed, a silent client that would fail at the exit also counts, for up to
+    /// `linger_s`.
     pub(crate) fn last_needed_ms(&self) -> Option<u64> {
         let (used_ms, quick) = (self.last_use_ms(), *self.retirement.quick.lock());
         let Some((quick, since)) = quick.zip(self.retirement.since.get()) else { return used_ms };
@@ -206,8 +208,9 @@ pub(crate) fn pause_left(silent: Duration) -> Duration {
 /// close, so the required pause starts out long and shrinks.
 ///
 /// Many clients send requests at regular intervals. A shrinking threshold would first be met just before their next
-/// request, the worst moment. So a connection is closed in the middle of a pause as long as its last one, once that is
-/// nearly long enough or half of the closing time is over.
+/// request, the worst moment. So the next pause is assumed to be as long as the last one, and the connection is closed
+/// in the middle of it. This applies once the last pause nearly meets the threshold, or half of the closing time is
+/// over.
 fn close_delay(retired: Duration, Schedule { open, closing }: Schedule, pauses: ClientPauses) -> Duration {
     if retired < open {
         return open.saturating_sub(retired);

@@ -68,7 +68,7 @@ pub(crate) struct Proposal {
 pub(crate) enum ChangeStatus {
     /// The change applies to all members.
     Applied,
-    /// The client is poked when the status may have changed.
+    /// The client is woken when the status may have changed.
     InProgress,
     Refused(String),
 }
@@ -125,7 +125,7 @@ impl AppliedState {
         config: &ServeConfig,
         changes: &[Change],
     ) -> Result<BTreeMap<String, String>, Rejection> {
-        // Applications set the same values at each start, and the resource may spell a value differently.
+        // Applications set the same values at each start, and the `CacheCluster` may spell a value differently.
         let holds = |change: &Change| {
             let set = self.config.settings.get(change.name).filter(|_| !self.pending.contains_key(change.name));
             set.is_some_and(|set| Change::parse(shared, config, change.name, &set.value).as_ref() == Ok(change))
@@ -154,7 +154,7 @@ impl AppliedState {
     fn follow_ring(&mut self, shared: &Shared, config: &ServeConfig, name: &str) {
         match self.config.settings.get(name).map(|set| Change::parse(shared, config, name, &set.value)) {
             Some(Ok(change)) => self.apply(shared, config, &change),
-            // The setting or value comes from a later version.
+            // The setting or value comes from a newer version of Ringmaster.
             Some(Err(refusal)) => tracing::warn!(%name, ?refusal, "a setting of the ring does not hold here"),
             None => {
                 if let Some((name, value)) = self.defaults.remove_entry(name) {

@@ -2,8 +2,8 @@
 //!
 //! A script runs on the thread that received its request, on its own stack ([`Fibers`]). After each time slice the
 //! script is suspended, and the thread serves its other connections before it resumes. So a long script blocks only the
-//! requests that need its lanes, which are parked. Once the script has run longer than `busy_reply_threshold_ms`, they
-//! get the error BUSY. SCRIPT KILL stops a script unless it has written. A long transaction runs in slices, too. A
+//! requests that need its lanes. Once the script has run longer than `busy_reply_threshold_ms`, those requests get the
+//! error BUSY. SCRIPT KILL stops a script unless it has written. A long transaction runs in time slices, too. A
 //! bucket's script is stopped at its time limit.
 //!
 //! ```text
@@ -44,7 +44,7 @@ const SLICE: Duration = Duration::from_micros(500);
 const BUCKET_MEMORY_BYTES_MAX: usize = 32 << 20;
 /// How many scripts may be in progress on one thread.
 const CONCURRENT_MAX: usize = 4;
-/// How long a script that has not written may block a replica from applying its primary's records.
+/// How long a script that has not written may block a replica from applying its primary's log records.
 const BLOCKING_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long a script that has not written and cannot be restarted may continue while another member serves its keys, or
 /// is about to.
@@ -189,7 +189,8 @@ impl Fibers {
 #[derive(Debug)]
 pub(crate) struct TimeSlices<'a> {
     shared: &'a Shared,
-    /// When the current slice was first checked. Most executions are never checked, and so never read the clock.
+    /// When the current time slice was first checked for expiry. Most executions end before any check, and so never
+    /// read the clock.
     began: Option<Mono>,
     has_yielded: bool,
     budget: Option<Budget>,
@@ -205,7 +206,7 @@ impl<'a> TimeSlices<'a> {
         self.budget = self.budget.take().or_else(|| bucket.map(Budget::new));
     }
 
-    /// Charges the time so far. Returns whether the limit is reached.
+    /// Adds the CPU time used so far to the bucket's count. Returns whether the limit is reached.
     pub(crate) fn charge(&self) -> bool {
         self.budget.iter().for_each(|budget| budget.charge(self.shared));
         self.is_out_of_time()
@@ -255,11 +256,11 @@ pub(crate) struct Runner {
 #[derive(Debug)]
 struct PooledInterpreter {
     interpreter: Interpreter,
-    /// The only bucket that may use this interpreter. `None` for the cluster's users.
+    /// The only bucket that may use this interpreter. `None` for scripts outside any bucket.
     bucket: Option<BucketId>,
     /// The memory of a bucket's interpreter when it became idle.
     idle_bytes: Cell<usize>,
-    /// The generation of the script cache when the interpreter was last used.
+    /// The script cache's `generation` counter when the interpreter was last used.
     generation: Cell<u64>,
 }
 
@@ -285,8 +286,8 @@ impl Runner {
         self.busy_buckets.borrow().contains(&bucket)
     }
 
-    /// An interpreter for a bucket, or for the cluster's users. A bucket's interpreter may still hold scripts that have
-    /// left the bucket's cache.
+    /// An interpreter for a bucket's scripts or, with `None`, for scripts outside any bucket. A bucket's interpreter
+    /// may still hold scripts that were removed from the bucket's script cache.
     pub(crate) fn interpreter_of(&self, bucket: Option<BucketId>) -> Result<InterpreterGuard<'_>, String> {
         let index = self.idle.borrow().iter().rposition(|pooled| pooled.bucket == bucket);
         let idle = index.map(|index| self.idle.borrow_mut().remove(index));
@@ -360,7 +361,7 @@ pub(crate) struct Supervisor<'a, 's> {
     /// The access that the script needs from the gate, and whether the script can be rerun instead of failing.
     access: Access,
     can_be_abandoned: bool,
-    /// When the script was first checked.
+    /// When the supervisor first checked on the running script.
     began: Option<Mono>,
     /// Since when another member has served the script's keys, or has been about to.
     without_role: Option<Mono>,
@@ -458,7 +459,7 @@ impl<'a, 's> Supervisor<'a, 's> {
             self.is_busy = true;
             tracing::warn!(?elapsed, "a script takes long");
             scripts.busy.fetch_add(1, Ordering::AcqRel);
-            // This makes parked requests try again, and get the error.
+            // This makes the requests that wait for the script's lanes retry, and get the error BUSY.
             self.shared.hub.wake();
         }
     }
@@ -488,7 +489,7 @@ impl<'a, 's> Supervisor<'a, 's> {
 
 /// Whether to stop a script after the member has lost its role for this long. A script's writes are kept entirely or
 /// not at all. So a script that has written runs to completion, unless another member already serves the shard: that
-/// member never gets the record of a script that was still running.
+/// member never gets the log record of a script that was still running.
 fn ends_without_role(has_written: bool, without_role: Duration, has_successor: bool) -> bool {
     if has_written { has_successor } else { without_role > ROLE_LOST_TIMEOUT }
 }

@@ -1,7 +1,7 @@
 //! The server certificate for clients, and the CAs that verify client certificates.
 //!
-//! A thread reloads both every few seconds, so serving threads never touch the disk. A faulty certificate and key never
-//! replace a better pair, and open connections keep their sessions.
+//! A thread reloads both every few seconds, so serving threads never touch the disk. A certificate and key never
+//! replace a pair that more clients would accept, and open connections keep their sessions.
 
 mod clients;
 

@@ -218,8 +218,8 @@ impl Topology {
     }
 }
 
-/// The node ids of unassigned stable addresses start with this, where members' ids have their number. No member number
-/// gets this high.
+/// The prefix of the node ids of unassigned stable addresses. A member's id starts with the member's number instead,
+/// which never gets this high.
 const STABLE_ID_PREFIX: u16 = 0xf000;
 
 /// Where clients without TLS reach a member, if the ring knows it.
@@ -268,8 +268,8 @@ impl Rings {
         self.cache.borrow_mut().newest(self.me).is_some_and(|topology| topology.is_mine(slot))
     }
 
-    /// Whether the cluster is waiting for data from a backup. Call this after checking the gate, which is never ahead
-    /// of the ring.
+    /// Whether the cluster is waiting for data from a backup. Call this after checking the gate, whose state is never
+    /// newer than the ring.
     #[inline]
     pub(crate) fn is_restoring(&self) -> bool {
         self.restoring.get() != Some(false) && self.refresh_restoring()

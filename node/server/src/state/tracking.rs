@@ -206,7 +206,8 @@ impl Tracking {
         checked.into_iter().nth(count.saturating_sub(1))
     }
 
-    /// If a slot has left this shard, direct BCAST clients get a flush, because the keys that they cache are unknown.
+    /// If a slot has left this shard, BCAST clients that do not use the proxy port are told to drop their whole cache,
+    /// because it is unknown which keys they cache.
     pub(crate) fn update_slots(&self, slots: &SlotStates) {
         if self.were_served.lock().follow(slots) {
             let tables = self.tables.lock();

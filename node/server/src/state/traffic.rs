@@ -18,7 +18,7 @@ use tally::{STRIPES, Tally, stripe_of};
 
 use super::Shared;
 
-/// How many samples may run at once. Each slows commands, and takes about 1 MiB.
+/// How many traffic samples may run at once. Each slows commands, and takes about 1 MiB.
 const SAMPLES_MAX: usize = 4;
 const SLOT_STATS: u8 = 1 << SAMPLES_MAX;
 

@@ -28,9 +28,9 @@ pub(crate) struct WakeHub {
 #[derive(Debug, Default)]
 pub(crate) struct Assignment {
     role: AtomicU64,
-    /// The epoch of the ring by which slots were last assigned.
+    /// The epoch of the ring from which slots were last assigned.
     slots_epoch: AtomicU64,
-    /// Signals that slots may have left, so that clients which may have cached their keys can be notified.
+    /// Signals that slots may have left this shard, so that clients which may have cached their keys can be notified.
     pub(crate) slots_reassigned: Notify,
 }
 
@@ -94,7 +94,7 @@ pub(crate) struct Waiter {
 pub(crate) enum WaitCondition {
     /// Nothing: the connection is running, or waits only for its socket.
     Awake,
-    /// The gate's answer for its oldest held reply becomes anything but `Wait`.
+    /// Until the gate's answer for the connection's oldest held reply is no longer `Wait`.
     Answered(Ticket, Seq),
     /// Any change of the gate.
     Changed,

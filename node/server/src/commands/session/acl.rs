@@ -346,7 +346,7 @@ fn log(call: &Call<'_>, reply: &mut ReplyBuf) {
     }
 }
 
-/// `ACL LOAD`, `ACL SAVE`: the request is parked while a background thread reads or writes the file.
+/// `ACL LOAD`, `ACL SAVE`: the request waits while a background thread reads or writes the file.
 fn load_or_save(call: &mut Call<'_>, kind: AclFileAction, reply: &mut ReplyBuf) -> RequestOutcome {
     if call.session.request.in_transaction {
         reply.error(&format!(

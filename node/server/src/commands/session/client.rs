@@ -102,7 +102,7 @@ const HELP: &[&str] = &[
 ];
 
 /// `CLIENT FORWARDED [MARKED [user address proof]]`: sent by another member to say that the following requests come
-/// from one of its clients. A proof shows that the sender has authenticated that client. Other forms:
+/// from one of its clients. `proof` is a token that shows that the sender has authenticated that client. Other forms:
 ///
 /// - `CLIENT FORWARDED IMPATIENT`: requests over their bucket's rate limit are refused instead of delayed.
 /// - `CLIENT FORWARDED WRITER id`: the client's writes carry this ID, for NOLOOP.
@@ -142,9 +142,9 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     RequestOutcome::Replied
 }
 
-/// After a restart the ring names the former process for a while. Proofs are then created for that process, and this
-/// one may not have loaded the users yet. The client is not at fault, so the reply asks the forwarding member to look
-/// up the primary again.
+/// After a restart, the ring still names this member's former process for a while. Other members then create their
+/// authentication proofs for that process, and this process may not have loaded the users yet. The client is not at
+/// fault, so the reply asks the forwarding member to look up the primary again.
 fn refuse_forwarded(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let has_proof = !call.args_from(3).is_empty();
     if has_proof && !call.topology().is_some_and(|topology| is_primary(call.thread, &topology)) {

@@ -36,8 +36,8 @@ pub(super) fn select(call: &Call<'_>, mut skips_me: bool) -> Result<Vec<Arc<Clie
     Ok(clients)
 }
 
-/// The clients of this member. A request through the proxy port goes to all members, so each omits forwarded clients,
-/// which their own member lists.
+/// The clients of this member. A request through the proxy port goes to all members, so forwarded clients are then
+/// omitted: the member that they connected to lists them.
 pub(super) fn visible(call: &Call<'_>) -> Vec<Arc<Client>> {
     let mut clients = call.shared().registry.all();
     if call.session.peer.at_proxy_port || call.session.peer.is_proxied {

@@ -63,7 +63,8 @@ fn set(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
             changes.iter().for_each(|change| change.apply(shared));
             ChangeStatus::Applied
         }
-        // EXEC cannot wait for the ring, and a later change must not overtake a transaction's pending one.
+        // EXEC cannot wait for the ring to commit a change. A later change must not overtake one that a transaction has
+        // left pending.
         Some(topology)
             if session.request.in_transaction
                 || session.pending.proposal.is_none() && ring_config.is_any_pending(&changes) =>

@@ -23,7 +23,7 @@ impl PendingOperations {
     }
 }
 
-/// `FLUSHTAG tag`. The request is parked until the shards have replied.
+/// `FLUSHTAG tag`. The request waits until the shards have replied.
 pub(super) fn flush_tag(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     if let Some(flushing) = &call.session.pending.tag_flush {
         match flushing.outcome() {

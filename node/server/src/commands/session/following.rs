@@ -1,8 +1,8 @@
-//! Routes requests while the cluster follows a migration source: each is sent to the source, parked, or answered here.
+//! Routes requests while the cluster migrates from a source: each is sent to the source, delayed, or answered here.
 //!
-//! A request arrives here after the ACL check. It is passed to the client's relay once the slot, the lease and the
-//! migration stage permit it. From then on it is in flight at the source, and the hold before a cut-over waits for its
-//! reply.
+//! A request arrives here after the ACL check. Once the slot, the lease and the migration stage permit it, the request
+//! is passed to the client's `Relay`, which sends it to the source. From then on it counts as in flight, and the pause
+//! before a cut-over waits for its reply.
 
 mod blocking;
 pub(super) mod translate;
@@ -31,10 +31,10 @@ use crate::state::Shared;
 use crate::state::following::{Permit, follows};
 use crate::state::thread::Thread;
 
-/// A session's state while the cluster may be following a migration source.
+/// A session's state while the cluster may be migrating from a source.
 #[derive(Debug, Default)]
 pub(crate) struct FollowingState {
-    /// A request has found that the cluster is not following a source.
+    /// Set once a request has found that the cluster is not migrating from a source.
     pub(crate) is_over: bool,
     /// Sends this client's requests to the source until the cut-over.
     pub(crate) relay: Option<Relay>,
@@ -48,7 +48,7 @@ pub(in crate::commands) enum SourceRequest {
     Wait,
 }
 
-/// Whether the cluster follows a source. After the cut-over, releases the client's relay.
+/// Whether the cluster is migrating from a source. After the cut-over, drops the client's `Relay` to the source.
 #[cold]
 pub(in crate::commands) fn is_active(thread: &Thread, session: &mut Session) -> Result<bool, Diversion> {
     session.request.ignores_restore = false;
@@ -131,7 +131,7 @@ fn own_slots(call: &Call<'_>) -> Vec<SlotRange> {
     call.topology().and_then(|topology| Some(topology.my_shard()?.1.slots.clone())).unwrap_or_default()
 }
 
-/// The access that a command needs from the gate. `None` if any member may send it to the source.
+/// The access that a command needs from the gate. `None` if any member may send the command to the source.
 pub(super) fn access_of(call: &Call<'_>, command: TxnCommand<'_>) -> Option<Access> {
     match command.spec.name {
         "watch" => Some(Access::Read),
@@ -162,7 +162,7 @@ pub(super) fn admit(call: &Call<'_>, slot: Option<Slot>, access: Option<Access>)
     if is_forwarding { Ok(permit) } else { Err(Diversion::Park) }
 }
 
-/// Hands an operation to the client's relay.
+/// Passes an operation to the client's `Relay`, which sends it to the source.
 pub(super) fn send(
     call: &mut Call<'_>,
     operation: Operation,

@@ -36,7 +36,8 @@ pub(super) fn auth(call: &mut Call<'_>, reply: &mut ReplyBuf) {
 /// `HELLO [version [AUTH user password] [SETNAME name]]`. On an error nothing has changed.
 pub(super) fn hello(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     match negotiate(call, reply) {
-        // The primary writes the reply, since it answers from now on. It receives the state negotiated here.
+        // The primary writes the reply, because it answers this client's requests from now on. It receives the
+        // connection state negotiated here.
         Some(_) if forwards_to_primary(call.thread) => {
             return Diversion::elsewhere(call.thread, call.session, None, Access::Write).apply(call.thread, reply);
         }

@@ -101,7 +101,8 @@ pub(super) fn info(call: &Call<'_>, reply: &mut ReplyBuf) {
 }
 
 /// `INFO follow [TOKEN]`, for the bridge of a cluster that migrates from this one. Like any `INFO` at the proxy port,
-/// it reaches every primary. Each of them sends the token as a barrier, and the merged reply says how many did.
+/// it reaches every primary. Each primary publishes TOKEN after its earlier keyspace notifications, and the merged
+/// reply says how many primaries did.
 fn follow(call: &Call<'_>, lines: &mut Lines) {
     let shared = call.shared();
     let Some(ring) = shared.ring().filter(|_| shared.can_be_followed()) else { return };

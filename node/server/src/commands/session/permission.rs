@@ -27,8 +27,8 @@ pub(super) struct Identity {
     unrestricted_at: u64,
     /// The client has authenticated, or does not need to.
     authenticated: bool,
-    /// The current request is parked while its own change of users is applied. It was permitted before that change, and
-    /// is not checked again.
+    /// The current request has proposed a change of users, and is waiting for it to be applied. The request was
+    /// permitted before that change, and is not checked again.
     pub(super) awaits_own_change: bool,
     /// The user name and the password that the client authenticated with. They are kept only if its requests may have
     /// to be forwarded.
@@ -55,8 +55,8 @@ impl Identity {
     fn refresh(&mut self, acl: &Acl) {
         let version = acl.version();
         if self.acl_version != version {
-            // A deleted user's connections are being closed. Until then, those of a bucket's user have no permissions,
-            // and never inherit those of a new user with the same name.
+            // A deleted user's connections are being closed. Until then, the connections of a deleted bucket user have
+            // no permissions, and never inherit the permissions of a new user with the same name.
             let user = match acl.user(self.user.name()) {
                 Some(user) if user.bucket() == self.user.bucket() => user,
                 None if self.user.bucket().is_none() => Arc::clone(&self.user),
@@ -132,7 +132,8 @@ impl Session {
         self.identity.credentials.as_ref().map(|(user, password)| (user.as_slice(), password.as_slice()))
     }
 
-    /// Whether the user is known to be unrestricted. False after any change of users, until the next lookup.
+    /// Whether the user is known to be unrestricted. False after any change of users, until the user is looked up
+    /// again.
     pub(crate) fn is_unrestricted(&self, acl: &Acl) -> bool {
         self.identity.unrestricted_at == acl.version()
     }

@@ -22,8 +22,8 @@ pub(super) fn module(call: &Call<'_>, reply: &mut ReplyBuf) {
 }
 
 /// `SHUTDOWN [NOSAVE|SAVE] [NOW] [FORCE] [ABORT]`: acts like SIGTERM. The member asks to be replaced and keeps serving
-/// until then. The client waits, and is disconnected when the process exits. NOW and FORCE have no effect: they concern
-/// lagging replicas, which the ring decides about.
+/// until then. The client waits, and is disconnected when the process exits. NOW and FORCE have no effect: they skip
+/// waiting for lagging replicas, and here the ring decides that.
 pub(super) fn shutdown(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let (mut save, mut nosave, mut force, mut abort) = (false, false, false, false);
     for option in call.args_from(1) {

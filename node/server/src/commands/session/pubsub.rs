@@ -85,7 +85,8 @@ impl Session {
         false
     }
 
-    /// If the current reply is for a transaction that subscribed, takes the barrier that the reply must wait for.
+    /// If the current reply is for a transaction that subscribed, takes the barrier that holds the reply until the
+    /// subscriptions are registered.
     #[inline]
     pub(crate) fn take_subscribe_barrier(&mut self) -> Option<Barrier> {
         self.subscriptions.as_mut()?.unconfirmed.take()
@@ -96,7 +97,7 @@ impl Session {
     }
 
     /// Whether queued messages may be written along with the current reply. If the reply is suppressed or is part of
-    /// EXEC's reply, they are delivered in the connection's next turn.
+    /// EXEC's reply, they are delivered the next time that the connection is scheduled.
     fn can_deliver_messages(&self) -> bool {
         !self.request.in_transaction && self.reply_mode == ReplyMode::On
     }
@@ -200,7 +201,8 @@ fn remove(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) {
     }
 }
 
-/// `PUBLISH channel message`: to all members of the ring. A cluster client gets the count of this member alone.
+/// `PUBLISH channel message`: sends the message to all members of the ring. A cluster client's reply counts only the
+/// receivers at this member.
 pub(super) fn publish(call: &mut Call<'_>, reply: &mut ReplyBuf) {
     send(call, Scope::Ring, reply);
 }
@@ -272,9 +274,9 @@ pub(super) fn pubsub(pubsub: &PubSub, view: View, args: &[&[u8]], reply: &mut Re
     }
 }
 
-/// Whether this member is retired from the shard of the request's channels, whose messages it receives until it exits.
-/// Redisson may subscribe here before it has refreshed the topology, and does not follow a redirect in reply to
-/// SSUBSCRIBE.
+/// Whether this member is retired from the shard of the request's channels. It still receives that shard's messages
+/// until it exits. Redisson may subscribe here before it has refreshed the topology, and does not follow a redirect in
+/// reply to SSUBSCRIBE.
 fn is_retired_from_shard(call: &Call<'_>) -> bool {
     let Some(topology) = call.topology().filter(|topology| topology.is_retired()) else { return false };
     let Ok(Some(slot)) = routing::slot_of(call.session.db, call.spec, call.args, true) else { return false };

@@ -1,4 +1,4 @@
-//! EVAL, FCALL and related commands. Each run of a script is replicated as one record.
+//! EVAL, FCALL and related commands. Each run of a script is replicated as one log record.
 
 mod cache;
 mod confinement;
@@ -55,7 +55,7 @@ struct ScriptRequest<'a> {
     /// The request's arguments, if it calls a library function.
     function: Option<&'a [&'a [u8]]>,
     bucket: Option<BucketId>,
-    /// The user of that bucket.
+    /// The ACL user of the client's bucket.
     bucket_user: Option<Arc<User>>,
     /// The client is connected to a proxy port, and sees the cluster as one server.
     is_proxied: bool,
@@ -504,7 +504,7 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         if has_finished {
             return executed.into();
         }
-        // Ask the gate again, so that its current answer decides whether the request is parked or redirected.
+        // Ask the gate again, so that its current answer decides whether the request is retried later or redirected.
         let _refused =
             (ctx.permit)(if request.is_keyless_on_replica { DataAccess::Write } else { request.engine_call().access });
         GatedOutcome::NotPermitted
@@ -518,8 +518,8 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     outcome
 }
 
-/// Refuses a request whose script is unknown or invalid. Only a member that may serve reads can be sure of that: others
-/// may have dropped their scripts, or not have received them yet.
+/// Refuses a request whose script is unknown or invalid. Only a member that may serve reads can be sure of that: other
+/// members may have dropped their scripts, or may not have received them yet.
 fn refuse(
     call: &Call<'_>,
     error: &str,

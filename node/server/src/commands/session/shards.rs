@@ -84,8 +84,8 @@ pub(super) fn nodes(topology: &Topology, tls: Option<&Tls>, client: &Client) -> 
     }
     let members = || listed.iter().filter_map(|(_, node)| node.member);
     let myself = members().find(|member| *member == topology.me);
-    // An unlisted member flags a listed one, as if a Service had routed the request there. If it listed itself instead,
-    // it would get connections until it exits.
+    // A member that is not advertised to clients flags an advertised member as `myself`, as if a Service had routed the
+    // request there. If it listed itself instead, it would get connections until it exits.
     let myself = myself.or_else(|| members().next().filter(|_| client.has_quirk(Quirk::NeedsMyselfLine)));
     let lines = listed.iter().map(|(shard, node)| node_line(topology, shard, node, myself.unwrap_or(topology.me)));
     lines.chain(myself.is_none().then(|| unlisted_line(topology, tls))).map(|line| line + "\n").collect()

@@ -47,7 +47,7 @@ pub(crate) struct Session {
     /// Set after MONITOR.
     pub(super) monitoring: Option<MonitorGuard>,
     pub(crate) reply_mode: ReplyMode,
-    /// The ticket and the sequence of this connection's last write.
+    /// The gate's ticket and the log sequence number of this connection's last write.
     pub(crate) last_write: Option<(Ticket, Seq)>,
     pub(super) subscriptions: Option<Box<Subscriptions>>,
     pub(super) tracked: Option<Box<tracking::TrackingState>>,
@@ -82,7 +82,7 @@ pub(crate) struct Peer {
 pub(crate) struct CurrentRequest {
     /// The length of the current request.
     pub(crate) bytes: usize,
-    /// The current request's turn under its bucket's rate limit.
+    /// When the current request may run under its bucket's rate limit.
     pub(crate) rate_turn: RateTurn,
     /// Until when the current request is delayed, for example by CLIENT PAUSE, in ms since the process started.
     pub(crate) paused_until_ms: u64,
@@ -92,7 +92,7 @@ pub(crate) struct CurrentRequest {
     pub(crate) has_blocked: bool,
     /// The current request is being executed again, because its first reply could not be sent.
     pub(crate) is_rerun: bool,
-    /// The current request touches no key, so it may run while the cluster follows a migration source.
+    /// The current request touches no key, so it may run while the cluster migrates from a source.
     pub(crate) ignores_restore: bool,
     /// The current command is part of a transaction, so its reply is an element of EXEC's reply.
     pub(super) in_transaction: bool,
@@ -102,7 +102,7 @@ pub(crate) struct CurrentRequest {
     pub(crate) flushed: Option<Flush>,
 }
 
-/// The operations that a parked request has started. The request picks up the result when it is retried.
+/// The background operations that a waiting request has started. The request picks up the result when it is retried.
 #[derive(Debug, Default)]
 pub(crate) struct PendingOperations {
     /// The ACL LOAD or ACL SAVE that the current request is waiting for.
@@ -115,13 +115,13 @@ pub(crate) struct PendingOperations {
     pub(super) tracking_setup: Option<(Interest, Option<Barrier>)>,
 }
 
-/// The connection's scheduling turn on its serving thread.
+/// State of the connection's current scheduling turn, which lasts until it yields the serving thread.
 #[derive(Debug, Default)]
 pub(crate) struct Turn {
     /// The time spent on commands in the connection's current scheduling turn, not counting commands that are always
     /// fast.
     pub(crate) time: Duration,
-    /// The current request must be executed on a fiber.
+    /// The current request must be executed on a fiber: a separate stack, on which it can be suspended.
     pub(crate) needs_fiber: bool,
     /// A request that needs a fiber, such as a script, has been executed on one.
     pub(crate) used_fiber: bool,
@@ -198,7 +198,7 @@ impl Session {
 
     /// Whether the current request can be forwarded temporarily, after which this member resumes serving the client. A
     /// client that receives pushes, watches keys or has turned replies off is redirected instead. So is a command
-    /// inside a transaction or script, and a rerun.
+    /// inside a transaction or script, and a request that is being executed again.
     pub(crate) fn can_forward(&self) -> bool {
         let is_top_level = !self.request.is_rerun && !self.request.in_transaction && !self.request.holds_lanes;
         let gets_pushes = self.is_listener() || self.is_tracked();

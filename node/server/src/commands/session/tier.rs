@@ -1,4 +1,4 @@
-//! A session's reads from the disk tier. A request is parked while its values are read, and then the client is woken.
+//! A session's reads from the disk tier. A request waits while its values are read, and then the client is woken.
 
 use std::sync::Arc;
 use std::task::{Wake, Waker};

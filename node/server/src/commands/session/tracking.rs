@@ -25,7 +25,7 @@ const PREFIX_BYTES_MAX: usize = 16 << 10;
 pub(super) struct TrackingState {
     shared: Arc<Shared>,
     tracker: Arc<Tracker>,
-    /// At the proxy port: makes the other members send their invalidations for as long as it is held.
+    /// At the proxy port: while this guard exists, the other members send their invalidations to this member.
     _interest: Option<Interest>,
     /// The CLIENT CACHING choice for the next or the running command.
     caching: Option<bool>,

@@ -40,7 +40,7 @@ const TOO_LONG: &str = "ERR the transaction is longer than a client may keep her
 
 /// Approximate memory per watched key, in the session and in the key's lane.
 const WATCH_BYTES: usize = 128;
-/// A transaction of more commands is executed in slices, so that other clients are served meanwhile.
+/// A transaction with more commands than this is executed in time slices, so that other clients are served meanwhile.
 const UNSLICED_COMMANDS_MAX: usize = 512;
 
 /// The commands that EXEC will execute.
@@ -74,9 +74,9 @@ pub(super) struct WatchedKeys {
     names: BTreeSet<(Database, Box<[u8]>)>,
     /// The total length of the keys' names, in bytes.
     name_bytes: usize,
-    /// The epoch in which the first key was watched. Changes made in other epochs cannot be detected.
+    /// The shard's epoch when the first key was watched. Changes made in other epochs cannot be detected.
     epoch: ShardEpoch,
-    /// Keys were watched at the migration source, which the cluster may have stopped following since.
+    /// Keys were watched at the migration source. The cluster may have cut over since.
     is_at_source: bool,
 }
 
@@ -381,7 +381,7 @@ pub(super) fn unwatch(call: &mut Call<'_>, reply: &mut ReplyBuf) {
     reply.ok();
 }
 
-/// `EXEC`. The transaction and the watches are gone afterwards, unless the request is parked or forwarded.
+/// `EXEC`. Ends the transaction and its watches, unless the request is forwarded or has to be retried.
 pub(super) fn exec(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let Some(transaction) = &call.session.transaction else {
         reply.error("ERR EXEC without MULTI");
@@ -394,7 +394,8 @@ pub(super) fn exec(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
             _ if transaction.refused => reply.error(ABORTED),
             Some(error) => reply.error(error),
             None if transaction.crosses_slots => reply.error(routing::CROSS_SLOT),
-            // At the proxy port a valid transaction gets here only if its watch was lost, so a key may have changed.
+            // At the proxy port, a valid transaction gets here only if the state of its WATCH was lost, so a key may
+            // have changed.
             None => reply.null_array(),
         }
         drop(call.session.discard());

@@ -46,8 +46,8 @@ impl Sources {
         }
         for (name, SharedUser { user, from }) in &self.shared {
             let mut user = Arc::clone(user);
-            // The password file applies unless the `CacheCluster` defines `default` itself. The resource also
-            // configures the file, so it takes precedence.
+            // The password file applies unless the `CacheCluster` defines `default` itself. The `CacheCluster` also
+            // configures that file, so its own definition takes precedence.
             if let (DEFAULT, Author::Client, Some(passwords)) = (name.as_slice(), from.author, &self.passwords) {
                 Arc::make_mut(&mut user).set_passwords(passwords.clone());
             }

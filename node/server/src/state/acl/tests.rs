@@ -70,7 +70,7 @@ fn users_are_described_by_rules_that_recreate_them() {
         ("on nopass +@all ~* (+get) reset", "off resetchannels -@all"),
         (">y <y", "off resetchannels -@all"),
         ("ON ALLKEYS", "on ~* resetchannels -@all"),
-        // Commands for replicas and modules, as Valkey's manual uses them in such users.
+        // Commands for replicas and modules, as they appear in the example users of Valkey's manual.
         ("+psync +replconf +ping -module|load", "off resetchannels -@all +psync +replconf +ping -module|load"),
     ] {
         let created = user(rules);

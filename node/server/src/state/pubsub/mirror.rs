@@ -1,5 +1,5 @@
-//! While the cluster follows a source, all messages travel through the source, and each member mirrors its
-//! subscriptions there.
+//! While the cluster migrates from a source, all pub/sub messages travel through the source, and each member mirrors
+//! its clients' subscriptions there.
 //!
 //! Owns the queue to the mirroring task. It also defers the first messages after the cut-over until the source's last
 //! ones have arrived, so that subscribers get each publisher's messages in order.
@@ -16,7 +16,7 @@ const DEFERRED_BYTES_MAX: usize = 32 << 20;
 
 #[derive(Clone)]
 pub(crate) enum Update {
-    /// A name may have gained its first subscriber, or lost its last one.
+    /// A channel or pattern may have gained its first subscriber, or lost its last one.
     Name(Kind, Box<[u8]>),
     /// The number of clients with tracking has changed.
     Tracking,

@@ -19,7 +19,7 @@ pub(crate) struct Subscriptions {
     namespace: Namespace,
     /// Other members count these subscriptions. With cluster mode off, all subscribers are at the primary anyway.
     is_announced: bool,
-    /// Each subscription, with the topic that it needs from other members.
+    /// Each subscription, with the guard that makes other members send the events that it needs.
     mine: BTreeMap<Name, Option<Interest>>,
     /// The number of subscriptions of each kind.
     counts: [usize; Kind::ALL.len()],
@@ -115,7 +115,8 @@ impl Drop for Subscriptions {
     }
 }
 
-/// The topic that a subscription at the proxy port needs from other members, besides the messages that all members get.
+/// The events that other members must send for a subscription at the proxy port, besides the messages that all members
+/// get.
 fn topic_of(kind: Kind, name: &[u8]) -> Option<Topic> {
     let literal = name.split(|byte| b"*?[\\".contains(byte)).next().unwrap_or_default();
     match kind {

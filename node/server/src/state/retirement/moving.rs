@@ -1,7 +1,8 @@
 //! `CLIENT MAINT_NOTIFICATIONS`, and the `MOVING` push by which a retired member asks a client to reconnect.
 //!
-//! The push names no endpoint, so the client dials the address that it was configured with. It precedes a reply: on an
-//! idle connection, unread bytes would hide a later close from the pool's check. ADR 0032 says what each library does.
+//! The push names no endpoint, so the client dials the address that it was configured with. The push is sent only just
+//! before a reply: on an idle connection, unread bytes would keep a connection pool from noticing a later close. ADR
+//! 0032 says what each library does.
 
 use std::time::Duration;
 
@@ -14,8 +15,8 @@ use crate::state::client_quirks::Quirk;
 use crate::state::mail::{Message, encode};
 use crate::state::registry::Client;
 
-/// By then Services no longer route to a retired member. The connection must also be this old, so that a client which
-/// does reach this member again does not reconnect in a loop.
+/// How long after the retirement the push is due. By then Services no longer route to the member. The connection must
+/// also be this old, so that a client which does reach this member again does not reconnect in a loop.
 const DUE_AFTER: Duration = Duration::from_secs(4);
 
 const NAMED_ENDPOINTS: [&[u8]; 4] = [b"internal-ip", b"internal-fqdn", b"external-ip", b"external-fqdn"];

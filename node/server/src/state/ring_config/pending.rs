@@ -57,8 +57,8 @@ impl RingConfig {
         (!settings.is_empty()).then_some(ConfigChange { if_version, author: Author::Client, settings })
     }
 
-    /// Makes settings follow the ring again after it has accepted or rejected them, unless another value is pending by
-    /// now.
+    /// Gives settings the ring's values again after the ring has accepted or rejected their proposal, unless another
+    /// value is pending by now.
     fn release(&self, thread: &Thread, proposed: &BTreeMap<String, String>) {
         let mut in_force = self.applied.lock();
         for (name, value) in proposed {
@@ -71,9 +71,9 @@ impl RingConfig {
 }
 
 impl AppliedState {
-    /// Removes the pending settings that the ring now has or that the resource has set, and returns their names. Call
-    /// this only after the ring's settings have changed: until then an earlier proposal of another value may still be
-    /// committed.
+    /// Removes the pending settings that the ring now has or that the `CacheCluster` has set, and returns their names.
+    /// Call this only after the ring's settings have changed: until then an earlier proposal of another value may still
+    /// be committed.
     pub(super) fn settle(&mut self) -> Vec<String> {
         let is_settled = |(name, value): &(&String, &String)| {
             self.config.settings.get(*name).is_some_and(|set| set.author == Author::Resource || set.value == **value)

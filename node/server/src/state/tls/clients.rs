@@ -36,7 +36,8 @@ impl ClientVerifier {
             .map_err(|error| unreadable(error.to_string()))?
             .with_client_cert_verifier(Authorities::parse(&bundle)?.client_verifier(*are_required)?)
             .with_cert_resolver(Arc::clone(&base.cert_resolver));
-        // A resumed session skips verification and earns new tickets, so it could outlive its certificate for ever.
+        // A resumed TLS session skips verification and gets new session tickets, so it could outlive its certificate
+        // for ever.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         *self.loaded.lock() = Some((bundle, Arc::new(config)));

@@ -29,12 +29,12 @@ struct Pending {
 }
 
 thread_local! {
-    /// The writer of the open batch, if there is one.
+    /// The ID of the client whose changes the open batch collects, if a batch is open.
     static WRITER: Cell<Option<u64>> = const { Cell::new(None) };
     static PENDING: RefCell<Pending> = RefCell::default();
 }
 
-/// Attributes this thread's changes to a writer, and holds their invalidations back until it is dropped.
+/// Attributes this thread's changes to one client, and holds their invalidations back until this guard is dropped.
 pub(crate) struct Batch(());
 
 impl Batch {
@@ -78,7 +78,7 @@ fn send_pending() {
 }
 
 impl Tracker {
-    /// Has the client drop its whole cache.
+    /// Tells the client to drop its whole cache.
     pub(crate) fn flush(&self) {
         send_pending();
         self.send(None);

@@ -1,4 +1,4 @@
-//! One sample's counts for a stripe of the slots, in bounded memory.
+//! One traffic sample's counts for a subset of the slots (a stripe), in bounded memory.
 //!
 //! Slots and buckets are counted exactly. Keys use the Misra-Gries summary: a count is never too high, and is too low
 //! by at most the stripe's operations divided by [`KEYS_MAX`].

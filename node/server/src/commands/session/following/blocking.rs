@@ -1,5 +1,6 @@
 //! Blocking commands during a migration. Such a command is sent to the source repeatedly with a short timeout (a
-//! slice), and is dispatched again after each slice, so a hold or a handover never has to cancel it.
+//! slice), and is dispatched again after each slice. So neither a handover nor the pause before a cut-over has to
+//! cancel it.
 
 use std::rc::Rc;
 use std::time::Duration;

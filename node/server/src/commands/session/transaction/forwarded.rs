@@ -1,5 +1,5 @@
-//! Transactions while the cluster follows a migration source. This member queues the commands, and EXEC sends them to
-//! the source together.
+//! Transactions while the cluster migrates from a source. This member queues the commands, and EXEC sends them to the
+//! source together.
 //!
 //! Queued commands about the connection or the member are executed here beforehand, and never reach the source.
 
