@@ -199,7 +199,7 @@ impl Layer {
             return Err(GrowthLimit::Work);
         }
         // An item that is a false positive is not counted, so a full layer has received more items than its count
-        // shows. The extra item corrects the usual formula, which is too optimistic for small capacities.
+        // shows. Adding 1 corrects the usual sizing formula, which is too optimistic for small capacities.
         let added = capacity as f64 / (1.0 - error) + 1.0;
         let bits = -hashes * added / (1.0 - error.powf(hashes.recip())).ln();
         let bytes = ((bits / 64.0).ceil() as usize).saturating_mul(8);

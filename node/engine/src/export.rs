@@ -1,8 +1,8 @@
 //! Reads the keyspace as the entries of an RDB file, while commands run.
 //!
-//! It scans slots in order, and each slot in hash order, which is stable when tables grow. So a key that exists
+//! The export scans slots in order, and each slot in hash order, which is stable when tables grow. So a key that exists
 //! throughout is written exactly once, with a value that it had at one instant. Different keys are read at different
-//! instants. The output of any whole slots can be concatenated, whichever members wrote it.
+//! instants. The outputs for whole slots can be concatenated, even if different members wrote them.
 
 mod large;
 mod summary;
@@ -28,10 +28,10 @@ use crate::time::UnixMs;
 const STEP_BYTES: usize = 128 << 10;
 /// Examining a key counts as reading this many bytes.
 const KEY_COST_BYTES: usize = 64;
-/// A key that takes more memory is read in several steps.
+/// A key that uses more memory than this is read in several steps.
 const LARGE_KEY_BYTES: usize = 1 << 20;
 
-/// What to read. It is also the body of `POST /v1/export`.
+/// The parameters of an export. Also the body of `POST /v1/export`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ExportRequest {
@@ -40,10 +40,11 @@ pub struct ExportRequest {
     pub bucket: Option<u8>,
     /// With `None`, keys are only counted, and the summary lists the function libraries.
     pub version: Option<RdbVersion>,
-    /// Writes streams for servers before Redis 8.8 and Valkey 9.1. These releases dropped a padding byte after listpack
-    /// items of three lengths, without a new RDB version, and neither side reads the other's form.
+    /// Whether to encode streams for servers before Redis 8.8 and Valkey 9.1. Those servers add a padding byte after
+    /// listpack items of three particular lengths, and newer ones do not. The RDB version is the same, but neither kind
+    /// of server reads the other's encoding.
     pub pads_lengths: bool,
-    /// The scan stops at the end of the slot in which it has read about this much.
+    /// Once the export has read about this many bytes, it finishes the current slot and stops.
     pub bytes_max: u64,
 }
 
@@ -62,7 +63,7 @@ pub trait ExportHost {
     fn copy_bytes_max(&self) -> usize;
 }
 
-/// Fails while the cluster is being restored or is still following a source.
+/// Fails while the cluster is being restored or is still migrating from another server.
 pub fn check_serving(ring: &Ring) -> Result<(), ExportError> {
     match (&ring.settings.restoring, &ring.settings.following) {
         (None, _) => Ok(()),
@@ -72,8 +73,8 @@ pub fn check_serving(ring: &Ring) -> Result<(), ExportError> {
 }
 
 impl Engine {
-    /// Writes the keys of the requested slots to `host`, and returns the last slot that it has read. It blocks, and the
-    /// log must retain records meanwhile.
+    /// Writes the keys of the requested slots to `host`, and returns the last slot that was read. This call blocks, and
+    /// the replication log must retain its records until the call returns.
     pub fn export(&self, request: ExportRequest, host: &mut dyn ExportHost) -> Result<(Slot, Summary), ExportError> {
         let mut export = Export {
             engine: self,
@@ -105,13 +106,14 @@ struct Export<'a> {
     request: ExportRequest,
     host: &'a mut dyn ExportHost,
     out: Vec<u8>,
-    /// The database that the output has selected.
+    /// The database that was last selected in the RDB output.
     db: Option<Database>,
     read_bytes: u64,
     summary: Summary,
 }
 
-/// A key whose value is read from the disk tier after its lane is unlocked. The bytes there never change.
+/// A key whose value is read from the disk tier after its lane is unlocked. That is safe because values on disk never
+/// change.
 struct ColdKey {
     db: Database,
     name: Box<[u8]>,
@@ -179,7 +181,7 @@ impl<'a> Export<'a> {
         }
     }
 
-    /// Returns where the entry's next piece starts, if there is one.
+    /// Writes one piece of the entry's value. Returns the offset of the next piece, if there is one.
     fn write_piece(&mut self, entry: &Entry, value: ValueRef<'_>, piece: Piece) -> Option<Offset> {
         if piece.from == 0 {
             self.begin_entry(entry, value, piece.version);

@@ -1,8 +1,8 @@
 //! The requests of memcached's text, meta and [`binary`] protocols.
 //!
-//! Owns their syntax and their error messages. In: a client's bytes ([`Framer`]). Out: lines, the requests parsed from
-//! them, and their data blocks. The member that a client connects to parses a line to find its key. The key's primary
-//! parses it again to execute it (`commands::memcached`).
+//! This module defines their syntax and error messages. [`Framer`] splits a client's bytes into lines, parsed requests
+//! and data blocks. The member that a client connects to parses a line to find its key. The key's primary parses the
+//! line again to execute it (`commands::memcached`).
 
 pub mod binary;
 mod counters;
@@ -120,7 +120,7 @@ impl<'a> Line<'a> {
     }
 }
 
-/// Whether a line that begins with these bytes may have any number of keys, and so any length.
+/// Whether a line that begins with these bytes may have any number of keys, and may therefore be very long.
 fn takes_many_keys(beginning: &[u8]) -> bool {
     matches!(Words(beginning).next(), Some(b"get" | b"gets" | b"gat" | b"gats"))
 }
@@ -170,7 +170,7 @@ fn with_noreply<'a>(name: &[u8], words: Words<'a>) -> Option<Line<'a>> {
             number(exptime).map(touch).ok_or(BAD_EXPTIME)
         }
         (b"delete", &[key, ref rest @ ..]) if rest.len() <= 2 => {
-            // The key itself may be `noreply`. Old clients send a time of 0.
+            // The key itself may be named `noreply`. Old clients send a time argument of 0 after the key.
             noreply &= !rest.is_empty();
             let is_valid = matches!(rest, [] | [b"0" | b"noreply"] | [b"0", b"noreply"]);
             is_valid.then(|| Operation::new(Verb::Delete, key)).ok_or(BAD_DELETE)

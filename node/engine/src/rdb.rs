@@ -63,7 +63,7 @@ pub(crate) trait RdbType: Sized {
         VERSION_WRITTEN
     }
 
-    /// Whether the piece from `from` to `next` depends on [`Piece::pads_lengths`].
+    /// Whether the encoding of the value between the offsets `from` and `next` depends on [`Piece::pads_lengths`].
     fn depends_on_padding(self, _from: Offset, _next: Option<Offset>) -> bool {
         false
     }
@@ -119,7 +119,7 @@ pub(crate) fn restore(
     }
 }
 
-/// The code of libraries, as FUNCTION DUMP writes it.
+/// Serializes the code of function libraries as FUNCTION DUMP does.
 #[must_use]
 pub fn dump_libraries<'a>(codes: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
     let mut out = Vec::new();
@@ -189,9 +189,9 @@ pub(crate) mod kind {
 
 /// The opcodes that appear between the keys of a file.
 pub(crate) mod opcode {
-    /// In Redis.
+    /// The meaning of this opcode in Redis.
     pub(crate) const KEY_METADATA: u8 = 243;
-    /// In Valkey.
+    /// The meaning of the same opcode in Valkey.
     pub(crate) const SLOT_IMPORT: u8 = 243;
     pub(crate) const SLOT_INFO: u8 = 244;
     pub(crate) const MODULE_AUX: u8 = 247;

@@ -15,7 +15,8 @@ use crate::resp::{Protocol, ReplyBuf, parse_double, parse_int};
 const NOT_FOUND: CommandError = CommandError::Other("ERR not found");
 const DEFAULT_CAPACITY: u64 = 100;
 const SEED_BYTES: usize = 32;
-/// The maximum number of bytes that setting one bit adds to a record. Updating the item count takes twice as much.
+/// The maximum number of bytes that setting one bit adds to a replication record. Updating the item count takes twice
+/// as much.
 const RECORDED_BIT_BYTES: usize = 8;
 
 impl From<GrowthLimit> for CommandError {
@@ -140,7 +141,7 @@ fn add_all(
     let (found, bytes_max) = (read(txn, key)?, txn.string_bytes_max());
     let is_absent = found.is_none();
     let mut filter = found.map_or_else(|| options.new_filter(bytes_max), Ok)?;
-    // With short items, the record is many times longer than the request, so reserve its space first.
+    // With short items, the replication record is many times longer than the request, so reserve its space first.
     let (grown, _) = filter.grown_to(filter.capacity() + items.len() as u64, bytes_max);
     txn.reserve_record(items.len().saturating_mul((grown.hashes_max() + 2) * RECORDED_BIT_BYTES))?;
     if is_absent {

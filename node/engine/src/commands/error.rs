@@ -6,7 +6,7 @@ use crate::table::SubcommandError;
 /// The reason why a command was refused. A refused command has had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CommandError {
-    /// The gate refused access while the command was visiting lanes. This is never sent as a reply.
+    /// The gate refused access while the command was iterating over lanes. This error is never sent as a reply.
     #[error("not permitted")]
     NotPermitted,
     #[error("ERR wrong number of arguments for '{0}' command")]
@@ -83,10 +83,10 @@ pub(crate) enum CommandError {
     BucketDeleted,
     #[error("IOERR the value cannot be read from the disk tier: see the status of the cluster")]
     Unreadable,
-    /// An error of a single command, with a message that is built at run time.
+    /// An error that only one command uses, with a message that is built at run time.
     #[error("{0}")]
     Formatted(String),
-    /// An error of a single command, with a fixed message.
+    /// An error that only one command uses, with a fixed message.
     #[error("{0}")]
     Other(&'static str),
 }

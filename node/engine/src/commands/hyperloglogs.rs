@@ -9,7 +9,7 @@ use crate::keyspace::Key;
 use crate::record::Change;
 use crate::resp::ReplyBuf;
 
-/// Changed bytes that are at most this far apart are recorded as one splice.
+/// Changed bytes that are at most this far apart are replicated as one byte range.
 const GAP_BYTES_MAX: usize = 8;
 
 impl From<Corrupt> for CommandError {

@@ -75,8 +75,8 @@ fn expire_at(
     let conditions = ExpireConditions::parse(options)?;
     let at = unit.instant(amount, txn.now, command)?;
     let key = txn.key(key);
-    // A writer may invalidate a key by shortening its expiry instead of deleting it. The backing database has then
-    // changed, so void the refill tokens even if the key stays as it is.
+    // A client may invalidate a key by shortening its expiry instead of deleting it. The backing database has then
+    // changed, so invalidate the key's refill tokens even if the key stays as it is.
     txn.void_tokens(&key);
     let Some(before) = txn.entry(&key).map(|entry| entry.expires_at()) else {
         reply.integer(0);

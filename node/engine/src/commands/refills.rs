@@ -1,5 +1,5 @@
-//! `GETEX key FILL hold [BELOW ttl] [WAIT timeout]`: a read that issues a refill token. See `engine::refills` for the
-//! rules.
+//! `GETEX key FILL hold [BELOW ttl] [WAIT timeout]`: a read that issues a refill token, which permits one client to
+//! store a value that it loads from the backing database. See `engine::refills` for the rules.
 
 use std::time::Duration;
 

@@ -218,8 +218,8 @@ impl<'a> ScanOptions<'a> {
     }
 }
 
-/// Parses a cursor. Cursors that the cluster issued while it followed a migration source have bit 53 as their highest
-/// bit, and restart the scan.
+/// Parses a cursor. A cursor whose highest set bit is bit 53 was issued while the cluster was migrating from another
+/// server, and restarts the scan.
 fn parse_cursor(arg: &[u8]) -> Result<u64, CommandError> {
     unsigned(arg).map(|cursor| if cursor >> 53 == 1 { 0 } else { cursor }).ok_or(CommandError::InvalidCursor)
 }

@@ -11,8 +11,8 @@ pub(crate) fn echo(_: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> Com
     Ok(())
 }
 
-/// Always reports 0 synced disks, so it never promises durability that does not exist. `storage.sync` decides for all
-/// clients whether writes wait for the disk.
+/// Always reports that 0 copies have synced to disk, so that it never promises durability that does not exist.
+/// `storage.sync` decides for all clients whether writes wait for the disk.
 pub(crate) fn waitaof(_: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, local, copies, timeout] = args else { return Err(CommandError::Syntax) };
     let local = int(local)?;

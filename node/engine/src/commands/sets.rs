@@ -232,7 +232,7 @@ pub(crate) fn sdiffstore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
 fn store_combined(txn: &mut Txn<'_>, args: &[&[u8]], operation: Operation, reply: &mut ReplyBuf) -> CommandResult {
     let [_, to, keys @ ..] = args else { return Err(CommandError::Syntax) };
     let members = combine(txn, keys, operation, reply)?;
-    // In the record, each member also needs an operation code and a length.
+    // In the replication record, each set member also needs an operation code and a length.
     txn.reserve_result(members.len(), members.iter().map(|member| member.len() + 4).sum())?;
     let to = txn.key(to);
     txn.clear_destination(&to, !members.is_empty());

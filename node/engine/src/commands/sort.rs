@@ -236,7 +236,7 @@ fn sort_elements(txn: &mut Txn<'_>, args: &[&[u8]], may_store: bool, reply: &mut
         pattern.with_value(txn, options.home, element, |value| transient.copy(value.unwrap_or_default()))
     });
     let values: Vec<Vec<u8>> = values.collect::<Result<_, _>>()?;
-    // In the record, each value also needs an operation code, an index and a length.
+    // In the replication record, each value also needs an operation code, an index and a length.
     txn.reserve_result(values.len(), values.iter().map(|value| value.len() + 12).sum())?;
     let to = txn.key(to);
     txn.clear_destination(&to, !values.is_empty());

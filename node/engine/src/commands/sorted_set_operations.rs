@@ -18,13 +18,13 @@ enum Operation {
     Difference,
 }
 
-/// How the scores that a member has in several sources are combined.
+/// How the scores that a member has in several input sets are combined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Aggregate {
     Sum,
     Min,
     Max,
-    /// The sum of the weights of the sources that have the member.
+    /// The sum of the weights of the input sets that contain the member.
     Count,
 }
 

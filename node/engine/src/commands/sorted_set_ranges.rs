@@ -135,7 +135,7 @@ pub(super) fn store(
     members: Vec<(Vec<u8>, f64)>,
     reply: &mut ReplyBuf,
 ) -> CommandResult {
-    // In the record, each member also needs an operation code, a score and a length.
+    // In the replication record, each member also needs an operation code, a score and a length.
     txn.reserve_result(members.len(), members.iter().map(|(member, _)| member.len() + 12).sum())?;
     reply.count(members.len());
     txn.clear_destination(to, !members.is_empty());
@@ -312,8 +312,8 @@ fn remove(txn: &mut Txn<'_>, args: &[&[u8]], by: RangeBy, reply: &mut ReplyBuf) 
     let key = txn.key(key);
     let (ranks, len) = txn.sorted_set(&key)?.map_or((0..0, 0), |set| (spec.ranks(set, false), set.len()));
     if ranks.len() == len && len > 1 {
-        // Delete the whole key to keep the record short. Remove one member first, so that subscribers also receive the
-        // removal event.
+        // Delete the whole key to keep the replication record short. Remove one member first, so that subscribers also
+        // receive the removal event.
         remove_ranks(txn, &key, 0..1)?;
         txn.apply(&key, &Change::Del);
     } else {

@@ -104,7 +104,7 @@ pub(super) fn trim(txn: &mut Txn<'_>, key: &Key<'_>, by: &Trim) -> Result<usize,
         Some(before) => change(txn, key, StreamChange::Trim { before }),
         None => txn.with_command_name("xtrim", |txn| {
             scattered.into_iter().for_each(|id| change(txn, key, StreamChange::Delete { id }));
-            // Restore `deleted_max`, since trimming must not leave a tombstone.
+            // Restore `deleted_max`, the highest deleted ID, since trimmed entries must not count as deleted.
             change(txn, key, StreamChange::Meta { last_id, added, deleted_max });
         }),
     }

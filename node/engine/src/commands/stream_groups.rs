@@ -84,8 +84,8 @@ pub(super) fn touch_consumer(
     let is_retry = txn.is_retry;
     let known = txn.stream(key)?.and_then(|stream| stream.group(group)?.consumers.get(consumer));
     if is_retry && !is_active && known.is_some() {
-        // The seen time was updated when the consumer blocked. When many consumers are blocked and one is served, the
-        // retries of the others should not each write a record.
+        // The consumer's seen time was already updated when it blocked. When one of many blocked consumers is served,
+        // the others retry, and those retries should not each write a replication record.
         return Ok(());
     }
     let active_ms = if is_active { Some(now) } else { known.and_then(|consumer| consumer.active_ms) };

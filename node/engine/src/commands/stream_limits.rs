@@ -1,7 +1,7 @@
 //! Checks, before any change, that the bytes which a consumer group command would copy fit within a bucket's limit.
 //!
-//! A record repeats the group and consumer names for each pending entry, and XREADGROUP may name the same stream many
-//! times. A short request can therefore need many times more memory than the bucket holds.
+//! A replication record repeats the group and consumer names for each pending entry, and XREADGROUP may name the same
+//! stream many times. A short request can therefore need many times more memory than the bucket holds.
 
 use super::CommandResult;
 use super::stream_groups::ReadMode;

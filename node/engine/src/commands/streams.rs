@@ -112,7 +112,8 @@ pub(crate) fn xsetid(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let key = txn.key(key);
     let is_replayed = txn.is_replayed();
     let stream = txn.stream(&key)?.ok_or(CommandError::NoSuchKey)?;
-    // Redis 7.0 lacks this check and replicates such a command, so accept it from a migration source.
+    // Redis 7.0 lacks this check and replicates such a command, so accept the command when it comes from the server
+    // that the cluster is migrating from.
     if last_id < stream.deleted_max && !is_replayed {
         return Err(CommandError::Other("ERR The ID specified in XSETID is smaller than current max_deleted_entry_id"));
     }

@@ -416,8 +416,8 @@ fn add(txn: &mut Txn<'_>, key: &[u8], by: i64, reply: &mut ReplyBuf) -> CommandR
     Ok(())
 }
 
-/// Returns the key's current expiry for KEEPTTL. Also renames the command, so that observers do not report the expiry
-/// as new.
+/// Returns the key's current expiry for KEEPTTL. Also changes the command name used for keyspace events, so that no
+/// event reports the expiry as new.
 fn kept_expiry(txn: &mut Txn<'_>, key: &Key<'_>) -> Option<UnixMs> {
     txn.set_command_name("set-keepttl");
     txn.peek(key)?.expires_at()

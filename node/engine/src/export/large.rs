@@ -1,8 +1,8 @@
 //! Exports a key that is too large to encode while its lane stays locked.
 //!
-//! RDB puts a collection's length first, so the value must not change while it is written. It is therefore copied as a
-//! full sync would copy it: in pieces, with its changes from the log. If there is no memory for a copy, it is read in
-//! place, and a write to it fails the export.
+//! RDB puts a collection's length first, so the value must not change while it is written. The value is therefore
+//! copied as in a full sync: in pieces, with concurrent changes applied from the replication log. If there is no memory
+//! for a copy, the value is read in place, and a write to the key fails the export.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -45,7 +45,8 @@ impl Export<'_> {
         Ok(())
     }
 
-    /// A lane with a copy of the key, if that still exists. `None` if the log has dropped records that the copy needs.
+    /// Returns a private lane with a copy of the key, if the key still exists. Returns `None` if the replication log
+    /// has dropped records that the copy needs.
     fn copy(&mut self, key: &Key<'_>) -> Result<Option<Lane>, ExportError> {
         let start = Cursor::at_key(key.slot, key.hash);
         let mut scan = Scan::snapshot_from(start, self.engine.log().end(), STEP_BYTES);
@@ -75,7 +76,7 @@ impl Export<'_> {
     }
 }
 
-/// Applies those effects of a record or chunk that concern one key.
+/// Applies to `copy` the changes to `key` that a log record or a full-sync chunk contains.
 fn apply(content: &[u8], key: &Key<'_>, copy: &mut Lane) -> Result<(), ExportError> {
     let unreadable = |_: BadRecord| ExportError::Unreadable;
     for effect in record::effects(content) {

@@ -52,7 +52,7 @@ pub enum Loss {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Affected {
     pub count: u64,
-    /// One name, quoted and escaped.
+    /// The name of one affected item, quoted and escaped.
     pub example: String,
 }
 
@@ -112,13 +112,13 @@ impl Summary {
         }
     }
 
-    /// The version that most servers load, among those that hold this data.
+    /// The most widely supported RDB version that can represent this data.
     #[must_use]
     pub fn default_version(&self) -> RdbVersion {
         if self.affected.contains_key(&Loss::FieldTtls) { RdbVersion::Valkey80 } else { RdbVersion::Redis10 }
     }
 
-    /// A line for each kind of data that a file of this version loses.
+    /// One line of text for each kind of data that a file of this RDB version would lose.
     #[must_use]
     pub fn losses(&self, version: RdbVersion) -> Vec<String> {
         let lost = self.affected.iter().filter(|(loss, _)| **loss != Loss::FieldTtls || !version.has_field_ttls());

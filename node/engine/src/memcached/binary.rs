@@ -1,7 +1,7 @@
 //! memcached's binary protocol, as a translation to the text and meta commands.
 //!
-//! In: a [`Packet`] from the framer. Out: its [`Request`], and the responses to that. A request for a key is translated
-//! into a line for the `MC.*` commands, so primaries need not implement this protocol.
+//! Converts a [`Packet`] from the framer into a [`Request`], and builds the responses. A request for a key is
+//! translated into a line for the `MC.*` commands, so primaries need not implement this protocol.
 
 mod response;
 
@@ -12,7 +12,7 @@ pub use response::{Response, Status};
 pub(super) const REQUEST_MAGIC: u8 = 0x80;
 pub(super) const HEADER_BYTES: usize = 24;
 
-/// The fixed start of a request.
+/// The fixed-size header of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
     magic: u8,
@@ -108,7 +108,8 @@ impl<'a> Packet<'a> {
             keyed("mc.incr", format!("ma - M{mode} D{} v c{create}{compare}", extra(0, 8)))
         };
         match command {
-            // Not `mg`, which could win a refill token that this protocol cannot report to the client.
+            // Use `gets` rather than `mg`, which could acquire a refill token that this protocol cannot report to the
+            // client.
             Command::Get => keyed("mc.get", "gets".to_owned()),
             Command::GetAndTouch | Command::Touch => keyed("mc.touch", format!("gats {}", extra(0, 4))),
             Command::Add if cas == 0 => store('E'),
@@ -189,7 +190,7 @@ impl Header {
         !matches!(self.command(), Command::SaslList | Command::SaslAuth | Command::Version | Command::Quit)
     }
 
-    /// Whether it stores its value unconditionally.
+    /// Whether the request stores its value unconditionally.
     #[must_use]
     pub fn is_plain_set(&self) -> bool {
         self.command() == Command::Set && self.cas == 0

@@ -1,4 +1,5 @@
-//! The counters of `stats`, for one bucket or for all other databases. They count what this member did as a primary.
+//! The counters of memcached's `stats`, for one bucket or for all databases outside buckets. They count the commands
+//! that this member executed as a primary.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -6,12 +6,12 @@
 use super::binary::{HEADER_BYTES, Header, Packet, REQUEST_MAGIC};
 use super::{Line, find, takes_many_keys};
 
-/// The longest line of a command that has one key at most.
+/// The maximum line length for a command with at most one key.
 const LINE_BYTES_MAX: usize = 8 << 10;
 
 #[derive(Clone, Copy, Debug)]
 pub struct FrameLimits {
-    /// The longest line with many keys.
+    /// The maximum line length for a multi-key command.
     pub line_bytes_max: usize,
     pub data_bytes_max: usize,
 }

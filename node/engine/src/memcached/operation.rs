@@ -4,7 +4,7 @@
 use super::Words;
 use crate::time::UnixMs;
 
-/// A larger exptime is a Unix time.
+/// An exptime above this is an absolute Unix time rather than a number of seconds from now.
 const RELATIVE_S_MAX: u64 = 30 * 24 * 60 * 60;
 /// Later times are clamped to this, so that they fit in a Redis expiry.
 const UNIX_S_MAX: u64 = 1 << 36;
@@ -33,7 +33,8 @@ pub(crate) enum StoreMode {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation<'a> {
     pub verb: Verb,
-    /// The key as written in the line, so in base64 with the flag `b`. Empty for the classic multi-key commands.
+    /// The key as written in the line, which is base64 if the `b` flag is set. Empty for the classic multi-key
+    /// commands.
     pub key: &'a [u8],
     /// The flags of a meta command as they were written. `None` for a classic command.
     pub(crate) meta: Option<&'a [u8]>,
@@ -104,7 +105,7 @@ impl<'a> Operation<'a> {
         Self { letters: self.letters & !bit(letter), ..self.clone() }
     }
 
-    /// Whether it stores its value unconditionally.
+    /// Whether the operation stores its value unconditionally.
     #[must_use]
     pub fn is_plain_set(&self) -> bool {
         self.verb == Verb::Store && self.mode == StoreMode::Set && self.compare.is_none()

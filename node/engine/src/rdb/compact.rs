@@ -1,7 +1,7 @@
 //! The compact encodings of small collections: listpacks and their predecessors. Each is one byte string that holds a
 //! series of items.
 
-/// An item: bytes as they are, or an integer that stands for its text.
+/// An item of a compact encoding: raw bytes, or an integer that represents its decimal text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Item<'a> {
     Bytes(&'a [u8]),
@@ -59,7 +59,7 @@ pub(crate) struct Items<'a> {
 }
 
 impl Form {
-    /// `None` if the header or the end is wrong.
+    /// Starts reading the items in `bytes`. Returns `None` if the header or the terminator is invalid.
     pub(crate) fn open(self, bytes: &[u8]) -> Option<Items<'_>> {
         let word = |at: usize| Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?) as usize);
         let after = |header_bytes: usize| bytes.get(header_bytes..)?.strip_suffix(&[END]);
@@ -171,7 +171,7 @@ fn zip_length(rest: &mut &[u8]) -> Option<usize> {
     }
 }
 
-/// How many bytes after an item of a listpack hold its length, at 7 bits a byte. Redis 7.0 pads a length of exactly
+/// The size of the length field that follows a listpack item, at 7 bits per byte. Redis 7.0 pads a length of exactly
 /// 2^14-1, 2^21-1 or 2^28-1 with a leading zero. Redis 8.8 and Valkey 9.1 do not.
 fn back_length_bytes(len: usize, is_padded: bool) -> usize {
     if len <= 127 { 1 } else { (len + usize::from(is_padded)).ilog2() as usize / 7 + 1 }

@@ -7,7 +7,7 @@ use super::{VERSION_OF_REDIS_8_8, VERSION_OF_VALKEY_9};
 
 const KEY_BYTES_SHOWN: usize = 100;
 
-/// Keys are quoted, escaped and shortened.
+/// The reason why RDB data cannot be loaded. Keys in the messages are quoted, escaped and shortened.
 #[derive(Debug, thiserror::Error)]
 pub enum BadRdb {
     #[error("the RDB data cannot be read: {0}")]
@@ -34,7 +34,7 @@ pub enum BadRdb {
 }
 
 impl BadRdb {
-    /// One CamelCase word, for a status.
+    /// The error as one CamelCase word, for the `reason` field of a status.
     #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {

@@ -1,4 +1,5 @@
-//! The frame of an RDB file: a header with the function libraries, and after the entries an end mark with a checksum.
+//! The header and trailer of an RDB file. The header includes the function libraries. The trailer is an end marker and
+//! a checksum.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +23,7 @@ impl RdbVersion {
         matches!(self, Self::Redis12 | Self::Valkey80)
     }
 
-    /// The servers that load it.
+    /// The servers that can load this RDB version.
     #[must_use]
     pub fn readers(self) -> &'static str {
         match self {
@@ -43,11 +44,11 @@ impl RdbVersion {
     }
 }
 
-/// A file that is being written. No server loads it without the bytes of [`end`](Self::end).
+/// An RDB file that is being written. It is valid only once the bytes from [`end`](Self::end) are appended.
 pub struct RdbFile(crc_fast::Digest);
 
 impl RdbFile {
-    /// Also returns the first bytes of the file.
+    /// Starts a file, and returns it together with its header bytes.
     pub fn begin<'a>(version: RdbVersion, now: UnixMs, libraries: impl Iterator<Item = &'a [u8]>) -> (Self, Vec<u8>) {
         let mut header = version.magic().to_vec();
         for (name, value) in [("redis-bits", 64), ("ctime", now.0 / 1_000)] {

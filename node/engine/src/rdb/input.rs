@@ -25,21 +25,22 @@ pub(crate) enum Fault {
 
 pub(crate) struct Input<'a> {
     reader: &'a mut dyn BufRead,
-    /// How much of the reader's buffer has been parsed. It is consumed in one step, which keeps the checksum fast.
+    /// How many bytes of the reader's buffer have been parsed. They are consumed together, because checksumming large
+    /// blocks is faster.
     parsed: usize,
     consumed: u64,
     /// The checksum of the bytes consumed from a file. `None` for a payload, which is verified before it is parsed.
     checksum: Option<Box<crc_fast::Digest>>,
     compressed: Vec<u8>,
     string_bytes_max: usize,
-    /// The limit for the whole value, and what its compressed strings have expanded to so far.
+    /// The size limit for the whole value, and the size that its compressed strings have expanded to so far.
     pub(crate) bytes_max: usize,
     expanded_bytes: usize,
     pub(crate) version: u16,
     pub(crate) fault: Fault,
 }
 
-/// A length, or how a string is encoded instead.
+/// An RDB length field, which holds either a length or the code of a special string encoding.
 enum Length {
     Plain(u64),
     Encoded(u8),
@@ -91,7 +92,7 @@ impl<'a> Input<'a> {
 
     /// Leaves the reader at the first byte that has not been parsed.
     pub(crate) fn consume(&mut self) -> Option<()> {
-        // An empty buffer would make the reader wait for more.
+        // Reading from an empty buffer would block until more input arrives.
         if let Some(checksum) = self.checksum.as_mut().filter(|_| self.parsed > 0) {
             checksum.update(self.reader.fill_buf().ok()?.get(..self.parsed)?);
         }

@@ -1,4 +1,5 @@
-//! Sorts data from another server by shard, into pieces for [`Engine::restore`](crate::Engine::restore).
+//! Splits data from another server by shard, into batches of changes (pieces) for
+//! [`Engine::restore`](crate::Engine::restore).
 
 use bytes::Bytes;
 use ringmaster_ring::{DATABASES, Database, Ring, SLOT_COUNT, ShardId, Slot, SlotRange};
@@ -12,15 +13,15 @@ use crate::libraries::{Library, LibraryChange};
 use crate::record::{Change, Effect, RecordWriter};
 use crate::time::UnixMs;
 
-/// A piece is full at this length, or earlier if the open pieces of all shards would exceed their budget.
+/// A piece is full at this length, or earlier if the unfinished pieces of all shards would exceed `OPEN_PIECES_BYTES`.
 const PIECE_BYTES: usize = 1 << 20;
 const OPEN_PIECES_BYTES: usize = 8 << 20;
 
-/// Each shard must receive its pieces in order. Every key replaces an earlier one of the same name. After an error, the
-/// pieces must be discarded.
+/// Collects changes into batches (pieces) for each shard. A shard must receive its pieces in order. Every key replaces
+/// an earlier one of the same name. After an error, the pieces must be discarded.
 #[derive(Debug)]
 pub struct Pieces {
-    /// For each slot, an index into `open`. Keys of other slots are dropped.
+    /// For each slot, the index of its shard in `open`. Keys are dropped if their slot has no shard.
     owners: Vec<Option<u16>>,
     open: Vec<OpenPiece>,
     full: Vec<(ShardId, Bytes)>,
@@ -50,7 +51,7 @@ impl Pieces {
         Self { owners, open: open.collect(), full: Vec::new() }
     }
 
-    /// For the shards that own slots.
+    /// Prepares to collect data for each shard of `ring` that owns slots.
     #[must_use]
     pub fn of_ring(ring: &Ring) -> Self {
         Self::new(ring.shards.iter().map(|(id, shard)| (*id, &shard.slots[..])).filter(|(_, slots)| !slots.is_empty()))
@@ -93,13 +94,13 @@ impl Pieces {
         std::mem::take(&mut self.full)
     }
 
-    /// Everything that has not been taken yet.
+    /// Removes and returns all remaining pieces, including those that are not full.
     pub fn take_all(&mut self) -> Vec<(ShardId, Bytes)> {
         self.full.extend(self.open.iter_mut().filter(|open| !open.writer.is_empty()).map(OpenPiece::take));
         self.take_full()
     }
 
-    /// Returns whether it added anything.
+    /// Adds a key and its value. Returns whether anything was added.
     pub(super) fn put_value(
         &mut self,
         RdbKey { db, name: key, expires_at }: RdbKey<'_>,
@@ -152,12 +153,12 @@ impl Pieces {
 }
 
 impl OpenPiece {
-    /// Adds an effect, and returns the piece if it is now full.
+    /// Adds a change, and returns the piece if it is now full.
     fn push(&mut self, effect: &Effect<'_>) -> Option<(ShardId, Bytes)> {
         self.writer.push(effect);
         (self.writer.len() >= self.full_bytes).then(|| {
             let piece = self.take();
-            // The last effect of a piece ends beyond the limit.
+            // Reserve extra space, because the last change in a piece extends past the size limit.
             self.writer.reserve(self.full_bytes + self.full_bytes / 8);
             piece
         })
@@ -175,7 +176,7 @@ fn check_kind(kind: u8, key: &[u8], input: &mut Input<'_>) -> Result<(), BadRdb>
     if !foreign::is_foreign(kind, input) {
         return Err(unsupported(key, format!("a value of the unknown type {kind}")));
     }
-    // Only a well-formed value is blamed on its module.
+    // Report the value as unsupported only if it is well-formed. Otherwise report the parse error.
     let what = foreign::skip_value(kind, input).ok_or_else(|| BadRdb::of_input(input, Some(key)))?;
     Err(unsupported(key, what))
 }

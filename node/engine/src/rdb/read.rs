@@ -1,4 +1,5 @@
-//! Reads a value: finds the data type that owns its type byte, which translates it into the changes that recreate it.
+//! Reads an RDB value. The type byte selects the data type, whose reader translates the value into the changes that
+//! recreate it.
 
 pub(super) mod foreign;
 
@@ -16,7 +17,7 @@ pub(super) fn is_supported(kind: u8, input: &Input<'_>) -> bool {
     data_type_of(kind, input).is_some()
 }
 
-/// An empty collection, which some old servers wrote, gives no change.
+/// Reads a value as the changes that recreate it. An empty collection, which some old servers wrote, yields no changes.
 pub(super) fn value(kind: u8, input: &mut Input<'_>, buffers: &mut Buffers, visit: Visit<'_>) -> Option<()> {
     with_kind!(data_type_of(kind, input)?, Type => Type::read_rdb(kind, input, buffers, visit))
 }

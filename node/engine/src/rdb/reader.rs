@@ -17,7 +17,8 @@ use super::{BadRdb, NO_EXPIRY, Pieces, VERSION_OF_REDIS_8_8, VERSION_OF_VALKEY_9
 use crate::time::UnixMs;
 
 const VERSION_WITH_CHECKSUM: u16 = 5;
-/// Servers write about ten short auxiliary fields that matter. Further and longer ones are dropped.
+/// Servers write about ten short auxiliary fields that matter. Fields beyond these limits on count and length are
+/// dropped.
 const AUX_FIELDS_MAX: usize = 64;
 const AUX_BYTES_MAX: usize = 256;
 
@@ -28,8 +29,8 @@ pub struct RdbKey<'a> {
     pub expires_at: Option<UnixMs>,
 }
 
-/// Consumes exactly the bytes of the file. Its output is unverified until [`next_key`](Self::next_key) returns `None`,
-/// and must be discarded after any error.
+/// A streaming RDB reader, which consumes no bytes past the end of the file. Its output is unverified until
+/// [`next_key`](Self::next_key) returns `None`, and must be discarded after any error.
 pub struct RdbReader<'a> {
     input: Input<'a>,
     state: State,
@@ -46,7 +47,7 @@ pub struct RdbReader<'a> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     BetweenKeys,
-    /// The key of a value of this type has been read, and the caller has not seen it yet.
+    /// A key has been read but not yet returned to the caller. Holds the type byte of its value.
     AtKey(u8),
     AtValue(u8),
     Ended,
@@ -83,7 +84,8 @@ impl<'a> RdbReader<'a> {
         pieces.put_value(key, kind, &mut self.input, &mut self.buffers, send)
     }
 
-    /// An auxiliary field that has been read so far, such as `redis-ver`. They come before the first key.
+    /// Looks up an auxiliary field, such as `redis-ver`, among those read so far. These fields come before the first
+    /// key.
     #[must_use]
     pub fn aux(&self, name: &str) -> Option<&str> {
         str::from_utf8(self.aux.get(name.as_bytes())?).ok()
@@ -141,7 +143,7 @@ impl<'a> RdbReader<'a> {
         self.input.string(&mut self.key).map(|_| State::AtKey(kind)).ok_or_else(|| self.error())
     }
 
-    /// Reads everything before the next key or the end, and returns the byte that announces it.
+    /// Reads all opcodes up to the next key or the end of the file. Returns the key's type byte or the end marker.
     fn read_opcodes(&mut self) -> Option<u8> {
         loop {
             let input = &mut self.input;

@@ -1,4 +1,4 @@
-//! Writes a value at once or in pieces, and provides the lengths and strings that each type builds its form from.
+//! Writes a value in RDB format, whole or in pieces. Also has the length and string encoders that all data types use.
 
 use super::{RdbType, RdbVersion, kind};
 use crate::keyspace::{Seed, ValueRef, with_value};
@@ -24,12 +24,12 @@ pub(crate) struct Piece {
 }
 
 impl Piece {
-    /// All of a value, without its type. Small hashes and sets keep their order.
+    /// A piece that covers the whole value, without its type byte. Small hashes and sets keep their order.
     pub(crate) fn whole(version: RdbVersion) -> Self {
         Self { version, pads_lengths: true, seed: None, from: 0, full_at: usize::MAX }
     }
 
-    /// Returns where the next piece starts, if there is one.
+    /// Writes this piece of `value`. Returns the offset of the next piece, if there is one.
     pub(crate) fn write(self, value: ValueRef<'_>, out: &mut Vec<u8>) -> Option<Offset> {
         with_value!(value, value => value.write_rdb(self, out), _ => {
             debug_assert!(false, "a value in the disk tier must be read first");

@@ -175,7 +175,7 @@ fn parse_fixed(text: &[u8]) -> Option<i128> {
     } else {
         0
     };
-    // Leaves room for a sum of two, and for the factor 10^17.
+    // The limit leaves room to add two such numbers, and for the scale factor 10^17.
     (scaled < 10i128.pow(37)).then_some(if negative { -scaled } else { scaled })
 }
 

@@ -67,7 +67,7 @@ impl ReplyBuf {
         self.lookups = self.lookups.plus(lookups);
     }
 
-    /// The hits and misses of the commands that have replied here since the last call.
+    /// Returns the key hits and misses of the commands that have written to this buffer since the last call.
     #[inline]
     pub fn take_lookups(&mut self) -> Lookups {
         std::mem::take(&mut self.lookups)
@@ -197,7 +197,7 @@ impl ReplyBuf {
         self.number_line(b':', value);
     }
 
-    /// A count of things, which no real collection makes too large for an `i64`.
+    /// Writes a count as an integer. No real collection has a count too large for an `i64`.
     pub fn count(&mut self, value: usize) {
         self.integer(i64::try_from(value).unwrap_or(i64::MAX));
     }

@@ -9,7 +9,7 @@ use std::ops::Range;
 /// The most arguments to reserve space for before any has arrived.
 const ARGS_RESERVED: usize = 64;
 
-/// How large one request may be. Every limit refuses with a [`ProtocolError`], after which the connection must be
+/// The size limits of one request. Exceeding any limit causes a [`ProtocolError`], after which the connection must be
 /// closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ParseLimits {
@@ -155,8 +155,8 @@ impl RequestParser {
                         Some(_) => return Err(ProtocolError::InvalidCrlf),
                     }
                     if self.args.len() == self.args.capacity() {
-                        // The peer only claims the argument count, so at most double the capacity for the arguments
-                        // that have arrived.
+                        // The declared argument count is untrusted, so grow the capacity to at most twice the number of
+                        // arguments received.
                         self.args.reserve_exact(missing.min(self.args.len().max(ARGS_RESERVED)));
                     }
                     self.args.push(self.at..end);

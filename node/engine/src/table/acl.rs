@@ -74,7 +74,7 @@ const SORTING: [&str; 2] = ["sort", "sort_ro"];
 /// The `write` subcommands of containers that lack the WRITE flag.
 const WRITING_SUBCOMMANDS: [(&str, &[&str]); 1] = [("function", &["delete", "flush", "load", "restore"])];
 
-/// Containers whose HELP keeps the category of their group.
+/// Container commands whose HELP subcommand has the ACL category of the command's group.
 const HELP_IN_GROUP: [&str; 7] = ["client", "command", "object", "script", "xgroup", "xinfo", "function"];
 
 /// How a request accesses one of its keys. If it neither reads nor writes, it only queries metadata, such as existence,

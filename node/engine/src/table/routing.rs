@@ -22,7 +22,7 @@ pub enum Routing {
     /// The member that the client is connected to. The request concerns that connection, or state that all members
     /// share.
     Connection,
-    /// The primaries of the connection's earlier requests.
+    /// The primaries that served the connection's earlier requests.
     History,
     /// The request is refused with this error, which names an alternative.
     Refused(&'static str),

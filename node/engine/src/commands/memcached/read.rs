@@ -93,8 +93,8 @@ pub(super) fn get(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, r
     Ok(())
 }
 
-/// Replies to a miss. With the `N` flag, the client receives an empty item. That item is not stored: it exists only as
-/// the key's refill tokens.
+/// Replies to a miss. With the `N` flag, the client receives an empty placeholder item. Only the key's refill tokens
+/// are stored, not the placeholder.
 fn miss(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, reply: &mut ReplyBuf) {
     let Some(vivify) = operation.vivify else {
         if operation.exptime.is_some() {

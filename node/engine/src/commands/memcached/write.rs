@@ -1,8 +1,8 @@
 //! The memcached write commands: the storage commands and `ms`; `incr`, `decr` and `ma`; `delete` and `md`; and
 //! `touch`.
 //!
-//! A command that misses its key voids the key's refill tokens, as `SET … XX` does, because the command would have
-//! changed the value that a refill is about to store. A CAS mismatch voids no tokens.
+//! A command that misses its key invalidates the key's refill tokens, as `SET … XX` does, because the command would
+//! have changed the value that a refill is about to store. A CAS mismatch invalidates no tokens.
 
 use super::{Item, STALE, count_stat, expire, is_expired, next_cas, push_number, push_ttl, status_code};
 use crate::commands::{CommandError, CommandResult};
@@ -51,9 +51,9 @@ pub(super) fn store(
     let old = Item::find(txn, key)?;
     let marks = Marks { flags: operation.client_flags, bits: 0, cas: next_cas(txn, key, operation) };
     let stored = match operation.mode {
-        // The token is no longer valid. Either the value was read before a deletion and is stale, or the client gave up
-        // the refill and is writing a new value, which makes the stored item stale. The cases look the same, so keep
-        // neither.
+        // The refill token is no longer valid. Either the client read its value before a deletion, so that value is
+        // stale, or it gave up the refill and is writing a new value, so the stored item is stale. The two cases are
+        // indistinguishable, so keep neither value.
         _ if token.is_some_and(|token| !txn.admit_refill(key, token)) => {
             if old.is_some() {
                 txn.delete(key);
