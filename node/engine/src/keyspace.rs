@@ -1,8 +1,8 @@
 //! The keyspace: 16,384 slots in 256 lanes, and the only code that changes them.
 //!
 //! Owns entries, their tables, their expiry and their memory accounting. In: a [`Change`] to a key, from a command on
-//! the primary or from a record on a replica. Out: entries to read. A lane contains no lock and no log: `engine` wraps
-//! it in a lock and writes the log.
+//! the primary or from a log record on a replica. Out: entries to read. A `Lane` contains no lock and no log: `engine`
+//! wraps it in a lock and writes the log.
 
 mod block;
 mod buckets;

@@ -3,7 +3,7 @@
 //! ```text
 //! header (8 bytes) │ lengths of key and extension (8, if the key is long or there is an extension) │
 //! expiry (8, if there is room for one) │ value (16, unless there is an area) │ key │ area │ extension │
-//! the second byte of the database (if it has one)
+//! the second byte of the database number (if it needs two)
 //! ```
 //! The area stores a short string or the fields of a small hash inline. The header describes the whole layout, so a
 //! table needs only an 8-byte pointer per entry, and a lookup that has found the pointer needs just one more memory
@@ -43,16 +43,16 @@ struct Header {
     shape: Shape,
 }
 
-/// The rest of the header, in 32 bits: the form (flags such as [`EXPIRY`]), the database, and the lengths of the area
-/// and the key.
+/// The rest of the header, in 32 bits: the form (flags such as [`EXPIRY`]), the database number, and the lengths of the
+/// inline value (the area) and the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Shape(u32);
 
 /// Form flag: the block has an expiry field.
 const EXPIRY: u8 = 1;
-/// Form flag: the block holds a `Value` instead of an area.
+/// Form flag: the block holds a `Value` instead of an inline value (an area).
 const VALUE: u8 = 2;
-/// Form flag: the area holds a hash.
+/// Form flag: the inline value is a hash.
 const HASH: u8 = 4;
 /// Form flag: [`Lengths`] follows the header.
 const LENGTHS: u8 = 8;
@@ -68,7 +68,7 @@ struct Lengths {
 const DB_SHIFT: u32 = 4;
 const AREA_SHIFT: u32 = 12;
 const KEY_SHIFT: u32 = 23;
-/// The maximum length of an area.
+/// The maximum length of an inline value.
 pub(super) const AREA_BYTES_MAX: usize = (1 << (KEY_SHIFT - AREA_SHIFT)) - 1;
 const KEY_BYTES_MAX: usize = (1 << (32 - KEY_SHIFT)) - 1;
 
@@ -91,12 +91,12 @@ impl Shape {
         self.0 & u32::from(flag) != 0
     }
 
-    /// The first byte of the database.
+    /// The first byte of the database number.
     fn db(self) -> u8 {
         (self.0 >> DB_SHIFT) as u8
     }
 
-    /// 1 if the block ends with a second byte of the database, else 0.
+    /// 1 if the database number needs a second byte, which is stored at the end of the block, else 0.
     fn tail_len(self) -> usize {
         Database::has_second_byte(self.db()).into()
     }
@@ -111,7 +111,7 @@ impl Shape {
     }
 }
 
-/// The type of the value in the area.
+/// The type of the inline value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Area {
     String,
@@ -127,13 +127,13 @@ unsafe impl Send for Block where Value: Send {}
 unsafe impl Sync for Block where Value: Sync {}
 
 impl Block {
-    /// Creates a block whose area is the concatenation of `parts`. With `expires`, the block gets an expiry field, in
-    /// which 0 means no expiry yet.
+    /// Creates a block whose inline value is the concatenation of `parts`. With `expires`, the block gets an expiry
+    /// field, in which 0 means no expiry yet.
     pub(super) fn with_area(db: Database, key: &[u8], area: Area, parts: &[&[u8]], expires: Option<u64>) -> Self {
         Self::extended_area(db, key, area, parts, expires, &[])
     }
 
-    /// Like [`Block::with_area`], plus an extension that is concatenated from its parts.
+    /// Like [`Block::with_area`], but also stores the concatenated slices of `extension` (memcached metadata and tags).
     #[inline(always)]
     pub(super) fn extended_area(
         db: Database,
@@ -154,7 +154,8 @@ impl Block {
         Self::extended_value(db, key, value, expires, &[])
     }
 
-    /// Like [`Block::with_value`], plus an extension that is concatenated from its parts.
+    /// Like [`Block::with_value`], but also stores the concatenated slices of `extension` (memcached metadata and
+    /// tags).
     #[inline(always)]
     pub(super) fn extended_value(
         db: Database,
@@ -173,7 +174,7 @@ impl Block {
 
     pub(super) fn db(&self) -> Database {
         let shape = self.shape();
-        // SAFETY: a block of this shape has a tail, which `new` wrote (1, 3).
+        // SAFETY: this block ends with the second byte of the database number, which `new` wrote (1, 3).
         let second = (shape.tail_len() > 0).then(|| unsafe { self.byte(self.tail_offset()).read() });
         Database::decode(shape.db(), second)
     }
@@ -183,7 +184,7 @@ impl Block {
         unsafe { std::slice::from_raw_parts(self.byte(key_offset(self.shape().form())), self.key_len()) }
     }
 
-    /// The area's type and bytes. `None` if the block holds a `Value` instead.
+    /// The inline value's type and bytes. `None` if the block holds a `Value` instead.
     pub(super) fn area(&self) -> Option<(Area, &[u8])> {
         let shape = self.shape();
         // SAFETY: `area_len` bytes at this offset are initialized (3).

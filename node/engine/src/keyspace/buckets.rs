@@ -14,7 +14,7 @@ use super::relocator::Relocator;
 use crate::slots::LaneSlots;
 use crate::time::UnixMs;
 
-/// The memory accounted for an empty table: the table itself and its first segment.
+/// The memory accounted for an empty table: the table itself and the storage for its first entries.
 pub(super) const TABLE_BYTES: usize = 2 * size_of::<SlotTable>();
 
 /// The estimated overhead of an element that has not been stored yet.
@@ -120,7 +120,7 @@ impl BucketTables {
         db_tables.tables.get_mut(index)
     }
 
-    /// Moves a bucket's list of tables out of a sparse page.
+    /// Reallocates a bucket's list of tables if the list lies in a memory page that defragmentation is emptying.
     pub(super) fn defragment(&mut self, db: Database, relocator: &mut Relocator) {
         if let Some(db_tables) = self.by_db.get_mut(&db) {
             relocator.vec(&mut db_tables.tables);
@@ -132,8 +132,8 @@ impl BucketTables {
         self.by_db.values().flat_map(move |db_tables| db_tables.among(among))
     }
 
-    /// Creates the table if it is missing. The caller must add a key to it immediately. Returns the bytes that this
-    /// added.
+    /// Creates the table if it is missing. The caller must add a key to it immediately. Returns the memory added, in
+    /// bytes.
     #[inline(never)]
     pub(super) fn ensure_table(&mut self, db: Database, slot_index: usize) -> usize {
         let none = || Tables { present: LaneSlots::NONE, tables: Vec::new(), next_expiry: UnixMs(u64::MAX) };

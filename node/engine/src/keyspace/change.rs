@@ -6,7 +6,7 @@ use crate::record::{BadRecord, Change};
 use crate::time::UnixMs;
 
 impl Lane {
-    /// Applies a change to a key, from a command or from a record. An error means that a record does not match the
+    /// Applies a change to a key, from a command or from a log record. An error means that a record does not match the
     /// data. The key may then be partly changed.
     pub(crate) fn apply(&mut self, key: &Key<'_>, change: &Change<'_>, now: UnixMs) -> Result<(), BadRecord> {
         self.notify_change(key, change, now);
@@ -216,13 +216,13 @@ pub(super) fn may_unblock(change: &Change<'_>) -> bool {
 }
 
 impl ScanPosition {
-    /// Returns the part of a change of the partly sent collection that is behind this position. If the change inserts
-    /// or removes elements of a list, it also adjusts the position.
+    /// Filters a change to the collection that a keyspace scan has partly sent: returns the part of the change that
+    /// affects elements already sent. Inserting or removing list elements also adjusts this position.
     ///
-    /// Of this collection, the receiver holds the elements before `element` or `stream`, or the first `index` elements
-    /// of a list, if there are any. It does not have the key's expiry yet, and has nothing at all if the key is absent.
-    /// This stays true however the key changes. The scan then continues with the value that it finds. If no part of
-    /// that value is behind the cursor, the scan sends the whole value, which replaces anything that the receiver has.
+    /// If the key exists, the receiver has only the data before this position, and no expiry: elements whose hash is
+    /// below `self.element`, stream data before `self.stream`, or the first `self.index` list items. If the key is
+    /// absent, the receiver has nothing. That holds however the key changes. The scan resumes on the current value. If
+    /// none of that value lies before this position, the scan resends it whole, which replaces the receiver's data.
     pub(crate) fn filter_change<'a>(&mut self, seed: Seed, change: Change<'a>) -> Option<Change<'a>> {
         let Self { element, ref mut index, ref stream } = *self;
         let has_begun = element > 0 || *index > 0 || stream.is_some();
@@ -247,8 +247,8 @@ impl ScanPosition {
                 return (removed > 0).then_some(Change::ListRemove { index: at, count: removed });
             }
             Change::Del => has_begun,
-            // The new string's tag may be flushed before the scan reaches it. Then nothing would replace the pieces
-            // that the receiver holds, so delete them now.
+            // The new string may be invalidated by a tag flush before the scan reaches it. Then nothing would replace
+            // the elements that the receiver already has, so delete them now.
             Change::PutExtended { .. } => return has_begun.then_some(Change::Del),
             Change::Put { .. } | Change::Mark { .. } | Change::Splice { .. } | Change::Expire { .. } => false,
         };

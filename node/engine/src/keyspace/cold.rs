@@ -3,9 +3,9 @@
 //!
 //! Each type defines its payload ([`DataType::tier_payload`]).
 //!
-//! A swap does not change the data, so it writes no record and notifies neither watchers nor blocked clients. Keys of
-//! buckets stay in memory. So do lists and streams, because their blocked clients are served in the middle of another
-//! request.
+//! A swap does not change the data, so it writes no log record and notifies neither watchers nor blocked clients. Keys
+//! of buckets stay in memory. So do lists and streams, because their blocked clients are served in the middle of
+//! another request.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,7 +25,7 @@ use crate::time::UnixMs;
 const MOVED_STRING_BYTES_MAX: usize = 8 << 20;
 const COLLECTION_BYTES_MAX: usize = 64 << 10;
 
-/// One file of the disk tier. The file must exist as long as any reference to this does.
+/// One file of the disk tier. The file must exist as long as any reference to this `Segment` does.
 #[derive(Debug)]
 pub struct Segment {
     serial: u64,
@@ -33,7 +33,7 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// No two segments of one engine may have the same serial.
+    /// `serial` must be unique among the segment files of one engine.
     #[must_use]
     pub fn new(serial: u64) -> Arc<Self> {
         Arc::new(Self { serial, live_bytes: AtomicU64::new(0) })
@@ -72,7 +72,7 @@ pub(crate) struct Cold {
     pub(super) digest: u64,
     /// How much more memory the entry took with its value.
     saved_bytes: u32,
-    /// The low bits of the second in which it was last read; 0 for never.
+    /// When the value was last read, as the low 16 bits of the Unix time in seconds; 0 for never.
     read_at_s: u16,
 }
 
@@ -121,7 +121,7 @@ impl Stored for Cold {
     }
 }
 
-/// How many values of all lanes are cold, and how much memory that saves.
+/// How many values of all lanes are in the disk tier, and how much memory that saves.
 #[derive(Debug, Default)]
 pub(crate) struct ColdTally {
     pub(crate) values: AtomicU64,
@@ -131,7 +131,7 @@ pub(crate) struct ColdTally {
 /// The counts of [`ColdTally`] for each slot of one lane, so that a whole slot can be removed at once.
 #[derive(Debug)]
 pub(super) struct ColdCounts {
-    /// Empty until the lane has its first cold value.
+    /// Empty until the lane first moves a value to disk.
     by_slot: Vec<(u64, u64)>,
     tally: Arc<ColdTally>,
 }
@@ -174,7 +174,7 @@ impl ColdCounts {
     }
 }
 
-/// An entry whose value could move to the tier.
+/// An entry whose value could move to the disk tier.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TierCandidate {
     pub(crate) slot: Slot,
@@ -234,7 +234,7 @@ impl Change<'_> {
 
 impl Entry {
     /// Whether another member may have this value in its disk tier, and so know only the digest of the whole value. The
-    /// margin for collections allows for a different encoding there.
+    /// size limit for collections is doubled, because that member may encode the collection differently.
     pub(crate) fn may_be_cold_elsewhere(&self) -> bool {
         match self.value() {
             _ if is_bucket(self.db()) => false,
@@ -247,8 +247,8 @@ impl Entry {
         }
     }
 
-    /// Returns a copy of this cold entry with its value loaded from `payload`. `None` if the entry is not cold, or if
-    /// the payload is invalid for its type.
+    /// Returns a copy of this entry with its value loaded from `payload`, the bytes read from disk. `None` if the value
+    /// is not in the disk tier, or if the payload is invalid for its type.
     pub(crate) fn warmed(&self, seed: Seed, payload: &[u8]) -> Option<Self> {
         let mut warm = match self.cold()?.kind {
             Kind::String => self.with_string(payload),
@@ -260,7 +260,7 @@ impl Entry {
 }
 
 impl Lane {
-    /// The cold value of a key, expired or not.
+    /// The stub of a key whose value is in the disk tier, even if the key has expired.
     pub(crate) fn cold(&self, key: &Key<'_>) -> Option<&Cold> {
         self.entry(key)?.cold()
     }
@@ -309,8 +309,8 @@ impl Lane {
         self.swap_entry(slot, hash, stub)
     }
 
-    /// Loads a cold key's value from `payload`. Returns the old entry, or `None` if the key is not cold or the payload
-    /// is invalid for its type.
+    /// Loads a key's value from `payload`, the bytes read from disk. Returns the old entry, or `None` if the value is
+    /// not in the disk tier or the payload is invalid for its type.
     pub(crate) fn warm(&mut self, key: &Key<'_>, payload: &[u8]) -> Option<Entry> {
         debug_assert!(!is_bucket(key.db), "{key:?} is of a bucket");
         let warm = self.entry(key)?.warmed(self.seed, payload)?;
@@ -362,8 +362,8 @@ impl Lane {
     }
 }
 
-/// Like [`Entry::describe`] for a cold entry: visits the changes that recreate it under an absent key. `None` if the
-/// payload is invalid for its type.
+/// Like [`Entry::describe`], for a value in the disk tier: visits the changes that recreate it under an absent key.
+/// `None` if the payload is invalid for its type.
 pub(crate) fn describe_cold(
     (kind, payload): (Kind, &[u8]),
     expires_at: Option<UnixMs>,

@@ -1,5 +1,5 @@
 //! A defragmentation pass: it visits every allocation of the keyspace, in small steps, and moves those that lie in
-//! sparse pages.
+//! sparsely used memory pages.
 //!
 //! Clients may change anything between two steps. Allocations that they add meanwhile may be missed, and are left to
 //! the next pass.
@@ -24,13 +24,14 @@ pub struct DefragPass {
     /// lane's last table.
     table: Option<(Database, usize)>,
     hash: u64,
-    /// The large values found in the last table segment. `resume` is the progress within the last of them.
+    /// The keys of large values that were found in the last hash table segment and await defragmentation. `resume` is
+    /// the progress within the last key's value.
     large: Vec<(Database, Box<[u8]>)>,
     resume: DefragCursor,
 }
 
 impl DefragPass {
-    /// A pass that empties these pages.
+    /// Creates a pass that moves all allocations out of these memory pages.
     #[must_use]
     pub fn new(pages: &SparsePages) -> Self {
         let relocator = Relocator::new(pages);

@@ -59,7 +59,8 @@ impl Entry {
         })
     }
 
-    /// Creates an entry with a string and an extension. `stamp` is stored only if the extension has tags.
+    /// Creates an entry with a string and an extension (memcached metadata and tags). `stamp`, the tag flush counter at
+    /// the time of the write, is stored only if there are tags.
     pub(super) fn extended(
         (db, key): (Database, &[u8]),
         string: &[u8],
@@ -91,14 +92,15 @@ impl Entry {
         self.extension().marks
     }
 
-    /// The extension, and the stamp that is stored after its tags (0 without tags).
+    /// The extension, and the entry's stamp: the tag flush counter at the time of the write (0 without tags).
     pub(super) fn stamped_extension(&self) -> (Extension<'_>, u64) {
         let Extension { marks, tags } = Extension::read(self.0.extension()).unwrap_or_default();
         let (stamp, tags) = tags.split_last().unwrap_or((&[0; 8], &[]));
         (Extension { marks, tags }, u64::from_le_bytes(*stamp))
     }
 
-    /// Sets the marks and the stamp of a string, keeping its tags.
+    /// Sets a string's memcached metadata and its stamp (the tag flush counter at the time of the write), keeping its
+    /// tags.
     pub(super) fn set_marks(&mut self, marks: Marks, stamp: u64) {
         let tags = self.extension().tags.to_vec();
         with_parts(&Extension { marks, tags: &tags }, stamp, |parts| {
@@ -347,7 +349,7 @@ impl Entry {
         self.move_into_extended(db, key, expires, &[&extension])
     }
 
-    /// Like [`Entry::move_into_new`], with a new extension that is concatenated from its parts.
+    /// Like [`Entry::move_into_new`], but the new entry's extension is the concatenated slices of `extension`.
     fn move_into_extended(&mut self, db: Database, key: &[u8], expires: Option<u64>, extension: &[&[u8]]) -> Self {
         Self(match self.0.area() {
             Some((area, bytes)) => Block::extended_area(db, key, area, &[bytes], expires, extension),
@@ -404,7 +406,8 @@ impl Entry {
             .take_slow_value()
     }
 
-    /// Moves the entry and the box of its value out of sparse pages. [`Value::defragment`] moves the rest.
+    /// Moves the entry and the box of its value out of sparsely used memory pages. [`Value::defragment`] moves the
+    /// rest.
     pub(super) fn defragment(&mut self, relocator: &mut Relocator) {
         if relocator.must_move(self.0.as_ptr(), || self.0.len()) {
             self.0.relocate();
@@ -416,8 +419,8 @@ impl Entry {
         }
     }
 
-    /// Replaces this entry with another allocation for the same key, keeping its usage and table tag. Returns the old
-    /// entry.
+    /// Replaces this entry with another allocation for the same key, keeping its usage data and the hash bits that the
+    /// table stored in it. Returns the old entry.
     pub(super) fn replace(&mut self, mut other: Self) -> Self {
         other.0.set_usage(self.0.usage());
         other.0.set_tag(self.0.tag());
@@ -431,8 +434,8 @@ impl Entry {
         Some(std::mem::replace(value, placeholder()))
     }
 
-    /// Writes bytes into a string at an offset, zero-filling any gap before it. Clears the `cas` mark, which identified
-    /// the old value.
+    /// Writes bytes into a string at an offset, zero-filling any gap before it. Clears memcached's CAS token, which
+    /// identified the old value.
     pub(crate) fn splice(&mut self, offset: usize, bytes: &[u8]) -> Result<(), BadRecord> {
         if self.marks().cas != 0 {
             self.set_marks(Marks { cas: 0, ..self.marks() }, self.stamped_extension().1);

@@ -5,7 +5,7 @@ use super::usage::Usage;
 use super::{Entry, Eviction, Hand, Lane};
 use crate::time::UnixMs;
 
-/// The rank of a key that has expired, or whose tag was flushed.
+/// The eviction rank of a key that has expired, or that a tag flush has invalidated. Such keys are evicted first.
 pub(crate) const DEAD_RANK: u64 = u64::MAX;
 
 impl Eviction {

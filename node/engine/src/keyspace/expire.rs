@@ -34,7 +34,8 @@ impl Lane {
         if self.next_expiry > now {
             return ExpiredKeys::default();
         }
-        // Databases take turns, or a large table would use up every budget before later ones.
+        // The databases of buckets take turns going first. Otherwise a large table could use up the budget of every
+        // call, and later tables would never be swept.
         let last = self.buckets.last_swept;
         let mut search =
             ExpirySearch { now, seed: self.seed, budget, sweeps: &mut self.sweeps, expired: ExpiredKeys::default() };

@@ -1,10 +1,11 @@
-//! A string's optional extra data: memcached's marks, and tags. Most strings have neither and pay nothing for them.
+//! A string's optional extra data (its extension): memcached metadata (`Marks`), and tags for invalidating groups of
+//! keys. Most strings have neither and pay nothing for them.
 //!
 //! ```text
 //! extension = present:u8 [flags:u32] [bits:u8] [cas:u64] tag:u64*      `present` has a bit for each of the three marks, from the lowest
 //! ```
-//! Records contain exactly these bytes. An entry with tags also stores its stamp after them (see `tags`), which records
-//! omit.
+//! Log records contain exactly these bytes. An entry with tags also stores the tag flush counter at the time of its
+//! write (its stamp, see `tags`), which log records omit.
 
 use super::value::digest_of;
 
@@ -85,7 +86,7 @@ impl ExtensionHead {
     }
 }
 
-/// Reads the next mark if its bit is set. Otherwise returns zeros.
+/// Reads the next metadata field if its presence bit is set. Otherwise returns zeros.
 fn take<const N: usize>(bit: u8, rest: &mut &[u8]) -> Option<[u8; N]> {
     if bit == 0 {
         return Some([0; N]);

@@ -1,8 +1,10 @@
-//! Collects usage hints for the other copies of a shard (ADR 0036).
+//! Collects usage hints, which report recent reads of keys to the other copies of a shard, for their eviction policy
+//! (ADR 0036).
 //!
-//! In: reads that changed a key's usage. Out: batches in the format of a record, which each replication stream reads at
-//! its own pace. The queue has a budget of bytes per second. To stay within it, a key produces at most one hint per
-//! *period*, which grows under load. Hints for long-idle keys, which matter most, are therefore the last to be dropped.
+//! In: reads that changed a key's usage. Out: batches in the format of a log record, which each replication stream
+//! reads at its own pace. The queue has a budget of bytes per second. To stay within it, a key produces at most one
+//! hint per *period*, which grows under load. Hints for long-idle keys, which matter most, are therefore the last to be
+//! dropped.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,19 +20,19 @@ use crate::time::UnixMs;
 /// About 10,000 hints per second, and bursts of 40,000.
 const BYTES_PER_MS: usize = 256;
 const BURST_BYTES: usize = 1 << 20;
-/// Batches are small, because the records that follow a batch must wait until it is applied.
+/// Batches are small, because the log records that follow a batch must wait until it is applied.
 const BATCH_BYTES: usize = 16 << 10;
 /// How often the budget is refilled, the period is adjusted, and a batch is closed before it is full.
 const ROUND_MS: u64 = 50;
-/// How long a closed batch is retained. A stream that has not read it by then misses it.
+/// How long a finished batch is retained. A replication stream that has not read it by then misses it.
 const RETENTION_MS: u64 = 2_000;
 const PERIOD_MIN_MS: u64 = 64;
 const PERIOD_MAX_MS: u64 = 1 << 26;
 
 #[derive(Debug, Default)]
 pub(crate) struct HintQueue {
-    /// A copy of the state's period, which is a power of two. 1 admits every hint. 0 admits none: the budget is spent,
-    /// or no stream has asked yet.
+    /// A copy of `State::period_ms`: each key produces at most one hint per period, which is a power of two. 1 admits
+    /// every hint. 0 admits none: the budget is spent, or no replication stream has asked for hints yet.
     period_ms: AtomicU64,
     state: Mutex<State>,
 }
@@ -43,11 +45,12 @@ struct State {
     first: u64,
     period_ms: u64,
     budget_bytes: usize,
-    /// When the last round began, and the budget then.
+    /// When the budget was last refilled, and its size after that refill.
     round: Option<(UnixMs, usize)>,
 }
 
-/// A stream's position in the usage hints. A new cursor skips those that were collected before its first use.
+/// A replication stream's position in the usage hints. A new cursor skips hints that were collected before its first
+/// use.
 #[derive(Debug, Default)]
 pub struct HintCursor(Option<u64>);
 

@@ -35,16 +35,17 @@ pub(crate) struct Lane {
     pub(super) flushed_tags: Arc<FlushedTags>,
     /// The slots in which entries may have tags.
     pub(super) tagged: LaneSlots,
-    /// The highest sequence of a record that touched this lane, apart from `imported_seq`. Reads wait for it.
+    /// The sequence number of the last log record that touched this lane, not counting imports (`imported_seq`).
+    /// Replies to reads wait until that record is committed.
     pub(crate) last_seq: Seq,
-    /// The last record by which this primary imported data here. Reads need not wait for it: those slots are served
-    /// only once every in-sync copy has it (rule M4).
+    /// The last log record in which this primary imported migrating slots' data into this lane. Reads need not wait for
+    /// it: those slots are served only once every in-sync copy has it (rule M4).
     pub(crate) imported_seq: Seq,
     pub(crate) rng: Rng,
     pub(crate) eviction: Eviction,
     pub(super) ghosts: Ghosts,
     pub(super) hints: Arc<HintQueue>,
-    /// The changes that the current holder of the lane has made and not yet committed to the log.
+    /// The changes that the thread holding the lane's lock has made and not yet appended to the log.
     pub(crate) record: RecordWriter,
     pub(crate) garbage: Garbage,
     pub(crate) waiting: BlockedQueues,
@@ -77,7 +78,7 @@ pub(crate) struct LaneShared {
 #[derive(Debug)]
 #[repr(align(64))]
 pub(crate) struct SlotTable {
-    /// Its tally counts the entries that have an expiry.
+    /// `entries.tally` counts the entries that have an expiry.
     pub(super) entries: HashTable<Entry>,
     /// The memory used by the entries, tracked so that a slot of any size can be removed in constant time.
     pub(super) used_bytes: usize,
@@ -131,7 +132,7 @@ impl Lane {
         self.len
     }
 
-    /// The entry of a key, expired or not. An entry with a flushed tag counts as absent.
+    /// The entry of a key, expired or not. An entry that a tag flush has invalidated counts as absent.
     pub(crate) fn entry(&self, key: &Key<'_>) -> Option<&Entry> {
         let entry = self.entries(key.db, key.slot)?.get(key.hash, |entry| entry.has_key(key.db, key.bytes));
         entry.filter(|entry| !self.is_flushed(entry))
@@ -175,7 +176,8 @@ impl Lane {
         self.live(key, now)?.expires_at()
     }
 
-    /// Invalidates the refill tokens of a key. A request that is waiting for the refill gets the next token.
+    /// Invalidates a key's refill tokens, which permit clients to store its value after a cache miss. A request that is
+    /// waiting for the refill gets the next token.
     #[inline]
     pub(crate) fn void_tokens(&mut self, key: &Key<'_>) {
         if self.tokens.void(key) && !self.waiting.is_empty() {
@@ -224,7 +226,7 @@ impl Lane {
         self.take_tables(among);
     }
 
-    /// The last record of any kind that touched this lane.
+    /// The sequence number of the last log record that touched this lane, including imports.
     pub(crate) fn changed_seq(&self) -> Seq {
         self.last_seq.max(self.imported_seq)
     }
@@ -269,7 +271,7 @@ impl Lane {
         entries.fold(0, |sum, (_, entry)| sum.wrapping_add(entry.digest()))
     }
 
-    /// The stamp for an entry that is being written now.
+    /// The tag flush counter to store in an entry that is being written now, or 0 if it has no tags.
     pub(super) fn stamp(&mut self, key: &Key<'_>, extension: &Extension<'_>) -> u64 {
         if extension.tags.is_empty() {
             return 0;
@@ -288,8 +290,8 @@ impl Lane {
         if self.entry(key).is_none() {
             return Err(BadRecord::Diverged);
         }
-        // Expiry also uses this path, so it does not count as a use. A command that should count has already read the
-        // key.
+        // Expiry also calls this function, so the change does not count as a use of the key for eviction. A command
+        // that should count as a use has already read the key.
         self.change_entry(key, now, false, || Entry::string(key.db, key.bytes, b"", None), change)
     }
 
@@ -409,7 +411,8 @@ impl Lane {
     pub(crate) fn put(&mut self, key: &Key<'_>, mut entry: Entry, now: UnixMs) {
         self.notify_change(key, &Change::Put { value: b"", expires_at: None }, now);
         if !entry.extension().tags.is_empty() {
-            // Restamp the entry, so that earlier tag flushes in its new database or slot do not apply to it.
+            // Store the current tag flush counter in the entry, so that earlier tag flushes in its new database or slot
+            // do not invalidate it.
             let stamp = self.stamp(key, &entry.extension());
             entry.set_marks(entry.marks(), stamp);
         }

@@ -19,7 +19,7 @@ pub(crate) fn lane_of(slot: Slot) -> usize {
     (usize::from(slot.number()) + index_in_lane(slot)) % LANE_COUNT
 }
 
-/// The lanes that can hold keys of a database. A bucket on one shard has one.
+/// The lanes that can hold keys of a database. A bucket that is placed on a single shard uses only one lane.
 pub(crate) fn lanes_of(db: Database) -> Range<usize> {
     db.slot().map(lane_of).map_or(0..LANE_COUNT, |only| only..only + 1)
 }
@@ -51,7 +51,7 @@ impl EmptySlots {
         self.candidates.get(lane_of(slot)).is_some_and(|candidates| !candidates.contains(slot))
     }
 
-    /// Adds the slots of lane `number` that are outside `among`, or whose table for `db` is empty.
+    /// Records as empty the slots of lane `number` that are outside `among`, or whose table for `db` is empty.
     pub(crate) fn record_lane(&mut self, number: usize, lane: &Lane, db: Database, among: LaneSlots) {
         let has_keys =
             |slot_index: &usize| lane.table_at(db, *slot_index).is_some_and(|table| !table.entries.is_empty());

@@ -4,9 +4,9 @@
 //! collection = element*        element = item{N}        item = length:u8 byte*
 //! ```
 //! The first item of an element is its name, which is unique and is used for lookups. A collection of more than a few
-//! elements also keeps a mark for each element: its offset, and an 8-bit hash of its name. A lookup then reads only the
-//! marks and the matching element. Modifications take time proportional to the collection's size, which is why it stays
-//! small: see [`PACKED_ELEMENTS_MAX`] and [`PACKED_ITEM_BYTES_MAX`].
+//! elements also keeps an index with one `Mark` per element: its offset, and an 8-bit hash of its name. A lookup then
+//! reads only that index and the matching element. Modifications take time proportional to the collection's size, which
+//! is why it stays small: see [`PACKED_ELEMENTS_MAX`] and [`PACKED_ITEM_BYTES_MAX`].
 
 use super::relocator::Relocator;
 
@@ -14,7 +14,7 @@ use super::relocator::Relocator;
 pub(crate) const PACKED_ELEMENTS_MAX: usize = 128;
 /// A collection with a longer item is converted to a table.
 pub(crate) const PACKED_ITEM_BYTES_MAX: usize = 64;
-/// Collections with at least this many elements have marks.
+/// Collections with at least this many elements have a lookup index (`marks`).
 const MARKED_ELEMENTS_MIN: usize = 16;
 const _: () = assert!(PACKED_ITEM_BYTES_MAX <= u8::MAX as usize);
 const _: () =
@@ -39,7 +39,7 @@ pub(crate) struct PackedRef<'a, const N: usize> {
 #[derive(Debug, Clone, Copy)]
 struct Mark {
     tag: u8,
-    /// Little-endian bytes rather than a `u16`, so that a mark takes only three bytes.
+    /// Little-endian bytes rather than a `u16`, so that a `Mark` takes only three bytes.
     offset: [u8; 2],
 }
 
@@ -242,7 +242,7 @@ impl<const N: usize> Packed<N> {
         }
     }
 
-    /// Builds the marks, if the collection is large enough to have them.
+    /// Builds the lookup index (`marks`), if the collection is large enough to have one.
     fn build_marks(&mut self) {
         if self.len >= MARKED_ELEMENTS_MIN {
             let marks = self.view().elements().map(|found| Mark::new(found.name(), found.offset)).collect();

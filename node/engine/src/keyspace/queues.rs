@@ -1,8 +1,9 @@
 //! S3-FIFO without physical queues: an eviction policy that resists scans and keys that are used only once.
 //!
 //! Source: Yang et al., "FIFO queues are all you need for cache eviction", SOSP 2023. A new key enters a small queue.
-//! At its end, a key that was used moves to the main queue. Any other key is evicted, and enters the main queue
-//! directly if it returns soon. At the end of the main queue, a key that was used starts again with one use less.
+//! On reaching that queue's end, a key that was used moves to the main queue. Any other key is evicted, and enters the
+//! main queue directly if it is written again soon. At the end of the main queue, a key that was used is requeued with
+//! its use count decremented.
 //!
 //! Here each entry's [`Usage`] holds its queue and when it entered, and the oldest keys of a sample stand for the end
 //! of a queue.
@@ -11,7 +12,8 @@ use super::usage::{Usage, UsageKind};
 use super::{Key, Lane};
 use crate::time::UnixMs;
 
-/// The youngest keys of the small queue, up to 1/`SMALL_DIVISOR` of a sample, count as not having reached its end.
+/// The youngest keys of S3-FIFO's small queue, up to 1/`SMALL_DIVISOR` of a sample, are treated as not yet at the
+/// queue's end, and are evicted last.
 const SMALL_DIVISOR: usize = 20;
 /// A rank is one of these bits plus the key's age. Keys that have not reached the end of the small queue have neither.
 const SMALL_RANK: u64 = 1 << 61;
@@ -24,7 +26,7 @@ const GHOSTS_MIN: usize = 64;
 pub(super) struct Ghosts(Vec<u16>);
 
 impl Ghosts {
-    /// Removes a key's ghost, and returns whether there was one.
+    /// Forgets that a key was recently evicted. Returns whether it was listed.
     pub(super) fn take(&mut self, hash: u64) -> bool {
         self.cell(hash).filter(|cell| **cell == fingerprint(hash)).map(|cell| *cell = 0).is_some()
     }
@@ -49,12 +51,12 @@ fn fingerprint(hash: u64) -> u16 {
     (hash >> 48) as u16 | 1
 }
 
-/// Ranks the small queue before the main queue, and each by age.
+/// The eviction rank under S3-FIFO: keys of the small queue are evicted before those of the main queue, oldest first.
 pub(super) fn queue_rank(usage: Usage, now: UnixMs) -> u64 {
     usage.idle_ms(UsageKind::Queue, now) | if usage.is_in_main_queue() { MAIN_RANK } else { SMALL_RANK }
 }
 
-/// Ranks the youngest keys of the small queue last in a sample.
+/// Lowers the rank of the youngest sampled keys of S3-FIFO's small queue, so that they are evicted last.
 pub(crate) fn protect_small_queue<T>(sample: &mut [T], rank: impl Fn(&mut T) -> &mut u64) {
     let protected = sample.len().div_ceil(SMALL_DIVISOR);
     let is_small = |rank: &&mut u64| (SMALL_RANK..2 * SMALL_RANK).contains(*rank);

@@ -1,4 +1,4 @@
-//! Moves individual allocations out of sparse pages. Each value type calls this for its own allocations.
+//! Moves individual allocations out of sparsely used memory pages. Each value type calls this for its own allocations.
 //!
 //! A move changes only an address. Capacities stay the same, so `used_memory` does too.
 
@@ -87,8 +87,8 @@ impl Relocator {
         }
     }
 
-    /// Visits one run of a map's values, starting at `from` or at the first key. Reallocates the run's nodes if any is
-    /// in a sparse page. Returns the first key after the run.
+    /// Visits up to `RUN_ENTRIES` values of a map, starting at `from` or at the first key. Reallocates their B-tree
+    /// nodes if any is in a sparsely used page. Returns the next key to visit.
     pub(super) fn map<K: Ord + Clone, V>(
         &mut self,
         map: &mut BTreeMap<K, V>,

@@ -18,8 +18,8 @@ pub(crate) struct Pool {
     pub(crate) is_volatile: bool,
 }
 
-/// A position among a lane's keys. A single key's position narrows a lookup to the few entries that share those hash
-/// bits.
+/// A sampling position among a lane's keys. The position of a sampled key also serves to find that key again: only a
+/// few entries share its hash bits.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Hand {
     /// The table's database, which is 0 outside buckets, and its slot's index in the lane.
@@ -46,7 +46,8 @@ impl Lane {
         tables.map(|(_, table)| table.pool_len(pool)).sum()
     }
 
-    /// Visits the next `count` keys of a pool in the slots of `among`, or a few more, and moves the hand past them.
+    /// Visits the next `count` keys of a pool in the slots of `among`, or a few more, and advances the cursor `hand`
+    /// past them.
     pub(crate) fn sample_pool(
         &self,
         pool: Pool,

@@ -6,7 +6,8 @@
 use super::relocator::Relocator;
 use super::size_class::shrink;
 
-/// A node with more items splits. Just before the split it holds one more, which is a multiple of the growth step.
+/// A node with more items splits. The limit plus one, which a node holds just before it splits, is a multiple of the
+/// step by which its capacity grows.
 const LEAF_ITEMS_MAX: usize = 63;
 const CHILDREN_MAX: usize = 31;
 /// Nodes grow and shrink in these steps. Doubling would waste a third of their memory, and splitting would waste half.
@@ -39,7 +40,7 @@ enum InsertPosition {
 }
 
 impl InsertPosition {
-    /// Where to split a node of this many parts.
+    /// The index at which to split a node with this many items or children.
     fn split_at(self, parts: usize) -> usize {
         match self {
             Self::AtStart => 1,
@@ -100,8 +101,8 @@ impl<T> Sequence<T> {
         }
     }
 
-    /// Moves the leaf of a rank and the nodes above it out of sparse pages. Returns the first rank of the next leaf, if
-    /// there is one.
+    /// Moves the leaf that holds `rank`, and the nodes above it, out of sparsely used memory pages. Returns the first
+    /// rank of the next leaf, if there is one.
     pub(super) fn defragment(&mut self, rank: usize, relocator: &mut Relocator) -> Option<usize> {
         let (items, offset) = self.root.leaf_mut(rank, |children| relocator.vec(children))?;
         relocator.vec(items);
@@ -267,7 +268,7 @@ impl<T> Child<T> {
     }
 }
 
-/// Reserves room for one more part, growing the capacity to the next multiple of `step` if needed.
+/// Reserves room for one more item or child, growing the capacity to the next multiple of `step` if needed.
 fn reserve<T>(parts: &mut Vec<T>, step: usize) {
     if parts.len() == parts.capacity() {
         parts.reserve_exact(step - parts.len() % step);

@@ -32,7 +32,7 @@ use super::sparse_pages::Page;
 const WORD_BYTES: usize = 8;
 const CELL_BYTES_MIN: usize = 24;
 const CELL_BYTES_MAX: usize = 120;
-/// The largest size that mimalloc can align to itself without waste.
+/// The largest size for which mimalloc can align an allocation to its own size without wasting memory.
 const SLAB_BYTES: usize = 64 << 10;
 // SAFETY: `SLAB_BYTES` is a power of two, and far too small to overflow.
 const SLAB: Layout = unsafe { Layout::from_size_align_unchecked(SLAB_BYTES, SLAB_BYTES) };
@@ -203,7 +203,8 @@ impl SlabPool {
             at.cast::<*mut u8>().write((*slab).free);
             (*slab).free = at;
             (*slab).used -= 1;
-            // Keep the only slab, or one key that is repeatedly set and deleted would allocate a slab each time.
+            // Keep the pool's only slab even when it is empty. Otherwise a key that is repeatedly set and deleted would
+            // allocate a slab each time.
             let is_only = (*slab).previous.is_null() && (*slab).next.is_null() && !(*slab).is_closed;
             if (*slab).used == 0 && !is_only {
                 self.unlist(slab);

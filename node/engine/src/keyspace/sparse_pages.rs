@@ -55,7 +55,7 @@ impl SparsePages {
         }
     }
 
-    /// Also chooses among the slabs, which all threads share.
+    /// Also chooses slabs to empty. Slabs are shared by all threads.
     pub fn choose_among_slabs(&mut self) {
         self.choose_among(super::slabs::with_room());
     }

@@ -21,9 +21,9 @@ use super::relocator::{Relocator, reboxed};
 use super::size_class::shrink;
 
 const SEGMENT_ITEMS_MAX: usize = 64;
-/// Capacity grows by this many items up to half a segment, and then jumps to a whole one. All segments of a large table
-/// grow at about the same time, and the allocator keeps pages of each size that they have passed through, so more steps
-/// would waste more than they save.
+/// A segment's capacity grows by this many items up to half its maximum, and then jumps to the maximum. More steps
+/// would waste more memory than they save: all segments of a large table grow at about the same time, and the allocator
+/// keeps pages for every size that they have passed through.
 const SEGMENT_ITEMS_STEP: usize = 8;
 /// The memory accounted for an item that is a pointer: the pointer, plus a share of the segment's slack. Segments are
 /// two thirds full on average.
@@ -84,7 +84,8 @@ struct Segment<T> {
     items: Vec<T>,
 }
 
-/// Tags begin at a bit that is a multiple of this, so that most splits leave them as they are.
+/// The 16 hash bits stored with an item (its tag) begin at a bit offset that is a multiple of this, so that most
+/// segment splits need not recompute them.
 const TAG_STEP: u8 = 8;
 
 fn tag_of(hash: u64, base: u8) -> u16 {
@@ -184,8 +185,9 @@ impl<T: Element> HashTable<T> {
         (!items.is_empty()).then_some(items)
     }
 
-    /// Moves the segment that contains the hash `from` out of sparse pages, and calls `visit` to do the same for each
-    /// item. Items keep their tags. Returns the first hash of the next segment, if there is one.
+    /// Moves the segment that contains the hash `from` out of sparsely used memory pages, and calls `visit` to do the
+    /// same for each item. Items keep their stored hash bits. Returns the first hash of the next segment, if there is
+    /// one.
     pub(super) fn defragment(
         &mut self,
         from: u64,
@@ -453,7 +455,8 @@ impl<T: Element> Segment<T> {
         self.depth() / TAG_STEP * TAG_STEP
     }
 
-    /// The bits of an item's hash that the segment and the tag give. The others are 0.
+    /// The bits of an item's hash that are known without hashing: the segment's prefix and the item's tag. The others
+    /// are 0.
     fn known_hash(&self, item: &T) -> u64 {
         self.prefix() | u64::from(item.tag()) << 48 >> self.base()
     }

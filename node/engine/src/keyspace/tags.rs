@@ -1,9 +1,10 @@
 //! Tracks which tags were flushed, and so which entries are invalid (docs/internals/adr/0015).
 //!
-//! One counter numbers this process's flushes and refill tokens. An entry with tags stores the counter's value when it
-//! is written: its *stamp*. The entry is *flushed* if one of its tags has a flush with a later number for its slot.
-//! Commands, records and scans then all treat it as absent. Replicas apply the same records in the same order, so they
-//! reach the same result with their own numbers, and each member frees such entries without a record.
+//! One counter numbers this process's tag flushes and refill tokens. An entry with tags stores the counter's value when
+//! it is written: its *stamp*. The entry is *flushed* if one of its tags was flushed in its slot with a number above
+//! that stamp. Commands, log records and scans then all treat the entry as absent. Replicas apply the same records in
+//! the same order, so they reach the same result with their own numbers, and each member frees such entries without
+//! writing a log record.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +17,7 @@ use super::watches::WatchEffect;
 use super::{Entry, Key, Lane, index_in_lane};
 use crate::slots::LaneSlots;
 
-/// The most memory that one flush takes in both maps, whose nodes may be half empty.
+/// The most memory that one tag flush takes in the two maps of `FlushIndex`, whose nodes may be half empty.
 pub(crate) const FLUSH_BYTES: usize = 128;
 
 /// Shared by all lanes. A caller that records a flush must hold the lanes of its slots.
@@ -32,7 +33,7 @@ pub(crate) struct FlushedTags {
 struct FlushIndex {
     numbers: BTreeMap<FlushScope, u64>,
     by_age: BTreeMap<u64, FlushScope>,
-    /// By [`Database::account`].
+    /// Flush counts per bucket or database, keyed by [`Database::account`].
     by_account: BTreeMap<u8, AccountFlushes>,
 }
 
@@ -56,7 +57,8 @@ impl FlushedTags {
         Arc::clone(&self.counter)
     }
 
-    /// The stamp for an entry that is being written now.
+    /// The counter's current value, to store in an entry that is being written now. Only later flushes invalidate that
+    /// entry.
     pub(super) fn stamp(&self) -> u64 {
         self.counter.load(Ordering::Relaxed)
     }
@@ -76,7 +78,7 @@ impl FlushedTags {
         self.newest.store(number, Ordering::Release);
     }
 
-    /// Whether an entry is flushed. For an entry without tags, this tests a single bit.
+    /// Whether a tag flush has invalidated the entry. For an entry without tags, this tests a single bit.
     #[inline]
     pub(crate) fn is_flushed(&self, entry: &Entry) -> bool {
         entry.may_be_extended() && self.is_extended_flushed(entry)
@@ -160,8 +162,8 @@ impl Lane {
         self.tagged
     }
 
-    /// Frees the flushed entries of a slot, starting at the hash `from`. Examines at most `budget` entries, and
-    /// subtracts them from `budget`. Returns the hash at which to resume, if entries remain.
+    /// Frees a slot's entries that tag flushes have invalidated, starting at the hash `from`. Examines at most `budget`
+    /// entries, and subtracts them from `budget`. Returns the hash at which to resume, if entries remain.
     pub(crate) fn free_flushed(&mut self, slot: Slot, from: u64, budget: &mut usize) -> Option<u64> {
         let slot_index = index_in_lane(slot);
         let (mut flushed, mut has_tags, mut next) = (Vec::new(), false, None);

@@ -5,7 +5,7 @@
 //! head (of any type) │ handles (4) │ length (4) │ bytes
 //! ```
 //! Several handles may share one element, as in a sorted set, which indexes it by name and by score. Each handle stores
-//! its own 16-bit table tag in its pointer (`tagged`).
+//! its own 16 hash bits for the hash table in its pointer (`tagged`).
 //!
 //! This module contains `unsafe` code. Its invariants:
 //! 1. `tagged` points to an allocation of `layout(len)`, whose `Inner` and bytes were written before the first
@@ -46,7 +46,7 @@ unsafe impl<H: Copy + Send + Sync> Sync for Thin<H> {}
 impl<H: Copy> Thin<H> {
     /// Creates an element whose bytes are the concatenation of `parts`.
     pub(super) fn new(head: H, parts: &[&[u8]]) -> Self {
-        // The length always fits, since a single record holds all the parts.
+        // The length always fits in 32 bits, since all of `parts` come from a single log record.
         let len = u32::try_from(parts.iter().map(|part| part.len()).sum::<usize>()).unwrap_or(u32::MAX);
         let layout = layout::<H>(len);
         // SAFETY: the layout's size is not zero, since it includes the count.

@@ -1,4 +1,5 @@
-//! Which refill tokens are valid for the keys of a lane.
+//! Tracks which refill tokens are valid for the keys of a lane. A client gets a token on a cache miss, and can store
+//! the value with it only if the key has not changed since.
 //!
 //! One counter numbers the tokens of all lanes and the tag flushes. For each key, a lane stores the first and the last
 //! number issued since the key's last change, and a change removes that entry. Forgetting an entry is therefore always
@@ -13,7 +14,7 @@ use ringmaster_ring::{Database, Slot};
 use super::{Key, LANE_COUNT};
 use crate::time::UnixMs;
 
-/// The most memory that a key with tokens takes in both maps, whose nodes may be half empty.
+/// The most memory that a key with tokens takes in `by_key` and `by_age`, whose nodes may be half empty.
 pub(crate) const TOKEN_KEY_BYTES: usize = 160;
 
 /// A lane's refill tokens. Empty unless refills are in progress, so a write usually pays only an emptiness check.
@@ -64,7 +65,7 @@ impl TokenCounts {
 }
 
 /// Identifies a key by its hash, so that a long name costs no more than a short one. Two keys with the same hash would
-/// void each other's tokens, which is safe.
+/// invalidate each other's tokens, which is safe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct KeyId {
     hash: u64,
@@ -78,7 +79,7 @@ pub(crate) struct IssuedTokens {
     last: u64,
     /// No other caller gets a token before this time.
     held_until: UnixMs,
-    /// The CAS value that the holder chose with memcached's flag `E`, or 0.
+    /// The CAS value that the client with the token chose with memcached's flag `E`, or 0.
     chosen_cas: u64,
 }
 
@@ -97,14 +98,15 @@ impl Tokens {
         self.by_key.is_empty()
     }
 
-    /// Voids the tokens of any other tenure.
+    /// Invalidates all tokens if they were issued in another `tenure`, that is, another period of this process as
+    /// primary.
     pub(crate) fn enter(&mut self, tenure: u64) {
         if std::mem::replace(&mut self.tenure, tenure) != tenure {
             self.void_where(|_, _| true);
         }
     }
 
-    /// Whether the last caller that got a token still has the refill to itself.
+    /// Whether the last client that got a token still has the exclusive right to refill the key.
     pub(crate) fn is_held(&self, key: &Key<'_>, now: UnixMs) -> bool {
         self.by_key.get(&KeyId::of(key)).is_some_and(|issued| now < issued.held_until)
     }
@@ -128,8 +130,8 @@ impl Tokens {
         last
     }
 
-    /// Forgets the oldest key of the database that has the most tokens, but none of a database that has fewer than
-    /// `db`.
+    /// Makes room for a key of `db`: forgets the tokens of the oldest key in the database that has the most tokens.
+    /// Never takes from a database that has fewer tokens than `db`.
     fn evict_for(&mut self, db: Database) {
         let own = self.counts.of(db);
         let counted = self.oldest_of_each().map(|(_, name)| (self.counts.of(name.db), name));
@@ -149,7 +151,7 @@ impl Tokens {
         !self.is_empty() && self.remove(KeyId::of(key)).is_some()
     }
 
-    /// Voids the tokens of the keys whose database and slot match the predicate.
+    /// Invalidates the tokens of the keys whose database and slot match the predicate.
     pub(crate) fn void_where(&mut self, is_match: impl Fn(Database, Slot) -> bool) {
         self.by_age.retain(|_, name| !is_match(name.db, name.slot));
         self.by_key.retain(|name, _| {
@@ -161,7 +163,8 @@ impl Tokens {
         });
     }
 
-    /// Forgets the oldest keys of each database, up to the first whose hold lasted until `instant`.
+    /// Forgets the tokens of each database's oldest keys. Stops at the first key whose exclusive refill period ends at
+    /// or after `instant`.
     pub(crate) fn forget_before(&mut self, instant: UnixMs) {
         let mut db = Some(0);
         while let Some((_, oldest)) = db.and_then(|db| self.oldest_from(db)) {
@@ -191,7 +194,7 @@ impl Tokens {
         self.by_key.get_mut(&KeyId::of(key)).map(|issued| &mut issued.chosen_cas)
     }
 
-    /// Removes a key's tokens temporarily, for a change that must not void them.
+    /// Removes a key's tokens temporarily, for a change that must not invalidate them.
     pub(crate) fn set_aside(&mut self, key: &Key<'_>) -> Option<IssuedTokens> {
         self.remove(KeyId::of(key))
     }
@@ -202,7 +205,7 @@ impl Tokens {
         self.counts.add(key.db);
     }
 
-    /// The oldest key of the first database from `db` on that has any, with its number.
+    /// The oldest key, and its last token's number, in the first database from `db` on that has tokens.
     fn oldest_from(&self, db: u8) -> Option<(u64, KeyId)> {
         self.by_age.range((db, 0)..).next().map(|((_, number), name)| (*number, *name))
     }

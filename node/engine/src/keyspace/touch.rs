@@ -5,7 +5,8 @@ use super::usage::{Usage, UsageHint, UsageKind};
 use super::{Entry, Key, Lane};
 use crate::time::UnixMs;
 
-/// Under S3-FIFO, the usage of a hot key stops changing. Its hint may have been lost, so it is repeated.
+/// Under S3-FIFO, a hot key's usage stops changing. The hint that reported it to the other copies may have been lost,
+/// so it is resent about once per this many reads.
 const READS_PER_REPEATED_HINT: u64 = 64;
 
 impl Lane {
@@ -15,8 +16,8 @@ impl Lane {
         self.touch(key, now, |usage| usage)
     }
 
-    /// Counts a read that happened at a replica. The hint may stand for many reads, which only an LFU counter can
-    /// reflect.
+    /// Counts a read that a replica reported in a usage hint. The hint may stand for many reads, which only an LFU
+    /// counter can reflect.
     pub(crate) fn add_remote_use(&mut self, key: &Key<'_>, hint: UsageHint, now: UnixMs) {
         let kind = UsageKind::Frequency;
         let is_frequency = hint.kind == kind && self.eviction.usage_kind() == kind;
@@ -31,7 +32,7 @@ impl Lane {
         self.set_usage(key, hint.to_usage(self.eviction.usage_kind(), now));
     }
 
-    /// Sets a key's usage. This changes no data and produces no hint.
+    /// Sets a key's usage. This changes no data and is not reported to the other copies.
     pub(crate) fn set_usage(&mut self, key: &Key<'_>, usage: Usage) {
         let table = table_of(&mut self.slots, &mut self.buckets, key);
         if let Some(entry) = table.and_then(|table| table.entries.get_mut(key.hash, |e| e.has_key(key.db, key.bytes))) {

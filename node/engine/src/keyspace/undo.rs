@@ -1,7 +1,8 @@
 //! The undo log, which restores keys to their state before a series of changes.
 //!
-//! In: each [`Change`], before it is applied. Its cost follows the size of the change, not that of the key: a changed
-//! element is logged as the inverse change, and a value that is replaced or deleted moves here without a copy.
+//! In: each [`Change`], before it is applied. The cost of logging depends on the size of the change, not that of the
+//! key: a changed element is logged as the inverse change, and a value that is replaced or deleted moves here without a
+//! copy.
 
 use std::rc::Rc;
 
@@ -54,7 +55,7 @@ impl OwnedKey {
     }
 }
 
-/// The locked lanes of all keys in a log.
+/// Access to the locked lanes of all keys in an undo log.
 pub(crate) trait LockedLanes {
     fn lane_for(&mut self, key: &Key<'_>) -> &mut Lane;
 }
@@ -64,7 +65,8 @@ impl UndoLog {
         self.steps.len() * size_of::<Step>() + self.inverses.len() + self.held_bytes
     }
 
-    /// Logs a change that the caller applies next. If the change discards the key's value, that is taken out here.
+    /// Logs a change that the caller applies next. If the change discards the key's value, this moves the value into
+    /// the undo log.
     pub(crate) fn before(&mut self, lane: &mut Lane, key: &Key<'_>, change: &Change<'_>, now: UnixMs) {
         if self.steps.last().is_some_and(|last| matches!(last.action, Action::Restore(_)) && last.key.as_key() == *key)
         {
@@ -169,7 +171,7 @@ fn put_back(lane: &mut Lane, key: &Key<'_>, entry: Option<Entry>, now: UnixMs) {
     let Some(entry) = entry else { return };
     let usage = entry.usage();
     if entry.cold().is_some() {
-        // Only a swap counts a value as being in the disk tier.
+        // Only `swap_entry` updates the counts of values in the disk tier, so insert a placeholder and swap it.
         lane.put(key, entry.with_string(b""), now);
         lane.swap_entry(key.slot, key.hash, entry);
     } else {

@@ -7,7 +7,7 @@ use crate::time::UnixMs;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Usage(u32);
 
-/// What a policy tracks. Records store these numbers.
+/// The usage data that an eviction policy tracks. Log records store these discriminants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum UsageKind {
     /// The time of the last use.
@@ -16,7 +16,7 @@ pub(crate) enum UsageKind {
     Frequency = 1,
     /// When the key entered its S3-FIFO queue, whether that is the [main queue](MAIN_QUEUE), and its uses since.
     Queue = 2,
-    /// The time of the last use, and in how many ticks the key was used.
+    /// The time of the last use, and the number of `TICK_MS` intervals in which the key was used.
     Density = 3,
 }
 
@@ -29,7 +29,8 @@ pub(crate) struct UsageHint {
 }
 
 const TICK_MS: u64 = 50;
-/// The last sixteenth of a clock's range counts as the future, because threads read the time at different moments.
+/// A timestamp up to a sixteenth of the clock's range ahead counts as the future rather than as very old, because
+/// threads read the time at different moments.
 const FUTURE_DIVISOR: u32 = 16;
 
 /// A new key's LFU counter is above zero, so that the key is not the next victim.
@@ -58,7 +59,7 @@ impl Eviction {
 impl UsageKind {
     pub(crate) const ALL: [Self; 4] = [Self::Recency, Self::Frequency, Self::Queue, Self::Density];
 
-    /// Whether the time is that of the last use, to the tick.
+    /// Whether the stored time is that of the last use, with a precision of `TICK_MS`.
     pub(crate) fn has_idle_time(self) -> bool {
         matches!(self, Self::Recency | Self::Density)
     }
@@ -195,8 +196,8 @@ impl Usage {
         let idle_ms = self.idle_ms(kind, now);
         match kind {
             UsageKind::Recency => idle_ms,
-            // Among equal counters, protect only keys used in this second. Ranking by age would give no hits to a loop
-            // over more keys than fit.
+            // Among keys with equal counters, prefer to keep only those used in this second. Ranking by age would give
+            // no cache hits to a client that loops over more keys than fit in memory.
             UsageKind::Frequency => u64::from(u8::MAX - self.count(kind, now)) << 1 | u64::from(idle_ms > 0),
             UsageKind::Queue => u64::from(QUEUE_USES_MAX - self.queue_uses()) << IDLE_BITS | idle_ms,
             UsageKind::Density => {

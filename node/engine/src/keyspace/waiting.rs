@@ -12,7 +12,7 @@ use super::Key;
 /// A database and a key in it.
 type DbKey = (Database, Box<[u8]>);
 
-/// A blocked request, as far as its queues know it. The engine defines the request's type, and executes it.
+/// The queues' view of a blocked request. The engine defines the request's type, and executes it.
 pub(crate) trait BlockedRequest: Any + Debug + Send + Sync {
     /// Whether the request reads from a consumer group, which may be deleted before data arrives.
     fn reads_group(&self) -> bool;
@@ -53,8 +53,9 @@ impl BlockedQueues {
         Arc::downcast(waiter).ok()
     }
 
-    /// The index of the next waiter, from `index` on, that is served although its key is absent. Either it must be told
-    /// that its consumer group is gone, or it gets a token because no other caller holds the refill.
+    /// The index of the next waiter, from `index` on, that is served although its key is absent. Either it gets an
+    /// error because its consumer group is gone, or it gets a refill token because no other client has the exclusive
+    /// right to refill the key (`is_held`).
     pub(crate) fn next_without_data(&self, key: &Key<'_>, index: usize, is_held: bool) -> Option<usize> {
         let queue = self.queues.get(&(key.db, key.bytes.into()))?;
         let is_served = |waiter: &dyn BlockedRequest| waiter.reads_group() || !is_held && waiter.awaits_refill();
@@ -106,7 +107,7 @@ impl BlockedQueues {
         !self.touched.is_empty()
     }
 
-    /// The key that was touched first.
+    /// Removes and returns the key that was marked as changed first.
     pub(crate) fn take_touched(&mut self) -> Option<DbKey> {
         (!self.touched.is_empty()).then(|| self.touched.remove(0))
     }

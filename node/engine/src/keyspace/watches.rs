@@ -77,7 +77,7 @@ impl Watches {
         }
     }
 
-    /// Notifies the watchers of every key of its effect, which `effect` computes from the key's database and name.
+    /// Notifies the watchers of all keys. `effect` computes how each key is affected, from its database and name.
     pub(super) fn notify_all(&mut self, effect: impl Fn(Database, &[u8]) -> WatchEffect) {
         self.by_key.retain(|(db, bytes), watchers| !notify(watchers, effect(*db, bytes)));
     }

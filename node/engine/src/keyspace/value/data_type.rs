@@ -14,7 +14,7 @@ pub(crate) trait DataType<'a>: Copy + RdbType {
     const NAME: &'static str;
     /// Valkey's number for the type, which DEBUG DIGEST includes.
     const VALKEY_NUMBER: u32;
-    /// Whether the changes that recreate a value can be far longer than the value is in memory.
+    /// Whether the changes that recreate a value can take far more bytes than the value does in memory.
     const HAS_LONG_DESCRIPTION: bool = false;
     /// Whether the type implements the methods for the disk tier. Other types stay in memory.
     const HAS_TIER_FORMAT: bool = false;
@@ -31,8 +31,8 @@ pub(crate) trait DataType<'a>: Copy + RdbType {
     /// Emits the changes that restore the value after `change`. `None` if `change` does not apply to this type.
     fn invert(self, seed: Seed, change: Change<'_>, emit: impl FnMut(Change<'_>)) -> Option<()>;
 
-    /// Writes the value for a full sync or a slot migration, starting at `from`. Returns where to resume, if the chunk
-    /// is full before the value ends.
+    /// Writes the value into a chunk of a full sync or a slot migration, starting at `from`. Returns where to resume,
+    /// if the chunk is full before the value ends.
     fn scan_value(self, from: &ScanPosition, scan: &mut ValueScan<'_>) -> Option<ScanPosition>;
 
     /// A digest of the value's contents, independent of how it is stored.
@@ -41,14 +41,15 @@ pub(crate) trait DataType<'a>: Copy + RdbType {
     /// Adds the contents to the sum of DEBUG DIGEST, exactly as Valkey does.
     fn add_to_debug_digest(self, sum: &mut Sha1Sum);
 
-    /// Lists the parts in which two copies compare a large value, starting at `from`. If `from` is a part of another
-    /// type, the key was replaced during the pass, and is left to the next pass.
+    /// Splits a large value into parts (ranges or elements) that two copies compare one by one, starting at `from`. If
+    /// `from` belongs to another type, the key was replaced during the comparison pass, and is left to the next pass.
     fn parts(self, seed: Seed, from: Option<Part<'a>>) -> Parts<'a>;
 
-    /// Returns `None` if the value has no such part.
+    /// Hashes one of the [`parts`](Self::parts). Returns `None` if the value has no such part.
     fn digest_part(self, seed: Seed, part: Part<'_>) -> Option<PartDigest>;
 
-    /// Adds the attributes that no part covers.
+    /// Adds the attributes of the whole value, such as its length, to `digest`. The digests of its parts do not cover
+    /// them.
     fn digest_header(self, digest: PartDigest) -> PartDigest {
         digest.with_numbers([self.length() as u64])
     }
@@ -87,10 +88,11 @@ pub(in crate::keyspace) trait Stored {
         self.element_count() == 0
     }
 
-    /// Drops about `count` elements of a large collection that is being freed, and returns how many. After 0, the rest
-    /// is quick to drop.
+    /// Drops about `count` elements of a large collection that is being freed, and returns how many. Once it returns 0,
+    /// the rest is quick to drop.
     fn drop_some(&mut self, count: usize) -> usize;
 
-    /// Moves a few dozen of its allocations out of sparse pages. Returns where to continue, if there are more.
+    /// Moves a few dozen of the value's allocations out of sparsely used memory pages. Returns where to continue, if
+    /// there are more.
     fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor>;
 }

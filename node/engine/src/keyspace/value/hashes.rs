@@ -35,7 +35,8 @@ pub(crate) enum HashRef<'a> {
     Expiring(ExpiringRef<'a>),
 }
 
-/// A field in a table. The head is the length of the name, and the bytes are the name followed by the value.
+/// A field of a large hash. The `Thin`'s head is the length of the name, and its bytes are the name followed by the
+/// value.
 pub(crate) type Field = Thin<u32>;
 /// An iterator over fields and their values.
 type Fields<'a> = Box<dyn Iterator<Item = (&'a [u8], &'a [u8])> + 'a>;
@@ -339,7 +340,7 @@ impl<'a> DataType<'a> for HashRef<'a> {
         )
     }
 
-    /// The search for expired fields would have to load an expiring hash from disk.
+    /// A hash with expiring fields stays in memory, or the search for expired fields would have to load it from disk.
     fn can_move_to_tier(self) -> bool {
         !self.is_expiring()
     }

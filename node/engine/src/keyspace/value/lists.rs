@@ -386,7 +386,7 @@ impl<'a> DataType<'a> for &'a List {
     }
 }
 
-/// How many elements before `end` fit into one part.
+/// How many list elements before `end` fit into one `Part::Range`, the unit in which two copies compare a list.
 fn range_len(list: &List, end: usize) -> usize {
     let mut bytes = 0;
     let fitting = list.range_rev(0, end).take_while(|element| {

@@ -1,4 +1,5 @@
-//! The parts in which two copies compare a large value, and the digests of their logical content.
+//! Splits a large value into parts (ranges or elements) and hashes their contents, so that two copies can compare the
+//! value incrementally.
 //!
 //! Strings, lists and streams are listed from their ends backwards, so a pass ends however fast clients append.
 
@@ -9,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::{DataType, EntryId, ValueRef, with_value};
 use crate::keyspace::{Entry, Seed};
 
-/// The fixed cost of an item in a probe's budget, in addition to its data.
+/// The bytes charged for each item of a comparison between copies, in addition to the item's data.
 pub(crate) const ITEM_BYTES: usize = 32;
 /// About how much of a string or list one part covers.
 pub(super) const RANGE_BYTES: usize = 4 << 10;
@@ -56,7 +57,8 @@ impl PartDigest {
 }
 
 impl Entry {
-    /// Digests the attributes that none of the entry's parts covers.
+    /// Hashes the attributes of the whole entry, such as its type and expiry, which the digests of its parts do not
+    /// cover.
     pub(crate) fn header_digest(&self) -> u64 {
         let (value, extension) = (self.value(), self.extension());
         let digest = PartDigest::default()
@@ -64,13 +66,14 @@ impl Entry {
             .with_numbers(self.expires_at().map(|at| at.0))
             .with(extension.head().bytes())
             .with(extension.tags.as_flattened());
-        // The primary's value is too large for the disk tier, so a cold value here must differ.
+        // The primary compares in parts only values that are too large for the disk tier, so a value that is on disk
+        // here must differ.
         with_value!(value, value => value.digest_header(digest), _ => digest.with_numbers([0])).hash
     }
 }
 
 impl<'a> ValueRef<'a> {
-    /// See [`DataType::parts`]. A cold value has none.
+    /// See [`DataType::parts`]. A value in the disk tier has none.
     pub(crate) fn parts(self, seed: Seed, from: Option<Part<'a>>) -> Parts<'a> {
         with_value!(self, value => value.parts(seed, from), _ => Box::new(empty()))
     }
@@ -92,7 +95,7 @@ pub(super) fn ranges<'a>(from: Option<Part<'_>>, len: usize, len_before: impl Fn
     Box::new(successors(before(end), move |(start, _)| before(*start)).map(|(start, end)| Part::Range { start, end }))
 }
 
-/// Lists named elements in hash order, from the part `from` on. `names_from` iterates from a hash on.
+/// Lists named elements in hash order, starting at `from`. `names_from` returns the names, starting at a given hash.
 pub(super) fn elements<'a, Names: Iterator<Item = &'a [u8]> + 'a>(
     seed: Seed,
     from: Option<Part<'_>>,

@@ -1,4 +1,4 @@
-//! Writes one value into a chunk of a keyspace scan. A large collection is written in pieces.
+//! Writes one value into a chunk of a keyspace scan. A large collection is spread over several chunks.
 
 use super::StreamPosition;
 use crate::keyspace::{Entry, Seed};

@@ -83,7 +83,7 @@ impl Default for SortedSet {
 }
 
 impl SortedSet {
-    /// Defragmentation has two parts: the members, visited through the table, and then the nodes of the sequence.
+    /// Defragmentation has two phases: the members, visited through the hash table, and then the nodes of `by_score`.
     pub(super) const PARTS: usize = 2;
 
     pub(crate) fn len(&self) -> usize {

@@ -196,8 +196,8 @@ impl Stored for Stream {
         (0..count).take_while(|_| self.entries.pop_last().is_some()).count()
     }
 
-    /// Part 0 is the entries, and each further part is the pending entries of one group. Only the first few dozen
-    /// groups and consumers are moved, since they are small compared with their entries.
+    /// `from.part` is 0 for the entries, and `n` for the pending entries of the `n`th consumer group. Only the first
+    /// few dozen groups and consumers are moved, since they are small compared with their entries.
     fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
         let id = Some(EntryId { ms: from.at.0, seq: from.at.1 });
         let next = match from.part.checked_sub(1) {
@@ -220,7 +220,7 @@ impl<'a> DataType<'a> for &'a Stream {
     const KIND: Kind = Kind::Stream;
     const NAME: &'static str = "stream";
     const VALKEY_NUMBER: u32 = 6;
-    /// The description repeats two names for each pending entry.
+    /// The changes that recreate a stream repeat the group's and the consumer's name for each pending entry.
     const HAS_LONG_DESCRIPTION: bool = true;
 
     fn length(self) -> usize {
@@ -244,8 +244,8 @@ impl<'a> DataType<'a> for &'a Stream {
     fn scan_value(self, from: &ScanPosition, scan: &mut ValueScan<'_>) -> Option<ScanPosition> {
         let start = from.stream.clone().unwrap_or(StreamPosition::START);
         if matches!(start, StreamPosition::Group(..)) {
-            // The receiver lacks the key if a group ahead of the cursor created it, and that group may have been
-            // deleted since.
+            // The receiver may lack the key: the stream may have been created by adding a consumer group that the scan
+            // had not reached, and that group may have been deleted since. Sending the counters creates the key.
             scan.push(Change::Stream(self.describe_counters()));
         }
         let parts = self.describe_from(&start).map(|part| (StreamPosition::of(&part), Change::Stream(part)));

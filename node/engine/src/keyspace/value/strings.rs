@@ -1,4 +1,5 @@
-//! Strings. An entry stores a short string itself, and owns the expiry and the extension that are sent with a string.
+//! Strings. A short string is stored inline in its `Entry`. The expiry and the extension (memcached metadata and tags)
+//! that are sent with a string also belong to the entry.
 
 use super::digest::digest_of;
 use super::parts::{RANGE_BYTES, ranges};

@@ -90,7 +90,7 @@ impl Stored for ExpiringHash {
         }
     }
 
-    /// Defragments the expiry times first, using a sorted set's part numbers, and then the fields.
+    /// Defragments the expiry times first, while `from.part` is below `SortedSet::PARTS`, and then the fields.
     fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
         if from.part < SortedSet::PARTS {
             return self.expiries.defragment(from, relocator).or(Some(DefragCursor::start_of(SortedSet::PARTS)));

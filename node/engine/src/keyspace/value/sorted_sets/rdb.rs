@@ -70,7 +70,7 @@ fn set_score(member: &[u8], score: f64, visit: Visit<'_>) -> Option<()> {
     (!score.is_nan()).then(|| visit(Change::ZSet { member, score }))
 }
 
-/// A score as text after its length. Three lengths stand for NaN and the infinities.
+/// Reads a score stored as a length byte and text. Three special lengths stand for NaN and the infinities.
 fn text_score(input: &mut Input<'_>, text: &mut Vec<u8>) -> Option<f64> {
     match input.byte()? {
         253 => None,

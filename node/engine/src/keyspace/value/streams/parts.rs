@@ -1,4 +1,4 @@
-//! The parts in which two copies compare a large stream.
+//! Splits a large stream into entries, groups, consumers and pending entries, which two copies compare one by one.
 
 use std::iter::empty;
 use std::ops::Bound;

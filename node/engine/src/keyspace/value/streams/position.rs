@@ -1,4 +1,5 @@
-//! The order in which a scan sends the parts of a stream.
+//! The order in which a keyspace scan sends the parts of a stream: its entries, its counters, and then each consumer
+//! group.
 //!
 //! Each part depends only on earlier ones. The parts before any position therefore form a valid stream, to which a
 //! change of one of those parts can be applied.

@@ -79,8 +79,8 @@ impl RdbType for &Stream {
         DUMP_VERSION
     }
 
-    /// Whether a piece has a string that older and newer servers encode differently. With its header of 5 bytes, such a
-    /// string is 2^14-1, 2^21-1 or 2^28-1 bytes long.
+    /// Whether the entries between these offsets have a string that older and newer servers encode differently. With
+    /// its header of 5 bytes, such a string is 2^14-1, 2^21-1 or 2^28-1 bytes long.
     fn depends_on_padding(self, from: Offset, next: Option<Offset>) -> bool {
         let entries = self.range(id_at(from), next.map_or(EntryId::MAX, id_at));
         entries.flat_map(|(_, fields)| fields).any(|word| matches!(word.len(), 16_378 | 2_097_146 | 268_435_450))

@@ -1,4 +1,5 @@
-//! Reads a stream: its entries in listpacks, its counters, and its groups. Each later type adds to the one before.
+//! Reads a stream in the RDB format: its entries in listpacks, its counters, and its groups. Each newer RDB stream type
+//! adds fields to the previous one.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +34,8 @@ pub(super) fn read(kind: u8, input: &mut Input<'_>, buffers: &mut Buffers, visit
         return None;
     }
     visit(StreamChange::Meta { last_id, added, deleted_max });
-    // The oldest format lacks the count of entries that a group has read. It is known at both ends of the stream.
+    // The oldest format lacks the count of entries that a group has read. The count can be derived only for a group at
+    // the start or the end of the stream.
     let read_up_to = |id: EntryId| match first {
         Some(first) if id <= first => u64::from(id == first),
         Some(_) if id != last_id => UNKNOWN,
