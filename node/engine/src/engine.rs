@@ -92,7 +92,7 @@ pub use tier::{OffloadBatch, TierConfig, TierCounts};
 pub use transaction::{QueuedScript, QueuedScriptFn, SessionFn, SuspendFn, TransactionHooks, TxnCommand, Watch};
 pub(crate) use txn::Txn;
 
-/// A long transaction may be suspended after every this many commands.
+/// A long transaction gets a chance to be suspended each time it has run this many commands.
 const COMMANDS_PER_SUSPEND_CHECK: usize = 64;
 
 /// A key's database, slot and hash.
@@ -146,11 +146,11 @@ pub struct LaneBusy;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExecOutcome {
-    /// The reply, which may be an error, is in the buffer. Do not send it until the record `after` is replicated: that
-    /// is the highest sequence number of the lanes that were accessed (0: none). `wrote` is true if any record was
-    /// appended, even if only for evicted keys.
+    /// The reply, which may be an error, is in the buffer. Do not send it until the record `after` is replicated: the
+    /// latest record that changed any of the accessed lanes (0: none). `wrote` is true if any record was appended, even
+    /// if only for evicted keys.
     Replied { after: Seq, wrote: bool },
-    /// The permit was refused. Nothing was executed and no reply was written.
+    /// The [`Permit`] callback refused access. Nothing was executed and no reply was written.
     NotPermitted,
 }
 
@@ -181,7 +181,7 @@ impl GarbageBatch {
     }
 }
 
-/// The data of one shard's member. Shared by all serving threads as an `Arc`.
+/// The data that one member holds for its shard. Shared by all serving threads as an `Arc`.
 pub struct Engine {
     pub(crate) seed: Seed,
     log: ShardLog,
@@ -339,7 +339,7 @@ impl Engine {
         KeyLocation { db, slot: db.slot_of(key), hash: self.seed.hash_key(db, key) }
     }
 
-    /// Checks a command's arity and subcommand, locks its lanes, and requests the permit.
+    /// Checks a command's arity and subcommand, locks its lanes, and asks the gate for permission to run it.
     #[inline(always)]
     fn prepare<'e>(
         &'e self,

@@ -86,7 +86,7 @@ pub struct ChunkInfo {
     pub next: Cursor,
     /// The chunk contains its entries as they were after this record, regardless of later records.
     pub at: Position,
-    /// How many entries, or pieces of one entry, the chunk contains. 0 for a run of empty slots; such a chunk still
+    /// How many entries, or parts of one entry, the chunk contains. 0 for a run of empty slots; such a chunk still
     /// advances the scan.
     pub entries: usize,
 }
@@ -444,7 +444,7 @@ impl Chunk {
         let full_at = self.bytes_max.saturating_sub(self.cold_bytes);
         let mut scan = ValueScan { entry, seed: self.seed, writer: &mut self.writer, full_at };
         let next = with_value!(entry.value(), value => value.scan_value(&from.in_value(), &mut scan), cold => {
-            // A cold value is sent whole, and replaces any pieces of it that the receiver has.
+            // A cold value is sent whole, and replaces any parts of it that the receiver has.
             self.cold_bytes += cold.locator().len as usize;
             self.cold.push(ColdEntry::new(entry, cold.locator().clone()));
             None

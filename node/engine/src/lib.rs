@@ -3,7 +3,7 @@
 //! Owns the data that clients read and write. In: requests as bytes ([`RequestParser`]), executed by
 //! [`Engine::execute`] with the time and a permit; on replicas, records ([`Engine::apply`]). Out: encoded replies
 //! ([`ReplyBuf`]), records in one sequence per shard ([`ShardLog`]), and keyspace scans for a full sync
-//! ([`Engine::keyspace_scan`]) or a slot migration ([`Engine::walk_slots`]).
+//! ([`Engine::scan_chunk`]) or a slot migration ([`Engine::scan_slots`]).
 //!
 //! The crate is pure: it has no threads, sockets, files or clock. The time, the hash seed and the permission to execute
 //! are arguments. Its locks guard the data: one per lane and one for the log, always taken in that order.

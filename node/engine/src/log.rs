@@ -82,7 +82,7 @@ pub struct Lag {
     pub room_bytes: usize,
 }
 
-/// The last sequence numbers that replicas have received.
+/// The sequence numbers up to which replicas have received the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HeldThrough {
     /// The minimum over all in-sync replicas.
@@ -146,7 +146,8 @@ impl ShardLog {
         inner.appended_bytes - inner.long_bytes
     }
 
-    /// The lag of a reader that has all records up to `seq`. The numbers are exact to within part of a run.
+    /// The lag of a reader that has all records up to `seq`. The numbers are approximate, because the log stores
+    /// records in groups (runs).
     pub fn lag_after(&self, seq: Seq) -> Lag {
         let inner = self.lock();
         let (lacks_bytes, longest_bytes) = inner.bytes_after(seq);
@@ -159,9 +160,9 @@ impl ShardLog {
         }
     }
 
-    /// Records how far replicas have received the log. The longest later record does not count against the budget.
-    /// Otherwise one oversized record would put every replica out of sync. For in-sync replicas, no long record counts
-    /// against it, since there was memory for each when it was written.
+    /// Records how far replicas have received the log. The longest record that they lack does not count against the
+    /// log's byte budget. Otherwise one oversized record would put every replica out of sync. No long record that an
+    /// in-sync replica lacks counts either, since there was memory for each when it was written.
     pub fn set_held(&self, HeldThrough { in_sync, all }: HeldThrough) {
         self.held_in_sync.store(in_sync.0, Ordering::Relaxed);
         self.held_by_all.store(all.0, Ordering::Relaxed);
@@ -260,8 +261,8 @@ impl ShardLog {
         inner.end.seq
     }
 
-    /// Like [`append`](Self::append), for a long record, which is not copied. `has_waited` is whether its command would
-    /// have waited if there had been no room.
+    /// Like [`append`](Self::append), for a long record, which is not copied. `has_waited` is true if the record's
+    /// command was able to wait for room in the log, even if it did not need to.
     pub(crate) fn append_long(&self, _: WritePermit, framed: Bytes, has_waited: bool) -> Seq {
         let mut inner = self.lock();
         let (epoch, seq) = (inner.epoch, inner.end.seq.next());
@@ -386,7 +387,7 @@ mod tests {
         found
     }
 
-    /// Mostly short contents, and some that are long enough to be treated as long ones.
+    /// Generates record contents: mostly short ones, and some that exceed the threshold for long records.
     fn content() -> impl Strategy<Value = Vec<u8>> {
         let filled = |len: std::ops::Range<usize>| (any::<u8>(), len).prop_map(|(byte, len)| vec![byte; len]);
         prop_oneof![

@@ -53,7 +53,7 @@ pub(crate) enum Change<'a> {
         expires_at: Option<UnixMs>,
         extension: Extension<'a>,
     },
-    /// Sets a string's memcached marks.
+    /// Sets a string's memcached metadata: its flags, stale bit and CAS value.
     Mark {
         marks: Marks,
     },
@@ -175,8 +175,8 @@ pub(crate) enum Effect<'a> {
     Import(Import),
     /// The ring epoch that the writer knew when it emptied slots.
     KnownRing(RingEpoch),
-    /// The shard's position in the source that it follows. `engine::follow` defines the format. Requires
-    /// [`Feature::Following`](ringmaster_ring::Feature::Following).
+    /// The shard's position in the replication stream of the Redis or Valkey source that it migrates from.
+    /// `engine::follow` defines the format. Requires [`Feature::Following`](ringmaster_ring::Feature::Following).
     Source {
         position: &'a [u8],
     },
@@ -533,7 +533,8 @@ mod tests {
         assert_eq!(found, [Err(BadRecord::Version(9))]);
     }
 
-    /// Neighbouring releases copy each other's data in every upgrade, so what version 1 writes never changes.
+    /// Old and new releases copy each other's data in every upgrade, so the bytes of format version 1 must never
+    /// change.
     #[test]
     fn records_of_version_1_are_these_bytes() {
         use StreamChange as S;

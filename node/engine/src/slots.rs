@@ -48,7 +48,8 @@ pub struct SlotStates {
     pub(crate) flushed: FlushedSlots,
 }
 
-/// A parked slot keeps its ownership bit: the source shard still owns it, and the target shard does not yet.
+/// A slot that is paused for migration (`Parked`) keeps its ownership bit: the source shard still owns it, and the
+/// target shard does not yet.
 mod bits {
     pub(super) const SERVED: u64 = 0;
     pub(super) const PARKED: u64 = 1;
@@ -102,7 +103,7 @@ impl SlotStates {
         }
     }
 
-    /// Whether any slot is parked. Commands that concern all keys wait meanwhile.
+    /// Whether any slot is paused for migration. Commands that concern all keys wait meanwhile.
     #[must_use]
     pub fn has_parked(&self) -> bool {
         self.has_parked.load(Ordering::Acquire)
@@ -168,8 +169,8 @@ impl SlotStates {
         RingEpoch(self.known_ring.load(Ordering::Acquire))
     }
 
-    /// Records the ring epoch that a record's writer knew. The caller holds the lanes of the slots that the record
-    /// empties or fills.
+    /// Stores the ring epoch that the primary had when it wrote a record that empties or imports slots. The caller
+    /// holds the lanes of these slots.
     pub(crate) fn require_ring(&self, ring: RingEpoch) {
         self.required_ring.fetch_max(ring.0, Ordering::Release);
     }
@@ -190,12 +191,12 @@ impl SlotStates {
         Slot::all().any(|slot| self.is_own(slot))
     }
 
-    /// Whether the shard owns a slot, parked or not.
+    /// Whether the shard owns a slot, even one that is paused for migration.
     pub(crate) fn is_own(&self, slot: Slot) -> bool {
         self.bits(slot) & bits::NOT_OWN == 0
     }
 
-    /// The slots of a lane whose keys are visible to clients: those that the shard owns, parked or not.
+    /// The slots of a lane whose keys are visible to clients: those that the shard owns, even if paused for migration.
     pub(crate) fn own_in(&self, lane: usize) -> LaneSlots {
         LaneSlots(self.own.get(lane).map_or(0, |own| own.load(Ordering::Relaxed)))
     }
@@ -225,7 +226,7 @@ impl SlotStates {
     }
 }
 
-/// The slots that were observed as served, and have not been observed as elsewhere since. Initially empty.
+/// The slots that this member was last seen to serve, until they are seen to belong to another shard. Initially empty.
 #[derive(Debug)]
 pub struct ServedSlots(Box<[u64; WORDS]>);
 

@@ -89,7 +89,7 @@ fn a_waiter_that_could_not_be_served_is_served_once_writes_are_permitted() {
     engine.execute(lookup(b"RPUSH").unwrap(), &[b"RPUSH", b"{k}", b"1"], &ctx, &mut ReplyBuf::new(Protocol::Resp2));
     engine.retry_waiters(NOW, &|_| false);
     assert_eq!(waiting.reply(), None);
-    // Then the key's slot is parked for a migration to another shard.
+    // Then the key's slot is paused for a migration to another shard.
     let all = SlotRange::split(1);
     engine.slots().set(RingEpoch(1), &[], &all);
     engine.retry_waiters(NOW, &|_| true);

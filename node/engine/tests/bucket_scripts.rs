@@ -176,7 +176,7 @@ fn above_a_lowered_quota_a_script_may_shrink_a_rejecting_bucket_but_not_grow_it(
     let (engine, value) = (with_buckets(1 << 20), "v".repeat(1_000));
     script(&engine, &ctx(SPREAD), |txn| (0..100).for_each(|n| _ = call(txn, &format!("SET {n} {value}"))));
     engine.set_buckets(&[(16, BucketLimits { bytes_max: 10_000, rejects_when_full: true, ..<_>::default() })].into());
-    // A lowered quota takes effect only in the housekeeper's eviction cycle.
+    // A lowered quota takes effect only in the background eviction cycle.
     engine.evict_in_buckets(NOW, 0, &always);
     script(&engine, &ctx(SPREAD), |txn| {
         assert_eq!(["DEL 0", "SET 0 done"].map(|line| call(txn, line)), [CallOutcome::Replied; 2]);
@@ -237,7 +237,7 @@ fn a_transaction_with_a_script_evicts_before_its_first_command_and_not_later() {
         script(&engine, &ctx(db), |txn| (0..100).for_each(|n| _ = call(txn, &format!("SET {n} {value}"))));
         engine.set_maxmemory(if db == SPREAD { 0 } else { 90_000 }, Eviction::AllKeysLru);
         engine.set_buckets(&[(16, BucketLimits { bytes_max: 90_000, ..<_>::default() })].into());
-        // A lowered quota takes effect only in the housekeeper's eviction cycle.
+        // A lowered quota takes effect only in the background eviction cycle.
         engine.evict_in_buckets(NOW, 0, &always);
         assert_eq!(engine.key_count(), 100);
         let mut run = |script: QueuedScript<'_, '_>, _: &TxnCommand<'_>, reply: &mut ReplyBuf| {

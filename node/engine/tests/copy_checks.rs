@@ -33,8 +33,8 @@ impl Pair {
         self.replica.log().reset(self.primary.log().end());
     }
 
-    /// Runs one pass and returns whether it found a difference. `meanwhile` is called after each step that covered
-    /// data.
+    /// Compares the two copies in one full pass, and returns whether they differ. `meanwhile` is called after each step
+    /// that covered data.
     fn differs(&self, bytes_max: usize, mut meanwhile: impl FnMut(usize)) -> bool {
         let mut cursor = CheckCursor::start(bytes_max as u64);
         while !cursor.is_end() {
@@ -66,7 +66,7 @@ fn every_type(elements: usize) -> Vec<String> {
     lines
 }
 
-/// The data that the golden probes describe.
+/// The data whose digests are stored in the golden file.
 fn golden_pair() -> Pair {
     let mut lines = every_type(2);
     lines.extend(["EXPIRE {k}set 100", "HEXPIRE {k}hash 100 FIELDS 1 e1"].map(str::to_owned));

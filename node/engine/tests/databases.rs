@@ -156,7 +156,7 @@ fn the_databases_of_a_bucket_share_its_quota() {
         let engine = shard();
         engine.set_maxmemory(0, policy);
         set_limits(&engine, quota(50_000));
-        // A smaller quota takes effect with the next cycle.
+        // A smaller quota takes effect with the next eviction cycle.
         engine.evict_in_buckets(NOW, 0, &always);
         fill(&engine, db.with_number(3), 500);
         let before = engine.dbsize(db.with_number(3));
@@ -184,7 +184,7 @@ fn a_bucket_that_rejects_writes_loses_no_key() {
 fn large_writes_and_transactions_do_not_overfill_a_rejecting_bucket() {
     let (engine, value) = (shard(), "v".repeat(60_000));
     set_limits(&engine, BucketLimits { rejects_when_full: true, ..quota(100_000) });
-    // A lowered quota takes effect only in the housekeeper's eviction cycle.
+    // A lowered quota takes effect only in the background eviction cycle.
     engine.evict_in_buckets(NOW, 0, &always);
     (0..2).for_each(|_| assert_eq!(run_on(&engine, JOBS, &format!("SET k {value}")), "OK"));
     for line in [format!("SET other {value}"), format!("RPUSH other {value}"), "COPY k other".into()] {

@@ -7,7 +7,7 @@ use crate::common::tier::make_all_cold;
 use crate::common::writes::command;
 use crate::common::{NOW, digests, engine, run, run_in};
 
-/// A pass for which every address lies in a sparse page.
+/// A defragmentation pass that treats every page as sparse.
 fn pass_over_everything() -> DefragPass {
     let page = |addresses| Page { addresses, cell_bytes: 8, cells: 2, used_cells: 1 };
     let mut pages = SparsePages::default();

@@ -1,4 +1,5 @@
-//! Following a source's replication stream: each piece is applied exactly once, and every copy has the same position.
+//! Replicating from a Redis or Valkey source: each piece (a batch of changes from the bridge) is applied exactly once,
+//! and every copy has the same position.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,8 @@ fn position_at(offset: u64) -> SourcePosition {
     SourcePosition { slots: ALL_SLOTS.into(), state: SourceState::Following, offset, ..SourcePosition::default() }
 }
 
-/// Piece 0 starts a new copy of the source. Every other piece continues the previous one.
+/// Builds a batch of changes as the bridge sends it. Batch 0 starts a new copy of the source. Every other batch
+/// continues the previous one.
 fn piece(number: u64, lines: &[&str]) -> bytes::Bytes {
     let mut steps = FollowSteps::default();
     for line in lines {
@@ -87,7 +89,7 @@ fn repeated_late_and_lost_pieces_apply_once_through_full_syncs_and_failovers() {
             }
         });
         assert_eq!(positions(&replica), positions(&primary));
-        // The failover loses this piece.
+        // The failover loses this batch of changes.
         send_next(&primary, runner);
         primary = replica;
         tier::make_all_cold(&primary);

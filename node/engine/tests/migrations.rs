@@ -1,5 +1,5 @@
-//! Slot migration: which data the target, its replicas and its successor hold, and what the clients of both shards see
-//! meanwhile.
+//! Slot migration: which data the target shard's primary and replicas hold, also after a failover, and what the clients
+//! of both shards see meanwhile.
 
 mod emptying;
 
@@ -50,7 +50,8 @@ enum Step {
     FlushTarget,
     FlushTagAtSource(u8),
     FlushTagAtTarget(u8),
-    /// The source and the target's replica free tag-flushed entries before the other copies do.
+    /// The source shard's primary and the target shard's replica free the keys with flushed tags before the other
+    /// copies do.
     SweepTags,
     AdvanceClock(u32),
     Expire,
@@ -278,7 +279,7 @@ impl Migration {
         }
     }
 
-    /// Imports the remaining chunks, parks the slots at the source, and imports the rest of its log.
+    /// Imports the remaining chunks, pauses the slots at the source shard, and imports the rest of its log.
     fn finish(&mut self) {
         while !self.cursor.is_end() {
             self.import_chunk(300);
@@ -337,7 +338,7 @@ proptest! {
         prop_assert_eq!(target.imports()[0].position, source.log().end());
         prop_assert!(target.imports()[0].missing().is_none());
 
-        // The target takes over the slots, and the source empties them.
+        // The target shard takes over the slots, and the source shard empties them.
         target.slots().set(FINISHED, &[range(0, 16_383)], &[]);
         source.slots().set(FINISHED, &other_slots(&slots), &[]);
         let (moved, held) = (target.dbsize(Database::ZERO) - control.dbsize(Database::ZERO), source.key_count());
@@ -545,8 +546,8 @@ fn a_shard_without_slots_gets_only_the_functions_of_the_source() {
     assert_eq!(libraries_after_migration(&[]), ["c"]);
 }
 
-/// The source has the library `a`, and the target has `b`. During the migration, the source flushes its libraries and
-/// loads `c`.
+/// The source shard has the library `a`, and the target shard has `b`. During the migration, the source shard flushes
+/// its libraries and loads `c`.
 fn libraries_after_migration(target_slots: &[SlotRange]) -> Vec<String> {
     let (source, target, slots) = (engine(), engine(), slot_of("moved"));
     let names = |engine: &Engine| engine.libraries().iter().map(|library| library.name.clone()).collect::<Vec<_>>();

@@ -1,4 +1,4 @@
-//! Restores: one engine's scan chunks and records are cut into pieces by slot, and applied to other engines.
+//! Restores: one engine's scan chunks and records are split into batches by slot, and applied to other engines.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use ringmaster_engine::{BadPiece, BadRecord, BucketLimits, Cursor, Engine, EngineConfig, PieceBuilder};
 use ringmaster_ring::{Seq, Slot, SlotRange};
 
-/// Returns the whole log of `source`, restricted to `slots`, as one piece.
+/// Returns the whole log of `source`, restricted to `slots`, as one batch to restore.
 fn log_of(source: &Engine, slots: SlotRange, buckets: &[(u8, u8)]) -> bytes::Bytes {
     let (mut cut, mut seq) = (PieceBuilder::new(vec![slots], buckets.iter().copied().collect()), Seq(0));
     while let Some(batch) = source.log().read_after(seq, 1_000).unwrap() {

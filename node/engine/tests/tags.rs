@@ -30,7 +30,7 @@ enum Step {
     /// Uses the token that was issued this many tokens before the latest.
     Refill(usize, Tags),
     Flush(u8),
-    /// The primary (if true) or the replica sweeps this many entries.
+    /// The primary (if true) or the replica checks this many entries, and frees those with flushed tags.
     Sweep(bool, usize),
     Failover,
     NewReplica,
@@ -186,7 +186,8 @@ impl World {
         let (key, is_valid) = (*key, *is_valid);
         let is_stored = run_on(&self.primary, key, &format!("SET $ 2 IFTOKEN {token} {}", tags_option(tags))) == "OK";
         let is_allowed = is_valid && flushed_since.is_disjoint(tags);
-        // A flush is forgotten once every key's latest token is newer than the flush. Older tokens may then be refused.
+        // A tag flush is forgotten once every key's latest refill token is newer than the flush. Older tokens may then
+        // be refused.
         assert!(is_stored == is_allowed || is_allowed && !is_last && !flushed_since.is_empty(), "stored: {is_stored}");
         if is_stored {
             self.put(key, Some(("2".to_owned(), tags.clone())));

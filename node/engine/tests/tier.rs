@@ -322,8 +322,8 @@ fn small_engine(eviction: Eviction) -> (Engine, Client) {
     (engine, Client::new())
 }
 
-/// Writes keys until a write is refused, and runs a round of the tier whenever a write waits for one. Returns the
-/// number of keys written.
+/// Writes keys until a write is refused, and moves values to disk whenever a write waits for memory. Returns the number
+/// of keys written.
 fn fill(engine: &Engine, client: &Client, keys: std::ops::Range<usize>, line: impl Fn(usize) -> String) -> usize {
     let write = |number: &usize| loop {
         match client.attempt(engine, &[&line(*number)]) {

@@ -97,8 +97,8 @@ pub struct WaiterReply {
     pub wrote: bool,
 }
 
-/// What a command that found no data would block on. Where blocking is not allowed, the reply that the command has
-/// already written is sent instead.
+/// The keys and timeout with which a command that found no data would block. Where blocking is not allowed, the reply
+/// that the command has already written is sent instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct WaitSpec {
     pub(crate) kind: Kind,
@@ -260,7 +260,8 @@ impl Engine {
     pub(super) fn serve_waiters(&self, txn: &mut Txn<'_>) -> Vec<DbKey> {
         let mut cross_lane = Vec::new();
         if !txn.request_access(Access::Write) {
-            // The lease or the slot was lost meanwhile. It may return without another write, so schedule a retry.
+            // The lease or the slot was lost meanwhile. The member may regain it without another write to these keys,
+            // so schedule a retry.
             while let Some(key) = txn.take_ready_key() {
                 self.waiter_retries.schedule(key);
             }

@@ -21,10 +21,11 @@ use crate::time::UnixMs;
 
 /// The most keys that one write evicts. Background eviction removes the rest.
 const EVICTIONS_PER_WRITE_MAX: usize = 2_000;
-/// The default TTL is shortened at random by up to 1/this, so that keys that were written together do not expire
+/// A key's default TTL is shortened at random by up to 1/N, so that keys that were written together do not expire
 /// together.
 const TTL_JITTER_DIVISOR: u64 = 10;
-/// The shares leave 1/this of a member's memory free, because a bucket evicts only once it exceeds its share.
+/// The buckets' memory shares leave 1/N of a member's memory free, because a bucket evicts only once it exceeds its
+/// share.
 const HEADROOM_DIVISOR: u64 = 10;
 /// One request may copy this multiple of the bucket's share: SORT holds elements, weights and values at once.
 const COPIES_FACTOR: usize = 4;
@@ -63,8 +64,8 @@ struct BucketState {
     is_on_one_shard: AtomicBool,
     rejects_when_full: AtomicBool,
     victims: VictimQueue,
-    /// The share before it was reduced, while the bucket's usage may still include stale data of migrated slots;
-    /// otherwise 0. Stale data must not cause live keys to be evicted.
+    /// The bucket's memory share before it was reduced. It applies while the bucket's usage may still include stale
+    /// data of migrated slots, which must not cause live keys to be evicted. Otherwise 0.
     former_bytes_max: AtomicU64,
     /// Counts the CAS values generated for this bucket.
     cas_count: AtomicU64,
@@ -224,7 +225,7 @@ impl Engine {
         self.buckets.bytes_max(db).map_or(0, |bytes_max| self.scale_to_member(db, or_former(bytes_max)) as u64)
     }
 
-    /// Starts to enforce reduced shares, once the usage counters cover only the shard's own slots.
+    /// Starts to enforce the buckets' reduced memory shares, once the usage counters cover only the shard's own slots.
     fn apply_reduced_shares(&self) {
         let former = self.buckets.all().map(|db| (db, self.buckets.former_bytes_max(db)));
         let former: Vec<(Database, u64)> = former.filter(|(_, bytes_max)| *bytes_max > 0).collect();
@@ -232,7 +233,8 @@ impl Engine {
             let own = self.slots.own_in(number);
             own.is_all() || self.lanes.lock_unless_busy(number).is_ok_and(|lane| lane.len_among(own) == lane.len())
         };
-        // Slots are parked before they migrate away, and a new ring may update the share before the slots' states.
+        // Wait while any slot is paused for migration: a new ring may reduce the share before such a slot is marked as
+        // belonging to another shard.
         if former.is_empty() || self.slots.has_parked() || !(0..LANE_COUNT).all(has_only_own) {
             return;
         }
@@ -301,8 +303,8 @@ impl Engine {
         }
     }
 
-    /// Allows writes up to twice the share: other threads write at the same time, and each write may be as large as the
-    /// share.
+    /// Allows writes until the bucket holds twice its memory share: other threads write at the same time, and each
+    /// write may be as large as the share.
     fn check_overshoot(&self, db: Database) -> Result<(), CommandError> {
         let tolerated = self.effective_share(db).saturating_mul(2);
         if self.shared.tallies.bytes(db) > tolerated { Err(CommandError::BucketFull) } else { Ok(()) }

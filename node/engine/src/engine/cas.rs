@@ -12,11 +12,11 @@ use crate::time::UnixMs;
 
 /// The low bits of a CAS value, which distinguish the writes of one millisecond.
 const SEQUENCE_BITS: u32 = 20;
-/// The width of a CAS value derived from tokens. The CAS value of any write since 2004 is wider.
+/// The number of bits in a CAS value derived from refill tokens. The CAS value of any write since 2004 has more bits.
 const TOKEN_BITS: u32 = 60;
 
-/// The kind of item for which a client got a token-derived CAS value. It is a part of that value: tokens survive an
-/// item that expires, is evicted or has a tag flushed, but the item's CAS value must not.
+/// The kind of item for which a client got a CAS value derived from refill tokens. The kind is mixed into the CAS
+/// value, which must change when the item expires, is evicted or has a tag flushed, although the tokens stay valid.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ItemKind {
     StoredItem = 1,
@@ -25,11 +25,12 @@ pub(crate) enum ItemKind {
 }
 
 impl Txn<'_> {
-    /// A CAS value that no earlier write of the key has had: each write advanced the lane's sequence, or its bucket's
-    /// counter.
+    /// A CAS value that no earlier write of the key has had: each write advanced the lane's sequence number, or its
+    /// bucket's counter.
     pub(crate) fn new_cas(&self, key: &Key<'_>) -> u64 {
-        // The sequence would reveal to a bucket how much other buckets write. Each tenure (a process's time as primary)
-        // starts the counter at another offset, because the next primary's clock may repeat a millisecond.
+        // The sequence number would reveal to a bucket how much other buckets write, so buckets use a counter. Each new
+        // primary starts that counter at a different offset, because its clock may repeat a millisecond of the old
+        // primary's.
         let count = if is_bucket(key.db) {
             self.engine
                 .buckets
@@ -41,8 +42,8 @@ impl Txn<'_> {
         self.now.0 << SEQUENCE_BITS | count & ((1 << SEQUENCE_BITS) - 1)
     }
 
-    /// A CAS value for an item that had already expired when it was stored. Such a write advances no sequence, so
-    /// `new_cas` could return the same value for the next write.
+    /// A CAS value for an item that had already expired when it was stored. Such a write advances no sequence number,
+    /// so `new_cas` could return the same value for the next write.
     pub(crate) fn unused_cas(&self) -> u64 {
         1 << 62 | self.engine.random() >> 2
     }
@@ -60,7 +61,8 @@ impl Txn<'_> {
     pub(crate) fn ensure_token_cas(&mut self, key: &Key<'_>, kind: ItemKind) -> u64 {
         let (engine, now) = (self.engine, self.now);
         if self.tokens(key).first(key).is_none() {
-            // The hold ends slightly in the past, because other threads may have read the clock earlier than this one.
+            // The token's exclusive period ends slightly in the past, because other threads may have read the clock
+            // earlier than this one.
             self.tokens(key).issue(key, UnixMs(now.0.saturating_sub(1_000)), engine.limits.token_keys_max());
             engine.refills.needs_cycle.store(true, Ordering::Relaxed);
         }
@@ -83,7 +85,7 @@ impl Txn<'_> {
         let issued = self.tokens(key).set_aside(key);
         self.apply(key, change);
         if let Some(issued) = issued {
-            // If a new tenure has begun meanwhile, the next access voids these tokens.
+            // If this member has become primary in a new epoch meanwhile, the next access invalidates these tokens.
             self.lane_mut(key).tokens.put_back(key, issued);
         }
     }

@@ -18,13 +18,13 @@ use crate::time::UnixMs;
 
 /// How many entries one step may visit to count keys in slots that may contain keys with flushed tags.
 const COUNTED_ENTRIES_MAX: usize = 8_192;
-/// The largest budget of a probe.
+/// The most bytes of data that one probe may be asked to cover.
 const PROBE_BYTES_MAX: usize = 1 << 20;
 /// The primary never digests a value of nearly this size as one item. So if the replica's value is larger, it differs,
 /// and need not be read.
 const WHOLE_BYTES_MAX: usize = 32 << 20;
 
-/// The progress of a pass over the data. It is valid only for the engine that returned it.
+/// The progress of one comparison pass over the shard's data. It is valid only for the engine that returned it.
 #[derive(Clone, Debug, Default)]
 pub struct CheckCursor {
     first_lane: usize,
@@ -33,12 +33,13 @@ pub struct CheckCursor {
     slot_index: usize,
     /// The hash of the next key.
     hash: u64,
-    /// The encoded part of that key that comes next. Empty if the key has not been started.
+    /// The next part of that key to digest, encoded. Empty if the key has not been started.
     part: Vec<u8>,
 }
 
 impl CheckCursor {
-    /// Starts a pass. `offset` selects where, so that interrupted passes do not all cover the same keys.
+    /// Starts a comparison pass. `offset` selects the starting point, so that interrupted passes do not all cover the
+    /// same keys.
     #[must_use]
     pub fn start(offset: u64) -> Self {
         Self { first_lane: offset as usize % LANE_COUNT, ..Self::default() }
@@ -50,7 +51,7 @@ impl CheckCursor {
     }
 }
 
-/// One step of a pass.
+/// The digests that the primary sends to a replica in one step of a comparison pass.
 #[derive(Debug)]
 pub struct Probe {
     /// The digests reflect the data after this record.

@@ -23,8 +23,8 @@ use crate::record::{self, Effect};
 use crate::table::{CommandSpec, Flags};
 use crate::time::UnixMs;
 
-/// How many bytes are read ahead for one batch, whose short records may refer to thousands of large values. Further
-/// values are read one by one.
+/// The most bytes of cold values that are read ahead for one batch of records. Short records may refer to thousands of
+/// large values. Further values are read one by one.
 const READ_AHEAD_BYTES_MAX: u32 = 16 << 20;
 
 /// A value that is read twice within about this many seconds stays in memory.
@@ -34,7 +34,7 @@ const BLOCKING_READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Larger values are not read ahead for pipelined requests, which may turn out not to need them.
 const FETCH_AHEAD_BYTES_MAX: u32 = 64 << 10;
 
-/// The cold entries that loaded values have replaced, kept so that they can be restored.
+/// The stubs (entries that point to disk) that loaded values have replaced, kept so that they can be restored.
 #[derive(Debug, Default)]
 pub(crate) struct ColdStubs {
     entries: Vec<(Slot, u64, Entry)>,
@@ -177,7 +177,7 @@ impl Txn<'_> {
         if is_stuck && self.engine.is_far_over_maxmemory() { Err(CommandError::OutOfMemory) } else { Ok(()) }
     }
 
-    /// The client's fetches, if the request can still be deferred until its values arrive.
+    /// The client's set of disk reads, if the request can still be deferred until its values arrive.
     fn fetches_if_deferrable(&self) -> Option<&Fetches> {
         self.fetches.filter(|_| self.can_defer && !self.is_retry)
     }
@@ -237,7 +237,8 @@ impl Engine {
         if let Some(cold) = lane.cold(key) {
             let fetches = self.read_blocking(cold.locator(), Duration::MAX);
             install_value(lane, key, &fetches)?;
-            // Count a use. Applying a record does not, so the value could move to disk again before the next record.
+            // Mark the key as recently used. Applying a record does not, so the value could move to disk again before
+            // the next record.
             lane.read(key, now);
         }
         Ok(())
@@ -268,8 +269,8 @@ impl ReadAhead<'_> {
         self.fetches.poll(cx)
     }
 
-    /// Installs the values. A value that has moved meanwhile, or is unreadable, is read again when its record is
-    /// applied.
+    /// Puts the values that were read into their entries. A value that has moved meanwhile, or is unreadable, is read
+    /// again when its record is applied.
     pub fn finish(self) {
         let Self { engine, fetches, keys } = self;
         fetches.wait(Duration::MAX);

@@ -1,4 +1,4 @@
-//! Writes strings that have an extension: tags, or marks (memcached's flags, stale bit and CAS value). See
+//! Writes strings that have an extension: tags, or memcached metadata (`Marks`: flags, stale bit and CAS value). See
 //! `keyspace::extension`.
 
 use ringmaster_ring::Feature;
@@ -10,12 +10,12 @@ use crate::record::Change;
 use crate::time::UnixMs;
 
 impl Txn<'_> {
-    /// Refuses an extension that replicas could not read.
+    /// Returns an error if the ring's feature level does not yet let replicas read tags or memcached metadata.
     pub(crate) fn check_extensions(&self) -> Result<(), CommandError> {
         if self.engine.has_feature(Feature::Extensions) { Ok(()) } else { Err(CommandError::ExtensionsTooNew) }
     }
 
-    /// Sets a key to a string with the given marks, replacing any previous value.
+    /// Sets a key to a string with the given memcached metadata, replacing any previous value.
     pub(crate) fn put_marked(
         &mut self,
         key: &Key<'_>,
@@ -30,7 +30,7 @@ impl Txn<'_> {
         Ok(())
     }
 
-    /// Replaces a string's marks. Its value, expiry and tags are unchanged.
+    /// Replaces a string's memcached metadata. Its value, expiry and tags are unchanged.
     pub(crate) fn set_marks(&mut self, key: &Key<'_>, marks: Marks) -> Result<(), CommandError> {
         let entry = self.peek(key).ok_or(CommandError::NoSuchKey)?;
         entry.value().string().ok_or(CommandError::WrongType)?;
@@ -51,8 +51,8 @@ impl Txn<'_> {
         }
     }
 
-    /// Replaces a string by a value computed from the current one. Keeps its expiry, tags and marks, except `cas`,
-    /// which identifies the old value.
+    /// Replaces a string by a value computed from the current one. Keeps its expiry, tags and memcached metadata,
+    /// except `cas`, which identifies the old value.
     pub(crate) fn replace_string(&mut self, key: &Key<'_>, value: &[u8]) {
         let kept = self.peek(key).map(|entry| (entry.expires_at(), entry.marks(), entry.extension().tags.to_vec()));
         let (expires_at, marks, tags) = kept.unwrap_or_default();

@@ -106,8 +106,8 @@ impl fmt::Debug for Fetches {
 }
 
 impl Fetches {
-    /// Creates the fetches of a client. `waker` is woken when a request that was deferred for the disk tier should be
-    /// retried.
+    /// Creates an empty set of disk reads for a client. `waker` is woken when a request that was deferred for the disk
+    /// tier should be retried.
     #[must_use]
     pub fn with_waker(waker: Waker) -> Self {
         let fetches = Self::default();

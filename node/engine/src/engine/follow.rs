@@ -1,5 +1,5 @@
-//! Replicates from a Redis or Valkey source. Its data and commands arrive in pieces, and each piece is applied exactly
-//! once.
+//! Replicates from a Redis or Valkey source. The bridge sends the source's data and commands in batches, called pieces,
+//! and each piece is applied exactly once.
 //!
 //! A piece becomes one record, which includes the source position that it reaches. Full syncs copy the positions too,
 //! so any copy that becomes the primary knows which piece comes next. Positions change only while the first lane is
@@ -36,7 +36,7 @@ pub enum FollowError {
     /// Nothing was done.
     #[error("the shard is not at the position that the piece continues")]
     PositionMismatch,
-    /// The steps before the command were applied, so the position is invalid now.
+    /// A command failed. The earlier steps of its batch were applied, so the shard's source position is now invalid.
     #[error("{command} failed: {error}")]
     Command { command: String, error: String, is_temporary: bool },
     #[error(transparent)]
@@ -52,7 +52,7 @@ pub struct SourceProgress {
     pub cluster_mode: bool,
 }
 
-/// The positions in the sources that the shard follows.
+/// The shard's positions in the replication streams of the Redis or Valkey sources that it migrates from.
 #[derive(Default)]
 pub(crate) struct Sources(Mutex<Vec<SourcePosition>>);
 
@@ -73,8 +73,9 @@ impl Sources {
 }
 
 impl Engine {
-    /// Applies a piece as one record, unless it repeats the last piece applied. Returns the sequence to wait for, or
-    /// `None` if the write is not permitted. It blocks on lanes, so do not call it on threads that serve clients.
+    /// Applies a batch of changes from the bridge as one record, unless it repeats the last batch applied. Returns the
+    /// sequence number that must be replicated before the reply, or `None` if the write is not permitted. It blocks on
+    /// lanes, so do not call it on threads that serve clients.
     pub fn follow(&self, piece: &FollowPiece<'_>, now: UnixMs, permit: Permit<'_>) -> Result<Option<Seq>, FollowError> {
         let FollowPiece { from, to, steps } = piece;
         steps.iter().try_for_each(|step| self.check_step(step))?;
@@ -107,8 +108,8 @@ impl Engine {
         outcome.map(|()| Some(seq))
     }
 
-    /// Returns the source positions, the number of keys in `counted`, and the sequence that must be replicated before
-    /// they are reported.
+    /// Returns the source positions, the number of keys in the slots `counted`, and the sequence number that must be
+    /// replicated before they are reported.
     pub fn source_progress(&self, counted: &[SlotRange]) -> (SourceProgress, Seq) {
         let lanes = (0..LANE_COUNT).filter(|_| !counted.is_empty()).filter_map(|number| self.lanes.lock(number));
         let keys = lanes.map(|lane| lane.len_among(LaneSlots::of_ranges(lane.number, counted)) as u64).sum();

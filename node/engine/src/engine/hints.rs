@@ -11,7 +11,8 @@ use crate::record::{self, Effect};
 use crate::time::UnixMs;
 
 impl Engine {
-    /// The next batch of hints for another copy. The engine collects hints only while this is called regularly.
+    /// The next batch of usage hints for another copy of the shard. The engine collects hints only while this is called
+    /// regularly.
     pub fn next_hints(&self, cursor: &mut HintCursor, now: UnixMs) -> Option<Bytes> {
         self.has_feature(Feature::UsageHints).then(|| self.shared.hints.next(cursor, now))?
     }

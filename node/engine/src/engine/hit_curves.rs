@@ -20,11 +20,12 @@ use crate::keyspace::{Entry, Eviction, Key};
 use crate::resp::Lookups;
 use crate::time::UnixMs;
 
-/// How many keys the miniatures of one pool hold together. Buckets share a budget, within these bounds.
+/// How many keys the simulated caches of one pool hold together. Buckets share a budget, within these bounds.
 const KEYS_MAX: usize = 8_192;
 const KEYS_MIN: usize = 512;
 const KEYS_OF_ALL_BUCKETS: usize = 4 * KEYS_MAX;
-/// How many lookups and writes the miniatures replay between two updates. This bounds their CPU time.
+/// How many lookups and writes the simulated caches replay between two updates of the estimates. This bounds their CPU
+/// time.
 const EVENTS_MAX: usize = 5_000;
 /// The sampling rate doubles after this many seconds with few sampled keys and events.
 const SPARSE_S: f64 = 60.0;
@@ -33,7 +34,7 @@ const WINDOW_S: f64 = 600.0;
 /// An estimate needs this many recent lookups in total, and this many of sampled keys.
 const LOOKUPS_MIN: f64 = 1_000.0;
 const SAMPLED_LOOKUPS_MIN: f64 = 200.0;
-/// The largest miniature counts as still warming up while it has recently gained this share of its data.
+/// The largest simulated cache counts as still warming up while it has recently gained this fraction of its data.
 const WARMING_SHARE: f64 = 0.25;
 
 /// The estimators by bucket number, with 0 for the keys outside buckets.
@@ -48,7 +49,7 @@ pub(super) struct HitCurves {
 struct Estimator {
     threshold: u32,
     pool: PoolState,
-    /// One miniature for the current memory size, and one for each of [`HitCurve::MEMORY_FACTORS`].
+    /// One simulated cache for the current memory size, and one for each of [`HitCurve::MEMORY_FACTORS`].
     miniatures: [Miniature; 4],
     updated_at: UnixMs,
     /// The member's counters at the last update.
@@ -63,7 +64,7 @@ struct Estimator {
     window: Window,
 }
 
-/// The results of replaying lookups in the miniatures.
+/// The results of replaying lookups in the simulated caches.
 #[derive(Clone, Copy, Debug, Default)]
 struct ReplayCounts {
     lookups: f64,
@@ -80,7 +81,7 @@ struct Window {
     /// The real lookups during the time that `replayed` covers.
     covered_lookups: f64,
     replayed: ReplayCounts,
-    /// The size of the largest miniature, scaled to all keys, and its recent growth.
+    /// The size of the largest simulated cache, scaled to all keys, and its recent growth.
     largest_bytes: f64,
     growth_bytes: f64,
 }
@@ -215,7 +216,7 @@ impl HitCurves {
     }
 }
 
-/// Yields one database to represent each pool.
+/// Yields one database for each possible bucket, and one for the keys outside buckets.
 fn pools() -> impl Iterator<Item = Database> {
     BUCKET_DATABASES.chain([0]).map(Database::from_byte)
 }
@@ -280,14 +281,15 @@ impl Estimator {
         let seconds = now.0.saturating_sub(std::mem::replace(&mut self.updated_at, now).0) as f64 / 1_000.0;
         let mut before = std::mem::replace(&mut self.totals, totals);
         if totals.hits < before.hits || totals.misses < before.misses {
-            // `CONFIG RESETSTAT` starts a new measurement, with warm miniatures.
+            // `CONFIG RESETSTAT` starts a new measurement, but the simulated caches keep their keys.
             (before, self.since_update) = Default::default();
             self.window = Window { largest_bytes: self.window.largest_bytes, ..Window::default() };
         }
         let hits = (totals.hits - before.hits) as f64;
         let lookups = hits + (totals.misses - before.misses) as f64;
         self.active_s += if lookups > 0.0 { seconds } else { 0.0 };
-        // A new member has keys that the miniatures have not seen. Keys that no client requests soon do not matter.
+        // A new member has keys that the simulated caches have not seen. Keys that no client requests soon do not
+        // matter.
         let [present, .., largest] = self.miniatures.each_ref().map(|it| it.bytes() as f64 / self.rate());
         let covers_data = present >= pool.used_bytes as f64 / 2.0;
         let replayed =

@@ -1,6 +1,6 @@
 //! The engine's side of slot migration: imports incoming slots, and removes the data of slots that have left.
 //!
-//! An import receives a keyspace scan of a range of the source shard's slots, with the source's log records between the
+//! An import receives a keyspace scan of a range of the source shard's slots, with that shard's log records between the
 //! chunks ([`Engine::scan_slots`], [`Engine::filter_slots`]). Unlike a full sync, an import is logged: each chunk and
 //! each batch becomes one record of this shard's log, which also stores the progress ([`Import`]). So every replica
 //! knows the progress, and a new primary can resume from there.
@@ -52,9 +52,9 @@ impl Engine {
         self.imports.lock().clone()
     }
 
-    /// Starts or resumes an import: empties the incomplete slots, and logs the import. Returns the sequence of the last
-    /// record, or `None` if the write is not permitted. In that case some of these slots may have been emptied, as if
-    /// the import had been interrupted.
+    /// Starts or resumes an import: empties the incomplete slots, and logs the import. Returns the sequence number of
+    /// the last record, or `None` if the write is not permitted. In that case some of these slots may have been
+    /// emptied, as if the import had been interrupted.
     pub fn begin_import(&self, import: &Import, permit: Permit<'_>) -> Option<Seq> {
         if import.slots_done == 0 && !self.clear_stale_libraries(permit) {
             return None;
@@ -69,8 +69,8 @@ impl Engine {
             let selected = LaneSlots::of_ranges(number, emptied.as_slice());
             let logged = lane.slots_with_keys(selected);
             if number != first && logged == LaneSlots::NONE {
-                // Empty the slots anyway: they may return before their stale data was removed, and absent keys can have
-                // tokens and watchers too.
+                // Empty the slots anyway: they may migrate back before their stale data was removed, and absent keys
+                // can have refill tokens and watchers too.
                 lane.clear_slots(selected);
                 continue;
             }
@@ -89,8 +89,8 @@ impl Engine {
         last_seq
     }
 
-    /// Applies a chunk that [`scan_slots`](Self::scan_slots) wrote at the source. `import` is the progress including
-    /// this chunk. Returns `None`, and does nothing, if the write is not permitted.
+    /// Applies a chunk that [`scan_slots`](Self::scan_slots) wrote at the source shard. `import` is the progress
+    /// including this chunk. Returns `None`, and does nothing, if the write is not permitted.
     ///
     /// # Errors
     /// The chunk is malformed or does not match the data. Everything imported so far is invalid, and the import must
@@ -102,8 +102,8 @@ impl Engine {
     }
 
     /// Like [`import_chunk`](Self::import_chunk), for records that [`filter_slots`](Self::filter_slots) returned at the
-    /// source. They become one record, which is appended even if they change nothing here, because it stores the
-    /// position in the source's log.
+    /// source shard. They become one record, which is appended even if they change nothing here, because it stores the
+    /// position in the source shard's log.
     ///
     /// # Errors
     /// As for [`import_chunk`](Self::import_chunk).
@@ -123,8 +123,8 @@ impl Engine {
 
     /// Empties slots that belong to another shard and are not being imported, one lane at a time, with one record per
     /// lane. Their memory is freed lazily ([`take_garbage`](Self::take_garbage)). `ring` is the epoch of the ring that
-    /// assigns them to the other shard. Returns the sequence of the last record, or `None` if there was nothing to
-    /// empty or the write was not permitted.
+    /// assigns them to the other shard. Returns the sequence number of the last record, or `None` if there was nothing
+    /// to empty or the write was not permitted.
     pub fn empty_slots(&self, slots: &[SlotRange], ring: RingEpoch, permit: Permit<'_>) -> Option<Seq> {
         let mut numbers: Vec<usize> = slots.iter().flat_map(lanes_of).collect();
         numbers.sort_unstable();
@@ -179,7 +179,7 @@ impl Engine {
             ahead.finish();
         }
         let numbers = lanes_of_import(import, contents)?;
-        // Changes of libraries always lock the first lane.
+        // Changes to function libraries always lock the first lane.
         let rewritten = if numbers.first() == Some(&0) { self.without_library_deletions(contents)? } else { None };
         let rewritten = rewritten.as_ref().map(|writer| [writer.content()]);
         let contents = rewritten.as_ref().map_or(contents, |contents| &contents[..]);
@@ -207,9 +207,9 @@ impl Engine {
         Ok(Some(seq))
     }
 
-    /// Returns `contents` without the effects that delete libraries, or `None` if `contents` can be used unchanged.
-    /// Clients load and delete libraries themselves at every shard that has slots, so such a shard ignores deletions at
-    /// the source. A shard without slots applies all of the source's changes.
+    /// Returns `contents` without the effects that delete function libraries, or `None` if `contents` can be used
+    /// unchanged. Clients load and delete libraries themselves at every shard that has slots, so such a shard ignores
+    /// the source shard's deletions. A shard without slots applies all of the source shard's changes.
     fn without_library_deletions(&self, contents: &[&[u8]]) -> Result<Option<RecordWriter>, BadRecord> {
         let effects = || contents.iter().flat_map(|content| record::effects(content));
         let removes =
@@ -298,7 +298,7 @@ const COPIED_BYTES_MAX: usize = 64 << 10;
 /// An upper bound on the size of an encoded [`Import`].
 const IMPORT_BYTES_MAX: usize = 80;
 
-/// Calls `mark` on each lane of a record that no command wrote, and unlocks the lanes.
+/// Calls `mark` on each of the lanes, and unlocks them. For records that no client command wrote.
 fn mark_and_unlock(mut lanes: Vec<LaneGuard<'_>>, mark: impl Fn(&mut LaneGuard<'_>)) {
     for lane in &mut lanes {
         mark(lane);
@@ -307,8 +307,8 @@ fn mark_and_unlock(mut lanes: Vec<LaneGuard<'_>>, mark: impl Fn(&mut LaneGuard<'
     }
 }
 
-/// The lanes that an import's effects touch, in ascending order. There is at least one, so that a barrier waits for the
-/// import. Fails if an effect concerns anything but the import's slots, scripts and functions.
+/// The lanes that an import's effects touch, in ascending order. There is at least one, so that [`Engine::barrier`]
+/// waits for the import. Fails if an effect concerns anything but the import's slots, scripts and functions.
 fn lanes_of_import(import: &Import, contents: &[&[u8]]) -> Result<Vec<usize>, BadRecord> {
     let mut numbers = Vec::new();
     for effect in contents.iter().flat_map(|content| record::effects(content)) {

@@ -37,8 +37,8 @@ impl Lanes {
 }
 
 impl Engine {
-    /// Locks and unlocks every lane once. If the caller changed the permit before the call, no execution under the old
-    /// permit is running any more when the call returns. Returns the end of the log.
+    /// Locks and unlocks every lane once, to wait for running commands. If the caller has just revoked a permission at
+    /// the gate, no command still runs with that permission when this returns. Returns the end of the log.
     pub fn barrier(&self) -> Result<Position, LaneBusy> {
         (0..LANE_COUNT).try_for_each(|number| self.lanes.lock_unless_busy(number).map(drop))?;
         Ok(self.log.end())
@@ -84,7 +84,7 @@ impl Engine {
     }
 
     /// Locks the lanes of these slots, if all of the slots are served and a write is permitted. Other slots may be
-    /// parked.
+    /// paused for migration.
     pub(super) fn begin_write_in<'e>(&'e self, ranges: &[SlotRange], ctx: &Ctx<'e>) -> Option<Txn<'e>> {
         self.set_now(ctx.now);
         let numbers = Lanes::many(ranges.iter().flat_map(slots::lanes_of).collect()).numbers();

@@ -68,9 +68,9 @@ impl Engine {
         self.expiry_cycle.is_paused.store(!on, Ordering::Relaxed);
     }
 
-    /// Takes one step of a pass: checks about `budget` allocations of one lane, and moves those in sparse pages to the
-    /// calling thread's heap. It changes no data and writes no record, so replicas do it too. Returns whether the pass
-    /// is complete.
+    /// Takes one step of a defragmentation pass: checks about `budget` allocations of one lane, and moves those in
+    /// sparse pages to the calling thread's heap. It changes no data and writes no record, so replicas do it too.
+    /// Returns whether the pass is complete.
     ///
     /// # Errors
     /// Another thread holds the lane. This function never waits.

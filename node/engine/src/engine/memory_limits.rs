@@ -6,11 +6,11 @@ use super::Engine;
 use crate::commands::CommandError;
 use crate::keyspace::{Eviction, FLUSH_BYTES, LANE_COUNT, TOKEN_KEY_BYTES};
 
-/// With a policy that evicts, writes may exceed the limit by 1/this while eviction catches up.
+/// With a policy that evicts, writes may exceed the memory limit by 1/N while eviction catches up.
 pub(super) const OVERSHOOT_DIVISOR: u64 = 16;
-/// Tokens may take 1/this of the memory limit, in addition to the data.
+/// Refill tokens may take 1/N of the memory limit, in addition to the data.
 const MEMORY_DIVISOR: u64 = 64;
-/// The memory that tokens may take if there is no memory limit.
+/// The memory that refill tokens may take if there is no memory limit.
 const UNLIMITED_BYTES_MAX: u64 = 64 << 20;
 
 pub(super) struct MemoryLimits {
@@ -55,7 +55,7 @@ impl MemoryLimits {
         if self.eviction() == Eviction::NoEviction { limit } else { limit.saturating_add(limit / OVERSHOOT_DIVISOR) }
     }
 
-    /// The memory budget of tokens. Flushed tags have a separate budget of the same size.
+    /// The memory budget of refill tokens. Flushed tags have a separate budget of the same size.
     fn metadata_bytes_max(&self) -> usize {
         let bytes = match self.maxmemory_bytes() {
             0 => UNLIMITED_BYTES_MAX,

@@ -9,16 +9,16 @@ use ringmaster_ring::Database;
 use super::{Engine, Txn};
 use crate::commands::CommandError;
 
-/// The hard limit exceeds the share by 1/this, so that the workers of a full job queue can still take jobs. The slack
-/// of all buckets fits into the tenth of a member's memory that their shares leave free.
+/// A bucket's hard limit exceeds its memory share by 1/N, so that the workers of a full job queue can still take jobs.
+/// The slack of all buckets fits into the tenth of a member's memory that their shares leave free.
 const SLACK_DIVISOR: u64 = 16;
 
 /// A bucket's size as one execution sees it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BucketSize {
-    /// The whole bucket, which other threads may change in other lanes.
+    /// The size of the whole bucket, which other threads may change in other lanes.
     total_bytes: u64,
-    /// The held lanes, which only this execution changes.
+    /// The size of the data in the held lanes, which only this execution changes.
     lane_bytes: usize,
 }
 

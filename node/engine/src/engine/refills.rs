@@ -23,7 +23,7 @@ use crate::permit::{Access, Permit};
 use crate::slots::SlotState;
 use crate::time::UnixMs;
 
-/// A token counts as abandoned this long after its hold (its client's exclusive time to refill) has ended.
+/// A token counts as abandoned this long after its client's exclusive period to refill the key has ended.
 const ABANDONED_MS: u64 = 10 * 60 * 1_000;
 
 /// The token state that all lanes share.
@@ -86,7 +86,7 @@ pub struct RefillCounts {
 /// A refill token. Its text begins with a letter, so that no client parses it as a number and rounds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Token {
-    /// A hash of the tenure, the key and the token's number.
+    /// A hash of the primary's boot ID and epoch, the key, and the token's number.
     pub(super) signature: u64,
     /// The token's number, XORed with a mask derived from the signature. The number counts the tokens of all databases,
     /// which a bucket must not learn.
@@ -110,14 +110,14 @@ impl fmt::Display for Token {
 }
 
 impl Engine {
-    /// Voids all tokens, because another primary may have changed their keys. Call it before this process serves an
-    /// epoch. Waits for no lane.
+    /// Invalidates all refill tokens, because another primary may have changed their keys. Call it before this process
+    /// serves as primary in an epoch. Waits for no lane.
     pub fn begin_tenure(&self, boot: BootId, epoch: ShardEpoch) {
         self.refills.tenure.store(self.refills.hash_words([boot.0, epoch.0]), Ordering::Release);
     }
 
-    /// Issues a token to the next blocked request wherever a hold has ended without a refill, and drops abandoned
-    /// tokens. Call it often.
+    /// Issues a token to the next blocked request for each key whose previous client did not refill it within its
+    /// exclusive period. Also drops abandoned tokens. Call it often.
     pub fn refill_cycle(&self, now: UnixMs, permit: Permit<'_>) {
         if !self.refills.needs_cycle.swap(false, Ordering::Relaxed) {
             return;
@@ -185,14 +185,15 @@ impl Txn<'_> {
         let is_void = self.engine.shared.flushed_tags.voids(self.engine.refills.number_of(token), key, tags);
         if is_void {
             self.engine.refills.refused.fetch_add(1, Ordering::Relaxed);
-            // Void the tokens, so that the next client can refill without waiting for this token's hold to end.
+            // Invalidate the key's refill tokens, so that the next client can refill it at once instead of waiting for
+            // this client's exclusive period to end.
             self.void_tokens(key);
         }
         !is_void
     }
 
-    /// Voids the key's tokens. For a command that finds nothing to change, but would have changed the value that a
-    /// pending refill is about to store. Real changes void the tokens automatically.
+    /// Invalidates the key's refill tokens. For a command that finds nothing to change, but would have changed the
+    /// value that a pending refill is about to store. Real changes invalidate the tokens automatically.
     #[inline]
     pub(crate) fn void_tokens(&mut self, key: &Key<'_>) {
         self.lane_mut(key).void_tokens(key);

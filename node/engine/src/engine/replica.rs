@@ -174,7 +174,8 @@ impl Engine {
                         self.load_for_record(lane, &key, now).map_err(|UnreadableValue| BadRecord::Unreadable)?;
                     }
                     lane.apply(&key, &change, now)?;
-                    // Skip deletions: one may be an eviction, which a larger cache would not have needed.
+                    // Do not replay deletions in the hit ratio simulation: a deletion may be an eviction, which a
+                    // larger cache would not have needed.
                     if !matches!(change, Change::Del) {
                         self.hit_curves.record_write(&key, || lane.entry(&key), now);
                     }

@@ -19,19 +19,19 @@ use crate::permit::{Permit, WritePermit};
 use crate::record::{self, BadRecord, Effect, RecordWriter};
 use crate::slots::{SlotState, overlap};
 
-/// Collects a snapshot's effects on some slots into pieces for [`Engine::restore`].
+/// Collects a snapshot's changes to some slots into batches, called pieces, for [`Engine::restore`].
 #[derive(Debug)]
 pub struct PieceBuilder {
     slots: Vec<SlotRange>,
     /// Maps old bucket numbers to new ones. Keys of unlisted buckets are skipped.
     buckets: BTreeMap<u8, u8>,
     databases: BTreeSet<u8>,
-    /// The databases whose keys have been added to pieces, by their numbers in the snapshot.
+    /// The databases whose keys have been added so far, by their numbers in the snapshot.
     written: BTreeSet<Database>,
     writer: RecordWriter,
 }
 
-/// Why a piece was not restored.
+/// Why a batch of backup data was not restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadPiece {
     #[error(transparent)]
@@ -64,13 +64,13 @@ impl PieceBuilder {
         if rest.is_empty() { Ok(()) } else { Err(BadRecord::Short) }
     }
 
-    /// The size of the next piece so far.
+    /// The size of the data added since the last [`take_piece`](Self::take_piece).
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.writer.content().len()
     }
 
-    /// Returns what was added since the last piece.
+    /// Returns the data added since the last call, as one batch to restore.
     pub fn take_piece(&mut self) -> Bytes {
         let length = self.bytes();
         let framed = self.writer.take();
@@ -145,8 +145,8 @@ impl Engine {
         self.restore(piece.content(), permit)
     }
 
-    /// Applies a piece from a [`PieceBuilder`], and appends it to the log. Returns the sequence of its record. Returns
-    /// `None`, and does nothing, if the write is not permitted.
+    /// Applies a batch of backup data from a [`PieceBuilder`], and appends it to the log. Returns the sequence number
+    /// of its record. Returns `None`, and does nothing, if the write is not permitted.
     ///
     /// # Errors
     /// The piece is malformed or does not match this shard. Everything restored so far is invalid, and some of it may
@@ -155,7 +155,7 @@ impl Engine {
         self.check_piece(piece)?;
         let mut numbers: Vec<usize> = lanes_of(piece)?.numbers().collect();
         if numbers.is_empty() {
-            // A barrier waits only for writers that hold a lane.
+            // Lock at least one lane: `Engine::barrier` waits only for writers that hold one.
             numbers.push(0);
         }
         let mut lanes = self.lanes.lock_many(&numbers);

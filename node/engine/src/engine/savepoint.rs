@@ -58,7 +58,7 @@ impl Txn<'_> {
     }
 
     /// Undoes the changes since the savepoint, if there is one. Watches that they triggered stay triggered, and refill
-    /// tokens stay void: both only make a client retry.
+    /// tokens stay invalid: both only make a client retry.
     pub(super) fn roll_back(&mut self) {
         let (Some(savepoint), now) = (self.savepoint.take(), self.now) else { return };
         savepoint.undo.roll_back(self, now);

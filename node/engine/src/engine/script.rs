@@ -262,8 +262,8 @@ impl ScriptTxn<'_, '_> {
             self.memory_check.clone()?;
         }
         let lanes = self.lanes_of(spec, args)?;
-        // Another shard may already serve a parked slot. A restart with all lanes waits until the slot's owner is
-        // known.
+        // A slot that is paused for migration may already be served by another shard. Restarting the script with all
+        // lanes makes it wait until the slot's owner is known.
         let is_in_doubt = |slot: Slot| Some(slot) != self.declared && self.engine.slots.of(slot) == SlotState::Parked;
         let waits = self.txn.slot.is_some_and(is_in_doubt);
         if !self.holds_all_lanes && (waits || !lanes.numbers().all(|number| self.txn.held_mut(number).is_some())) {

@@ -25,7 +25,7 @@ const REQUEUED_MAX: usize = 8;
 /// How many IDs of removed bodies are remembered.
 const REMOVED_MAX: usize = 64;
 
-/// Loaded scripts and libraries may take 1/this of the memory limit. They are never evicted.
+/// Loaded scripts and libraries may take 1/N of the memory limit. They are never evicted.
 const CODE_DIVISOR: u64 = 4;
 /// The approximate overhead of a body, in addition to its text.
 const BODY_OVERHEAD_BYTES: usize = 128;

@@ -10,21 +10,21 @@ use crate::keyspace::{LANE_COUNT, Tag, slot_at};
 use crate::record::Effect;
 use crate::slots::LaneSlots;
 
-/// When the table of flushes is full, each database may still use 1/this of it, so that one database cannot block
+/// When the table of tag flushes is full, each database may still use 1/N of it, so that one database cannot block
 /// FLUSHTAG for the others.
 const DATABASE_DIVISOR: usize = 256;
 
 /// The state of the sweep over all slots that frees the entries with flushed tags.
 #[derive(Debug, Default)]
 pub(super) struct Sweep {
-    /// All entries of the flushes up to this number have been freed.
+    /// The keys invalidated by tag flushes up to this flush number have all been freed.
     done: u64,
     in_progress: Option<Pass>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Pass {
-    /// The number of the last flush before the pass began.
+    /// The number of the last tag flush before this pass over the slots began.
     through: u64,
     lane: usize,
     slot_index: usize,

@@ -21,21 +21,20 @@ use crate::keyspace::{LANE_COUNT, Locator, OutgoingValue, Pool, SampleTotals, Se
 use crate::slots::LaneSlots;
 use crate::time::UnixMs;
 
-/// Values move to disk once less than 1/this of the memory is free, so that writes need not wait for the disk.
+/// Values move to disk once less than 1/N of the memory is free, so that writes need not wait for the disk.
 const FREE_RESERVE_DIVISOR: u64 = 16;
-/// One round moves 1/this of the memory limit, within the bounds below.
+/// One round of offloading moves 1/N of the memory limit to disk, within the bounds below.
 const ROUND_DIVISOR: u64 = 64;
 const ROUND_BYTES_MIN: u64 = 64 << 10;
 const ROUND_BYTES_MAX: u64 = 4 << 20;
-/// A round samples this many times the bytes that it needs, and moves the least used values.
+/// A round of offloading samples this many times the bytes that it needs, and moves the least used values to disk.
 const OVERSAMPLE_FACTOR: usize = 4;
-/// A round examines at most about this many entries.
+/// A round of offloading examines at most about this many entries.
 const SAMPLED_ENTRIES_MAX: usize = 1 << 20;
-/// After a round has found too little to move, the tier counts as exhausted until memory use grows by 1/this of the
-/// limit: new data may be movable.
+/// After a round of offloading has found too little to move to disk, the tier counts as exhausted until memory use
+/// grows by 1/N of the limit: new data may be movable.
 const RETRY_GROWTH_DIVISOR: u64 = 32;
-/// Writes that cannot be deferred may exceed the memory limit by 1/this. A member's container has room for twice as
-/// much.
+/// Writes that cannot be deferred may exceed the memory limit by 1/N. A member's container has room for twice as much.
 const OVERRUN_DIVISOR: u64 = 8;
 
 /// The settings of a disk tier.
@@ -60,7 +59,7 @@ pub struct TierCounts {
     pub blocking_reads: u64,
 }
 
-/// The values that one round moves to disk.
+/// The values that one round of offloading moves to disk.
 #[derive(Debug, Default)]
 pub struct OffloadBatch {
     pub values: Vec<OutgoingValue>,
@@ -73,12 +72,13 @@ pub(super) struct Tier {
     pub(super) store: Box<dyn ColdStore>,
     /// The disk accepts no more values.
     is_stopped: AtomicBool,
-    /// No round can free memory while the memory in use is at most this. 0 if the tier is not exhausted.
+    /// Moving values to disk cannot free memory while the memory in use is at most this. 0 if the tier is not
+    /// exhausted.
     exhausted_through: AtomicU64,
-    /// The last round found too little to move.
+    /// The last attempt to move values to disk found too few.
     was_short: AtomicBool,
-    /// When a round last found too little to move, the keys of cold values took most of the memory that eviction may
-    /// free.
+    /// The last time that too few values could move to disk, the keys of values already on disk took most of the memory
+    /// that eviction may free.
     is_mostly_cold: AtomicBool,
     /// The wakers of the clients whose requests wait for free memory.
     waiters: Mutex<Vec<Waker>>,
@@ -87,7 +87,7 @@ pub(super) struct Tier {
 }
 
 impl Tier {
-    /// Whether the next round will free memory.
+    /// Whether moving more values to disk will free memory.
     pub(super) fn can_free_memory(&self, used_bytes: u64) -> bool {
         !self.is_stopped() && !self.is_exhausted(used_bytes)
     }
@@ -182,7 +182,7 @@ impl Engine {
         is_overloaded
     }
 
-    /// How many bytes the next round should move to disk; 0 if enough memory is free.
+    /// How many bytes should move to disk next; 0 if enough memory is free.
     pub fn bytes_to_offload(&self) -> usize {
         let limit = self.maxmemory_bytes();
         if limit == 0 || self.used_bytes() <= limit - limit / FREE_RESERVE_DIVISOR {
@@ -191,8 +191,8 @@ impl Engine {
         (limit / ROUND_DIVISOR).clamp(ROUND_BYTES_MIN, ROUND_BYTES_MAX) as usize
     }
 
-    /// Whether half of the free reserve is used up. Writes then arrive faster than rounds at the normal pace free
-    /// memory.
+    /// Whether half of the memory that is normally kept free is used up. Writes then arrive faster than values move to
+    /// disk at the normal pace.
     pub fn needs_round_soon(&self) -> bool {
         let limit = self.maxmemory_bytes();
         self.used_bytes() > limit - limit / FREE_RESERVE_DIVISOR / 2
@@ -203,7 +203,7 @@ impl Engine {
         self.tier.get().is_some_and(|tier| tier.was_short.load(Ordering::Relaxed)) && self.needs_round_soon()
     }
 
-    /// Whether writes must wait for the next round.
+    /// Whether writes must wait until more values have moved to disk.
     pub fn must_wait_for_round(&self) -> bool {
         let used = self.used_bytes();
         self.is_over_maxmemory() && self.tier.get().is_some_and(|tier| !tier.is_exhausted(used))
@@ -273,8 +273,8 @@ impl Engine {
         lane.and_then(|mut lane| lane.make_cold(outgoing, locator)).is_some()
     }
 
-    /// Ends a round, even one that had nothing to do, and wakes the clients that wait for memory. `is_short` comes from
-    /// the round's [`OffloadBatch`].
+    /// Ends one round of moving values to disk, even an empty one, and wakes the clients that wait for memory.
+    /// `is_short` means that the round found fewer bytes to move than requested.
     pub fn end_round(&self, is_short: bool) {
         let Some(tier) = self.tier.get() else { return };
         tier.was_short.store(is_short, Ordering::Relaxed);

@@ -22,9 +22,10 @@ use crate::time::UnixMs;
 /// to the record.
 pub(crate) struct Txn<'e> {
     pub(crate) engine: &'e Engine,
-    /// The time by which keys and fields expire. It is 0 for the commands of a followed source, so that none do.
+    /// The time by which keys and fields expire. It is 0 for commands replicated from a Redis or Valkey source, so that
+    /// nothing expires.
     pub(crate) now: UnixMs,
-    /// The real time, even for the commands of a followed source.
+    /// The real time, even for commands replicated from a Redis or Valkey source.
     pub(crate) clock: UnixMs,
     pub(crate) db: Database,
     /// Whether [`Txn::entry`] counts as a use of the key.
@@ -223,7 +224,7 @@ impl<'e> Txn<'e> {
         }
     }
 
-    /// Deletes a key, and returns whether it existed. Its refill tokens are voided either way.
+    /// Deletes a key, and returns whether it existed. Its refill tokens are invalidated either way.
     pub(crate) fn delete(&mut self, key: &Key<'_>) -> bool {
         let now = self.now;
         let lane = self.lane_mut(key);

@@ -19,11 +19,12 @@ use crate::time::UnixMs;
 
 /// One sampled key in this many is evicted.
 const KEYS_PER_VICTIM: usize = 8;
-/// Large values turn over much faster than the average key, so a policy that ranks by size must sample more often.
+/// Replaces `KEYS_PER_VICTIM` for policies that rank by size. They must sample more often, because large values are
+/// replaced much faster than the average key.
 const KEYS_PER_VICTIM_BY_SIZE: usize = 16;
 /// While more than one sampled key in this many has expired, no live key is evicted.
 const KEYS_PER_DEAD_KEY: usize = 64;
-/// A queue is valid until the next key expires, within these bounds.
+/// A queue of eviction candidates is valid until the next key expires, within these bounds.
 const QUEUE_MIN_MS: u64 = 100;
 const QUEUE_MAX_MS: u64 = 10_000;
 /// How many samples one eviction takes before it gives up.
@@ -38,7 +39,8 @@ pub(super) struct EvictionRequest<'a> {
     pub(super) db: Database,
     /// The key that is being written, which must not be evicted.
     pub(super) protected: Option<&'a Key<'a>>,
-    /// Memory is so short that evicting a poor victim, or waiting for another thread's sample, beats evicting nothing.
+    /// Memory is so short that it is better to evict a poorly chosen key, or to wait for another thread's sample, than
+    /// to evict nothing.
     pub(super) is_urgent: bool,
 }
 

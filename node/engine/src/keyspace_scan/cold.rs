@@ -1,5 +1,5 @@
-//! Completes a chunk with its cold values. Their locators are collected while the lane is held, and the values are read
-//! afterwards. This is safe because the bytes at a locator never change.
+//! Completes a chunk with its cold values (values that are only on disk). Their disk locations are collected while the
+//! lane is held, and the values are read afterwards. This is safe because the bytes at a location never change.
 
 use std::task::{Context, Poll};
 use std::time::Duration;

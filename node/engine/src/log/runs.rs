@@ -16,16 +16,17 @@ use crate::record;
 /// The size of one allocation of the log. A reader that wants much of the newest allocation gets the filled part of it
 /// without a copy.
 pub(super) const CHUNK_BYTES: usize = 64 << 10;
-/// A shorter run is not sealed, since that would cost more than the run holds. Its records are copied for a reader, and
-/// so are records that a replica adopts in such a short batch.
+/// A run of records below this size is not sealed (closed and shared without a copy), since the overhead would exceed
+/// its size. Its records are copied for a reader, and so are records that a replica receives in such a short batch.
 pub(super) const RUN_BYTES_MIN: usize = 4 << 10;
 /// A longer record gets an allocation of its own, since it would leave much of the present one empty.
 pub(super) const OWN_RUN_BYTES_MIN: usize = CHUNK_BYTES / 4;
 /// The approximate overhead of a run: its entry in the queue, and that of its allocation.
 pub(super) const RUN_OVERHEAD_BYTES: usize = size_of::<Batch>() + 64;
-/// A record that is longer than the budget divided by this does not count against the budget while a replica lacks it.
+/// A record that is longer than 1/N of the log's byte budget does not count against the budget while a replica lacks
+/// it.
 pub(super) const LONG_DIVISOR: usize = 4;
-/// The smallest distance between two marks in the open run, in bytes.
+/// The smallest distance in bytes between two records whose offsets are stored in `marks`.
 pub(super) const MARK_BYTES: usize = 1 << 10;
 
 /// The recent records of one log. Nothing in here locks.
@@ -51,8 +52,8 @@ pub(super) struct Runs {
     open: BytesMut,
     open_first: Seq,
     open_epoch: ShardEpoch,
-    /// The length at which the open run is full: the size of its allocation, or less if that would be much of the
-    /// budget.
+    /// The length at which the open run is full: the size of its allocation, or less if that would take much of the
+    /// log's byte budget.
     chunk_bytes: usize,
     /// The offsets of some records in the open run, in order, so that a reader of the newest records need not scan the
     /// whole run.
@@ -136,7 +137,7 @@ impl Runs {
         self.sealed.get(at).map(|run| cut(run, first, through, bytes_max))
     }
 
-    /// The last mark at or before a record of the open run.
+    /// The last stored offset at or before the record `seq` in the open run.
     fn mark_of(&self, seq: Seq) -> Mark {
         let after = self.marks.partition_point(|mark| mark.seq <= seq);
         let mark = after.checked_sub(1).and_then(|at| self.marks.get(at));
@@ -149,7 +150,8 @@ impl Runs {
         unread.fold((self.open_bytes_after(seq), 0), |(sum, longest), bytes| (sum + bytes, longest.max(bytes)))
     }
 
-    /// How many bytes of the open run follow a record. The number may be too high by the distance between two marks.
+    /// How many bytes of the open run follow a record. The result may be too high, because only some records' offsets
+    /// are stored.
     fn open_bytes_after(&self, seq: Seq) -> usize {
         if self.end.seq > seq { self.open.len() - self.mark_of(seq.next()).offset } else { 0 }
     }
@@ -236,8 +238,8 @@ pub(super) fn cut(run: &Batch, first: Seq, through: Seq, bytes_max: usize) -> Ba
     Batch { entry_epoch: run.entry_epoch, first, last, filtered: false, bytes: run.bytes.slice(range) }
 }
 
-/// Finds the records from `first` on, up to `through` and up to about `bytes_max` bytes. Returns the last of them, and
-/// where they all are in the run. The search begins at the mark, which is at or before `first`.
+/// Finds the records from `first` on, up to `through` and up to about `bytes_max` bytes. Returns the last one's
+/// sequence number, and their byte range in the run. The search begins at `from`, which is at or before `first`.
 fn find(run: &[u8], from: Mark, first: Seq, through: Seq, bytes_max: usize) -> (Seq, Range<usize>) {
     let Mark { mut seq, offset } = from;
     let (mut start, mut end, mut last) = (offset, offset, seq);

@@ -21,7 +21,7 @@ thread_local! {
 /// Collects the effects of one command.
 #[derive(Debug, Default)]
 pub(crate) struct RecordWriter {
-    /// Room for the frame, and then the content. Empty as long as there is no content.
+    /// Space reserved for the length prefix, and then the content. Empty as long as there is no content.
     bytes: Vec<u8>,
     /// The database of the last change's key, and where in `bytes` that key is.
     last_key: Option<(Database, std::ops::Range<usize>)>,
@@ -37,7 +37,7 @@ impl RecordWriter {
         self.bytes.get(FRAME_BYTES_MAX..).unwrap_or_default()
     }
 
-    /// The length of the content so far, with the room for its frame.
+    /// The length of the content so far, including the space reserved for its length prefix.
     pub(crate) fn len(&self) -> usize {
         self.bytes.len()
     }
@@ -54,7 +54,7 @@ impl RecordWriter {
         db: Database,
         key: &'a [u8],
     ) -> impl Iterator<Item = Change<'a>> {
-        // This skips the room for the frame, and the version.
+        // This skips the space reserved for the length prefix, and the version byte.
         let rest = self.bytes.get(start.max(FRAME_BYTES_MAX + 1)..).unwrap_or_default();
         let effects = Effects { rest, last_key: Some((db, key)), bad: None };
         effects.map_while(|effect| match effect {

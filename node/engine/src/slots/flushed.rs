@@ -29,7 +29,7 @@ impl FlushedSlots {
         SlotRange::difference(slots, &SlotRange::union(flushed(db), flushed(None)))
     }
 
-    /// Forgets all slots outside `slots`, because they bring new keys if they return.
+    /// Forgets the flushes of all slots outside `slots`, because these slots bring new keys if they migrate back.
     pub(crate) fn retain(&self, slots: &[SlotRange]) {
         let others = SlotRange::difference(&[SlotRange::ALL], slots);
         self.lock().values_mut().for_each(|flushed| *flushed = SlotRange::difference(flushed, &others));

@@ -66,7 +66,8 @@ pub fn make_all_cold(engine: &Engine) -> Arc<Segment> {
     make_cold(engine, usize::MAX, || {})
 }
 
-/// Runs one round that moves about `bytes` bytes to a new segment. `meanwhile` runs while they are being written.
+/// Moves about `bytes` bytes of values to a new segment of the disk tier. `meanwhile` runs while they are being
+/// written.
 pub fn make_cold(engine: &Engine, bytes: usize, meanwhile: impl FnOnce()) -> Arc<Segment> {
     let segment = Segment::new(SERIALS.fetch_add(1, Ordering::Relaxed));
     let choice = engine.choose_outgoing(bytes, NOW, || {});

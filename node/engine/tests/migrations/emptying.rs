@@ -62,7 +62,7 @@ fn slots_are_emptied_lane_by_lane_whatever_is_in_them() {
     }
 }
 
-/// If the target fails while it empties the slots, its successor empties the rest.
+/// If the target shard's primary fails while it empties the slots, the new primary empties the rest.
 #[test]
 fn an_import_whose_start_was_interrupted_starts_again() {
     let (target, import) = target_with_import();

@@ -1,5 +1,5 @@
-//! The encoding of a piece, which the bridge sends to a primary: the steps that lead from one source position to the
-//! next.
+//! The encoding of a piece: a batch of changes that the bridge sends to a primary. Its steps lead from one position in
+//! the source's replication stream to the next.
 //!
 //! ```text
 //! piece = bytes(from) bytes(to) step*                  `from` is empty if the piece begins a full copy
@@ -16,7 +16,7 @@ use crate::record::{BadRecord, Effect, RecordWriter, take_bytes, take_u8, take_v
 const EFFECTS: u8 = 0;
 const COMMAND: u8 = 1;
 
-/// Collects the steps of a piece.
+/// Collects the changes that the bridge sends to a primary in one batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FollowSteps(Vec<u8>);
 
@@ -55,8 +55,8 @@ impl FollowSteps {
         self.0.extend(std::mem::take(&mut later.0));
     }
 
-    /// Encodes a piece. Without `from`, it applies at any position of the shard, so its first step must flush the
-    /// slots.
+    /// Encodes the steps as one batch. Without `from`, the batch applies whatever the shard's source position is, so
+    /// its first step must flush the slots.
     #[must_use]
     pub fn into_piece(self, from: Option<&SourcePosition>, to: &SourcePosition) -> Bytes {
         let mut piece = Vec::new();
@@ -73,7 +73,7 @@ impl FollowSteps {
     }
 }
 
-/// A decoded piece, for [`Engine::follow`](crate::Engine::follow).
+/// A decoded batch of changes from the bridge, for [`Engine::follow`](crate::Engine::follow).
 #[derive(Debug)]
 pub struct FollowPiece<'a> {
     pub(super) from: Option<SourcePosition>,
@@ -92,13 +92,13 @@ impl<'a> FollowPiece<'a> {
         Self::take(&mut bytes).ok_or(BadRecord::Short)
     }
 
-    /// Whether the piece begins a full copy.
+    /// Whether this batch begins a full copy of the source.
     #[must_use]
     pub fn starts_full_copy(&self) -> bool {
         self.from.is_none()
     }
 
-    /// Whether applying the piece may need memory.
+    /// Whether applying this batch may need memory.
     #[must_use]
     pub fn may_grow(&self) -> bool {
         !self.starts_full_copy() && !self.steps.is_empty()

@@ -16,7 +16,7 @@ use crate::record::{take_bytes, take_range, take_u8, take_varint, write_bytes, w
 pub struct SourcePosition {
     pub slots: Vec<SlotRange>,
     pub state: SourceState,
-    /// The replication offset. During a full copy it counts the pieces, from a random start.
+    /// The replication offset. During a full copy it instead counts the bridge's batches, from a random start.
     pub offset: u64,
     /// The offset after the last command for these slots. A source that loses only later bytes has all of our data.
     pub written: u64,

@@ -7,7 +7,7 @@ use crate::time::UnixMs;
 
 /// How many keys one eviction compares.
 const KEYS_PER_VICTIM: usize = 8;
-/// A key counts for at most 1/this of the current memory. Otherwise one huge sampled key would represent many huge
+/// A key counts for at most 1/N of the current memory size. Otherwise one huge sampled key would represent many huge
 /// keys.
 const KEY_DIVISOR: f64 = 16.0;
 /// The keys are already hashed, so the table needs no seed.
@@ -28,7 +28,7 @@ pub(super) struct SampledKey {
     tag: u16,
     usage: Usage,
     bytes: u32,
-    /// The real cache missed the key, so the next write is a refill that this miniature would not have needed.
+    /// The real cache missed the key, so the next write is a refill that this simulated cache would not have needed.
     awaits_refill: bool,
     expires_at: Option<UnixMs>,
 }
@@ -44,8 +44,8 @@ pub(super) struct ReplayParams {
 
 impl ReplayParams {
     pub(super) fn new(present_bytes: f64, factor: f64, policy: Eviction, now: UnixMs) -> Self {
-        // A miniature implements neither S3-FIFO's ghost queue nor its second chances. LRU responds to memory size much
-        // as S3-FIFO does.
+        // A simulated cache implements neither S3-FIFO's ghost queue nor its second chances. LRU responds to memory
+        // size much as S3-FIFO does.
         let policy = if policy == Eviction::AllKeysS3Fifo { Eviction::AllKeysLru } else { policy };
         let key_bytes_max = (present_bytes / KEY_DIVISOR) as u32;
         Self { capacity_bytes: (present_bytes * factor) as u64, key_bytes_max, policy, now }
