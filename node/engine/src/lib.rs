@@ -11,7 +11,7 @@
 //! ```text
 //! bytes ─ RequestParser ─ lookup ─ Engine::execute ─┬─ ReplyBuf
 //!                                    │ lanes held   └─ ShardLog ─ Batch ─▶ Engine::apply (replicas)
-//!                                 keyspace ─ Engine::walk ─ chunk ──────▶ Engine::apply_walk
+//!                                 keyspace ─ Engine::scan_chunk ─ chunk ▶ Engine::apply_chunk
 //! ```
 //!
 //! The upper layer executes requests: `engine`, `commands`, `table`, `keyspace_scan` and `export`. All other modules

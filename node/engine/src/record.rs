@@ -6,7 +6,7 @@
 //! agree by construction.
 //!
 //! ```text
-//! frame   = varint(length of content) content          a length of 0 is a record that changes nothing (see `walk`)
+//! frame   = varint(length of content) content          a length of 0 is a record that changes nothing
 //! content = version:u8 change*                           version 1
 //! change  = op:u8 [db bytes(key)] operands               the key is left out if op's top bit is set: the same as before
 //! db      = u8 [u8]                                      see `Database::encode`
