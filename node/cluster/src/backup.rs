@@ -1,5 +1,5 @@
-//! A member's side of backups. Any in-sync copy can send a snapshot of its shard. A primary also applies the pieces
-//! (units of data) of a restore, or of a source that the cluster follows.
+//! A member's side of backups. Any in-sync copy can send a snapshot of its shard. A primary also applies batches of
+//! data (*pieces*) that come from a restore, or from the Redis or Valkey that the cluster migrates from.
 //!
 //! These requests arrive over HTTP and must carry the ring's token. A member never accesses object storage, and holds
 //! no credentials for it.
@@ -30,15 +30,15 @@ pub struct SnapshotSpec {
     pub slots: Vec<SlotRange>,
 }
 
-/// The query of `POST /v1/restore`, which identifies a piece. No piece may be applied twice, or after a later attempt
-/// has begun.
+/// The query of `POST /v1/restore`, which identifies one piece of the restored data. No piece may be applied twice, or
+/// after a later attempt has begun.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PieceId {
     /// Must equal [`Settings::restoring`](ringmaster_ring::Settings::restoring).
     pub run: u32,
     /// The number of the attempt to restore this shard, within this run.
     pub attempt: u32,
-    /// All pieces of an attempt go to the primary of one epoch.
+    /// The shard's epoch. All of an attempt's data must go to the same primary, in this epoch.
     pub epoch: ShardEpoch,
     /// The piece's number within the attempt. Piece 0 has no content, and empties the shard.
     pub piece: u64,

@@ -5,8 +5,8 @@
 //! full or its connection breaks. The bus has its own connections, so that protocol traffic never waits behind
 //! messages.
 //!
-//! A message goes to every member, except those that have granted this one a *filter lease* and announced no subscriber
-//! for it (ADR 0031).
+//! A message goes to every member, except those that have announced no subscriber for it and have granted this member a
+//! *filter lease*: a time-limited permission to rely on their announced subscriptions (ADR 0031).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,15 +32,17 @@ const BATCH_MAX: usize = 4 << 10;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// How long a member may take to accept a batch.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a filter lease lasts. It must be shorter than the time for which the feed keeps a silent member's tables.
+/// How long a publisher may rely on another member's announced subscriptions. This must be shorter than the time for
+/// which the subscriptions of a silent member are remembered.
 const FILTER_LEASE: Duration = Duration::from_secs(2);
 /// The publisher treats its lease as expired this much earlier, to allow for clock drift.
 const FILTER_MARGIN: Duration = Duration::from_millis(20);
-/// With fewer shards, filtering saves too little to let `SUBSCRIBE` wait for it. This includes all clusters with
-/// cluster mode off, whose members announce no subscriptions.
+/// With fewer shards, skipping members without subscribers saves too little to justify delaying `SUBSCRIBE`. This
+/// includes all clusters with cluster mode off, whose members announce no subscriptions.
 const FILTER_SHARDS_MIN: usize = 4;
 
-/// The answer to a batch. Older members answer with the encoding of `None`.
+/// The reply to a batch of messages, which permits the publisher to skip this member for channels without subscribers.
+/// Older members reply with the encoding of `None`.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct FilterLease {
     boot: BootId,
@@ -110,7 +112,7 @@ impl Link {
         Self { queue, waiting, lease }
     }
 
-    /// Returns `None` unless this boot of the member has granted a lease that is still valid.
+    /// Returns `None` unless the member's process with this boot ID has granted a filter lease that is still valid.
     fn announced(&self, boot: BootId, now: Mono) -> Option<RequiredSession> {
         let (lease, until) = (*self.lease.lock())?;
         (lease.boot == boot && now < until).then_some(lease.announced)

@@ -49,7 +49,7 @@ use crate::feed;
 use crate::peer::{Identity, Peer, Pool, ProposalOutcome, Purpose, Request, Response, accept, serve_connection};
 use crate::replication::{Bandwidth, follow, import_slots, serve_slots, serve_stream};
 
-/// How often the replica core and the leader core get a tick.
+/// How often the two state machines, `MemberCore` and `LeaderCore`, get a timer tick.
 const TICK: Duration = Duration::from_millis(20);
 
 /// A member's startup configuration.
@@ -104,7 +104,7 @@ pub struct Control<E: Env> {
     leaving: watch::Sender<bool>,
     /// The cluster is being deleted, so members need not wait for replacements.
     disbanded: AtomicBool,
-    /// The epoch of a ring that listed this boot, once there has been one.
+    /// The epoch of a ring version that listed this process, once there has been one.
     announced_in: OnceLock<RingEpoch>,
     address_overrides: parking_lot::Mutex<BTreeMap<MemberId, route::DiscoveredAddress>>,
     is_stopping: AtomicBool,
@@ -277,7 +277,7 @@ impl<E: Env> Control<E> {
         }
     }
 
-    /// Passes each ring that Raft applies to this member's view and to the leader core.
+    /// Passes each ring version that Raft applies to [`KnownRing`] and to the leader's state machine.
     async fn watch_consensus(self: Arc<Self>) {
         let mut rings = self.consensus.ring();
         loop {
@@ -292,7 +292,7 @@ impl<E: Env> Control<E> {
         }
     }
 
-    /// Passes each new ring in the view to the replica core.
+    /// Passes each new ring version in [`KnownRing`] to the replica core.
     async fn watch_view(self: Arc<Self>) {
         let (mut rings, mut work_versions) = (self.view.subscribe(), None);
         loop {
@@ -335,8 +335,8 @@ impl<E: Env> Control<E> {
             if data_before.replace(data) != Some(data) {
                 idle::record_activity();
             }
-            // A long command can keep its batch open. Send the batch's writes anyway, or replicas would count as
-            // lagging for writes that they were never sent.
+            // A long command can keep its thread's batch of writes unfinished. Send those writes anyway, or replicas
+            // would count as lagging for writes that they were never sent.
             self.driver.announce_batch();
             self.driver.report_log_end();
             self.driver.handle(Input::Tick);
@@ -347,7 +347,8 @@ impl<E: Env> Control<E> {
         }
     }
 
-    /// Forms the ring, as its founder. Repeating it with the same formation is harmless.
+    /// Creates the first ring, with this process as the only voter. Repeating the call with the same `formation` is
+    /// harmless.
     ///
     /// # Errors
     /// The ring rejected the formation, or Raft did not answer.

@@ -91,7 +91,7 @@ fn spawn<T: Send + 'static>(
 
 struct Export<'a, T> {
     driver: &'a Driver<RealEnv>,
-    /// The gate's lineage at the start of the export. It changes if this member discards its data.
+    /// The gate's `lineage` counter at the start of the export. It changes if this member discards its data.
     lineage: u64,
     sender: Sender<ExportEvent<T>>,
     chunk: Vec<u8>,
@@ -120,7 +120,8 @@ impl<'a, T> Export<'a, T> {
         }
     }
 
-    /// Fails during a migration, when the files of all shards together could miss a slot.
+    /// The slots of this member's shard. Fails during a slot migration, when the files of all shards together could
+    /// miss a slot.
     fn own_slots(&self) -> Result<Vec<SlotRange>, ExportError> {
         let ring = self.driver.ring().filter(|ring| ring.moves.is_empty()).ok_or(ExportError::SlotsMoved)?;
         let (_, shard) = ring.shard_of_member(self.driver.holder().member).ok_or(ExportError::NotInSync)?;

@@ -1,4 +1,4 @@
-//! Carries the event feed between members (ADR 0025).
+//! Carries key events, such as invalidations of client caches, between members (ADR 0025).
 //!
 //! While this member has listeners, it keeps a session with every other data member: it announces each change of its
 //! listeners, and long-polls for key events. Whenever an invalidation may have been lost, client caches are flushed.
@@ -37,7 +37,7 @@ pub(crate) enum Request {
 /// `None` if the session has ended.
 type Response = Option<Vec<(Namespace, Event)>>;
 
-/// Maintains a feed link to every other data member of the ring.
+/// Maintains a connection for key events to every other data member of the ring.
 pub(crate) async fn run<E: Env>(env: E, identity: Identity, view: KnownRing, listeners: Arc<dyn Listeners>) {
     let me = identity.member;
     let pool = Pool::new(env.clone(), identity, Purpose::Events);

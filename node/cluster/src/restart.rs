@@ -1,9 +1,10 @@
-//! The state that a member keeps across an in-process restart into a new generation, so that its data outlives its
-//! ring.
+//! The state that a member keeps when it restarts within its process to join a newly formed ring, so that its data
+//! outlives the old ring.
 //!
-//! A ring that has permanently lost its quorum cannot change, and so stops serving. Its survivors form the next
-//! generation. Each restarts within its process, with a new boot ID, a new voter ID and new connections, and has no
-//! role until the new ring assigns one. Only the engine and the log history of its data are kept.
+//! A ring that has permanently lost its quorum cannot change, and so stops serving. Its survivors form a new ring, with
+//! the next *generation* number. Each restarts within its process, with a new boot ID, a new voter ID and new
+//! connections, and has no role until the new ring assigns one. Only the engine and the log history of its data are
+//! kept.
 //!
 //! A member's initial generation is a command-line option. After such a restart, a file in the data directory overrides
 //! that option for every later process.
@@ -29,9 +30,9 @@ pub struct Carryover {
     pub is_leaving: bool,
 }
 
-/// The newest ring that this process knew before it restarted. It reports this ring until it has one of the new
-/// generation. Recovery needs it, and it keeps the operator from mistaking a survivor for a process that never had a
-/// ring.
+/// The newest ring that this process knew before it restarted. The process reports this ring until it knows the newly
+/// formed one. Recovery needs the old ring, which also keeps the operator from mistaking a survivor for a process that
+/// never had a ring.
 #[derive(Clone, Debug)]
 pub struct FormerRing {
     pub ring: Arc<Ring>,
@@ -39,7 +40,7 @@ pub struct FormerRing {
     pub boot: BootId,
 }
 
-/// Returns the member's generation: the later of `initial` and the one stored on the disk.
+/// Returns the generation number of the member's ring: the later of `initial` and the one stored on the disk.
 ///
 /// # Errors
 /// The disk cannot be read, or the file does not contain a generation.
@@ -51,7 +52,7 @@ pub async fn generation_of(disk: &dyn Disk, initial: Generation) -> io::Result<G
     Ok(initial.max(later))
 }
 
-/// Whether this disk stores a generation, which means that its member has restarted into a later one.
+/// Whether this disk stores a generation number, which means that its member has restarted to join a newly formed ring.
 pub async fn has_stored_generation(disk: &dyn Disk) -> io::Result<bool> {
     Ok(disk.read(FILE).await?.is_some())
 }

@@ -69,8 +69,8 @@ pub struct StorageConfig {
     pub target_bytes: u64,
     pub sync: SyncMode,
     pub shard: ShardId,
-    /// Set if the storage thread of an earlier generation is stuck in a system call, and may still change a file. No
-    /// other thread may then touch the files.
+    /// Set if the storage thread from before an in-process restart is stuck in a system call, and may still change a
+    /// file. No other thread may then touch the files.
     pub is_abandoned: Arc<AtomicBool>,
     /// How many bytes of data the disk tier may hold beyond the memory limit. `None` without a disk tier.
     pub tier_bytes: Option<u64>,
@@ -116,14 +116,15 @@ trait Host: Send + Sync + 'static {
     fn wall_ms(&self) -> u64;
     /// The core's current requirements for the disk. `None` once nothing may be written any more.
     fn duty(&self) -> Option<DiskDuty>;
-    /// The lineage and log history of the data. `None` during a full sync or while the data is being discarded.
+    /// The data's `lineage` counter, which changes whenever the data is discarded, and its log history. `None` during a
+    /// full sync or while the data is being discarded.
     fn complete_data(&self) -> Option<(u64, HeldLog)>;
     /// The last record that no later primary will replace.
     fn committed(&self) -> Seq;
-    /// Fetches the history of the shard's primary, if one answers in time.
+    /// Asks the shard's primary where each epoch began in its log. `None` if no primary answers in time.
     fn primary_history(&self) -> Option<History>;
     fn send_input(&self, input: Input);
-    /// Makes the log files of a lineage available for catching up replicas.
+    /// Makes the log files available for catching up replicas. The number is the `lineage` counter of their data.
     fn offer(&self, logs: Option<(u64, Logs)>);
     /// Publishes the disk's progress, for throttling writers. `None` while the disk does not follow the log.
     fn set_progress(&self, appended: Option<DiskProgress>);
@@ -191,7 +192,7 @@ impl Storage {
 
     /// Stops the member's acknowledgements and replies, and then closes the files cleanly. Gives up on a stuck disk.
     pub fn close_for_exit(self) {
-        // Until `close` stores the final state, the storage thread has no duty and waits.
+        // Until `close` stores the final state, `Host::duty` returns `None` and the storage thread waits.
         let core = self.host.driver.stop_serving();
         self.close(core.as_ref().and_then(final_state), CLOSE_TIMEOUT);
     }
@@ -199,7 +200,7 @@ impl Storage {
     /// Closes the files for an in-process restart, after all tasks have stopped. Gives up on a stuck disk.
     pub fn close_for_restart(self) {
         self.close(self.host.driver.inspect(final_state).flatten(), RESTART_TIMEOUT);
-        // Without a duty, the thread exits as soon as its current system call returns.
+        // `Host::duty` now returns `None`, so the thread exits as soon as its current system call returns.
         if !self.exits_within(RESTART_TIMEOUT) {
             self.is_abandoned.store(true, Ordering::Release);
         }
@@ -224,7 +225,7 @@ impl Storage {
     }
 }
 
-/// The core's disk duty and data state after it acknowledged its last write.
+/// The replica core's requirements for the disk, and the state of its data, after it acknowledged its last write.
 type FinalState = (DiskDuty, Option<(u64, HeldLog)>);
 
 /// Returns `None` while the files are still loading, because there is nothing to close then.

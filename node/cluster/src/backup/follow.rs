@@ -1,5 +1,5 @@
-//! A primary's side of following a source: it applies the pieces that the bridge sends, and reports which source
-//! positions are committed.
+//! A primary's side of a migration from Redis or Valkey: it applies the batches of changes that the bridge sends, and
+//! reports up to which positions the source's changes are committed here.
 
 use ringmaster_engine::{BadPiece, FollowPiece, SourceProgress, UnixMs};
 use ringmaster_ring::{FollowStage, SlotRange};
@@ -9,11 +9,12 @@ use super::restore::{await_commit, is_full, may_write, with_retries};
 use super::{PieceError, PieceFence};
 use crate::control::Driver;
 
-/// Applies a piece, and blocks until every in-sync copy holds it. Repeating a piece is harmless, even on a later
-/// primary.
+/// Applies a batch of changes that the bridge copied from the source, and blocks until every in-sync copy holds it.
+/// Applying a batch twice is harmless, even after the primary has changed.
 pub fn follow(driver: &Driver<RealEnv>, fence: PieceFence, piece: &[u8]) -> Result<(), PieceError> {
     let (engine, piece) = (driver.engine(), FollowPiece::decode(piece).map_err(BadPiece::from)?);
-    // While a cut-over holds client requests, it relies on the data that it found here, so erasing is not permitted.
+    // While a cut-over pauses client requests, it relies on the data that is already here, so a new full copy must not
+    // erase that data.
     let is_holding = || driver.ring().is_none_or(|ring| ring.settings.stage() == Some(&FollowStage::Holding));
     let permit = |_| !(piece.starts_full_copy() && is_holding()) && may_write(driver, fence);
     let seq = with_retries(driver, fence, || {

@@ -1,4 +1,4 @@
-//! Writes the pieces of a restore to a primary's data and log, in order and each exactly once.
+//! Writes the batches of restored data (*pieces*) to a primary's data and log, in order and each exactly once.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -11,12 +11,12 @@ use ringmaster_runtime::env::RealEnv;
 use super::{PieceFence, PieceId};
 use crate::control::Driver;
 
-/// How long a piece may wait for a lease, for free memory, or for the replicas.
+/// How long a batch of data may wait for a lease, for free memory, or for the replicas.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY_MIN: Duration = Duration::from_micros(50);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(1);
-/// A restore may exceed `memory.max` by the limit divided by this, so that a backup of a full cache fits the same
-/// limit. Keys are evicted once the restore is over.
+/// A restore may exceed `memory.max` by 1/N of it, so that a backup of a full cache fits the same limit. Keys are
+/// evicted once the restore is over.
 const OVERSHOOT_DIVISOR: u64 = 8;
 
 #[derive(Debug, thiserror::Error)]
@@ -37,13 +37,13 @@ pub enum PieceError {
     Follow(#[from] FollowError),
 }
 
-/// Tracks the last piece that this member restored.
+/// Tracks the last batch of data that this member restored.
 #[derive(Debug, Default)]
 pub struct RestoreState(Mutex<Option<PieceId>>);
 
 impl RestoreState {
-    /// Applies a piece, and blocks until every in-sync copy holds it. After an error, the restore can only continue
-    /// with a new attempt.
+    /// Applies a batch of restored data, and blocks until every in-sync copy holds it. After an error, the restore can
+    /// only continue with a new attempt.
     pub fn apply(&self, driver: &Driver<RealEnv>, id: PieceId, piece: &[u8]) -> Result<(), PieceError> {
         let mut last = self.0.lock();
         let follows = match id.piece.checked_sub(1) {
@@ -82,7 +82,7 @@ fn write(driver: &Driver<RealEnv>, id: PieceId, piece: &[u8]) -> Result<Seq, Pie
     written.ok_or(PieceError::NotPrimary)
 }
 
-/// Whether there is no memory for another piece. This may be temporary, because a disk tier can free memory.
+/// Whether there is no memory for another batch of data. This may be temporary, because a disk tier can free memory.
 pub(super) fn is_full(engine: &Engine) -> bool {
     let limit = engine.maxmemory_bytes();
     engine.is_tier_overloaded()
@@ -90,8 +90,8 @@ pub(super) fn is_full(engine: &Engine) -> bool {
         || limit > 0 && engine.counted_bytes() > limit.saturating_add(limit / OVERSHOOT_DIVISOR)
 }
 
-/// Retries `work` until it succeeds or times out. Fails at once if the piece cannot be applied or the fence is
-/// outdated.
+/// Retries `work` until it succeeds or times out. Fails at once if the data cannot be applied, or if the restore run or
+/// shard epoch in `fence` is outdated.
 pub(super) fn with_retries<T>(
     driver: &Driver<RealEnv>,
     fence: PieceFence,

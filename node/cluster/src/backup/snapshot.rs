@@ -52,7 +52,8 @@ pub struct Snapshot {
 impl Snapshot {
     pub fn begin(driver: Arc<Driver<RealEnv>>, spec: SnapshotSpec) -> Result<Self, SnapshotFailure> {
         let (gate, holder @ Holder { member, boot }) = (driver.gate(), driver.holder());
-        // Read the lineage first, so that it changes if the data is discarded after the checks below.
+        // The `lineage` counter changes whenever the data is discarded. Read it first, so that a discard after the
+        // checks below is noticed.
         let lineage = gate.ticket(Access::ReplicaRead).lineage;
         let is_current = gate.may_execute(Access::ReplicaRead, driver.env().now()) == Admission::Yes;
         let holds = |ring: &Arc<Ring>| ring.shards.get(&spec.shard).is_some_and(|shard| shard.has_in_sync(holder));
@@ -84,16 +85,16 @@ impl Snapshot {
         };
         let (keys, wall_ms) = (engine.key_count(), self.driver.env().wall_ms());
         self.await_commit(position)?;
-        // This takes the core's lock, so the gate then shows any decision to discard the data that was made before the
-        // scan ended.
+        // This takes the replica core's lock, so the check below sees any decision to discard the data that was made
+        // before the scan ended.
         let history = self.driver.history();
         self.check()?;
         writer.finish(&SnapshotEnd { position, history, keys, wall_ms })?;
         Ok(())
     }
 
-    /// Waits until `position` is committed. A replica may receive a migration's records before the ring that they refer
-    /// to, so this also waits for that ring.
+    /// Waits until `position` is committed. A replica may receive a slot migration's records before the ring version
+    /// that they refer to, so this also waits for that version.
     fn await_commit(&self, position: Position) -> Result<(), SnapshotFailure> {
         let (gate, began) = (self.driver.gate(), Instant::now());
         while gate.committed().max(gate.replica_mark()) < position.seq || !self.driver.engine().slots().is_current() {

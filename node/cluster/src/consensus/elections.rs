@@ -29,8 +29,8 @@ use crate::peer::RaftRequest;
 
 /// How long a voter may take to answer a pre-vote request.
 const CANVASS_TIMEOUT: Duration = Duration::from_millis(200);
-/// A leader that waits for its disk still sends quorum confirmations. After this long without a Raft message from it,
-/// they no longer count as heartbeats, so that it is replaced.
+/// A leader that waits for its disk still asks the voters to confirm its leadership. After this long without a Raft
+/// message from the leader, those requests no longer count as heartbeats, so that it is replaced.
 const STUCK_AFTER: Duration = Duration::from_secs(1);
 /// How often a resigning leader checks whether it has been replaced.
 const RESIGN_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -200,8 +200,8 @@ impl Elections {
         timers.checked_at = now;
         timers.was_late = is_late;
         let is_silent = now.since(timers.any_at) >= timers.timeout(self.timeout, now) + timers.jitter;
-        // Use the shortcut for one election timeout only. If there is still no leader, the other voters have not
-        // noticed the loss, or too few are left.
+        // Skip the usual wait only during the first election timeout after the leader died. If there is still no leader
+        // then, the other voters have not noticed the loss, or too few are left.
         let gone = timers.gone.filter(|gone| now.since(gone.known_at) < self.timeout);
         let since_refusal = now.since(timers.log_at).saturating_sub(self.refusal);
         let is_first = gone.is_some_and(|gone| since_refusal > gone.delay);
@@ -250,8 +250,8 @@ impl<E: Env> Consensus<E> {
         }
     }
 
-    /// Raft sends no heartbeats while the leader waits for its disk or resigns. The leader then sends quorum
-    /// confirmations instead, before the voters would be willing to elect another.
+    /// Raft sends no heartbeats while the leader waits for its disk or resigns. The leader then asks the voters to
+    /// confirm its leadership instead, before they would be willing to elect another leader.
     fn stand_in_for_heartbeats(&self) {
         if let Leadership::Leading { term } = self.leadership()
             && !self.majority_has_answered(self.elections.lease * 2 / 3)

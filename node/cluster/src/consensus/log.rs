@@ -221,8 +221,8 @@ impl RaftStore {
     }
 }
 
-/// Clears a log from an earlier generation when the member continues in `generation`, so that it comes back as a new
-/// voter. Leaves the log alone if it belongs to another cluster, or to this or a later generation.
+/// Clears a Raft log that dates from before the ring was formed anew as `generation`, so that the member comes back as
+/// a new voter. Leaves the log alone if it belongs to another cluster, or to this or a later generation.
 pub async fn leave_former_generation(
     disk: &dyn Disk,
     cluster: ClusterUuid,

@@ -27,7 +27,8 @@ const BACKOFF_MAX: Duration = Duration::from_millis(40);
 /// When each voter last answered this process.
 pub(crate) type LastReplies = Arc<Mutex<BTreeMap<VoterId, Mono>>>;
 
-/// The discovered addresses of voters whose address in the ring is outdated. Each boot may have a new address.
+/// The discovered addresses of voters whose address in the ring is outdated. A voter may get a new address whenever it
+/// restarts.
 pub(crate) type AddressOverrides = Arc<Mutex<BTreeMap<VoterId, AddressOverride>>>;
 
 #[derive(Clone, Debug)]

@@ -1,5 +1,5 @@
-//! The rings that this voter applied recently, one per commit. Polling only the newest ring can miss short-lived ones,
-//! and an auditor needs to see them all.
+//! The ring versions that this voter applied recently, one per commit. Polling only the newest version can miss
+//! short-lived ones, and an auditor needs to see them all.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
 //! Sends each new ring from the leader to all members (ADR 0031).
 //!
-//! A member gets a delta from the ring that it was last sent, and the whole ring only if it lacks that base. Each
-//! message is encoded once. Only one message per member is in flight, so a slow member gets several commits in one.
+//! A member gets a delta from the ring version that it was last sent, and the whole ring only if it lacks that version.
+//! Each message is encoded once. Only one message per member is in flight, so a slow member gets several commits in
+//! one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -64,7 +65,8 @@ impl Broadcast {
 }
 
 impl<E: Env> Control<E> {
-    /// Sends the newest ring to every member if this one leads. Otherwise only records it as the base of a later delta.
+    /// Sends the newest ring to every member if this member is the leader. Otherwise only remembers the ring, to
+    /// compute a later delta from it.
     pub(super) fn broadcast_ring(self: &Arc<Self>) {
         let Some(ring) = self.view.ring() else { return };
         let mut broadcast = self.broadcast.lock();

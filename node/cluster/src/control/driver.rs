@@ -1,5 +1,5 @@
-//! The I/O driver of the replica core. Every input goes through [`Driver::handle`], which immediately executes the
-//! core's outputs.
+//! The I/O driver of the replica core ([`MemberCore`]), the state machine that makes this member's replication
+//! decisions. Every input goes through [`Driver::handle`], which immediately executes the core's outputs.
 //!
 //! One lock covers the core and the execution of its outputs, so they are executed before the next input. Serving
 //! threads read the gate, and take that lock only for INFO, ROLE and WAIT, and once per batch of writes and per
@@ -34,7 +34,7 @@ use super::moves::Moves;
 use super::view::KnownRing;
 use crate::replication::{CheckCounters, DiskLink, Order, ReplicaFrame, ReplicaStream, Writers};
 
-/// How long a barrier waits before it retries a lane that a suspended script holds.
+/// While waiting for running commands to finish, the delay before retrying a lane that a suspended script holds.
 const BARRIER_RETRY_DELAY: Duration = Duration::from_millis(1);
 
 /// A request from the driver to the ring's leader, sent by a background task.
@@ -84,7 +84,7 @@ pub struct Driver<E: Env> {
     streams: Mutex<BTreeMap<(Holder, StreamId), ReplicaStream>>,
     /// How many other readers, such as backups and exports, use the log: see [`LogGuard`].
     log_readers: AtomicUsize,
-    /// Whether anything but the disk reads the log, or may soon.
+    /// Whether the log has a reader other than the storage thread, or may soon have one.
     has_readers: AtomicBool,
     writers: Mutex<Writers>,
     memory: memory::OwnMemory,
@@ -99,12 +99,12 @@ pub struct Driver<E: Env> {
     /// Like `appended`, but only for appends by threads that do not batch their writes.
     appended_unbatched: Arc<Notify>,
     committed_moved: Arc<Notify>,
-    /// Notified when replies start to depend on replicas' acknowledgements. Only one task waits on it, so the
-    /// notification is stored until it does.
+    /// Notified when client replies start to depend on replicas' acknowledgements. Only one task waits on this, so a
+    /// notification is stored until that task receives it.
     acks_wait: Notify,
     /// Whether the log has grown since its end was last reported to the core.
     log_grew: Arc<AtomicBool>,
-    /// Whether a serving thread has writes in a batch that it has not announced yet.
+    /// Whether a serving thread has batched writes for which the replication streams have not been woken yet.
     has_batch: Arc<AtomicBool>,
     sync: Mutex<Option<SyncMeter>>,
     has_disk: bool,
@@ -404,12 +404,13 @@ impl<E: Env> Driver<E> {
         }
     }
 
-    /// Completes when the next append is announced. Records that were appended before the call are in the log already.
+    /// Completes the next time the streams are woken for new log records. Records that were appended before the call
+    /// are in the log already.
     pub(crate) fn next_append(&self) -> impl Future<Output = ()> + Send + use<E> {
         next_notification(&self.appended)
     }
 
-    /// Completes the next time the committed sequence changes.
+    /// Completes the next time the committed sequence number changes.
     pub(crate) fn next_commit(&self) -> impl Future<Output = ()> + Send + use<E> {
         next_notification(&self.committed_moved)
     }

@@ -36,8 +36,8 @@ impl<E: Env> Driver<E> {
         self.inspect(|replica| replica.slots_that_left(now)).unwrap_or_default()
     }
 
-    /// Flushes slots, if this member serves them in the request's epoch. Returns the sequence that must be committed
-    /// before replying.
+    /// Flushes slots, if this member is their primary in the request's epoch. Returns the log sequence number that must
+    /// be committed before replying.
     fn flush_slots(&self, from: Holder, request: &FlushSlots) -> Option<Seq> {
         let FlushSlots { slots, db, epoch, number } = request;
         let mut flushed_for = self.moves().flushes.last_done.lock();

@@ -1,4 +1,4 @@
-//! Ends a cut-over's hold that lasts too long, so that clients do not wait for a bridge that has died.
+//! Limits how long a cut-over may pause client requests, so that clients do not wait for a bridge that has died.
 
 use std::sync::Arc;
 use std::time::Duration;

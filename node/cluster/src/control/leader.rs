@@ -1,7 +1,8 @@
 //! The leader's work: granting leases, detecting dead members, promoting replicas, moving votes, and broadcasting the
 //! ring.
 //!
-//! Any voter may become the leader, so each has a leader core. The core does nothing while its member does not lead.
+//! Any voter may become the leader, so each has the leader's state machine, [`LeaderCore`]. It does nothing while its
+//! member does not lead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -214,8 +215,8 @@ impl<E: Env> Control<E> {
             if !self.is_leader() {
                 continue;
             }
-            // Resign before finishing a change that removes this leader's vote. If it crashed before the others had
-            // that entry, it could neither be elected nor vote for another.
+            // Resign before finishing a membership change that removes this leader's vote. If the leader crashed before
+            // the other voters had that log entry, it could neither be elected nor vote for another.
             let others = self.consensus.next_voters().filter(|voters| !voters.contains(&self.consensus.voter()));
             if let Some(others) = others
                 && self.try_resign(&others, &mut failed_resigns).await

@@ -76,8 +76,8 @@ impl<E: Env> Control<E> {
         }
         let is_loading = self.driver.inspect(MemberCore::is_loading) == Some(true);
         let presence = self.presence().at_level(ring.feature_level);
-        // After shutdown, the core and its disk claim are gone. An announcement without the claim would make the disk
-        // count as lost.
+        // After shutdown, the replica core is gone, and with it the description of the disk's contents. An announcement
+        // without that description would make the disk count as lost.
         if self.config.shard.is_some() && self.driver.inspect(|_| ()).is_none() {
             return false;
         }
@@ -115,10 +115,10 @@ impl<E: Env> Control<E> {
         !is_loading
     }
 
-    /// Whether the member's announced process is an in-sync copy that runs in another pod and still answers. Then one
-    /// of the two pods was force-deleted, and only the operator can tell which. Until it does, the process with the
-    /// data stays in the ring. At feature levels where the ring has no rule for this, only this check protects the
-    /// copy.
+    /// Whether the process that the ring lists for this member is an in-sync copy that runs in another pod and still
+    /// answers. Then one of the two pods was force-deleted, and only the operator can tell which. Until it does, the
+    /// process with the data stays in the ring. At feature levels where the ring has no rule for this, only this check
+    /// protects the copy.
     async fn is_other_copy_alive(&self, ring: &Ring, member: &Member, own: &Presence) -> bool {
         let Some(other) = member.present.as_ref().filter(|other| other.pod != own.pod) else { return false };
         let holder = Holder { member: self.identity.member, boot: other.boot };
@@ -138,7 +138,7 @@ impl<E: Env> Control<E> {
     }
 
     /// Whether the process that superseded this one is proven gone. That happens when a force-deleted pod announced
-    /// itself late. A superseded boot never counts again, so only a restart brings the member back.
+    /// itself late. The ring never accepts a superseded process again, so only a restart brings the member back.
     fn has_outlived_successor(&self, ring: &Ring, member: &Member) -> bool {
         // A ring from before the announcement names the predecessor of this process, which may be gone as well.
         let is_later = self.announced_in.get().is_some_and(|announced_in| ring.epoch > *announced_in);
@@ -195,7 +195,7 @@ impl<E: Env> Control<E> {
         Some(newer)
     }
 
-    /// Records the first ring epoch in which this process saw its own boot.
+    /// Records the epoch of the first ring version that lists this process.
     pub(super) fn record_announced(&self, ring: &Ring) {
         if ring.members.get(&self.identity.member).and_then(|m| m.boot()) == Some(self.identity.boot) {
             self.announced_in.get_or_init(|| ring.epoch);

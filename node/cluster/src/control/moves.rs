@@ -1,8 +1,9 @@
-//! The driver's part in slot migrations: it tracks the streams to targets, writes the data from sources, and updates
-//! slot ownership.
+//! The driver's part in slot migrations: it tracks the streams to target shards, writes the data from source shards,
+//! and updates slot ownership.
 //!
 //! The replica core decides, and the tasks in `replication::moves` transfer the data. A target writes each incoming
-//! piece as one record of its own log, and only while it serves in the epoch in which the core requested the import.
+//! batch of data (a [`Piece`]) as one record of its own log, and only while it is the primary of the epoch in which the
+//! core requested the import.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -22,8 +23,7 @@ use crate::replication::{Order, ReplicaStream};
 
 /// The import pauses while this shard's replicas lag by more than this, so that client writes still reach them quickly.
 const AHEAD_BYTES_MAX: usize = 2 << 20;
-/// During an import, the data may exceed the memory limit by the limit divided by this, because eviction can lag a
-/// little.
+/// During an import, the data may exceed the memory limit by 1/N of it, because eviction can lag a little.
 const OVERSHOOT_DIVISOR: u64 = 16;
 
 /// The state of this shard's outgoing and incoming slot migrations.
@@ -35,7 +35,8 @@ pub(super) struct Moves {
     imports: watch::Sender<Imports>,
     /// The progress of each running import.
     progress: Mutex<BTreeMap<StreamId, SyncMeter>>,
-    /// Read-locked while a piece is written. Taking the write lock ensures that stopped streams write nothing more.
+    /// Read-locked while imported data is written. Taking the write lock ensures that stopped streams write nothing
+    /// more.
     writing: RwLock<()>,
     /// The time until which client writes are throttled for replicas.
     writers_wait_until: Mutex<Mono>,
@@ -59,7 +60,7 @@ pub(crate) struct ImportRequest {
     pub(crate) begun: RingEpoch,
     pub(crate) from: ShardId,
     pub(crate) source: Holder,
-    /// The epoch of the source's shard.
+    /// The epoch of the source shard.
     pub(crate) epoch: ShardEpoch,
     /// Whether the slots may be emptied to restart the import.
     pub(crate) may_begin: bool,
@@ -202,7 +203,7 @@ impl<E: Env> Driver<E> {
         WritePause { driver: self, slots }
     }
 
-    // ---- used by the streams from sources
+    // ---- used by the streams from source shards
 
     pub(crate) fn imports(&self) -> watch::Receiver<Imports> {
         self.moves().imports.subscribe()
@@ -217,7 +218,7 @@ impl<E: Env> Driver<E> {
         self.engine().imports().into_iter().find(is_match)
     }
 
-    /// Whether the next piece may be imported. Imports wait while client writes are throttled, while this shard's
+    /// Whether more data may be imported now. Imports wait while client writes are throttled, while this shard's
     /// replicas lag, and while memory is short.
     pub(crate) fn has_room_for_import(&self) -> bool {
         let (engine, limit) = (self.engine(), self.engine().maxmemory_bytes());
@@ -238,11 +239,11 @@ impl<E: Env> Driver<E> {
             && self.env().now() >= *self.moves().writers_wait_until.lock()
     }
 
-    /// Writes a piece and reports it to the core. Returns false if the core has stopped the import, or if the gate does
-    /// not permit the write now.
+    /// Writes a batch of imported data and reports it to the replica core. Returns false if the core has stopped the
+    /// import, or if the gate does not permit the write now.
     ///
     /// # Errors
-    /// The piece does not fit the existing data. The import must restart, and the engine's stored progress reflects
+    /// The batch does not fit the existing data. The import must restart, and the engine's stored progress reflects
     /// that.
     pub(crate) fn write_import(
         &self,
@@ -255,9 +256,9 @@ impl<E: Env> Driver<E> {
         let ImportRequest { slots, begun, from, own_epoch, .. } = importing;
         let ring = self.ring().map_or(begun, |ring| ring.epoch);
         let import = Import { slots, started_in: begun, from, position, slots_done: whole, ring };
-        // Once this member has proposed `TakeSlots`, the slots are parked and must not change until the outcome is
-        // known (rule M6). The source may already have seen the commit and emptied them. Once the slots are served, a
-        // piece that is still waiting for its lane is too late as well.
+        // Once this member has proposed `TakeSlots`, the slots must not change until the outcome is known (rule M6).
+        // The source shard may already have seen the commit and emptied them. Once this member serves the slots,
+        // imported data that is still waiting for its lane must not be written either.
         let is_frozen =
             || self.engine().slots().of(slots.first) != SlotState::Elsewhere && Rule::ImportStandsWhileTaking.holds();
         let permit = |_| self.serves_in(own_epoch) && !is_frozen();
@@ -292,8 +293,8 @@ impl<E: Env> Driver<E> {
         progress.iter().filter_map(of).collect()
     }
 
-    /// Reports an import's progress to the core. `own` is the record of this shard's log that holds that progress, or a
-    /// later one.
+    /// Reports an import's progress to the replica core. That progress is stored in this shard's log at or before the
+    /// sequence number `own`.
     pub(crate) fn report_imported(&self, stream: StreamId, position: Position, is_whole: bool, own: Seq) {
         self.report_log_end();
         self.handle(Input::Imported { stream, position, is_whole, own });
@@ -326,7 +327,7 @@ impl<E: Env> Drop for WritePause<'_, E> {
     }
 }
 
-/// Whether `whole` completely scanned slots cover all of `slots`.
+/// Whether the scan is finished, given that it has completed the first `whole` of `slots`.
 pub(crate) fn is_scan_done(slots: SlotRange, whole: u16) -> bool {
     u32::from(slots.first.number()) + u32::from(whole) > u32::from(slots.last.number())
 }
@@ -418,8 +419,8 @@ mod tests {
         );
     }
 
-    /// The source empties the slots once it sees `TakeSlots` commit. Its stream may carry that deletion to a target
-    /// that has not seen the commit yet.
+    /// The source shard empties the slots once it sees `TakeSlots` commit. Its stream may carry that deletion to a
+    /// target that has not seen the commit yet.
     #[tokio::test]
     async fn nothing_is_written_to_slots_that_this_member_asked_to_take() {
         let mut target = Primary::of(TARGET);
@@ -457,7 +458,8 @@ mod tests {
         assert!(!driver.write_import(stream, (at(2), 100), &emptied).unwrap());
         assert_eq!(driver.engine().key_count(), 1);
 
-        // The freeze has ended and voided the proposal, so further records count as client changes.
+        // The source shard serves the slots again, which invalidates the `TakeSlots` proposal. Further records
+        // therefore count as client changes.
         target.learn(ring.apply(&Command::MoveSlots { slots: moving(), from: SOURCE, to: TARGET }).unwrap());
         assert!(driver.write_import(stream, (at(2), 100), &emptied).unwrap());
         assert_eq!(driver.engine().key_count(), 0);
@@ -468,7 +470,7 @@ mod tests {
         let mut source = Primary::of(SOURCE);
         let (driver, of) = (Arc::clone(&source.driver), (OTHER, StreamId(1)));
         driver.register_move(of, moving(), ReplicaStream::open().0);
-        // Write to a slot that the source owns. Any other slot would be emptied, which adds a record.
+        // Write to a slot that the source shard owns. Any other slot would be emptied, which adds a record.
         write(driver.engine(), "b");
         driver.unregister_move(of);
         write(driver.engine(), "b");

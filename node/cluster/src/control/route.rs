@@ -58,7 +58,7 @@ impl<E: Env> Control<E> {
         ring.voters.contains(&self.consensus.voter())
     }
 
-    /// The rings above an epoch that this process applied as a voter.
+    /// The ring versions after `epoch` that this process applied as a voter.
     pub fn rings_after(&self, epoch: RingEpoch) -> Vec<Arc<Ring>> {
         self.consensus.rings_after(epoch)
     }

@@ -1,5 +1,5 @@
-//! The survivors' side of recovery from permanent quorum loss: each restarts in the next generation, and one of them
-//! forms its ring.
+//! Recovery from permanent quorum loss, on the surviving members: each restarts with the next generation number, and
+//! one of them forms a new ring.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::Control;
 use crate::consensus::ConsensusError;
 use crate::peer::ProposalOutcome;
 
-/// Why a process refuses to restart in a later generation.
+/// Why a process refuses to leave its ring for a newly formed one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LeaveRingError {
     #[error("it belongs to generation {0} already, which is later")]
@@ -22,8 +22,8 @@ pub enum LeaveRingError {
 }
 
 impl<E: Env> Control<E> {
-    /// Forms the next generation from the survivors of the last one, as its founder. Repeating it with the same
-    /// succession is harmless.
+    /// Forms a new ring (the next generation) from the survivors of the old one, with this process as the first voter.
+    /// Repeating the call with the same `succession` is harmless.
     ///
     /// # Errors
     /// The ring rejected the succession, or Raft did not answer.
@@ -47,7 +47,7 @@ impl<E: Env> Control<E> {
         self.consensus.logged_ring(self.config.feature_level).filter(|ring| ring.members.values().any(Member::has_disk))
     }
 
-    /// Checks whether this process may move, with its data, to a later generation. The caller has already proven that
+    /// Checks whether this process may move, with its data, to a newly formed ring. The caller has already proven that
     /// the majority is gone, so this only guards against ending a working ring by mistake.
     ///
     /// # Errors

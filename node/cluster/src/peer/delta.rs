@@ -1,4 +1,4 @@
-//! The difference between two rings of one generation. Its size depends on what changed, and not on the ring's size.
+//! The difference between two versions of a ring. Its size depends on what changed, and not on the ring's size.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

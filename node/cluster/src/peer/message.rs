@@ -61,7 +61,8 @@ pub enum Response {
     NotLeader,
     /// Whether the slots were flushed and the flush is committed.
     Flushed(bool),
-    /// A granted `Lease`, together with the long lease. Requires the feature `ReplicaLeases`.
+    /// Grants a lease, and also the longer lease under which the primary's replicas may renew it. Requires the feature
+    /// `ReplicaLeases`.
     LongLease {
         prev_over: bool,
     },

@@ -17,7 +17,8 @@ use crate::control::Driver;
 
 /// About how much data one step covers.
 const STEP_BYTES: usize = 128 << 10;
-/// The pause after a step, as a multiple of its CPU time. With its messages, the check stays below 1% of a core.
+/// The pause after a step, as a multiple of the step's CPU time. Including its messages, the check stays below 1% of a
+/// CPU core.
 const PAUSE_FACTOR: u32 = 140;
 const REQUESTED_PAUSE_FACTOR: u32 = 3;
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -31,11 +32,11 @@ const FIRST_PASS_DELAY: Duration = Duration::from_secs(30);
 const INTERVAL_FACTOR: u32 = 4;
 const INTERVAL_MIN: Duration = Duration::from_secs(60);
 const INTERVAL_MAX: Duration = Duration::from_secs(3_600);
-/// A request fails if the replica leaves a probe unanswered for this long.
+/// A requested check fails if the replica leaves a set of digests unanswered for this long.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A member's totals, for metrics. Only `busy_ns` also counts at a replica.
+/// A member's totals of consistency checks, for metrics. On a replica, only `busy_ns` increases.
 #[derive(Debug, Default)]
 pub struct CheckCounters {
     pub busy_ns: AtomicU64,
@@ -55,10 +56,10 @@ pub(super) struct Checker<E: Env> {
     driver: Arc<Driver<E>>,
     replica: Holder,
     pass: Option<Pass>,
-    /// At most one probe is unanswered.
+    /// The step whose digests the replica has not answered yet. There is at most one.
     in_flight: Option<Step>,
     next_step_at: Mono,
-    /// While the log ends at this record, no pass starts before this time.
+    /// While the log still ends at the given sequence number, no pass starts before the given time.
     idle_until: Option<(Seq, Mono)>,
     /// Callers that wait for a whole pass. Each receives whether the replica differs.
     requests: Vec<oneshot::Sender<bool>>,
@@ -120,7 +121,8 @@ impl<E: Env> Checker<E> {
         now >= self.next_step_at && self.idle_until.is_none_or(|(seq, until)| seq != end || now >= until)
     }
 
-    /// Returns the position and the items of the next probe, which the caller must send.
+    /// Computes the next digests for the replica to compare, and returns their log position with them. The caller must
+    /// send them.
     pub(super) fn probe(&mut self) -> Option<(Seq, Vec<u8>)> {
         let (driver, now) = (&self.driver, self.driver.env().now());
         if !driver.ring().is_some_and(|ring| ring.has(Feature::CopyChecks)) {

@@ -40,7 +40,7 @@ const REPLAY_BYTES_MIN: u64 = 64 << 20;
 /// State shared between the streams and the storage thread. Without a disk it stays empty.
 #[derive(Debug, Default)]
 pub(crate) struct DiskLink {
-    /// The durable records, and the lineage of the data that they belong to.
+    /// The log files, and the value of the `lineage` counter that identifies the data set they belong to.
     logs: Mutex<Option<(u64, Logs)>>,
     /// A record that could not be read. No replica is offered the disk's log from before there.
     unreadable: AtomicU64,
@@ -102,7 +102,8 @@ impl DiskLink {
         }
     }
 
-    /// The storage thread calls this before its last check of the log. The log's lock orders both against an append.
+    /// Sets whether the next record wakes the storage thread. That thread calls this before its last check of the log,
+    /// and the log's lock orders both steps against an append.
     pub(crate) fn await_records(&self, awaits: bool) {
         self.awaits_records.store(awaits, Ordering::Relaxed);
     }
@@ -192,8 +193,8 @@ pub(super) async fn read_some<E: Env>(
     Some((reader, batches))
 }
 
-/// Answers [`ReplicaFrame::AskHistory`]. Only a primary with a lease sends its history, because any other member's may
-/// still be rolled back.
+/// Answers [`ReplicaFrame::AskHistory`] with where each epoch began in the log. Only a primary with a lease does so,
+/// because any other member's log may still be rolled back.
 pub(super) async fn send_history<E: Env>(driver: &Driver<E>, to: &mut (impl AsyncWrite + Unpin)) {
     let history = driver.history();
     let serves = driver.gate().may_execute(Access::Read, driver.env().now()) == Admission::Yes;
@@ -207,7 +208,8 @@ pub(super) async fn send_history<E: Env>(driver: &Driver<E>, to: &mut (impl Asyn
     }
 }
 
-/// Fetches the history of the primary of this member's shard. Returns `None` if no primary answers in time.
+/// Asks the primary of this member's shard where each epoch began in its log. Returns `None` if no primary answers in
+/// time.
 pub(crate) async fn primary_history<E: Env>(driver: &Driver<E>, identity: &Identity) -> Option<History> {
     let (env, began) = (driver.env(), driver.env().now());
     let asking = async {

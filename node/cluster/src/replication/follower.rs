@@ -26,7 +26,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The size of the read buffer. A frame and its records take one system call if they fit.
 const READ_BYTES: usize = 64 << 10;
-/// The largest size of a grant request. One that is buffered after a frame does not count as a backlog.
+/// The largest size of a lease renewal request. Such a request in the read buffer does not count as a backlog.
 const GRANT_REQUEST_BYTES_MAX: usize = 17;
 
 type Reading<E> = BufReader<ReadHalf<<E as Env>::Stream>>;
@@ -293,7 +293,7 @@ where
     S: AsyncRead + AsyncWrite + Send + Unpin,
 {
     let is_ack = |frame: &ReplicaFrame| matches!(frame, ReplicaFrame::Ack { .. } | ReplicaFrame::AckWithDisk { .. });
-    // An acknowledgement and a grant share one system call.
+    // An acknowledgement and a lease renewal share one system call.
     let (mut writing, mut frames) = (BufWriter::new(writing), Vec::new());
     while outgoing.recv_many(&mut frames, usize::MAX).await > 0 {
         let last_ack = frames.iter().rposition(is_ack);

@@ -25,7 +25,7 @@ pub(crate) enum ReplicaFrame {
     /// Sent instead of `Subscribe` by a member that is loading its disk. Answered by [`PrimaryFrame::History`], or
     /// refused. Requires `Feature::Storage`.
     AskHistory,
-    /// The replica's memory demand, repeated while it is under memory pressure. Requires
+    /// The measures that the replica's memory pressure requires, repeated while the pressure lasts. Requires
     /// [`Feature::MemoryPressure`](ringmaster_ring::Feature::MemoryPressure).
     Memory(Demand),
     /// Answers [`PrimaryFrame::AskGrant`].
@@ -82,7 +82,7 @@ pub(crate) enum PrimaryFrame {
     History {
         history: History,
     },
-    /// Asks the replica for a lease grant. Requires
+    /// Asks the replica to renew the primary's lease. Requires
     /// [`Feature::ReplicaLeases`](ringmaster_ring::Feature::ReplicaLeases).
     AskGrant(GrantRequest),
     /// The payload holds digests of some data as of the record `at`. Requires
@@ -125,7 +125,7 @@ pub(crate) async fn read_head<T: DeserializeOwned>(
     Ok((frame, length))
 }
 
-/// Reads the next piece of a payload of `length` bytes.
+/// Reads the next part of a payload of `length` bytes.
 pub(crate) async fn read_piece(
     from: &mut (impl AsyncRead + Unpin),
     payload: &mut BytesMut,

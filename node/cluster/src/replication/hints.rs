@@ -1,6 +1,7 @@
-//! Paces the usage hints of one stream, in either direction (ADR 0036).
+//! Paces the usage hints of one replication stream, in either direction. They tell the other copy which keys clients
+//! have read (ADR 0036).
 //!
-//! The feed has no timer or task. The stream polls it whenever it wakes for records or a heartbeat.
+//! The hints have no timer or task. The stream polls for them whenever it wakes for records or a heartbeat.
 
 use std::time::Duration;
 

@@ -16,7 +16,7 @@ pub struct Bandwidth {
     parent: Option<Box<Bandwidth>>,
 }
 
-/// Slot migrations get the bandwidth divided by this. Full syncs have priority, because they restore a missing copy.
+/// Slot migrations get 1/N of the bandwidth. Full syncs have priority, because they restore a missing copy.
 const SLOTS_DIVISOR: u64 = 2;
 
 impl Bandwidth {

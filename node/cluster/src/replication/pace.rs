@@ -15,7 +15,7 @@ use ringmaster_replica::Mono;
 use ringmaster_ring::Seq;
 use ringmaster_runtime::memory::Demand;
 
-/// During a full sync's scan, writers stop completely at this lag, and are not slowed up to a quarter of it. The scan
+/// During a full sync's scan, writers run freely up to a quarter of this lag, and stop completely at this lag. The scan
 /// advances only once the stream has sent the log, so this limit reserves part of the stream for the scan.
 const SCAN_LAG_BYTES_MAX: usize = 4 << 20;
 /// Throttled writers get this fraction of the replica's speed, and the rest reduces its lag. At the end of a scan, the
@@ -49,7 +49,7 @@ pub(crate) struct Progress {
     /// The replica is being sent records from the disk. Writers cannot push those out of the log, so they do not wait
     /// for it.
     reads_disk: AtomicBool,
-    /// The replica's last reported memory demand.
+    /// The measures that the replica last requested because of its memory pressure.
     pub(crate) memory_demand: Mutex<Demand>,
 }
 
@@ -170,8 +170,8 @@ impl Pace {
                 }
             }
         };
-        // Always leave writers some time if the replica has no lag. It cannot free more of the log, and fully paused
-        // writers cannot show that they have slowed down.
+        // Always leave writers some time if the replica has no lag. Waiting would free no more of the log, and the
+        // speed of fully paused writers cannot be measured.
         let share = share.min(safe).max(if lacks_bytes == 0 { SHARE_MIN } else { 0.0 });
         // A full pause lasts slightly longer than the period, because the next call may be late.
         if share < SHARE_MIN { period * 5 / 4 } else { period.mul_f64(1.0 - share) }

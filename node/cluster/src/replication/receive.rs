@@ -54,7 +54,7 @@ pub(super) async fn connect_to<E: Env>(
     Ok(split(stream))
 }
 
-/// Reads a frame and its payload. Calls `on_progress` with the frame after each piece of a long payload, except the
+/// Reads a frame and its payload. Calls `on_progress` with the frame after each part of a long payload, except the
 /// last.
 pub(super) async fn read_with_payload<E: Env, F: DeserializeOwned>(
     env: &E,
@@ -65,7 +65,7 @@ pub(super) async fn read_with_payload<E: Env, F: DeserializeOwned>(
     // Unwritten capacity costs no memory. A buffer that grows with a long payload would take twice as much.
     let mut payload = BytesMut::with_capacity(length);
     while payload.len() < length {
-        // The timeout applies to each piece, because a long payload can take longer as a whole.
+        // The timeout applies to each part, because a long payload can take longer as a whole.
         with_timeout(env, read_piece(reading, &mut payload, length)).await?;
         if payload.len() < length {
             on_progress(&frame);

@@ -40,9 +40,10 @@ const CHUNK_BYTES_MAX: usize = 1 << 20;
 const ACKS_BYTES: usize = 1 << 10;
 /// How often an idle stream sends a heartbeat.
 const HEARTBEAT: Duration = Duration::from_millis(60);
-/// After this long, a lease grant request is sent along with the next record or heartbeat.
+/// After this long, a lease renewal request is sent along with the next record or heartbeat.
 const GRANT_INTERVAL: Duration = Duration::from_millis(30);
-/// The committed sequence is sent with the next record. If no record follows within this time, a heartbeat carries it.
+/// The committed sequence number is sent with the next record. If no record follows within this time, a heartbeat
+/// carries it.
 const MARK_DELAY: Duration = Duration::from_millis(2);
 /// The serving thread sends at most this much at a time. For more, the copying costs more than waking another thread.
 const SHARED_BYTES_MAX: usize = 128 << 10;
@@ -194,7 +195,7 @@ pub(crate) enum Order {
     Core(Output),
     /// Compare all data now, and answer whether the replica differs.
     Check(oneshot::Sender<bool>),
-    /// The replica's answer to a probe.
+    /// The replica's result of comparing the primary's digests with its own data.
     Compared {
         comparison: Comparison,
         took: Duration,
@@ -216,7 +217,7 @@ struct Sender<E: Env> {
     log_bytes: usize,
     progress: Arc<Progress>,
     sent_committed: Seq,
-    /// None until the stream follows the log.
+    /// When the next lease renewal request is due. `None` until the stream follows the log.
     grant_due_at: Option<Mono>,
     checker: Checker<E>,
     hints: HintFeed,
@@ -266,7 +267,7 @@ impl<E: Env> Sender<E> {
             self.to.flush().await.map_err(FrameError::from)?;
             let Some((reading, batches)) = disk::read_some(&driver, reading, self.sent).await else { break };
             self.handle_orders().await?;
-            // A handover's release has already sent the remaining records from memory.
+            // A handover has meanwhile sent the remaining records from memory.
             if batches.first().is_some_and(|batch| batch.first != self.sent.next()) {
                 break;
             }
@@ -394,7 +395,7 @@ impl<E: Env> Sender<E> {
         Ok(())
     }
 
-    /// Sends the consistency check's next probe, directly after the record at which its digests were computed.
+    /// Sends the consistency check's next digests, directly after the record at which they were computed.
     async fn send_probe(&mut self) -> Result<(), StreamError> {
         self.task.go_home().await;
         let Some((at, items)) = self.checker.probe() else { return Ok(()) };
@@ -439,7 +440,8 @@ impl<E: Env> Sender<E> {
         }
     }
 
-    /// Sends the last records under the successor's epoch, and then the release.
+    /// In a handover, sends the last records under the new primary's epoch, and then reports that this member has
+    /// stopped executing commands.
     async fn release(&mut self, epoch: ShardEpoch, last: Position) -> Result<(), StreamError> {
         self.epoch = epoch;
         self.send_log_through(last.seq).await?;
@@ -481,7 +483,7 @@ impl<E: Env> Sender<E> {
         self.ask_for_grant(now).await
     }
 
-    /// Adds a lease grant request to the write buffer, if one is due.
+    /// Adds a lease renewal request to the write buffer, if one is due.
     async fn ask_for_grant(&mut self, now: Mono) -> Result<(), StreamError> {
         let Some(due_at) = self.grant_due_at.as_mut().filter(|due_at| now >= **due_at) else { return Ok(()) };
         *due_at = now.plus(GRANT_INTERVAL);

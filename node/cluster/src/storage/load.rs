@@ -22,8 +22,8 @@ const READ_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// How often the loader checks whether the disk tier has freed memory.
 const TIER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Loads the files, claims them for this boot, and reports their contents to the core. After an in-process restart,
-/// `in_memory` describes the engine's data. Returns `None` if the process shuts down meanwhile.
+/// Loads the files, lists this process in their manifest, and reports their contents to the replica core. After an
+/// in-process restart, `in_memory` describes the engine's data. Returns `None` if the process shuts down meanwhile.
 ///
 /// Files that are damaged, unreadable, from another member or from a later version are left untouched, and the member
 /// runs without them.
@@ -56,8 +56,8 @@ pub(super) fn load(
     report.update(|facts| (facts.keys_loaded, facts.problem) = (keys, None));
     let files = FileState::Unclaimed { found: Box::new(found), lineage: is_prefix.then_some(duty.lineage) };
     let mut writer = LogWriter::new(Arc::clone(&host), volumes, files, report);
-    // The ring may recover the shard from this disk as soon as it is announced, so the manifest must list this boot
-    // first.
+    // The ring may recover the shard from this disk as soon as the disk is announced, so the manifest must list this
+    // process first.
     writer.claim(duty);
     host.send_input(Input::Loaded { held, boots, written_ms });
     Some(writer)

@@ -39,8 +39,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
 pub(super) enum FileState {
-    /// Opened, but this boot is not in the manifest yet. `lineage` is set if the files hold a prefix of that lineage's
-    /// data.
+    /// Opened, but the manifest does not list this process yet. If the files hold an earlier state of the data in
+    /// memory, `lineage` is that data's counter value.
     Unclaimed {
         found: Box<OpenedStore>,
         lineage: Option<u64>,
@@ -65,7 +65,8 @@ pub(super) enum Failure {
 enum Snapshot {
     None,
     Writing(SnapshotJob),
-    /// Written, but adopted only once its last record is committed, because a restart could not roll back past it.
+    /// Written, but used in place of the log only once its last record is committed, because a restart could not roll
+    /// back past it.
     Pending(WrittenSnapshot),
 }
 
@@ -81,8 +82,8 @@ pub(super) struct LogWriter {
     volumes: Volumes,
     report: Arc<StorageReport>,
     files: FileState,
-    /// The lineage of the data that the log files follow. `None` while the files are cleared and a full sync is still
-    /// incomplete.
+    /// Identifies the data set that the log files follow. This counter changes whenever the data is discarded. `None`
+    /// while the files are cleared and a full sync is still incomplete.
     lineage: Option<u64>,
     /// The last record that was appended, with its epoch, and how many bytes wait for an fsync.
     appended: Position,
@@ -101,7 +102,8 @@ pub(super) struct LogWriter {
     wants_snapshot: bool,
     /// The in-memory log dropped records that the disk lacks, and no snapshot has closed that gap yet.
     is_behind: bool,
-    /// The last report to the core: a lineage and its synced sequence, or `Err` if the disk has stopped.
+    /// The last report to the replica core: the `lineage` counter and the last synced sequence number, or `Err` if the
+    /// disk has stopped.
     reported: Option<Result<(u64, Seq), ()>>,
     measured_at: Mono,
 }
@@ -131,8 +133,8 @@ impl LogWriter {
         }
     }
 
-    /// Does the work that is due. Returns the last appended sequence if the next record should trigger another step
-    /// immediately.
+    /// Does the work that is due. Returns the last appended sequence number if the next record should trigger another
+    /// step immediately.
     pub(super) fn step(&mut self) -> Option<Seq> {
         let duty = self.host.duty()?;
         self.work(duty, false);
@@ -195,8 +197,8 @@ impl LogWriter {
 
     fn try_claim(&mut self, duty: DiskDuty) -> Result<(), Failure> {
         let FileState::Unclaimed { found, lineage } = &self.files else { return Ok(()) };
-        // The core does not know the ring yet. With `always`, a process that starts from a complete disk must leave it
-        // complete, however soon it exits.
+        // The replica core does not know the ring yet. With sync mode `always`, files that are marked as holding every
+        // acknowledged write must stay so marked, however soon this process exits.
         let stays_complete =
             self.report.sync() == SyncMode::Always && found.boots().iter().any(|boot| boot.is_complete);
         let is_complete = duty.is_complete || stays_complete;
@@ -245,7 +247,8 @@ impl LogWriter {
             }
         }
         if self.log.problem.is_some() {
-            // Resuming requires twice the reserve, so that the log does not stop and restart with every record.
+            // Resuming requires twice the reserved free space, so that the log does not stop and restart with every
+            // record.
             check_space(&*self.volumes.log, 2, "the log")?;
             store.prepare()?;
         }
@@ -266,8 +269,8 @@ impl LogWriter {
         let mut buffered_bytes = 0;
         while self.unsynced_bytes < UNSYNCED_BYTES_MAX {
             let read = log.read_through(store.end(), through.seq, BLOCK_BYTES);
-            // The lineage changes before the data is discarded. So if it is unchanged here, the records just read
-            // belong to it.
+            // The `lineage` counter is incremented before the data is discarded. If it is unchanged, the records just
+            // read belong to the same data set as the files.
             if !matches!(read, Ok(None)) && self.host.duty().is_none_or(|now| now.lineage != duty.lineage) {
                 return Ok(store.flush()?);
             }
@@ -327,9 +330,9 @@ impl LogWriter {
         }
         if let Snapshot::Pending(written) = &self.snapshot {
             let is_reached = store.end() >= written.seq() || self.log.problem.is_some();
-            // With `always`, records are committed only once this disk has them, and a stopped log cannot store them.
-            // So adopt the snapshot uncommitted: it still holds every earlier record. If a new primary lacks its last
-            // records, this member cannot truncate them and needs a full sync.
+            // With sync mode `always`, records are committed only once this disk has them, and a stopped log cannot
+            // store them. So use the snapshot although it is uncommitted: it still holds every earlier record. If a new
+            // primary lacks the snapshot's last records, this member cannot truncate them and needs a full sync.
             let blocks_commits = self.log.problem.is_some() && self.report.sync() == SyncMode::Always;
             if is_reached && (store.needs_snapshot() || blocks_commits || self.host.committed() >= written.seq()) {
                 let keep_bytes = if self.log.problem.is_some() { 0 } else { LOG_BYTES.min(capacity_bytes / 16) };
@@ -435,7 +438,8 @@ impl LogWriter {
         Some(problem)
     }
 
-    /// Reports the synced sequence, or that the disk has stopped, to the core if that has changed.
+    /// Reports to the replica core the last synced sequence number, or that the disk has stopped, unless the last
+    /// report said the same.
     fn notify_core(&mut self) {
         let store = match &self.files {
             FileState::Claimed(store) => Some(store),
@@ -501,7 +505,8 @@ fn fell_behind() -> StorageProblem {
     StorageProblem { cause: StorageCause::Slow, message: Failure::FellBehind.to_string() }
 }
 
-/// Fails unless the volume has `times` its reserve free. A volume of unknown size always passes.
+/// Fails unless the volume's free space is at least `times` the reserved amount. A volume of unknown size always
+/// passes.
 pub(super) fn check_space(files: &dyn Files, times: u64, what: &str) -> Result<(), StoreError> {
     check_space_after(files, 0, times, what)
 }

@@ -44,7 +44,8 @@ struct SnapshotOrders {
 }
 
 impl SnapshotJob {
-    /// Starts a thread that writes the data of `lineage` to `new`, a file in `files`.
+    /// Starts a thread that writes the data to `new`, a file in `files`. The snapshot fails if the `lineage` counter
+    /// changes, which means that the data was discarded.
     pub(super) fn begin(
         host: Arc<dyn Host>,
         files: Arc<dyn Files>,
@@ -124,8 +125,8 @@ impl SnapshotThread {
         Ok(new.finish(end)?)
     }
 
-    /// Waits until the core's history covers `position`, because the core sees records shortly after the engine. This
-    /// also verifies that the lineage did not change during the scan.
+    /// Waits until the replica core's log history covers `position`, because the core sees records shortly after the
+    /// engine. This also verifies that the data was not discarded during the scan.
     fn history_through(&self, position: Position) -> Result<History, Failure> {
         loop {
             self.check_cancelled()?;

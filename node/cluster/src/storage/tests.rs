@@ -1,5 +1,5 @@
-//! Tests of the log writer on an in-memory disk, with a fake member whose duty and clock the test sets. `tests/storage`
-//! tests real members on real disks.
+//! Tests of the log writer on an in-memory disk, with a fake member whose [`DiskDuty`] and clock the test sets.
+//! `tests/storage` tests real members on real disks.
 
 use std::io::ErrorKind;
 use std::sync::atomic::AtomicU64;
@@ -21,7 +21,7 @@ struct TestHost {
     engine: Arc<Engine>,
     now_ms: AtomicU64,
     duty: Mutex<DiskDuty>,
-    /// An optional real core, which then provides the duty. All its lease requests are granted.
+    /// An optional real replica core, which then provides the [`DiskDuty`]. All its lease requests are granted.
     core: Option<Mutex<MemberCore>>,
     committed: AtomicU64,
     inputs: Mutex<Vec<Input>>,
@@ -134,7 +134,7 @@ impl Process {
         String::from_utf8(reply.take()).unwrap()
     }
 
-    /// Writes records of 1 kB each. Each stores its own sequence in a key.
+    /// Writes records of 1 kB each. Each stores its own sequence number in a key.
     fn write(&self, records: u64) {
         for _ in 0..records {
             let seq = self.end().next().to_string();
@@ -172,8 +172,8 @@ impl Process {
         (self.status().state, self.status().problem.map(|problem| problem.cause))
     }
 
-    /// The synced sequence last reported to the core for the current lineage. `None` if the last report was that the
-    /// disk has stopped.
+    /// The synced sequence number last reported to the replica core for the current data set. `None` if the last report
+    /// was that the disk has stopped.
     fn synced(&self) -> Option<Seq> {
         match self.host.inputs.lock().last() {
             Some(Input::Synced { lineage, seq }) if *lineage == self.host.duty.lock().lineage => Some(*seq),

@@ -1,8 +1,8 @@
-//! The disk tier's threads. One moves values out of memory and compacts segments, and the others read values back on
-//! demand.
+//! The disk tier's threads. One moves values out of memory and compacts the tier's files (*segments*), and the others
+//! read values back on demand.
 //!
-//! They live as long as the engine, which can span several generations of the ring. In: the engine's requests, through
-//! `ColdStore`. Out: segment files (`ringmaster-store`), and the state that [`Tier`] reports.
+//! They live as long as the engine, even if the ring is formed anew. In: the engine's requests, through `ColdStore`.
+//! Out: segment files (`ringmaster-store`), and the state that [`Tier`] reports.
 
 mod async_reads;
 mod reads;
@@ -28,17 +28,17 @@ use super::throttle::Throttle;
 
 /// Moving a smaller value would free less than twice the memory that its key still needs.
 const VALUE_BYTES_MIN: usize = 256;
-/// A segment's size is the tier's size divided by this, within the bounds below.
+/// A segment file's size is 1/N of the tier's size, within the bounds below.
 const SEGMENT_DIVISOR: u64 = 32;
 const SEGMENT_BYTES_MIN: u64 = 1 << 20;
 const SEGMENT_BYTES_MAX: u64 = 64 << 20;
 /// How often the mover thread checks memory usage, unless it is woken earlier.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// After a round that found too few values to move, the thread sleeps for this multiple of the search time.
+/// After a pass that found too few values to move to disk, the thread sleeps for this multiple of the search time.
 const BACKOFF_FACTOR: u32 = 10;
-/// How many compaction steps may follow one round of moving values. Together they read several times as much as a round
-/// writes.
+/// How many compaction steps may follow one pass of moving values to disk. Together they read several times as much as
+/// such a pass writes.
 const REWRITES_MAX: usize = 8;
 /// If one write or read takes longer than this, the disk is reported as slow, and client writes stop waiting for it.
 const SLOW_AFTER: Duration = Duration::from_secs(5);
@@ -136,7 +136,7 @@ impl Tier {
         Ok(tier)
     }
 
-    /// Completes the asynchronous reads that parked clients wait for. One serving thread runs this alongside its
+    /// Completes the asynchronous reads that blocked clients wait for. One serving thread runs this alongside its
     /// connections.
     pub(super) async fn finish_reads(&self) {
         if let Some(async_reads) = &self.async_reads {
@@ -205,8 +205,8 @@ struct Mover {
     segment_bytes: u32,
     /// None until the segments of earlier processes are removed.
     segments: Option<Segments>,
-    /// Set if the last round found too few values to move. No new round starts before this time, unless a write is
-    /// waiting for it.
+    /// Set if the last pass found too few values to move to disk. No new pass starts before this time, unless a client
+    /// write is waiting for one.
     backoff_until: Option<Instant>,
     /// After a read error, no segment is compacted before this time, in case the error is transient.
     rewrites_from: Instant,
@@ -218,7 +218,8 @@ impl Mover {
             let outcome = self.step(&engine);
             self.publish(&engine, outcome.as_ref().err());
             drop(engine);
-            // The entries of cold values were allocated in this thread's heap, so this thread must defragment it.
+            // The entries that stand in for values on disk were allocated in this thread's heap, so this thread must
+            // defragment it.
             let pause = defrag::step();
             match outcome {
                 Ok(true) => idle::record_activity(),

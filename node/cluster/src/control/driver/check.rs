@@ -50,14 +50,14 @@ impl<E: Env> Driver<E> {
         is_due
     }
 
-    /// Compares a probe from the primary with this replica's data, and sends the answer.
+    /// Compares the digests that the primary sent with this replica's data, and sends the result.
     pub(crate) fn answer_probe(&self, following: Upstream, at: Seq, items: &[u8]) {
         let cpu_before = self.env.thread_cpu_time();
         let comparison = self.engine.compare(at, items);
         let took = self.env.thread_cpu_time().saturating_sub(cpu_before);
         self.check_counters.add_time(took);
-        // The core may have ended the stream meanwhile, and started to discard or to serve the data. Its lock ensures
-        // that such a decision is visible here.
+        // The replica core may have ended the stream meanwhile, and started to discard or to serve the data. Taking the
+        // core's lock makes such a decision visible here.
         if self.inspect(|_| *self.following.borrow()).flatten() == Some(following) {
             self.reply(following.stream, ReplicaFrame::Compared { comparison, took });
         }

@@ -9,7 +9,7 @@ use ringmaster_runtime::env::Env;
 
 use super::Driver;
 
-/// The core's last [`DiskDuty`], and the callback to run when it changes.
+/// The replica core's latest requirements for the disk, and the callback to run when they change.
 #[derive(Default)]
 pub(super) struct DutyWatch {
     last: Mutex<Option<DiskDuty>>,
@@ -17,7 +17,8 @@ pub(super) struct DutyWatch {
 }
 
 impl DutyWatch {
-    /// Stores the duty, and returns whether it changed. Call this while the core is locked.
+    /// Stores the requirements for the disk, and returns whether they changed. Call this while the replica core is
+    /// locked.
     pub(super) fn update(&self, duty: DiskDuty) -> bool {
         self.last.lock().replace(duty) != Some(duty)
     }

@@ -17,8 +17,8 @@ pub(super) struct OwnMemory {
 }
 
 impl<E: Env> Driver<E> {
-    /// Records this member's memory demand, and forwards it to the primary. Call this often: the demand is sent
-    /// repeatedly, because the stream to the primary may be new.
+    /// Records which measures this member's memory pressure requires, and forwards them to the primary. Call this
+    /// often: they are sent repeatedly, because the stream to the primary may be new.
     pub fn report_memory(&self, demand: Demand, is_exhausted: bool) {
         {
             let mut at = self.memory.exhausted_at_bytes.lock();
@@ -39,8 +39,8 @@ impl<E: Env> Driver<E> {
         self.memory.exhausted_at_bytes.lock().is_some_and(|bytes| self.engine.used_bytes() > bytes)
     }
 
-    /// The combined memory demand of this member and its replicas. An out-of-sync replica can cause evictions, but
-    /// cannot delay or reject writes, because the data may never fit on it.
+    /// The measures that the memory pressure of this member and its replicas requires. An out-of-sync replica can cause
+    /// evictions, but cannot delay or reject writes, because the data may never fit on it.
     pub fn memory_demand(&self) -> Demand {
         let (own, ring) = (*self.memory.demand.lock(), self.view.ring());
         let shard = ring.as_ref().and_then(|ring| ring.shard_of_member(self.holder.member));

@@ -44,7 +44,8 @@ impl<E: Env> Driver<E> {
         let (log, now) = (self.engine.log(), self.env.now());
         let mut writers = self.writers.lock();
         writers.record(log.appended_bytes(), now);
-        // On a replica, use the committed sequence from the stream: the primary holds at least those records.
+        // On a replica, use the committed sequence number that the primary sent: the primary holds at least those
+        // records.
         let in_sync = self.gate.committed().max(self.gate.replica_mark());
         let mut all = in_sync;
         let mut wait = period * u32::from(self.memory_demand().writers_wait_percent) / 100;

@@ -9,7 +9,8 @@ use tokio::sync::Notify;
 
 use super::Driver;
 
-/// A member is idle after this long with only heartbeats and grants. This exceeds the core's retry delays.
+/// A member is idle after this long with only heartbeats and lease renewals. This exceeds the replica core's retry
+/// delays.
 const IDLE_AFTER: Duration = Duration::from_millis(250);
 /// Less than half a lease, because the core treats a longer gap as a pause of the process.
 const IDLE_TICK: Duration = Duration::from_millis(100);

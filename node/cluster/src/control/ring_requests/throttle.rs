@@ -10,7 +10,7 @@ use ringmaster_ring::{MemberId, Settings, ShardEpoch};
 
 /// How long an in-flight request suppresses its repeats.
 pub(super) const REPEAT_AFTER: Duration = Duration::from_millis(80);
-/// Without answers, the delay between requests is the time since the first unanswered one, divided by this.
+/// While requests go unanswered, the delay between them is 1/N of the time since the first unanswered one.
 const BACKOFF_DIVISOR: u32 = 4;
 /// Smaller rings cannot flood their leader, and resume sooner without a backoff.
 const BACKOFF_MEMBERS_MIN: usize = 32;

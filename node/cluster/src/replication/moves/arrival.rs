@@ -1,8 +1,8 @@
-//! Decides when a target reports the end of the scan to its source.
+//! Decides when the target of a slot migration reports the end of the scan to the source shard.
 //!
-//! The source freezes the slots soon after that report, and they stay frozen until the target's replicas and disks hold
-//! them. A scan leaves those far behind. So the target reports the scan's last pieces only once they have caught up,
-//! and the source keeps serving clients meanwhile.
+//! The source shard stops serving the slots soon after that report, and clients then wait until the target's replicas
+//! and disks hold the slots. Those lag far behind after a scan. So the target reports the scan's last data frames
+//! (*pieces*) only once they have caught up, and the source shard keeps serving clients meanwhile.
 //!
 //! In: the number of pieces written, and the progress of the target's copies. Out: the number of pieces to report. No
 //! safety rule depends on this.
@@ -12,15 +12,15 @@ use std::time::Duration;
 use ringmaster_replica::Mono;
 use ringmaster_ring::Seq;
 
-/// The longest wait for the copies. The source tracks each piece until it is reported, so a stopped disk must not delay
-/// the report forever.
+/// The longest wait for the target's replicas and disks. The source shard tracks each data frame until it is reported,
+/// so a stopped disk must not delay the report forever.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Arrival {
     Scanning,
-    /// The scan ended with the target's record `own`. Only the first `reported` pieces are reported until its copies
-    /// hold that record.
+    /// The scan ended at sequence number `own` of the target's log. Until the target's copies hold that record, only
+    /// the first `reported` data frames are reported.
     Replicating {
         own: Seq,
         reported: u64,
@@ -38,7 +38,7 @@ impl Arrival {
         }
     }
 
-    /// Returns how many of the `written` pieces may be reported to the source.
+    /// Returns how many of the `written` data frames may be reported to the source shard.
     pub(super) fn report(&mut self, written: u64, now: Mono, is_held: impl FnOnce(Seq) -> bool) -> u64 {
         if let Self::Replicating { own, reported, since } = *self {
             if now.since(since) < REPLICATION_TIMEOUT && !is_held(own) {

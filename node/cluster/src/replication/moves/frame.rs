@@ -5,7 +5,7 @@ use ringmaster_replica::{MoveStart, StreamId};
 use ringmaster_ring::{Holder, Position, RingEpoch, Seq, ShardEpoch, ShardId, SlotRange, Version};
 use serde::{Deserialize, Serialize};
 
-/// From the target to the source.
+/// From the target shard to the source shard.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) enum TargetFrame {
     /// The first frame: the slots that the target wants, and its progress from earlier streams.
@@ -15,30 +15,31 @@ pub(super) enum TargetFrame {
         to: ShardId,
         slots: SlotRange,
         begun: RingEpoch,
-        /// The epoch of the source's shard, as the target knows it.
+        /// The epoch of the source shard, as the target knows it.
         epoch: ShardEpoch,
         has: Option<Taken>,
     },
-    /// The target has the source's log up to `seq`, and has written at least `pieces` pieces of this stream. Repeated
-    /// as a heartbeat.
+    /// The target has the source shard's log up to `seq`, and has written at least `pieces` data frames of this stream.
+    /// Repeated as a heartbeat.
     Reached { seq: Seq, pieces: u64 },
 }
 
 /// A target's progress in importing the slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Taken {
-    /// The position in the source's log up to which the target has all changes to the scanned data.
+    /// The position in the source shard's log up to which the target has all changes to the scanned data.
     pub(super) position: Position,
     /// How many slots, counted from the first, are completely scanned.
     pub(super) whole: u16,
 }
 
-/// From the source to the target. The frames with a payload are called *pieces*.
+/// From the source shard to the target shard. The data frames, which have a payload, are called *pieces*.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum SourceFrame {
-    /// The stream starts after position `at` of the source's log. `bytes_total` is the estimated size of the scan.
+    /// The stream starts after position `at` of the source shard's log. `bytes_total` is the estimated size of the
+    /// scan.
     Accepted { start: MoveStart, at: Position, bytes_total: u64 },
-    /// This member is not the source, or the migration is no longer in its ring.
+    /// This member is not the source shard's primary, or the migration is no longer in its ring.
     Refused,
     /// A chunk of the scan. The payload holds the entries, and `now` is the target's progress once it has written them.
     Walk { now: Taken },
@@ -46,7 +47,8 @@ pub(super) enum SourceFrame {
     Records { entry_epoch: ShardEpoch, first: Seq, last: Seq, now: Taken },
     /// Nothing else changed in the slots up to this record.
     Passed { seq: Seq },
-    /// The source has frozen the slots in this epoch and version of its shard. Everything up to `last` was sent.
+    /// The source shard has stopped serving the slots, in this epoch and version of the shard. Everything up to `last`
+    /// was sent.
     Released { epoch: ShardEpoch, version: Version, last: Position },
 }
 

@@ -1,14 +1,16 @@
 //! Computes how long client writes to migrating slots pause, so that the target can catch up.
 //!
-//! The source freezes the slots only once the target's lag is small, because clients wait during the freeze. If clients
-//! write faster than the target imports, that would never happen. So writes to these slots pause for a few milliseconds
-//! at a time, and the pauses grow while the lag does not shrink. Reads and other slots are unaffected.
+//! The source shard stops serving the slots only once the target's lag is small, because clients then wait for the
+//! target. If clients write faster than the target imports, that would never happen. So writes to these slots pause for
+//! a few milliseconds at a time, and the pauses grow while the lag does not shrink. Reads and other slots are
+//! unaffected.
 //!
 //! In: the target's lag in bytes, if it is too large, measured after each pause. Out: the length of the next pause.
 
 use std::time::Duration;
 
-/// The first pause, and the longest one. A freeze may follow at once, and both together should stay below 20 ms.
+/// The first pause, and the longest one. The wait for the slots to change owner may follow at once, and both together
+/// should stay below 20 ms.
 const PAUSE_FIRST: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(10);
 /// How long clients may write between two pauses.
@@ -48,7 +50,7 @@ mod tests {
     fn run(mut lag: usize, writers: usize, target: usize) -> (Option<usize>, usize) {
         let (mut pauses, mut paused_until, mut check_at, mut longest) = (Pauses::default(), 0, 0, 0);
         for ms in 0..1_000 {
-            // The target reports each piece, so the source freezes the slots at once.
+            // The target reports after each data frame, so the source shard hands the slots over at once.
             if lag <= LAG_MAX {
                 return (Some(ms), longest);
             }

@@ -1,4 +1,4 @@
-//! The source's side of a slot migration stream: it concurrently sends the data and reads the target's progress
+//! The source shard's side of a slot migration stream: it concurrently sends the data and reads the target's progress
 //! reports.
 
 use std::collections::VecDeque;
@@ -38,16 +38,17 @@ const CHUNK_BYTES: usize = 128 << 10;
 const SCAN_TIME_SLICE: Duration = Duration::from_micros(750);
 /// How long records are batched before they are sent, because the target writes one log record per frame.
 const BATCH_DELAY: Duration = Duration::from_millis(1);
-/// How often the source sends its log position while nothing changes in the slots.
+/// How often the source shard sends its log position while nothing changes in the slots.
 const HEARTBEAT: Duration = Duration::from_millis(20);
-/// A target that lags by at most this much catches up quickly enough for the slots to be frozen.
+/// A target that lags by at most this much catches up so quickly that the source shard may stop serving the slots.
 const CLOSE_BYTES: usize = 128 << 10;
-/// The slots are not frozen while more than this much of the log is still unfiltered. Most of it usually concerns other
-/// slots, and is not sent.
+/// The slots are not handed over while more than this much of the log remains to be searched for changes to them. Most
+/// of it usually concerns other slots, and is not sent.
 const UNFILTERED_BYTES_MAX: usize = 2 << 20;
-/// The target's stored position is refreshed once its lag reaches the log's remaining capacity divided by this.
+/// The target's resume point is advanced once the log written since that point reaches 1/N of the log's remaining
+/// capacity.
 const CHECKPOINT_DIVISOR: usize = 4;
-/// A target answers every heartbeat. If it is silent for this long, it would not take over frozen slots quickly either.
+/// A target answers every heartbeat. If it is silent for this long, it would not take over the slots quickly either.
 const RESPONSIVE_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long a target may take to send its first frame, and how long it may be silent afterwards.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -107,21 +108,22 @@ pub async fn serve_slots<E: Env>(driver: Arc<Driver<E>>, bandwidth: Bandwidth, s
 #[derive(Debug, Default)]
 struct SendState {
     pieces: Mutex<Pieces>,
-    /// The last record that was filtered. It is stored only after the piece with its changes was counted.
+    /// The last log record that was searched for changes to the slots. It is stored only after the frame with its
+    /// changes was counted in `pieces`.
     passed: AtomicU64,
-    /// The number of pieces at the end of the scan, plus one. 0 until then.
+    /// The number of data frames sent by the end of the scan, plus one. 0 until then.
     scan_pieces: AtomicU64,
-    /// The target has reported all pieces of the scan.
+    /// The target has acknowledged all data frames of the scan.
     has_scan: AtomicBool,
     /// The target has been accepted and answers promptly.
     is_responsive: AtomicBool,
 }
 
-/// The pieces that were sent.
+/// Counts the data frames that were sent.
 #[derive(Debug, Default)]
 struct Pieces {
     count: u64,
-    /// The sizes of the pieces that the target has not reported yet.
+    /// The sizes of the data frames that the target has not acknowledged yet.
     in_flight: VecDeque<usize>,
     bytes_in_flight: usize,
 }
@@ -133,7 +135,7 @@ impl Pieces {
         self.bytes_in_flight += bytes;
     }
 
-    /// Records that the target has received `count` pieces in total.
+    /// Records that the target has received `count` data frames in total.
     fn acknowledge(&mut self, count: u64) {
         while self.in_flight.len() as u64 > self.count.saturating_sub(count)
             && let Some(bytes) = self.in_flight.pop_front()
@@ -144,7 +146,8 @@ impl Pieces {
 }
 
 impl SendState {
-    /// Processes a target's report. Returns the sequence up to which it has the log, and whether it has the whole scan.
+    /// Processes a target's report. Returns the sequence number up to which the target has the log, and whether it has
+    /// the whole scan.
     fn reached(&self, seq: Seq, pieces: u64) -> (Seq, bool) {
         let passed = Seq(self.passed.load(Ordering::Acquire));
         let mut sent = self.pieces.lock();
@@ -157,7 +160,7 @@ impl SendState {
         (if has_all { seq.max(passed) } else { seq }, has_scan)
     }
 
-    /// Returns the target's lag in bytes if it is too large for a freeze, and otherwise `None`.
+    /// Returns the target's lag in bytes if it is too large to hand over the slots, and otherwise `None`.
     fn excessive_lag(&self, log: &ShardLog) -> Option<usize> {
         let unfiltered = log.lag_after(Seq(self.passed.load(Ordering::Acquire))).lacks_bytes;
         // Until the scan has arrived, most bytes in flight belong to the scan, and pausing writers would not reduce
@@ -234,7 +237,7 @@ struct Source<'a, E: Env> {
     slots: SlotRange,
     /// Tracks what was sent: all changes before its cursor, up to its log position.
     scan: Scan,
-    /// The log position of the last piece sent, which the target stores as its resume point.
+    /// The log position of the last data frame sent, which the target stores as its resume point.
     checkpoint: Seq,
     progress: &'a Progress,
     sent: &'a SendState,
@@ -354,7 +357,8 @@ impl<E: Env> Source<'_, E> {
     /// stream would have to restart the import.
     async fn keep_resumable(&mut self) -> Result<(), StreamError> {
         let engine = self.driver.engine();
-        // Once the slots are frozen, the target may have proposed `TakeSlots`, and then writes nothing more to them.
+        // Once this shard has stopped serving the slots, the target may have proposed `TakeSlots`, and then writes
+        // nothing more to them.
         if self.checkpoint >= self.scan.position().seq || engine.slots().of(self.slots.first) != SlotState::Served {
             return Ok(());
         }
@@ -391,7 +395,8 @@ impl<E: Env> Source<'_, E> {
         }
     }
 
-    /// Sends the remaining records, makes the target store the final position, and then sends the release.
+    /// Sends the remaining records, makes the target store the final position, and then reports that this shard has
+    /// stopped serving the slots.
     async fn release(&mut self, epoch: ShardEpoch, version: Version, last: Position) -> Result<(), StreamError> {
         if Rule::TakeNeedsLog.holds() {
             self.send_log_through(last.seq).await?;
@@ -403,9 +408,9 @@ impl<E: Env> Source<'_, E> {
         self.flush().await
     }
 
-    /// Sends the slots' changes up to the current end of the log. After `TakeSlots`, the source empties the slots, but
-    /// only after ordering this stream to close. Reading the log's end before checking the orders ensures that this
-    /// deletion is never sent.
+    /// Sends the slots' changes up to the current end of the log. After `TakeSlots`, the source shard empties the
+    /// slots, but only after ordering this stream to close. Reading the log's end before checking the orders ensures
+    /// that this deletion is never sent.
     async fn send_log(&mut self) -> Result<(), StreamError> {
         let end = self.driver.engine().log().end().seq;
         self.handle_orders().await?;

@@ -22,11 +22,11 @@ use crate::replication::receive::{ReceiveError, connect_to, read_with_payload};
 
 /// How often a target repeats its last report while it has no new one.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// The delay before retrying a piece that cannot be written yet, for example because this shard's replicas lag.
+/// The delay before retrying imported data that cannot be written yet, for example because this shard's replicas lag.
 const RETRY_DELAY: Duration = Duration::from_millis(2);
-/// How many bytes may be read but not yet written, plus one more piece of any size.
+/// How many bytes may be read but not yet written, plus one more frame of any size.
 const READ_AHEAD_BYTES: u32 = 4 << 20;
-/// A write of at least this many bytes means that the source is ahead, and more pieces are waiting.
+/// A write of at least this many bytes means that the source shard is ahead, and more data is waiting.
 const BEHIND_BYTES: usize = 256 << 10;
 /// The minimum size charged for a frame, so that frames without a payload are bounded too.
 const FRAME_BYTES: u32 = 1 << 10;
@@ -72,15 +72,15 @@ struct BufferedFrame<'a> {
     room: SemaphorePermit<'a>,
 }
 
-/// Pieces in order, each with the import's progress once it is written.
+/// Batches of imported data in order, each with the import's progress once it is written.
 type Pieces = VecDeque<(Taken, Piece)>;
 
-/// Buffered pieces that are written together.
+/// Buffered data frames that are written together.
 struct PieceGroup<'a> {
     queue: Pieces,
     room: Vec<SemaphorePermit<'a>>,
     bytes: usize,
-    /// The frame or error that followed the pieces. It is handled after they are written.
+    /// The frame or error that followed the data frames. It is handled after they are written.
     trailing: Result<Option<SourceFrame>, ReceiveError>,
 }
 
@@ -100,7 +100,7 @@ impl<'a> PieceGroup<'a> {
         group
     }
 
-    /// Adds the frame if it is a piece, and otherwise returns it.
+    /// Adds the frame if it carries data, and otherwise returns it.
     fn add(&mut self, BufferedFrame { frame, payload, room }: BufferedFrame<'a>) -> Option<SourceFrame> {
         self.bytes += payload.len();
         self.queue.push_back(match frame {
@@ -115,7 +115,7 @@ impl<'a> PieceGroup<'a> {
     }
 }
 
-/// One stream from one source.
+/// One stream from one source shard.
 struct Session<E: Env> {
     driver: Arc<Driver<E>>,
     importing: ImportRequest,
@@ -178,7 +178,7 @@ impl<E: Env> Session<E> {
         if is_scan_done(slots, whole) {
             driver.report_imported(id, at, true, driver.engine().log().end().seq);
         } else {
-            // Empty any partly imported slot, which the source sends again in full.
+            // Empty any partly imported slot, which the source shard sends again in full.
             self.write(VecDeque::from([(initial, Piece::Start)])).await?;
         }
         // Writing takes most of the time, because it touches new memory. Read the next frames meanwhile.
@@ -215,8 +215,8 @@ impl<E: Env> Session<E> {
         std::future::pending().await
     }
 
-    /// Writes the buffered pieces, several at a time, and reports the progress to the source. `initial` is the progress
-    /// at the start.
+    /// Writes the buffered data frames, several at a time, and reports the progress to the source shard. `initial` is
+    /// the progress at the start.
     async fn import(
         &self,
         mut arrived: mpsc::UnboundedReceiver<Result<BufferedFrame<'_>, ReceiveError>>,
@@ -251,7 +251,7 @@ impl<E: Env> Session<E> {
             let is_held = |own| self.driver.inspect(|core| core.copies_hold(own)) == Some(true);
             let pieces = arrival.report(written, env.now(), is_held);
             let _ = outbox.send(TargetFrame::Reached { seq, pieces });
-            // With a backlog, pass the next pieces to the writing thread before reading more frames. Otherwise that
+            // With a backlog, pass the buffered data to the writing thread before reading more frames. Otherwise that
             // thread would be idle during the read.
             if bytes < BEHIND_BYTES {
                 tokio::task::yield_now().await;
@@ -259,8 +259,9 @@ impl<E: Env> Session<E> {
         }
     }
 
-    /// Writes pieces to this shard's log and data, once the gate permits it and the replicas keep up. The write runs on
-    /// a blocking thread, because this thread also feeds the replicas, and a script may hold a lane for a long time.
+    /// Writes imported data to this shard's log and keyspace, once the gate permits it and the replicas keep up. The
+    /// write runs on a blocking thread, because this thread also feeds the replicas, and a script may hold a lane for a
+    /// long time.
     async fn write(&self, mut pieces: Pieces) -> Result<(), StreamError> {
         let ImportRequest { stream, .. } = self.importing;
         loop {
@@ -295,7 +296,7 @@ impl<E: Env> Session<E> {
     }
 }
 
-/// Writes pieces while there is room and the gate permits it. Returns the remaining pieces.
+/// Writes batches of imported data while there is room and the gate permits it. Returns the remaining batches.
 fn write_permitted<E: Env>(driver: &Driver<E>, stream: StreamId, mut pieces: Pieces) -> Result<Pieces, BadRecord> {
     while let Some((now, piece)) = pieces.front()
         && driver.write_import(stream, (now.position, now.whole), piece)?
@@ -310,8 +311,8 @@ fn write_permitted<E: Env>(driver: &Driver<E>, stream: StreamId, mut pieces: Pie
     Ok(pieces)
 }
 
-/// Writes the target's frames, and repeats the last report while there is no new one. The source treats a silent target
-/// as dead.
+/// Writes the target's frames, and repeats the last report while there is no new one. The source shard treats a silent
+/// target as dead.
 async fn write_frames<E: Env>(
     env: E,
     mut writing: WriteHalf<E::Stream>,
