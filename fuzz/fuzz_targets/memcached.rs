@@ -18,7 +18,7 @@ fn frames<'a>(bytes: &'a [u8], pieces: &[usize]) -> Vec<Arrival<'a>> {
         match framer.next(&bytes[begin..end], LIMITS) {
             Arrival::Incomplete(_) if end == bytes.len() => return found,
             Arrival::Incomplete(_) => end = bytes.len().min(end + pieces.next().unwrap_or(1).max(1)),
-            Arrival::GarbageBatch(len) => begin += len,
+            Arrival::Dropped(len) => begin += len,
             frame @ (Arrival::Request { len, .. } | Arrival::Binary { len, .. }) => {
                 assert!(len > 0 && begin + len <= end, "a request is in what was shown");
                 found.push(frame);

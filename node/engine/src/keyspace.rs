@@ -67,7 +67,7 @@ pub(crate) use tokens::{TOKEN_KEY_BYTES, TokenCounts, Tokens};
 pub(crate) use undo::{LockedLanes, UndoLog};
 pub(crate) use usage::{Usage, UsageHint, UsageKind};
 pub(crate) use value::*;
-pub(crate) use waiting::BlockedRequest;
+pub(crate) use waiting::{BlockedRequest, DbKey};
 
 use ringmaster_ring::{Database, Slot};
 

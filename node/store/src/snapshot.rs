@@ -32,7 +32,7 @@ pub struct SnapshotEnd {
 /// A part of a snapshot. Applying all parts in order to an empty engine restores the data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotPart {
-    /// A chunk of a keyspace scan, from [`Engine::walk`].
+    /// A chunk of a keyspace scan, from [`Engine::scan_chunk`].
     Scan(Bytes),
     Records(Batch),
     End(SnapshotEnd),

@@ -21,15 +21,12 @@ use std::time::Duration;
 use ringmaster_ring::{Database, Seq};
 
 use super::{Ctx, Engine, ExecOutcome, Lanes, Txn, run};
-use crate::keyspace::{BlockedRequest, Key, Kind, lane_of};
+use crate::keyspace::{BlockedRequest, DbKey, Key, Kind, lane_of};
 use crate::permit::{Access, Permit};
 use crate::resp::{Protocol, ReplyBuf};
 use crate::slots::SlotState;
 use crate::table::{CommandSpec, Flags};
 use crate::time::UnixMs;
-
-/// A database and a key in it.
-type DbKey = (Database, Box<[u8]>);
 
 /// The keys whose waiters must be retried even without a write, each with the time of the retry.
 #[derive(Default)]

@@ -27,7 +27,6 @@ use crate::time::UnixMs;
 const ABANDONED_MS: u64 = 10 * 60 * 1_000;
 
 /// The token state that all lanes share.
-#[derive(Debug)]
 pub(super) struct Refills {
     seed: Seed,
     tenure: AtomicU64,

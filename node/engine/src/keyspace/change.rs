@@ -293,7 +293,6 @@ pub enum KeyEvent {
 
 impl KeyEvent {
     pub(crate) fn of(change: &Change<'_>) -> Self {
-        #[allow(unreachable_patterns, reason = "kinds of changes are added by themselves")]
         match change {
             Change::Put { expires_at, .. } | Change::PutExtended { expires_at, .. } => {
                 Self::Put { expires: expires_at.is_some() }
@@ -316,7 +315,7 @@ impl KeyEvent {
                 StreamChange::Pending { .. } | StreamChange::PendingDelete { .. } => Self::Other,
                 _ => Self::StreamMetadata,
             },
-            _ => Self::Other,
+            Change::Mark { .. } => Self::Other,
         }
     }
 }

@@ -108,14 +108,6 @@ impl Stored for Cold {
         0
     }
 
-    fn element_count(&self) -> usize {
-        1
-    }
-
-    fn drop_some(&mut self, _count: usize) -> usize {
-        0
-    }
-
     fn defragment(&mut self, _from: DefragCursor, _relocator: &mut Relocator) -> Option<DefragCursor> {
         None
     }

@@ -10,7 +10,7 @@ use ringmaster_ring::Database;
 use super::Key;
 
 /// A database and a key in it.
-type DbKey = (Database, Box<[u8]>);
+pub(crate) type DbKey = (Database, Box<[u8]>);
 
 /// The queues' view of a blocked request. The engine defines the request's type, and executes it.
 pub(crate) trait BlockedRequest: Any + Debug + Send + Sync {

@@ -81,7 +81,7 @@ pub enum ProtocolError {
 /// Finds the arguments of one request after another in a connection's buffer.
 ///
 /// The buffer given to [`advance`](Self::advance) must always begin with the first byte of the present request; bytes
-/// may be added at its end between calls. After [`Parsed::Complete`], read [`args`](Self::args), then drop `consumed`
+/// may be added at its end between calls. After [`ParseStatus::Complete`], read [`args`](Self::args), then drop `consumed`
 /// bytes from the front of the buffer and call again: the next call begins a new request.
 #[derive(Debug, Default)]
 pub struct RequestParser {

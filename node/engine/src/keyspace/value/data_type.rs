@@ -81,16 +81,20 @@ pub(in crate::keyspace) trait Stored {
     fn heap_bytes(&self) -> usize;
 
     /// How many elements must be freed with the value. 1 if it is not a collection.
-    fn element_count(&self) -> usize;
+    fn element_count(&self) -> usize {
+        1
+    }
 
     /// Whether it is a collection without elements, whose key must be deleted.
     fn is_empty_collection(&self) -> bool {
         self.element_count() == 0
     }
 
-    /// Drops about `count` elements of a large collection that is being freed, and returns how many. Once it returns 0,
+    /// Drops about the given number of elements of a large collection that is being freed, and returns how many. Once it returns 0,
     /// the rest is quick to drop.
-    fn drop_some(&mut self, count: usize) -> usize;
+    fn drop_some(&mut self, _count: usize) -> usize {
+        0
+    }
 
     /// Moves a few dozen of the value's allocations out of sparsely used memory pages. Returns where to continue, if
     /// there are more.

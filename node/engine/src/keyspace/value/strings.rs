@@ -21,14 +21,6 @@ impl Stored for Vec<u8> {
         self.capacity()
     }
 
-    fn element_count(&self) -> usize {
-        1
-    }
-
-    fn drop_some(&mut self, _count: usize) -> usize {
-        0
-    }
-
     fn defragment(&mut self, _from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
         relocator.vec(self);
         None
