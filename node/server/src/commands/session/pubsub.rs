@@ -287,8 +287,7 @@ fn is_retired_from_shard(call: &Call<'_>) -> bool {
 fn check_shard_channels(call: &Call<'_>, reply: &mut ReplyBuf) -> Option<RequestOutcome> {
     // SPUBLISH has one channel, and then the message.
     let Ok(slot) = routing::slot_of(call.session.db, call.spec, call.args, call.thread.config.cluster_mode) else {
-        reply.error(routing::CROSS_SLOT);
-        return Some(RequestOutcome::Replied);
+        return Some(Diversion::Refuse(routing::CROSS_SLOT).apply(call.thread, reply));
     };
     let slot = slot.filter(|slot| !routing::is_own_slot(call.thread, *slot))?;
     Some(Diversion::redirect(call.thread, &call.session.client, slot).apply(call.thread, reply))

@@ -455,12 +455,8 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         return outcome;
     }
     thread.shared.clock.record_use(call.now);
-    let slot = match routing::slot_of(call.session.db, call.spec, call.args, thread.config.cluster_mode) {
-        Ok(slot) => slot,
-        Err(routing::CrossSlot) => {
-            reply.error(routing::CROSS_SLOT);
-            return RequestOutcome::Replied;
-        }
+    let Ok(slot) = routing::slot_of(call.session.db, call.spec, call.args, thread.config.cluster_mode) else {
+        return Diversion::Refuse(routing::CROSS_SLOT).apply(thread, reply);
     };
     if let Some(slot) = slot
         && !routing::is_own_slot(thread, slot)

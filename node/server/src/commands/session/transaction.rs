@@ -318,12 +318,8 @@ pub(super) fn watch(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
         return RequestOutcome::Replied;
     }
     let thread = call.thread;
-    let slot = match routing::slot_of(call.session.db, call.spec, call.args, thread.config.cluster_mode) {
-        Ok(slot) => slot,
-        Err(routing::CrossSlot) => {
-            reply.error(routing::CROSS_SLOT);
-            return RequestOutcome::Replied;
-        }
+    let Ok(slot) = routing::slot_of(call.session.db, call.spec, call.args, thread.config.cluster_mode) else {
+        return Diversion::Refuse(routing::CROSS_SLOT).apply(thread, reply);
     };
     if let Some(slot) = slot {
         let verdict = routing::admission(thread, Some(slot), Access::Read, call.now);
