@@ -91,14 +91,17 @@ pub(crate) fn run(options: Run) -> anyhow::Result<()> {
 /// Extends a log filter, so that its directives for [`MOVED_MODULES`] also apply at the modules' current paths.
 fn with_moved_modules(filter: &str) -> String {
     let mut added = String::new();
-    for directive in filter.split(',').filter(|directive| directive.starts_with("ringmaster:")) {
+    let mut directives: Vec<&str> =
+        filter.split(',').filter(|directive| directive.starts_with("ringmaster:")).collect();
+    // The last directive for a target wins, so the most specific one must come last.
+    directives.sort_by_key(|directive| directive.find(['[', '=']).unwrap_or(directive.len()));
+    for directive in directives {
         let (target, level) = directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()));
         for (old, new) in MOVED_MODULES {
             if let Some(rest) = directive.strip_prefix(old) {
                 added += &format!("{new}{rest},");
             } else if old.starts_with(target) {
-                // The last directive for a target wins, so this one must precede those that name the module in full.
-                added.insert_str(0, &format!("{new}{level},"));
+                added += &format!("{new}{level},");
             }
         }
     }
@@ -130,5 +133,6 @@ mod tests {
         assert_eq!(passes("ringmaster::cluster::act,ringmaster::members=debug"), [true, false, true]);
         assert_eq!(passes("ringmaster=debug,ringmaster::lease=warn"), [true, false, true]);
         assert_eq!(passes("ringmaster::lease=warn,ringmaster::=debug"), [true, false, true]);
+        assert_eq!(passes("ringmaster::=warn,ringmaster::c=debug"), [true, false, false]);
     }
 }
