@@ -220,7 +220,7 @@ impl Load {
         ExpectedReply::NoContent
     }
 
-    /// Sends every request other than GET as a `encode_set`.
+    /// Encodes GET as a memcached `get`, and every other request as a `set`.
     fn encode_memcached(self, number: u64, out: &mut Vec<u8>) -> ExpectedReply {
         let (request, key) = self.draw(number);
         let (name, letters) = value_of(key, self.value_bytes);

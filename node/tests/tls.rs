@@ -188,7 +188,10 @@ async fn the_http_port_serves_tls_and_plain_probes_and_leaks_no_secret() {
     until("connections with TLS", || (!plain("/metrics").contains("peer_tls_connections_total 0\n")).then_some(()));
     assert!(plain("/metrics").contains("ringmaster_peer_plain_connections_total 0\n"));
     let mut output = ["/v1/ring", "/v1/rings", "/v1/status", "/v1/digests", "/metrics", "/readyz"].map(plain).concat();
-    told.push_str(&std::fs::read_to_string(log).unwrap());
+    output.push_str(&std::fs::read_to_string(log).unwrap());
     let key = std::fs::read_to_string(cluster.folder.join("tls.key")).unwrap();
-    assert!(told.contains("started") && key.lines().chain([TOKEN]).all(|secret| !told.contains(secret)), "{told}");
+    assert!(
+        output.contains("started") && key.lines().chain([TOKEN]).all(|secret| !output.contains(secret)),
+        "{output}"
+    );
 }

@@ -23,7 +23,7 @@ use redis::cluster::{ClusterClient, ClusterConnection};
 use redis::{AsyncCommands, Commands};
 use rustix::process::Signal;
 
-use crate::support::playground::{Member, PATIENCE, PATIENT_CLUSTER, Playground, command, file_with, signal};
+use crate::support::playground::{Member, Playground, SLOW_REPAIR_CLUSTER, TIMEOUT, command, file_with, signal};
 
 /// A background writer that remembers acknowledged writes. It sets each key only once, so the client's own retries are
 /// harmless.
@@ -86,7 +86,7 @@ impl Ledger {
         self.in_a_row.store(0, Ordering::Relaxed);
         let begin = Instant::now();
         while self.in_a_row.load(Ordering::Relaxed) < 300 {
-            assert!(begin.elapsed() < PATIENCE && !self.writer.is_finished(), "errors come again and again");
+            assert!(begin.elapsed() < TIMEOUT && !self.writer.is_finished(), "errors come again and again");
             thread::sleep(Duration::from_millis(10));
         }
     }
@@ -112,7 +112,7 @@ fn members_of_a_cordoned_node_are_replaced_under_writes_without_an_error() {
     let members = playground.wait("every node to have a member", |members| members.iter().any(|m| m.node == "node1"));
     let on_node1: Vec<&String> = members.iter().filter(|m| m.node == "node1").map(|m| &m.name).collect();
     let ledger = Ledger::begin(&playground);
-    playground.order(&["cordon", "node1"]);
+    playground.run(&["cordon", "node1"]);
     playground.wait("the members of node1 to go", |members| members.iter().all(|m| !on_node1.contains(&&m.name)));
     playground.wait_for_every_copy();
     assert!(playground.members().iter().all(|member| member.node != "(cordoned)"));
@@ -122,15 +122,15 @@ fn members_of_a_cordoned_node_are_replaced_under_writes_without_an_error() {
     newcomer.get_connection().unwrap().set::<_, _, ()>("newcomer", 1).unwrap();
     let (count, errors) = ledger.verify(&playground);
     assert!(errors.is_empty(), "{errors:?} in {count} writes");
-    playground.ends_without_a_trace();
+    playground.assert_clean_exit();
 }
 
 #[test]
 fn the_address_serves_while_no_spare_has_room() {
     let playground = Playground::start();
     playground.wait_for_every_copy();
-    (1..=4).for_each(|node| drop(playground.order(&["cordon", &format!("node{node}")])));
-    let count = |state| playground.order(&["status"]).lines().filter(|line| line.contains(state)).count();
+    (1..=4).for_each(|node| drop(playground.run(&["cordon", &format!("node{node}")])));
+    let count = |state| playground.run(&["status"]).lines().filter(|line| line.contains(state)).count();
     playground.wait("a spare for each member", |_| count(" Starting ") >= 6 && count(" InSync ") == 6);
     assert_eq!(raw_replies(playground.port, &["PING"]).as_deref(), Some("+PONG\r\n"));
 }
@@ -177,13 +177,13 @@ fn kill(victim: impl Fn(&[Member]) -> Option<&Member>) {
     playground.wait_for_every_copy();
     ledger.wait_for_progress();
     ledger.verify(&playground);
-    playground.ends_without_a_trace();
+    playground.assert_clean_exit();
 }
 
 /// Stops the chosen member with SIGSTOP for longer than any lease, then resumes it. Others take over its roles
 /// meanwhile, and it must not act on its stale state.
 fn stop(choose: impl Fn(&[Member]) -> Option<&Member>) {
-    let playground = Playground::start_from(PATIENT_CLUSTER);
+    let playground = Playground::start_from(SLOW_REPAIR_CLUSTER);
     let members = playground.wait("a victim", |members| choose(members).is_some());
     let victim = choose(&members).unwrap().clone();
     let is_other = |member: &Member| member.pid != victim.pid;
@@ -213,7 +213,7 @@ fn stop(choose: impl Fn(&[Member]) -> Option<&Member>) {
     playground.wait_for_every_copy();
     ledger.wait_for_progress();
     ledger.verify(&playground);
-    playground.ends_without_a_trace();
+    playground.assert_clean_exit();
 }
 
 /// The example from docs/operate/security.md, plus a user with all permissions.
@@ -256,7 +256,7 @@ fn users_and_settings_of_a_file_hold_at_every_member() {
     let mut shop = playground.cluster_for("shop:new@").get_connection().unwrap();
     (0..30).for_each(|number| shop.set(format!("shop:{number}"), number).unwrap());
     assert!(shop.set::<_, _, ()>("other", 1).is_err());
-    playground.ends_without_a_trace();
+    playground.assert_clean_exit();
 }
 
 /// How long a change of users may take to reach every member.
@@ -280,7 +280,7 @@ fn buckets_of_a_file_have_keys_and_limits_of_their_own_through_a_replacement() {
     }
     assert!((3_200..=3_600).contains(&shop.ttl::<_, i64>(0).unwrap()));
     let node = playground.members().into_iter().find(|member| member.role == "Primary").unwrap().node;
-    playground.order(&["cordon", &node]);
+    playground.run(&["cordon", &node]);
     // The table shows a cordoned node as `node1 (cordoned)`, and `members` takes the last word.
     let is_elsewhere = |member: &Member| member.node != node && member.node != "(cordoned)";
     playground.wait("the node to be empty", |members| members.len() == 4 && members.iter().all(is_elsewhere));
@@ -319,7 +319,7 @@ fn users_change_at_all_members_at_once_while_members_are_replaced_and_others_wri
         let reply = raw_replies(stays, &[words]).unwrap();
         assert!(reply == "+OK\r\n" || reply == ":1\r\n", "{words}: {reply}");
     };
-    playground.order(&["cordon", "node1"]);
+    playground.run(&["cordon", "node1"]);
     let mut slowest = Duration::ZERO;
     let mut all_reply = |expected: &str, request: &str| {
         slowest = slowest.max(playground.all_reply_within(PROPAGATION_TIMEOUT, expected, request));
@@ -358,13 +358,13 @@ fn users_change_at_all_members_at_once_while_members_are_replaced_and_others_wri
         rounds * 3 + 3,
         count + old_count + new_count
     );
-    playground.ends_without_a_trace();
+    playground.assert_clean_exit();
 }
 
 impl Playground {
     /// Waits until every member's reply to `request` starts with `expected`.
     fn wait_until_all_reply(&self, expected: &str, request: &str) {
-        self.all_reply_within(PATIENCE, expected, request);
+        self.all_reply_within(TIMEOUT, expected, request);
     }
 
     /// Like `wait_until_all_reply`, but returns how long it took. Fails if a request sent after `limit` gets another
@@ -398,7 +398,7 @@ impl Playground {
 }
 
 fn raw_replies(port: u16, lines: &[&str]) -> Option<String> {
-    raw_replies_within(PATIENCE, port, lines)
+    raw_replies_within(TIMEOUT, port, lines)
 }
 
 /// Sends these lines to a member on one connection, and returns its raw replies.
@@ -420,10 +420,10 @@ fn members_with_tls_form_a_ring_and_move_slots_under_writes_without_an_error() {
     let playground = Playground::start_undisturbed(&["--tls", &certificate, &key]);
     playground.wait_for_every_copy();
     let ledger = Ledger::begin(&playground);
-    playground.order(&["scale", "4"]);
+    playground.run(&["scale", "4"]);
     playground.wait_for_shards(4);
     ledger.wait_for_progress();
     let (count, errors) = ledger.verify(&playground);
     assert!(errors.is_empty(), "{errors:?} in {count} writes");
-    playground.ends_without_a_trace();
+    playground.assert_clean_exit();
 }

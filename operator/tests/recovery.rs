@@ -11,7 +11,7 @@ use redis::Commands;
 use redis::cluster::ClusterClient;
 use rustix::process::Signal;
 
-use crate::support::playground::{self, PATIENCE, SKIP_WAITS, command, end};
+use crate::support::playground::{self, SKIP_WAITS, TIMEOUT, command, shut_down};
 use crate::support::reservation::Reservation;
 
 const CLUSTER: &str = "
@@ -98,7 +98,7 @@ impl Playground {
                 return members;
             }
             let table = String::from_utf8(self.run(&["status"]).stdout).unwrap();
-            assert!(begin.elapsed() < PATIENCE, "waited in vain for {what}:\n{table}");
+            assert!(begin.elapsed() < TIMEOUT, "waited in vain for {what}:\n{table}");
             thread::sleep(Duration::from_millis(100));
         }
     }
@@ -124,7 +124,7 @@ impl Playground {
             if output.status.success() {
                 return String::from_utf8(output.stdout).unwrap();
             }
-            assert!(begin.elapsed() < PATIENCE, "{output:?}");
+            assert!(begin.elapsed() < TIMEOUT, "{output:?}");
             thread::sleep(Duration::from_millis(200));
         }
     }
@@ -132,7 +132,7 @@ impl Playground {
 
 impl Drop for Playground {
     fn drop(&mut self) {
-        end(&mut self.process);
+        shut_down(&mut self.process);
         drop(std::fs::remove_dir_all(&self.scratch));
     }
 }

@@ -105,6 +105,7 @@ async fn roll_out_while_connecting(fixture: &Fixture, cache: &Cache) -> Result<(
     tokio::try_join!(rollout, connect).map(drop)
 }
 
+/// Promotes the replica while clients connect. Returns the counter.
 async fn hand_over(fixture: &Fixture, cache: &Cache) -> Result<u64> {
     let (_, replica) = cache.primary_and_replica(0).await?;
     let (mut count, is_promoted) = (increment_once_usable(fixture).await?, Cell::new(false));

@@ -80,7 +80,7 @@ fn digests(playground: &Playground, role: &str) -> BTreeMap<String, Value> {
 }
 
 fn wait_for_text(playground: &Playground, text: &str) {
-    playground.wait(text, |_| playground.order(&["status"]).contains(text));
+    playground.wait(text, |_| playground.run(&["status"]).contains(text));
 }
 
 type Request = Vec<Vec<u8>>;
@@ -285,7 +285,7 @@ fn with_tls_and_a_password_buckets_tags_and_functions_come_back_although_members
     s3.signal(Signal::CONT);
     let began = Instant::now();
     while get_json(&first, "/v1/status")["keys"] == 0 {
-        assert!(began.elapsed() < PATIENCE, "{}", target.order(&["status"]));
+        assert!(began.elapsed() < TIMEOUT, "{}", target.run(&["status"]));
     }
     signal(first.pid, Signal::KILL);
     target.wait("the killed member to be back", |members| {

@@ -35,8 +35,8 @@ fn wait_for_replica(playground: &Playground, accepts: impl Fn(&Member) -> bool) 
 
 fn assert_repaired(playground: &Playground, altered: &Member) {
     wait_for_replica(playground, |member| member.name != altered.name);
-    assert_eq!(playground.order(&["check"]), "Shard 0: 2 copies are equal.\n");
-    assert!(!playground.order(&["status"]).contains("CopiesDiffer"));
+    assert_eq!(playground.run(&["check"]), "Shard 0: 2 copies are equal.\n");
+    assert!(!playground.run(&["status"]).contains("CopiesDiffer"));
     assert_eq!(connect(playground.port).get::<_, String>("altered").unwrap(), "right");
 }
 

@@ -58,9 +58,9 @@ fn fill_and_read(playground: &Playground, primary: &Member, [reader, other]: [&M
     let mut idle_s = |key: String| redis::cmd("OBJECT").arg("IDLETIME").arg(key).query::<u64>(&mut connection).unwrap();
     thread::sleep(Duration::from_millis(1_500));
     for_keys::<String>(reader, "GET", "hot", HOT);
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while idle_s(format!("hot:{}", HOT - 1)) >= idle_s(format!("unread:{}", UNREAD - 1)) {
-        assert!(Instant::now() < deadline, "no hint arrived:\n{}", playground.order(&["status"]));
+        assert!(Instant::now() < deadline, "no hint arrived:\n{}", playground.run(&["status"]));
         thread::sleep(Duration::from_millis(50));
     }
 }
@@ -86,7 +86,7 @@ fn hot_keys_stay_after_the_primarys_node_is_drained() {
     let playground = pair("");
     let [primary, replica] = copies(&playground, &[]);
     fill_and_read(&playground, &primary, [&primary, &replica]);
-    playground.order(&["cordon", &primary.node]);
+    playground.run(&["cordon", &primary.node]);
     assert_hot_keys_stay(&copies(&playground, &[&primary])[0]);
 }
 
@@ -101,10 +101,10 @@ fn hot_keys_stay_after_the_primary_is_killed() {
 
 fn replace_both(playground: &Playground, [primary, replica]: [&Member; 2]) -> [Member; 2] {
     let has_left = |old: &Member| playground.wait(&old.name, |members| members.iter().all(|it| it.name != old.name));
-    playground.order(&["cordon", &replica.node]);
+    playground.run(&["cordon", &replica.node]);
     has_left(replica);
-    playground.order(&["uncordon", &replica.node]);
-    playground.order(&["cordon", &primary.node]);
+    playground.run(&["uncordon", &replica.node]);
+    playground.run(&["cordon", &primary.node]);
     has_left(primary);
     copies(playground, &[])
 }
@@ -124,7 +124,7 @@ fn hot_keys_stay_after_a_restart_from_snapshots() {
     let [primary, replica] = copies(&playground, &[]);
     fill_and_read(&playground, &primary, [&primary, &replica]);
     let [first, second] = replace_both(&playground, [&primary, &replica]);
-    playground.order(&["power-cut"]);
+    playground.run(&["power-cut"]);
     assert_hot_keys_stay(&copies(&playground, &[&first, &second])[0]);
 }
 
@@ -132,7 +132,7 @@ fn hot_keys_stay_after_a_restart_from_snapshots() {
 fn the_hit_ratio_is_estimated_once_there_is_enough_traffic() {
     let playground = pair("");
     let [primary, _] = copies(&playground, &[]);
-    let row = || playground.order(&["hit-ratio"]).lines().find(|line| line.starts_with("cluster ")).map(str::to_owned);
+    let row = || playground.run(&["hit-ratio"]).lines().find(|line| line.starts_with("cluster ")).map(str::to_owned);
     playground.wait("the first lookups", |_| {
         for_keys::<Option<String>>(&primary, "GET", "absent", 1);
         row().is_some_and(|row| row.ends_with("too little traffic for an estimate"))

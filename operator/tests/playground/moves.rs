@@ -16,32 +16,32 @@ spec:
 
 #[test]
 fn shards_are_added_and_removed_under_writes_without_an_error() {
-    let (playground, values) = with_values(Playground::start_undisturbed(&["--file", &file_with(PATIENT_CLUSTER)]));
+    let (playground, values) = with_values(Playground::start_undisturbed(&["--file", &file_with(SLOW_REPAIR_CLUSTER)]));
     let ledger = Ledger::begin(&playground);
     for shards in ["5", "3"] {
-        playground.order(&["scale", shards]);
+        playground.run(&["scale", shards]);
         playground.wait_for_shards(shards.parse().unwrap());
         ledger.wait_for_progress();
     }
     let (count, errors) = ledger.verify(&playground);
     assert!(errors.is_empty(), "{errors:?} in {count} writes");
     values.verify(&playground);
-    playground.ends_without_a_trace();
+    playground.assert_clean_exit();
 }
 
 #[test]
 fn a_number_of_shards_that_is_changed_back_while_slots_move_costs_nothing() {
     let (playground, values) = with_values(Playground::start_undisturbed(&["--file", &file_with(SLOW_CLUSTER)]));
     let ledger = Ledger::begin(&playground);
-    playground.order(&["scale", "5"]);
-    playground.wait_for_a_move();
-    playground.order(&["scale", "3"]);
+    playground.run(&["scale", "5"]);
+    playground.wait_for_migration();
+    playground.run(&["scale", "3"]);
     playground.wait_for_shards(3);
     ledger.wait_for_progress();
     let (count, errors) = ledger.verify(&playground);
     assert!(errors.is_empty(), "{errors:?} in {count} writes");
     values.verify(&playground);
-    playground.ends_without_a_trace();
+    playground.assert_clean_exit();
 }
 
 #[test]
@@ -59,14 +59,14 @@ fn kill_during_migration(of_shard: fn(&(String, String)) -> &String) {
     let (playground, values) = with_values(Playground::start_from(SLOW_CLUSTER));
     let ledger = Ledger::begin(&playground);
     for shards in ["4", "3"] {
-        playground.order(&["scale", shards]);
+        playground.run(&["scale", shards]);
         signal(stop_during_migration(&playground, of_shard), Signal::KILL);
         playground.wait_for_shards(shards.parse().unwrap());
         ledger.wait_for_progress();
     }
     ledger.verify(&playground);
     values.verify(&playground);
-    playground.ends_without_a_trace();
+    playground.assert_clean_exit();
 }
 
 /// Stops the primary of one of a migration's shards, and returns its PID. Retries if the migration had finished before
@@ -74,13 +74,13 @@ fn kill_during_migration(of_shard: fn(&(String, String)) -> &String) {
 fn stop_during_migration(playground: &Playground, of_shard: fn(&(String, String)) -> &String) -> i32 {
     let begin = Instant::now();
     loop {
-        assert!(begin.elapsed() < PATIENCE, "no primary was stopped in a move");
-        let moved = playground.wait_for_a_move();
+        assert!(begin.elapsed() < TIMEOUT, "no primary was stopped in a move");
+        let moved = playground.wait_for_migration();
         let is_victim = |member: &&Member| member.role == "Primary" && member.shard == *of_shard(&moved);
         let members = playground.wait("a victim", |members| members.iter().any(|member| is_victim(&member)));
         let victim = members.iter().find(is_victim).unwrap().pid;
         signal(victim, Signal::STOP);
-        if playground.order(&["status"]).contains(&format!(" from shard {} to shard {} ", moved.0, moved.1)) {
+        if playground.run(&["status"]).contains(&format!(" from shard {} to shard {} ", moved.0, moved.1)) {
             return victim;
         }
         signal(victim, Signal::CONT);
@@ -119,9 +119,9 @@ fn scaling_down_stops_for_good_when_the_data_cannot_move_to_the_tier() {
     for key in 0..2_200 {
         let () = client.rpush(key, &value).unwrap();
     }
-    playground.order(&["scale", "1"]);
+    playground.run(&["scale", "1"]);
     let is_given_up = || {
-        let status = playground.order(&["status"]);
+        let status = playground.run(&["status"]);
         status.contains("cannot move to the disk tier") && !status.contains("moving slots")
     };
     playground.wait("the migration to be aborted", |_| is_given_up());
@@ -129,7 +129,7 @@ fn scaling_down_stops_for_good_when_the_data_cannot_move_to_the_tier() {
     playground.wait("room for writes", |_| playground.client().set::<_, _, ()>("b", 0).is_ok());
     for write in 0..50 {
         let () = client.set("b", write).unwrap();
-        assert!(is_given_up(), "{}", playground.order(&["status"]));
+        assert!(is_given_up(), "{}", playground.run(&["status"]));
         thread::sleep(Duration::from_millis(100));
     }
     assert!((0..2_200).all(|key| client.llen::<_, usize>(key).unwrap() == 1));

@@ -15,7 +15,7 @@ fn healthy_shards_serve_while_a_majority_of_the_voters_is_stopped() {
         Duration::from_secs(std::env::var("RINGMASTER_OUTAGE_S").map_or(3, |seconds| seconds.parse().unwrap()));
     let playground = Playground::start_from(CLUSTER);
     let voters = || -> Vec<String> {
-        let status = playground.order(&["status"]);
+        let status = playground.run(&["status"]);
         let rows = status.lines().filter(|line| line.contains(" leads ") || line.contains(" votes "));
         rows.map(|line| line.split(' ').next().unwrap().to_owned()).collect()
     };
@@ -44,13 +44,13 @@ fn healthy_shards_serve_while_a_majority_of_the_voters_is_stopped() {
     for (_, key) in &counters {
         assert_eq!(playground.client().get::<_, u64>(key).unwrap(), count);
     }
-    playground.ends_without_a_trace();
+    playground.assert_clean_exit();
 }
 
 /// A connection to a primary, and a key of its shard with the value 0.
 fn counter_at(primary: &Member) -> (redis::Connection, String) {
     let mut connection = redis::Client::open(("127.0.0.1", primary.port)).unwrap().get_connection().unwrap();
-    connection.set_read_timeout(Some(PATIENCE)).unwrap();
+    connection.set_read_timeout(Some(TIMEOUT)).unwrap();
     let mut keys = (0..1_000).map(|number| format!("counter-{number}"));
     let key = keys.find(|key| connection.set::<_, _, ()>(key, 0).is_ok()).unwrap();
     (connection, key)

@@ -5,19 +5,19 @@ use super::*;
 
 fn with_storage(storage: &str) -> Playground {
     let playground =
-        Playground::start_from(&PATIENT_CLUSTER.replace("memory:", &format!("storage: {storage}, memory:")));
+        Playground::start_from(&SLOW_REPAIR_CLUSTER.replace("memory:", &format!("storage: {storage}, memory:")));
     wait_for_line(&playground, "Persistent=True");
     playground
 }
 
 fn wait_for_line(playground: &Playground, beginning: &str) {
-    playground.wait(beginning, |_| playground.order(&["status"]).lines().any(|line| line.starts_with(beginning)));
+    playground.wait(beginning, |_| playground.run(&["status"]).lines().any(|line| line.starts_with(beginning)));
 }
 
 /// Returns once the same members are in sync again, each as a new process.
 fn cut_power(playground: &Playground) {
     let before = playground.members();
-    let output = playground.order(&["power-cut"]);
+    let output = playground.run(&["power-cut"]);
     assert!(output.starts_with("Killed 6 members"), "{output}");
     // The table shows the last reconciliation, which may predate the cut. New PIDs prove that it is a later one.
     playground.wait("the same members to be back", |members| {
@@ -40,7 +40,7 @@ fn with_sync_always_two_power_cuts_under_writes_lose_nothing_acknowledged() {
     ledger.wait_for_progress();
     ledger.verify(&playground);
     wait_for_line(&playground, "DataLost=False");
-    playground.ends_without_a_trace();
+    playground.assert_clean_exit();
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn with_sync_every_second_synced_writes_survive_and_the_status_reports_possible_
     ledger.stop.store(true, Ordering::Relaxed);
     // A spare takes over only once all data is on its disk, so the replacements for node1's members restart from
     // snapshots.
-    playground.order(&["cordon", "node1"]);
+    playground.run(&["cordon", "node1"]);
     playground.wait("the members of node1 to go", |members| {
         members.len() == 6 && members.iter().all(|member| member.node != "(cordoned)")
     });
@@ -66,7 +66,7 @@ fn with_sync_every_second_synced_writes_survive_and_the_status_reports_possible_
         &playground,
         "DataLost=True: shard 0 resumed 1 time from a disk that may have lacked its latest writes",
     );
-    playground.ends_without_a_trace();
+    playground.assert_clean_exit();
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn buckets_and_tags_are_restored_from_snapshots_and_logs_without_flushed_keys() 
 
 #[test]
 fn a_log_that_has_lost_synced_writes_does_not_win_against_the_complete_one() {
-    let cluster = PATIENT_CLUSTER.replace("shards: 3", "shards: 1, storage: {type: Volume, sync: always}");
+    let cluster = SLOW_REPAIR_CLUSTER.replace("shards: 3", "shards: 1, storage: {type: Volume, sync: always}");
     for role in ["Primary", "Copy"] {
         let playground = Playground::start_from(&cluster);
         wait_for_line(&playground, "Persistent=True");
@@ -120,7 +120,7 @@ fn a_log_that_has_lost_synced_writes_does_not_win_against_the_complete_one() {
         let log = format!("ringmaster-playground-{}/{damaged}/data/shard/log-0000000001", playground.process.id());
         let log = std::fs::File::options().write(true).open(playground.scratch.join(log)).unwrap();
         // The members restart a second later.
-        playground.order(&["power-cut"]);
+        playground.run(&["power-cut"]);
         log.set_len(log.metadata().unwrap().len() / 2).unwrap();
         let is_new = |member: &Member| member.pid > 0 && before.iter().all(|old| old.pid != member.pid);
         playground.wait("two new copies", |members| members.iter().all(is_new) && are_two_in_sync(members));

@@ -56,7 +56,7 @@ impl S3 {
                 .unwrap();
         let (s3, began) = (Self { process, folder, port }, Instant::now());
         while TcpStream::connect(("127.0.0.1", port)).is_err() {
-            assert!(began.elapsed() < PATIENCE, "the S3 server does not start");
+            assert!(began.elapsed() < TIMEOUT, "the S3 server does not start");
             thread::sleep(Duration::from_millis(100));
         }
         s3.request("POST", "", b"");
