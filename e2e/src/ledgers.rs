@@ -35,8 +35,9 @@ pub(crate) const WRITERS: [Writer<'static>; 3] = [
 ];
 /// The cluster clients other than go-redis.
 pub(crate) const SMALL_WRITERS: [Writer<'static>; 2] = [WRITERS[1], WRITERS[2]];
-/// go-redis's share, split over two ledgers so that a sixth of all writes goes to one slot. Each worker waits for its
-/// reply, so many workers are needed to sustain the rate while the machine starts pods and migrates slots.
+/// Splits go-redis's 85% of the write rate between two clients, so that a sixth of all writes goes to one slot. Each
+/// worker waits for its reply, so many workers are needed to sustain the rate while the machine starts pods and
+/// migrates slots.
 const ON_ALL_SLOTS: Writer<'static> = ("go", &["/clients/bin/ledger"], 68, "96");
 const ON_ONE_SLOT: Writer<'static> = ("go-on-one-slot", &["/clients/bin/ledger"], 17, "24");
 /// The ledger that uses the least CPU per write.

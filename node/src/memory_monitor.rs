@@ -95,8 +95,8 @@ struct Monitor {
     is_last_round_due: bool,
     /// The lowest overhead (memory other than data) since the last round.
     overhead_bytes_min: u64,
-    /// Set while a pressure decision waits for defragmentation: from this round on, defragmentation must find nothing
-    /// to free.
+    /// The number and start time of the defragmentation round that a memory pressure decision is waiting for. Memory
+    /// counts as compact once every thread finds nothing to free in that round or a later one.
     awaited_round: Option<(u64, Instant)>,
     /// The peak resident memory since defragmentation began to free scattered pages.
     defrag_peak_bytes: u64,

@@ -204,7 +204,7 @@ impl Picture {
     }
 }
 
-/// Serves the newest picture on the page, until it is dropped.
+/// An HTTP server for the web page that shows the cluster's latest state. Dropping this value stops the server.
 pub(crate) struct LivePage {
     address: SocketAddr,
     secret: u128,

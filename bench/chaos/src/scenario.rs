@@ -209,7 +209,7 @@ impl Scenario {
     }
 }
 
-/// A cluster that follows the round's cluster at `port`, and its Secret.
+/// The manifest of a cluster that migrates from the cluster under test at `port`, and of the Secret for that source.
 pub fn successor_manifest(shards: usize, port: u16) -> String {
     let spec = json!({
         "shards": shards,

@@ -104,7 +104,8 @@ pub(crate) struct State {
     pub(super) terminating: Set,
     /// The processes whose last renewal of a primary's lease has not expired yet, by their own clocks.
     pub(super) granting: Set,
-    /// The in-sync process that has stopped renewing leases, and whose last renewal the leader is waiting to expire.
+    /// The in-sync process that has stopped renewing leases. The leader is waiting for that process's last renewal to
+    /// expire.
     pub(super) watched: Set,
     /// The replica whose addition to the in-sync set was proposed on the shard's newest version.
     pub(super) proposed: Set,

@@ -109,8 +109,9 @@ impl SlotStates {
         self.has_parked.load(Ordering::Acquire)
     }
 
-    /// Whether the states come from a ring at least as new as any that emptied or imported data here. If not, a replica
-    /// does not yet know which shard owns its slots, and must not answer reads. Call this before [`of`](Self::of).
+    /// Whether the slot states were set from a ring epoch at least as new as the epoch in every record that emptied or
+    /// imported slots. If not, a replica does not yet know which shard owns its slots, and must not answer reads. Call
+    /// this before [`of`](Self::of).
     #[must_use]
     pub fn is_current(&self) -> bool {
         self.known_ring.load(Ordering::Acquire) >= self.required_ring.load(Ordering::Acquire)

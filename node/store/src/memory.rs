@@ -50,7 +50,8 @@ struct State {
 #[derive(Debug, Default)]
 struct Inode {
     cached: Vec<u8>,
-    /// The disk's real contents for the bytes that the kernel considers written.
+    /// What is really on the disk. Bytes that a failed fsync lost are zeros here, although the kernel considers them
+    /// written.
     written: Vec<u8>,
 }
 

@@ -266,7 +266,8 @@ impl Members {
         self.request_change(endpoint, "/v1/form", token, formation).await
     }
 
-    /// Asks the founder to form a generation that succeeds an earlier one. Idempotent.
+    /// Asks the member chosen to re-create the ring to form the new ring (the next generation) from the previous one.
+    /// Idempotent.
     pub async fn succeed(
         &self,
         endpoint: &Endpoint,

@@ -52,7 +52,8 @@ pub struct Survey {
     pub endpoints: BTreeMap<MemberId, Endpoint>,
     /// The token of the ring's generation.
     pub token: String,
-    /// The bootstrap records of the generations after the one in the ring's Secret, in order.
+    /// For each generation (re-creation) of the ring that is newer than the one in the ring's Secret, the record of
+    /// which member may form it. In generation order.
     pub bootstraps: Vec<BootstrapRecord>,
 }
 

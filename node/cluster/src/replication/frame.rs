@@ -25,7 +25,8 @@ pub(crate) enum ReplicaFrame {
     /// Sent instead of `Subscribe` by a member that is loading its disk. Answered by [`PrimaryFrame::History`], or
     /// refused. Requires `Feature::Storage`.
     AskHistory,
-    /// The measures that the replica's memory pressure requires, repeated while the pressure lasts. Requires
+    /// The restrictions that a replica short of memory asks its primary to apply: a data size limit, or pausing or
+    /// refusing writes. Repeated while the pressure lasts. Requires
     /// [`Feature::MemoryPressure`](ringmaster_ring::Feature::MemoryPressure).
     Memory(Demand),
     /// Answers [`PrimaryFrame::AskGrant`].

@@ -55,7 +55,7 @@ pub struct Operation<'a> {
     pub(crate) new_cas: Option<u64>,
     /// `J`.
     pub(crate) initial: u64,
-    /// `D`.
+    /// The amount to increment or decrement by (meta flag `D`).
     pub(crate) delta: u64,
 }
 

@@ -54,7 +54,7 @@ pub enum MoveStart {
     /// The target shard resumes its import. The source shard sends its log after this position, and the rest of an
     /// unfinished scan.
     After(Position),
-    /// With a scan of all data in the slots, which the target shard empties first.
+    /// The target shard empties the slots, and the source shard then scans and sends all data in them.
     Walk,
 }
 

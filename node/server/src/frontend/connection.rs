@@ -76,7 +76,8 @@ pub(crate) struct Connection {
     /// Whether the connection is registered with the thread's waiters, which wake it when the gate changes.
     waits: bool,
     alarm: Option<Pin<Box<Sleep>>>,
-    /// When the front request was parked, if it may write.
+    /// When the current request began to wait for a change of the gate or the ring. `None` if it is not waiting, or is
+    /// read-only.
     write_parked_since: Option<Mono>,
     /// If the front request has blocked before: its offset in the input, and its deadline.
     waits_until: Option<(u64, Option<Mono>)>,

@@ -228,7 +228,8 @@ impl CutOver<'_> {
     }
 }
 
-/// Converts a rejected fencing command into an obstacle. Returns `Err` if the source did not respond at all.
+/// Converts the source's rejection of a fencing command into a failure that stops the cut-over unless the user allowed
+/// it, as with `--unfenced`. Returns `Err` for an I/O error.
 fn cannot_fence(error: redis::RedisError) -> Result<Failure, Failure> {
     let message = format!(
         "the source refuses a command that fences it ({error}). Make sure that no application writes to it, and use --unfenced"

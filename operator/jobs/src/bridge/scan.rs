@@ -44,7 +44,8 @@ pub(super) async fn follow(bridge: &Arc<Bridge>, source: &Arc<Source>, barriers:
 }
 
 async fn attempt(bridge: &Arc<Bridge>, source: &Source, barriers: &mut BarrierRequests) -> Result<Infallible, Failure> {
-    // A cut-over may rely on a barrier of the previous attempt, so nothing may be erased while it holds requests.
+    // A cut-over in progress may rely on the previous attempt's confirmation that all source writes were copied.
+    // Copying again erases data, so wait until primaries forward requests to the source again.
     while bridge.refresh_ring().await?.settings.stage().is_some_and(|stage| *stage != FollowStage::Forwarding) {
         sleep(POLL_INTERVAL).await;
     }

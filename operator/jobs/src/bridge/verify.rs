@@ -156,7 +156,7 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// The copier cannot answer during a failover, so this fails with a reason that [`with_attempts`] retries.
+    /// The copier cannot answer during a failover, so this fails with a reason that [`with_retries`] retries.
     async fn catch_up(&self) -> Result<(), Failure> {
         self.barriers.wait(true).await.map_err(|failure| Failure::of_member(&failure.message))
     }

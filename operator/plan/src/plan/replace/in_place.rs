@@ -16,7 +16,8 @@ use crate::plan::preemption::WOULD_PREEMPT;
 use crate::plan::view::View;
 use crate::plan::{Step, reasons, volumes};
 
-/// The grace period of a running pod that must not wait for its replacement. An active member uses all of it.
+/// The termination grace period for a running pod that is deleted without waiting for a spare. A member that is not
+/// retired keeps running until this period ends.
 pub const KILL_GRACE_S: i64 = 2;
 /// How long a spare waits for quota. Retired members free theirs within this time, and no autoscaler adds quota.
 const QUOTA_WAIT_S: i64 = 30;

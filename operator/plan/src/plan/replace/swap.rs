@@ -10,7 +10,8 @@ use crate::plan::draft::Draft;
 use crate::plan::view::{View, holder, replaced_by};
 use crate::plan::{addresses, disks, pods, reasons};
 
-/// How long a full sync may make no progress before the primary that it replaces hands over early.
+/// How long a spare's full sync may stall before the primary being replaced hands over to another replica, without
+/// waiting for the spare.
 const SYNC_BLOCKED_S: i64 = 10;
 
 /// A member and its spare, both of which are active.
