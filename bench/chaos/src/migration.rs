@@ -12,13 +12,13 @@ use std::thread;
 use anyhow::{Context, anyhow, ensure};
 use ringmaster_differential::playground::Playground;
 use ringmaster_differential::reply::Reply;
-use ringmaster_differential::target::encode;
 
 use crate::cluster::{Cluster, HANG_TIMEOUT, unless_disconnected, wait_for};
 use crate::history::History;
 use crate::request::{Outcome, number, request, words};
 use crate::round::THINK_TIME;
 use crate::scenario::successor_manifest;
+use crate::session::write;
 
 const CUT_OVER: &str = "cut-over --ignore-clients --accept Buckets --timeout-seconds 120";
 
@@ -125,8 +125,6 @@ impl Application {
 }
 
 fn call(connection: &mut BufReader<impl std::io::Read + Write>, line: &str) -> anyhow::Result<Reply> {
-    let mut wire = Vec::new();
-    encode(&words(line), &mut wire);
-    connection.get_mut().write_all(&wire)?;
+    write(connection, &[words(line)])?;
     Reply::read(connection)
 }

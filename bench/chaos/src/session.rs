@@ -1,7 +1,7 @@
 //! A RESP client that routes pipelines, reconnects, and records its history. It never repeats a request by itself.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, ErrorKind, Write};
+use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -99,7 +99,7 @@ impl<'a> Session<'a> {
             if let Some(commands) = output.get(port) {
                 self.client.history.record(format_args!("{:?} {port}: sends {}", self.route, commands.len()));
                 // Reading the replies reveals a broken connection.
-                unless_disconnected(write(connection, commands))?;
+                unless_disconnected(write(&mut connection.stream, commands))?;
             }
         }
         Ok(())
@@ -183,7 +183,7 @@ impl<'a> Session<'a> {
         let cluster = self.client.cluster;
         let ask_sentinel = |port: u16| -> anyhow::Result<Option<u16>> {
             let mut sentinel = cluster.connect(port)?;
-            write(&mut sentinel, &[words(&format!("SENTINEL get-master-addr-by-name {NAME}"))])?;
+            write(&mut sentinel.stream, &[words(&format!("SENTINEL get-master-addr-by-name {NAME}"))])?;
             let address = Reply::read(&mut sentinel.stream)?;
             Ok(address.elements().get(1).and_then(|port| String::from_utf8_lossy(port.text()).parse().ok()))
         };
@@ -215,7 +215,7 @@ impl<'a> Session<'a> {
         commands.extend((self.route == Route::Replica && self.is_cluster_client()).then(|| words("READONLY")));
         history.record(format_args!("{:?} {port}: connects", self.route));
         let mut connection = cluster.connect(port)?;
-        write(&mut connection, &commands)?;
+        write(&mut connection.stream, &commands)?;
         for _ in &commands {
             if let Reply::Error(error) = Reply::read(&mut connection.stream)? {
                 history.record(error);
@@ -248,10 +248,10 @@ impl<'a> Session<'a> {
     }
 }
 
-fn write(connection: &mut Connection, commands: &[Command]) -> anyhow::Result<()> {
+pub fn write(stream: &mut BufReader<impl Write>, commands: &[Command]) -> anyhow::Result<()> {
     let mut wire = Vec::new();
     commands.iter().for_each(|command| encode(command, &mut wire));
-    Ok(connection.stream.get_mut().write_all(&wire)?)
+    Ok(stream.get_mut().write_all(&wire)?)
 }
 
 fn mentions_oom(reply: &Reply) -> bool {
