@@ -174,7 +174,7 @@ impl Settings {
 /// Which clients use TLS.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TlsUse {
-    /// No client can use TLS, because not every member has a certificate.
+    /// Not every member has a certificate, so clients cannot rely on TLS.
     #[default]
     Off,
     /// Clients may connect with or without TLS.

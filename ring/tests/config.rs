@@ -49,7 +49,7 @@ fn clients_cannot_change_settings_of_the_resource() {
 fn a_change_without_effect_is_detected() {
     let ring = set(&ring(3), Author::Client, &[(EVENTS, "Ex"), ("timeout", "5")]).unwrap();
     let ring = set(&ring, Author::Resource, &[(EVENTS, "Ex")]).unwrap();
-    for (author, pairs, holds) in [
+    for (author, pairs, is_unchanged) in [
         (Author::Client, &[(EVENTS, "Ex")][..], true),
         (Author::Client, &[(EVENTS, "Ex"), ("timeout", "5")], true),
         (Author::Client, &[(EVENTS, "KEA")], false),
@@ -58,7 +58,7 @@ fn a_change_without_effect_is_detected() {
         (Author::Resource, &[], false),
         (Author::Resource, &[(EVENTS, "Ex"), ("timeout", "5")], false),
     ] {
-        assert_eq!(ring.config.is_unchanged_by(author, &settings(pairs)), holds, "{author:?} {pairs:?}");
+        assert_eq!(ring.config.is_unchanged_by(author, &settings(pairs)), is_unchanged, "{author:?} {pairs:?}");
     }
 }
 

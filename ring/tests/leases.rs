@@ -97,7 +97,7 @@ fn only_a_settled_shard_with_a_replica_is_self_sufficient() {
 fn a_withdrawal_counts_while_that_process_is_in_sync() {
     let after = ring(2).apply(&Command::EndGrants(first(1))).unwrap();
     assert_eq!(withdrawn(&after), Some(first(1)));
-    assert_eq!(after.shards[&SHARD].version, ring(2).shards[&SHARD].version, "proposals under way stay valid");
+    assert_eq!(after.shards[&SHARD].version, ring(2).shards[&SHARD].version, "pending proposals stay valid");
     assert_eq!(withdrawn(&after.apply(&Command::Stay(first(1))).unwrap()), Some(first(1)));
     assert_eq!(withdrawn(&changed(&after, ShardChange::Remove(first(1)))), None);
 }

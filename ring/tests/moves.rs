@@ -189,7 +189,7 @@ fn a_shard_is_founded_empty_on_one_member_and_dissolved_when_it_owns_nothing() {
 
     let ended = after(&founded, &[end(&founded, THIRD)]);
     assert!(!ended.shards.contains_key(&THIRD) && !ended.members[&on.member].is_active());
-    assert_eq!(ended.next_shard(), ShardId(3), "its epochs would begin anew");
+    assert_eq!(ended.next_shard(), ShardId(3), "its epochs would start again");
     assert_eq!(ended.apply(&reserve(&ended, THIRD)), Err(Rejection::UnknownShard { shard: THIRD }));
     assert_eq!(ended.apply(&Command::FoundShard { shard: THIRD, on }), Err(Rejection::Retired { member: on.member }));
 }

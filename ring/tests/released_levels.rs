@@ -6,9 +6,9 @@
 //! rejection (`!`).
 //!
 //! When the next level is released, add it to [`RELEASED`] and generate its file right away. The release itself must
-//! generate the file: check out that release, copy this file to its `ring/tests`, and run `WRITE_GOLDEN=1 cargo test -p
-//! ringmaster-ring released_level`. This file compiles there because it uses only JSON, and no field of a Rust type. If
-//! the command generator changes, every file must be regenerated.
+//! generate the file: check out that release, copy this file to its `ring/tests`, and run
+//! `WRITE_GOLDEN=1 cargo test -p ringmaster-ring released_level`. This file compiles there because it uses only JSON,
+//! and no field of a Rust type. If the command generator changes, every file must be regenerated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -99,7 +99,7 @@ fn a_shard_needs_one_address_per_copy_and_one_for_a_spare_after_any_number_of_re
         (ring, *slot) = replace(&ring, *slot);
         let active = || ring.members_of(SHARD).map(|(_, member)| member.place.unwrap());
         let taken: BTreeSet<StableAddress> = active().collect();
-        assert_eq!(taken.len(), active().count(), "two members have one place");
+        assert_eq!(taken.len(), active().count(), "two members share an address");
         assert!(taken.iter().all(|place| place.0 <= 2), "{taken:?}");
     }
 }
@@ -184,7 +184,7 @@ fn a_primary_is_not_assigned_the_address_of_a_retired_member() {
         (retire(&hand_over(&ring, successor), replica), other, successor)
     };
     let (ring_of_pods, _, successor) = both_replaced(&ring(6));
-    assert_eq!(address_index(&ring_of_pods, successor.0), Some(1), "clients are told of no place");
+    assert_eq!(address_index(&ring_of_pods, successor.0), Some(1), "no stable address is advertised");
 
     let (ring, other, successor) = both_replaced(&with_hosts(&ring(6)));
     let ring = retire(&ring, primary);
@@ -264,18 +264,18 @@ fn members_never_share_or_change_a_stable_address() {
             let waiting = || next.members_of(SHARD).filter(|(_, member)| member.place.is_none());
             let (waits, primary_waits) = (waiting().count(), waiting().any(|(id, _)| id == primary));
             let may_wait = usize::from(primary_waits && has_addresses);
-            assert!(waits == may_wait || !has_free, "seed {seed}: a member waits although a place is free");
+            assert!(waits == may_wait || !has_free, "seed {seed}: a member waits although an address is free");
             let address = |ring: &Ring| ring.stable_address_of(primary).map(|(_, place, _)| place);
             assert_eq!(address(&next), address(&ring), "seed {seed}: clients are sent elsewhere for primary {primary}");
             primaries_waited += usize::from(primary_waits && has_free);
             for place in 0..3 {
                 let target = next.address_target(SHARD, StableAddress(place)).unwrap();
-                assert!(next.is_advertised(target.member), "seed {seed}: place {place} leads to {target:?}");
+                assert!(next.is_advertised(target.member), "seed {seed}: address {place} routes to {target:?}");
             }
             (taken, waited) = (taken + places.len(), waited + waits);
             ring = next;
         }
     }
-    assert!(taken > 10_000 && waited > 100, "{taken} places were taken, and {waited} members waited for one");
-    assert!(primaries_waited > 100, "{primaries_waited} times a primary had no place although one was free");
+    assert!(taken > 10_000 && waited > 100, "{taken} addresses were taken, and {waited} members waited for one");
+    assert!(primaries_waited > 100, "{primaries_waited} times a primary had no address although one was free");
 }

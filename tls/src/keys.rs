@@ -160,7 +160,7 @@ impl MemberConnector {
 
 impl std::fmt::Debug for MemberConnector {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("ToMembers")
+        f.write_str("MemberConnector")
     }
 }
 

@@ -18,7 +18,7 @@ pub(super) struct Shard {
     pub(super) copied: Writes,
 }
 
-/// What the previous epoch's primary can still do. A crashed primary corresponds to `Nothing`.
+/// What the previous epoch's primary can still do. A crash needs no variant: a crashed primary takes none of its steps.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) enum FormerPrimary {
     /// The former primary's lease is still valid, so it may forward writes, and the new primary does not serve yet.

@@ -23,7 +23,7 @@ crate::mutation::mutations! {
     GrantInOlderEpoch: "commits=1" => FormerPrimaryServes,
     /// Breaks L5: after a failover, the new primary serves before its last renewal of the old lease has expired.
     FailoverIgnoresOwnGrant: "commits=1" => FormerPrimaryServes,
-    /// Breaks L5: in a handover, the new primary serves before the old one has stopped or lost its lease.
+    /// Breaks L5: in a handover without a release, the new primary serves before its last lease renewal has expired.
     HandoverIgnoresOwnGrant: "commits=1" => FormerPrimaryServes,
     /// Breaks L6: a promoted replica acts as the primary at once, and only delays its replies.
     WaitAfterActivation: "in-sync=3 commits=2" => FormerPrimaryServes,

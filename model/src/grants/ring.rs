@@ -90,21 +90,21 @@ fn no_former_primary_can_serve(next: &Next<'_>, skips: Mutation) -> bool {
 /// The ring declares a process gone, records that it has stopped taking part in lease renewals, or records its restart.
 /// The process keeps running in each case, except after a restart in the same pod.
 fn report_process(next: &mut Next<'_>, id: Id) {
-    let (left, ring) = (next.state.remaining, next.state.ring());
-    if left.false_deaths > 0 && ring.in_sync & !ring.gone & bit(id) != 0 {
+    let (remaining, ring) = (next.state.remaining, next.state.ring());
+    if remaining.false_deaths > 0 && ring.in_sync & !ring.gone & bit(id) != 0 {
         next.add(Step::DeclareGone(id), |state| {
             state.remaining.false_deaths -= 1;
             state.ring_mut().gone |= bit(id);
         });
     }
-    if left.withdrawals > 0 && ring.withdrawn & bit(id) == 0 {
+    if remaining.withdrawals > 0 && ring.withdrawn & bit(id) == 0 {
         next.add(Step::EndGrants(id), |state| {
             state.remaining.withdrawals -= 1;
             state.terminating |= bit(id);
             state.ring_mut().withdrawn |= bit(id);
         });
     }
-    for is_in_same_pod in [true, false].into_iter().filter(|_| left.restarts > 0) {
+    for is_in_same_pod in [true, false].into_iter().filter(|_| remaining.restarts > 0) {
         let is_proof = is_in_same_pod || next.model.has(Mutation::VolumeProvesDeath);
         next.add(Step::Restart { of: id, is_in_same_pod }, |state| {
             state.remaining.restarts -= 1;

@@ -120,8 +120,8 @@ pub(crate) struct State {
 }
 
 impl State {
-    pub(super) fn new(in_sync: u8, leases: Leases, left: Limits) -> Self {
-        let mut state = Self { leases, remaining: left, alive: FOUNDERS, served: 1, ..Self::default() };
+    pub(super) fn new(in_sync: u8, leases: Leases, remaining: Limits) -> Self {
+        let mut state = Self { leases, remaining, alive: FOUNDERS, served: 1, ..Self::default() };
         *state.ring_mut() = Ring { epoch: 1, in_sync: bit(in_sync) - 1, announced: FOUNDERS, ..Ring::default() };
         state.role_mut(0).is_active = true;
         state
