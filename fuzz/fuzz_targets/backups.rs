@@ -1,12 +1,12 @@
 //! Fuzzes the input of a restore. Arbitrary bytes are either rejected as `backup.json` or survive a round trip. A piece
-//! that is builder from an arbitrary chunk leaves the primary with the same data as its replica.
+//! that is built from an arbitrary chunk leaves the primary with the same data as its replica.
 
 #![no_main]
 
 use std::collections::BTreeMap;
 
 use libfuzzer_sys::fuzz_target;
-use ringmaster_engine::{PieceBuilder, Engine, EngineConfig};
+use ringmaster_engine::{Engine, EngineConfig, PieceBuilder};
 use ringmaster_ring::{Slot, SlotRange};
 use ringmaster_store::BackupIndex;
 

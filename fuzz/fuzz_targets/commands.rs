@@ -8,12 +8,13 @@ mod model;
 use libfuzzer_sys::fuzz_target;
 use model::{Model, Source};
 use ringmaster_engine::{Ctx, Engine, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
-use ringmaster_ring::{Slot, Database};
+use ringmaster_ring::{Database, Slot};
 
 fuzz_target!(|input: &[u8]| {
     let config = || EngineConfig { hash_seed: [3, 4], ..EngineConfig::default() };
     let (engine, copy) = (Engine::new(config()), Engine::new(config()));
-    let ctx = Ctx { now: UnixMs(1_700_000_000_000), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+    let ctx =
+        Ctx { now: UnixMs(1_700_000_000_000), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
     let mut source = Source(input);
     let mut model = Model::default();
     while let Some((args, expected)) = model.step(&mut source) {

@@ -10,11 +10,11 @@ use ringmaster_script::{Host, HostReply, Interpreter, Limits, Tick};
 
 /// A host that replies OK to every call, and aborts scripts that run too long.
 #[derive(Default)]
-struct Nobody {
+struct StubHost {
     ticks: u32,
 }
 
-impl Host for Nobody {
+impl Host for StubHost {
     fn call(&mut self, _: &[&[u8]], reply: &mut ReplyBuf) -> HostReply {
         reply.ok();
         HostReply::Replied
@@ -94,7 +94,7 @@ fuzz_target!(|input: &[u8]| {
         let id = script_id(body.as_bytes());
         let script = interpreter.compile(&id, body.as_bytes()).expect("it compiles");
         let mut reply = ReplyBuf::new(Protocol::Resp2);
-        interpreter.run(&script, (&[], &[first, second]), &mut Nobody::default(), &mut reply);
+        interpreter.run(&script, (&[], &[first, second]), &mut StubHost::default(), &mut reply);
         // As after every script, so that garbage from one input cannot make a later one run out of memory.
         interpreter.shrink();
         let text = String::from_utf8_lossy(reply.as_bytes());

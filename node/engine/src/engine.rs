@@ -144,6 +144,7 @@ impl fmt::Debug for Ctx<'_> {
 #[error("a script that takes long holds the data")]
 pub struct LaneBusy;
 
+/// The outcome of an execution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExecOutcome {
     /// The reply, which may be an error, is in the buffer. Do not send it until the record `after` is replicated: the

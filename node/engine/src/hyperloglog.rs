@@ -1,8 +1,8 @@
 //! HyperLogLog in Redis's byte layout, so that values can be exchanged with any Redis or Valkey.
 //!
 //! ```text
-//! value  = "HYLL" encoding:u8 0 0 0 cardinality:u64 registers      encoding 0 is dense, 1 sparse; a cardinality with its top bit
-//!                                                                  set is out of date
+//! value  = "HYLL" encoding:u8 0 0 0 cardinality:u64 registers      encoding 0 is dense, 1 sparse; a cardinality with
+//!                                                                  its top bit set is out of date
 //! dense  = 16384 registers of 6 bits, the first in the low bits of the first byte
 //! sparse = ( 00nnnnnn             n+1 registers of 0
 //!          | 01nnnnnn nnnnnnnn    n+1 registers of 0

@@ -223,6 +223,7 @@ impl Engine {
         // Read most of the records before locking the lane, so that few remain to be read under the lock.
         self.adjust_list_index(&mut cursor, &mut sent, self.log().end().seq)?;
         let lane = self.lanes.try_lock(number).ok_or(ScanError::Busy)?;
+        // While the lane is locked, its data reflects all of its records up to the log's end.
         let at = self.log().end();
         self.adjust_list_index(&mut cursor, &mut sent, at.seq)?;
         let (writer, seed) = (RecordWriter::default(), self.seed);

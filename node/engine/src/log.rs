@@ -543,7 +543,7 @@ mod tests {
         assert_eq!(log.kept_after(), Seq(0), "replicas in sync lack them");
         log.set_held(HeldThrough { in_sync: log.end().seq, all: first });
         log.append(permit(), &framed(b"short"));
-        assert_eq!(log.kept_after(), Seq(3), "one of them is kept for a replica that is being made");
+        assert_eq!(log.kept_after(), Seq(3), "one of them is kept for a replica in a full sync");
         assert_eq!(log.keep_for_in_sync_only(), 0);
         assert_eq!(log.kept_after(), Seq(4));
     }

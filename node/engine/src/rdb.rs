@@ -1,7 +1,8 @@
 //! The RDB format of Redis and Valkey: whole files, and single values as DUMP writes them and RESTORE reads them.
 //!
 //! ```text
-//! payload = type:u8 value version:u16 crc:u64        the checksum (CRC-64/Jones) is over all before it; integers are little-endian
+//! payload = type:u8 value version:u16 crc:u64        the checksum (CRC-64/Jones) covers all bytes before it;
+//!                                                    integers are little-endian
 //! ```
 //! Each type is written in its plainest form, which every version since Redis 5 reads, under the lowest version number
 //! that supports that form. The reader accepts every form that Redis up to 8.8 and Valkey up to 9.1 write: plain,

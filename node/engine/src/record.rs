@@ -8,7 +8,8 @@
 //! ```text
 //! frame   = varint(length of content) content          a length of 0 is a record that changes nothing
 //! content = version:u8 change*                           version 1
-//! change  = op:u8 [db bytes(key)] operands               the key is left out if op's top bit is set: the same as before
+//! change  = op:u8 [db bytes(key)] operands               if op's top bit is set, the key is omitted: it is the
+//!                                                        same as before
 //! db      = u8 [u8]                                      see `Database::encode`
 //! bytes   = varint(length) byte*
 //! ```
@@ -144,10 +145,10 @@ pub(crate) enum Effect<'a> {
     Flush {
         db: Option<Database>,
     },
-    /// Adds a script for EVALSHA. Unless `stays` is set, it may be evicted to make room for others.
+    /// Adds a script for EVALSHA. Unless `is_pinned` is set, it may be evicted to make room for others.
     Script {
         body: &'a [u8],
-        stays: bool,
+        is_pinned: bool,
     },
     /// Removes all scripts.
     FlushScripts,
@@ -242,7 +243,7 @@ mod op {
     /// ticks as a varint.
     pub(super) const USAGE: u8 = 24;
     pub(super) const SCRIPT: u8 = 64;
-    pub(super) const SCRIPT_THAT_STAYS: u8 = 65;
+    pub(super) const PINNED_SCRIPT: u8 = 65;
     pub(super) const FLUSH_SCRIPTS: u8 = 66;
     pub(super) const LIBRARIES: u8 = 67;
     /// Requires `Feature::OneServer`. Eight bytes identify the bucket, and one of the three script operations follows.
@@ -302,17 +303,17 @@ impl<'a> Effects<'a> {
         let tagged = take_u8(rest).ok_or(BadRecord::Short)?;
         match tagged {
             op::FLUSH_ALL => return Ok(Effect::Flush { db: None }),
-            op::SCRIPT | op::SCRIPT_THAT_STAYS => {
+            op::SCRIPT | op::PINNED_SCRIPT => {
                 let body = take_bytes(rest).ok_or(BadRecord::Short)?;
-                return Ok(Effect::Script { body, stays: tagged == op::SCRIPT_THAT_STAYS });
+                return Ok(Effect::Script { body, is_pinned: tagged == op::PINNED_SCRIPT });
             }
             op::FLUSH_SCRIPTS => return Ok(Effect::FlushScripts),
             op::BUCKET_SCRIPTS => {
                 let bucket = BucketId(take_u64(rest).ok_or(BadRecord::Short)?);
                 let change = match take_u8(rest).ok_or(BadRecord::Short)? {
-                    inner @ (op::SCRIPT | op::SCRIPT_THAT_STAYS) => {
+                    inner @ (op::SCRIPT | op::PINNED_SCRIPT) => {
                         let body = take_bytes(rest).ok_or(BadRecord::Short)?;
-                        CacheChange::Insert { body, is_pinned: inner == op::SCRIPT_THAT_STAYS }
+                        CacheChange::Insert { body, is_pinned: inner == op::PINNED_SCRIPT }
                     }
                     op::FLUSH_SCRIPTS => CacheChange::Flush,
                     other => return Err(BadRecord::Operation(other)),
@@ -463,12 +464,12 @@ mod tests {
 
     fn import() -> impl Strategy<Value = Import> {
         (slots(), any::<[u64; 4]>(), any::<u16>(), any::<u16>()).prop_map(
-            |(slots, [begun, epoch, seq, ring], from, whole)| Import {
+            |(slots, [started_in, epoch, seq, ring], from, slots_done)| Import {
                 slots,
-                started_in: RingEpoch(begun),
+                started_in: RingEpoch(started_in),
                 from: ShardId(from),
                 position: Position { epoch: ShardEpoch(epoch), seq: Seq(seq) },
-                slots_done: whole,
+                slots_done,
                 ring: RingEpoch(ring),
             },
         )
@@ -592,7 +593,7 @@ mod tests {
         let twice =
             [Change::Del, Change::Del].map(|change| Effect::Keyed { db: Database::from_byte(2), key: b"k", change });
         assert_eq!(content(&twice), [1, 4, 2, 1, b'k', 0x84]);
-        let script = |stays| Effect::Script { body: b"b", stays };
+        let script = |is_pinned| Effect::Script { body: b"b", is_pinned };
         let others = [
             Effect::Flush { db: Some(Database::from_byte(2)) },
             Effect::Flush { db: None },

@@ -43,12 +43,12 @@ fn fill(engine: &Engine, db: Database, keys: usize) {
 }
 
 fn restore(source: &Engine, slots: Vec<SlotRange>, buckets: &[(u8, u8)], target: &Engine) {
-    let (mut cut, mut seq) = (PieceBuilder::new(slots, buckets.iter().copied().collect()), Seq(0));
+    let (mut builder, mut seq) = (PieceBuilder::new(slots, buckets.iter().copied().collect()), Seq(0));
     while let Some(batch) = source.log().read_after(seq, 1_000).unwrap() {
-        cut.add_records(&batch).unwrap();
+        builder.add_records(&batch).unwrap();
         seq = batch.last;
     }
-    target.restore(&cut.take_piece(), &always).unwrap().unwrap();
+    target.restore(&builder.take_piece(), &always).unwrap().unwrap();
 }
 
 /// Migrates all slots, and calls `meanwhile` after each chunk with data. Returns the length of the longest chunk.

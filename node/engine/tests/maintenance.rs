@@ -515,7 +515,7 @@ fn a_long_record_waits_until_replicas_hold_the_one_before_it() {
     let rename = || crate::common::execute_raw(&primary, &words("RENAME long other"), NOW, Protocol::Resp2).0;
     assert_eq!(rename(), ExecOutcome::NotPermitted, "the log would drop the first, which no replica has");
     assert_eq!(run(&primary, "EXISTS long other"), "1");
-    assert_eq!(run(&primary, "SET short value"), "OK", "others go on");
+    assert_eq!(run(&primary, "SET short value"), "OK", "short writes do not wait");
     assert!(primary.log().is_awaited() && !primary.log().is_awaited());
     replicate(&primary, &replica);
     let held = replica.log().end().seq;

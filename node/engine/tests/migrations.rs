@@ -532,7 +532,11 @@ fn an_invalid_import_record_is_refused_and_leaves_replicas_equal() {
     target.import_log(&import, &record("RPUSH {moved}d element"), &always).unwrap_err();
     replicate(&target, &replica);
     assert_eq!(digests(&replica), digests(&target));
-    assert_eq!((target.key_count(), target.imports(), replica.imports()), (1, vec![], vec![]), "it has to begin anew");
+    assert_eq!(
+        (target.key_count(), target.imports(), replica.imports()),
+        (1, vec![], vec![]),
+        "the import has to start again"
+    );
 }
 
 #[test]

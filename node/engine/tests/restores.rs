@@ -9,12 +9,12 @@ use ringmaster_ring::{Seq, Slot, SlotRange};
 
 /// Returns the whole log of `source`, restricted to `slots`, as one batch to restore.
 fn log_of(source: &Engine, slots: SlotRange, buckets: &[(u8, u8)]) -> bytes::Bytes {
-    let (mut cut, mut seq) = (PieceBuilder::new(vec![slots], buckets.iter().copied().collect()), Seq(0));
+    let (mut builder, mut seq) = (PieceBuilder::new(vec![slots], buckets.iter().copied().collect()), Seq(0));
     while let Some(batch) = source.log().read_after(seq, 1_000).unwrap() {
-        cut.add_records(&batch).unwrap();
+        builder.add_records(&batch).unwrap();
         seq = batch.last;
     }
-    cut.take_piece()
+    builder.take_piece()
 }
 
 proptest! {
@@ -27,7 +27,7 @@ proptest! {
     ) {
         let (source, thirds) = (engine(), SlotRange::split(3));
         let targets = [2, 3, 4].map(engine_seeded);
-        let mut cuts: Vec<PieceBuilder> = thirds.iter().map(|slots| PieceBuilder::new(vec![*slots], BTreeMap::new())).collect();
+        let mut builders: Vec<PieceBuilder> = thirds.iter().map(|slots| PieceBuilder::new(vec![*slots], BTreeMap::new())).collect();
         before.iter().for_each(|line| drop(run(&source, line)));
         let (mut cursor, mut sent, mut meanwhile) = (Cursor::start(), source.log().end().seq, meanwhile.iter());
         while !cursor.is_end() {
@@ -35,13 +35,13 @@ proptest! {
             let scanned = source.scan_chunk(&cursor, sent, 300, &mut chunk).unwrap();
             while let Some(batch) = source.log().read_through(sent, scanned.at.seq, 1_000).unwrap() {
                 let filtered = source.filter(&batch, &mut cursor).unwrap();
-                cuts.iter_mut().for_each(|cut| cut.add_records(&filtered).unwrap());
+                builders.iter_mut().for_each(|builder| builder.add_records(&filtered).unwrap());
                 sent = batch.last;
             }
             cursor = scanned.next;
-            for (cut, target) in cuts.iter_mut().zip(&targets) {
-                cut.add_chunk(&chunk).unwrap();
-                target.restore(&cut.take_piece(), &always).unwrap().unwrap();
+            for (builder, target) in builders.iter_mut().zip(&targets) {
+                builder.add_chunk(&chunk).unwrap();
+                target.restore(&builder.take_piece(), &always).unwrap().unwrap();
             }
             if scanned.entries > 0 && !cursor.is_end() {
                 meanwhile.by_ref().take(2).for_each(|line| drop(run(&source, line)));
@@ -100,9 +100,9 @@ fn a_conflicting_piece_leaves_the_primary_equal_to_its_replicas() {
 
 #[test]
 fn a_write_beyond_the_maximum_string_length_is_refused() {
-    let (mut cut, target) = (PieceBuilder::new(SlotRange::split(1), BTreeMap::new()), engine());
+    let (mut builder, target) = (PieceBuilder::new(SlotRange::split(1), BTreeMap::new()), engine());
     // A chunk that writes one byte at an offset of 2^54.
-    cut.add_chunk(b"\x01\x03\x00\x01\xfe\xff\xff\xff\xff\xff\xff\x1f\x01e").unwrap();
-    assert_eq!(target.restore(&cut.take_piece(), &always), Err(BadRecord::Diverged.into()));
+    builder.add_chunk(b"\x01\x03\x00\x01\xfe\xff\xff\xff\xff\xff\xff\x1f\x01e").unwrap();
+    assert_eq!(target.restore(&builder.take_piece(), &always), Err(BadRecord::Diverged.into()));
     assert_eq!(target.key_count(), 0);
 }

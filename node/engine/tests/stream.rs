@@ -115,7 +115,7 @@ impl FullSync {
         let kind = |cursor: &Cursor| (cursor.index > 0, cursor.stream.is_some());
         let is_restarted =
             kind(&scanned.next) != kind(&self.cursor) && key_position(&scanned.next) == key_position(&self.cursor);
-        assert!(scanned.next > self.cursor || is_restarted, "a walk gets on");
+        assert!(scanned.next > self.cursor || is_restarted, "the scan advances");
         self.cursor = scanned.next;
     }
 
@@ -372,7 +372,7 @@ fn a_queue_in_use_arrives_intact() {
                     return n;
                 }
             }
-            panic!("the walk did not end");
+            panic!("the scan did not end");
         });
         let (mut stream, mut pieces) = (FullSync::start(primary, &copy), 0);
         while !stream.cursor.is_end() {

@@ -69,7 +69,7 @@ impl Client {
             assert!(disk.complete_reads() > 0 && self.was_woken(), "{lines:?}");
             make_all_cold(engine);
         }
-        panic!("{lines:?} is put off for ever");
+        panic!("{lines:?} is deferred forever");
     }
 
     fn was_woken(&self) -> bool {

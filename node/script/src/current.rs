@@ -35,7 +35,7 @@ impl CurrentHost {
     }
 
     /// Calls the closure with the host. Returns `None` if no script is running or the host is already borrowed.
-    pub(crate) fn with_host<R>(&self, with_host: impl FnOnce(&mut dyn Host) -> R) -> Option<R> {
+    pub(crate) fn with_host<R>(&self, use_host: impl FnOnce(&mut dyn Host) -> R) -> Option<R> {
         /// Puts the pointer back, even if the closure panics.
         struct BorrowGuard<'a>(&'a CurrentHost, NonNull<dyn Host>);
         impl Drop for BorrowGuard<'_> {
@@ -45,7 +45,7 @@ impl CurrentHost {
         }
         let mut guard = BorrowGuard(self, self.0.take()?);
         // SAFETY: `scope` borrows the host while the pointer is set (1), and no other reference exists meanwhile (2).
-        Some(with_host(unsafe { guard.1.as_mut() }))
+        Some(use_host(unsafe { guard.1.as_mut() }))
     }
 }
 

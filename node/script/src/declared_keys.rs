@@ -81,8 +81,8 @@ impl<'a> Analyzer<'a> {
         is_local && self.is_symbol(at.saturating_add(1), b"=") && self.end_of_key(at.saturating_add(2)).is_some()
     }
 
-    /// Returns whether the variable that ends before token `end` may be the target of an assignment: `a = …`, `a, b.c =
-    /// …` or `for a, b in …`.
+    /// Returns whether the variable that ends before token `end` may be the target of an assignment: `a = …`,
+    /// `a, b.c = …` or `for a, b in …`.
     fn may_be_assigned(&self, end: usize) -> bool {
         let (mut depth, mut expects_name) = (0_usize, false);
         for token in self.tokens.get(end..).unwrap_or_default() {

@@ -358,7 +358,7 @@ struct SearchMatch<'a> {
 fn search(txn: &mut Txn<'_>, args: &[&[u8]], form: SearchForm, reply: &mut ReplyBuf) -> CommandResult {
     let at = if form == SearchForm::SearchStore { 2 } else { 1 };
     let (key, seed) = (txn.key(args.get(at).ok_or(CommandError::Syntax)?), txn.engine.seed);
-    let mut transient = CopyBudget::new(txn, reply);
+    let mut budget = CopyBudget::new(txn, reply);
     txn.count_next_lookup();
     let set = txn.sorted_set(&key)?;
     let locate = |member: &[u8]| match set {
@@ -374,7 +374,7 @@ fn search(txn: &mut Txn<'_>, args: &[&[u8]], form: SearchForm, reply: &mut Reply
         let score = |found: &SearchMatch<'_>| {
             if search.stores_distance { found.distance_m / search.unit_m } else { found.score }
         };
-        let members = found.iter().map(|found| Ok((transient.copy(found.member)?, score(found))));
+        let members = found.iter().map(|found| Ok((budget.copy(found.member)?, score(found))));
         let members = members.collect::<Result<_, CommandError>>()?;
         txn.set_command_name(if form == SearchForm::SearchStore { "geosearchstore" } else { "georadiusstore" });
         let to = txn.key(to);

@@ -269,7 +269,7 @@ fn combine(
     operation: Operation,
     reply: &ReplyBuf,
 ) -> Result<Vec<Vec<u8>>, CommandError> {
-    let (seed, mut transient) = (txn.engine.seed, CopyBudget::new(txn, reply));
+    let (seed, mut budget) = (txn.engine.seed, CopyBudget::new(txn, reply));
     // A key of another type is an error, even if it could not affect the result.
     let mut keys: Vec<(usize, &[u8])> = keys
         .iter()
@@ -296,7 +296,7 @@ fn combine(
             Operation::Difference if number > 0 => members.retain(|member| !is_member(member)),
             _ => {
                 for member in set.into_iter().flat_map(|set| set.iter()) {
-                    members.push(transient.copy(member)?);
+                    members.push(budget.copy(member)?);
                 }
             }
         }

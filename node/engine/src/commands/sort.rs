@@ -41,7 +41,7 @@ impl<'a> Pattern<'a> {
 
     /// Loads the values that the pattern selects for `elements` from the disk tier. The request does not name these
     /// keys.
-    fn warm(self, txn: &mut Txn<'_>, home: Option<Slot>, elements: &[Vec<u8>]) -> CommandResult {
+    fn load_cold(self, txn: &mut Txn<'_>, home: Option<Slot>, elements: &[Vec<u8>]) -> CommandResult {
         let (Self::Key { prefix, suffix, .. }, true) = (self, txn.engine.has_tier()) else { return Ok(()) };
         let is_cold = |name: &Vec<u8>| {
             home.is_none_or(|home| home == Slot::of_key(name)) && !txn.cold_keys([txn.key(name)].into_iter()).is_empty()
@@ -190,8 +190,8 @@ fn sort_elements(txn: &mut Txn<'_>, args: &[&[u8]], may_store: bool, reply: &mut
     let [_, name, options @ ..] = args else { return Err(CommandError::Syntax) };
     let home = (txn.engine.cluster_mode && txn.db.slot().is_none()).then(|| Slot::of_key(name));
     let mut options = SortOptions::parse(home, options, may_store)?;
-    let (key, mut transient) = (txn.key(name), CopyBudget::new(txn, reply));
-    let mut copy = |element| transient.copy(element);
+    let (key, mut budget) = (txn.key(name), CopyBudget::new(txn, reply));
+    let mut copy = |element| budget.copy(element);
     txn.count_next_lookup();
     let (elements, is_set): (Result<Vec<_>, _>, bool) = match txn.entry(&key).map(Entry::value) {
         None => (Ok(Vec::new()), false),
@@ -205,19 +205,19 @@ fn sort_elements(txn: &mut Txn<'_>, args: &[&[u8]], may_store: bool, reply: &mut
     if txn.engine.has_tier() && options.by.iter().chain(&options.get).any(names_keys) {
         txn.admit_load()?;
     }
-    options.by.iter().try_for_each(|by| by.warm(txn, options.home, &elements))?;
+    options.by.iter().try_for_each(|by| by.load_cold(txn, options.home, &elements))?;
     let keeps_order = matches!(options.by, Some(Pattern::NoKey | Pattern::Element));
     // A stored result, or a result that a script receives, must not depend on the set's internal order.
     if keeps_order && is_set && (options.store.is_some() || !txn.is_standalone()) {
         (options.by, options.alphabetic) = (None, true);
-        sort_by_options(txn, &mut elements, &options, &mut transient)?;
+        sort_by_options(txn, &mut elements, &options, &mut budget)?;
     } else if !keeps_order {
-        sort_by_options(txn, &mut elements, &options, &mut transient)?;
+        sort_by_options(txn, &mut elements, &options, &mut budget)?;
     } else if options.descending && !is_set {
         elements.reverse();
     }
     let elements = elements.get(options.limit(elements.len())).unwrap_or_default();
-    options.get.iter().try_for_each(|get| get.warm(txn, options.home, elements))?;
+    options.get.iter().try_for_each(|get| get.load_cold(txn, options.home, elements))?;
     let values = elements.iter().flat_map(|element| {
         let patterns = if options.get.is_empty() { &[Pattern::Element] } else { options.get.as_slice() };
         patterns.iter().map(move |pattern| (*pattern, element))
@@ -233,7 +233,7 @@ fn sort_elements(txn: &mut Txn<'_>, args: &[&[u8]], may_store: bool, reply: &mut
         return Ok(());
     };
     let values = values.map(|(pattern, element)| {
-        pattern.with_value(txn, options.home, element, |value| transient.copy(value.unwrap_or_default()))
+        pattern.with_value(txn, options.home, element, |value| budget.copy(value.unwrap_or_default()))
     });
     let values: Vec<Vec<u8>> = values.collect::<Result<_, _>>()?;
     // In the replication record, each value also needs an operation code, an index and a length.
@@ -252,7 +252,7 @@ fn sort_by_options(
     txn: &mut Txn<'_>,
     elements: &mut Vec<Vec<u8>>,
     options: &SortOptions<'_>,
-    transient: &mut CopyBudget<'_>,
+    budget: &mut CopyBudget<'_>,
 ) -> CommandResult {
     let directed = |order: Ordering| if options.descending { order.reverse() } else { order };
     let by = options.by.unwrap_or(Pattern::Element);
@@ -263,7 +263,7 @@ fn sort_by_options(
         }
         let mut weighted: Vec<(Option<Vec<u8>>, Vec<u8>)> = Vec::with_capacity(elements.len());
         for element in std::mem::take(elements) {
-            let copy = |weight: Option<&[u8]>| weight.map(|weight| transient.copy(weight)).transpose();
+            let copy = |weight: Option<&[u8]>| weight.map(|weight| budget.copy(weight)).transpose();
             weighted.push((by.with_value(txn, options.home, &element, copy)?, element));
         }
         // Elements without a weight come first. The sort is stable, so equal weights keep their order.

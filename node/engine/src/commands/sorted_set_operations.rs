@@ -260,7 +260,7 @@ impl<'a> Source<'a> {
 
 /// The resulting members in the order of (score, member).
 fn combine(txn: &Txn<'_>, request: &Request<'_, '_>, reply: &ReplyBuf) -> Result<Vec<(Vec<u8>, f64)>, CommandError> {
-    let (seed, mut transient) = (txn.engine.seed, CopyBudget::new(txn, reply));
+    let (seed, mut budget) = (txn.engine.seed, CopyBudget::new(txn, reply));
     let sources = request.keys.iter().zip(&request.weights);
     let mut sources: Vec<Source<'_>> = sources
         .map(|(key, weight)| Source {
@@ -275,7 +275,7 @@ fn combine(txn: &Txn<'_>, request: &Request<'_, '_>, reply: &ReplyBuf) -> Result
     }
     let Some((first, others)) = sources.split_first() else { return Ok(Vec::new()) };
     let aggregate = request.aggregate;
-    let copied = |(member, score): (&[u8], f64)| Ok::<_, CommandError>((transient.copy(member)?, score));
+    let copied = |(member, score): (&[u8], f64)| Ok::<_, CommandError>((budget.copy(member)?, score));
     let mut members: Vec<(Vec<u8>, f64)> = match request.operation {
         Operation::Union => {
             let mut union = BTreeMap::<&[u8], f64>::new();

@@ -115,14 +115,14 @@ pub(crate) fn zrangestore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
     let options = RangeOptions::parse(options, RangeCommand::Zrangestore)?;
     let spec = options.spec(first, last)?;
     let (from, to) = (txn.key(from), txn.key(to));
-    let mut transient = CopyBudget::new(txn, reply);
+    let mut budget = CopyBudget::new(txn, reply);
     txn.count_next_lookup();
     let members: Vec<(Vec<u8>, f64)> = match txn.sorted_set(&from)? {
         None => Vec::new(),
         Some(set) => {
             let ranks = options.apply_limit(spec.ranks(set, options.reverse));
             let members = set.range(ranks.start, ranks.end, false);
-            members.map(|(member, score)| Ok((transient.copy(member)?, score))).collect::<Result<_, CommandError>>()?
+            members.map(|(member, score)| Ok((budget.copy(member)?, score))).collect::<Result<_, CommandError>>()?
         }
     };
     store(txn, &to, members, reply)

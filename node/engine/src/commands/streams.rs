@@ -253,8 +253,7 @@ impl<'a, 'b> ReadRequest<'a, 'b> {
         Ok(Self { count, block, group, noack, claim_idle_ms, keys, ids })
     }
 
-    /// Returns the `Wait` that blocks the request, or `None` without BLOCK. `ids` replace the request's IDs when it is
-    /// retried.
+    /// Returns what the request waits for, or `None` without BLOCK. `ids` replace the request's IDs when it is retried.
     pub(super) fn wait(&self, args: &[&[u8]], ids: Vec<Vec<u8>>) -> Option<WaitSpec> {
         let end = args.len() - self.ids.len();
         let before = args.get(..end).unwrap_or_default().iter().map(|arg| arg.to_vec());

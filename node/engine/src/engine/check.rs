@@ -85,6 +85,7 @@ impl Engine {
     /// Digests about `bytes_max` bytes of one lane, from the cursor on. Returns `None` if the lane is busy.
     pub fn probe(&self, from: &CheckCursor, bytes_max: usize) -> Option<Probe> {
         let lane = self.lanes.try_lock((from.first_lane + from.lanes_done) % LANE_COUNT)?;
+        // While the lane is locked, its data reflects all of its records up to the log's end.
         let (at, bytes_max) = (self.log().end().seq, bytes_max.clamp(1, PROBE_BYTES_MAX));
         let mut probe = Probe { at, items: Vec::new(), data_bytes: 0, next: from.clone(), budget_bytes: bytes_max };
         let mut count_budget = COUNTED_ENTRIES_MAX;

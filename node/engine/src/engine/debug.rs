@@ -131,9 +131,8 @@ impl Engine {
             let mut scratch =
                 Lane::new(self.seed, Eviction::NoEviction, number, Tokens::default(), &LaneShared::default());
             let mut entries = lane.entries_with(Database::ZERO, self.slots.own_in(number));
-            let mut round_trips =
-                |entry| self.with_value(entry, |entry| round_trips(self.seed, entry, &mut scratch, ctx));
-            failed_key = entries.find(|entry| round_trips(entry) != Ok(true)).map(|e| e.key().to_vec());
+            let mut check = |entry| self.with_value(entry, |entry| round_trips(self.seed, entry, &mut scratch, ctx));
+            failed_key = entries.find(|entry| check(entry) != Ok(true)).map(|e| e.key().to_vec());
             if failed_key.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
         if visited.is_err() {

@@ -101,7 +101,7 @@ impl FetchGroup {
 
 impl fmt::Debug for Fetches {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Fetches").field("open", &self.0.state().pending).finish_non_exhaustive()
+        f.debug_struct("Fetches").field("pending", &self.0.state().pending).finish_non_exhaustive()
     }
 }
 

@@ -16,6 +16,7 @@ use crate::keyspace::{Garbage, Lane};
 /// `POLL_INTERVAL` between polls.
 const POLLS_BEFORE_SLEEP: u32 = 64;
 const POLL_INTERVAL: Duration = Duration::from_micros(50);
+/// How often [`LaneLocks::lock_many`] tries without waiting, and then how often it tries while waiting for commands.
 const LOCK_ATTEMPTS: usize = 8;
 
 /// All lanes, each behind its lock.

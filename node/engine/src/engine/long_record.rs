@@ -18,7 +18,7 @@ const RECORD_BYTES_MAX: usize = (2 << 30) - LONG_RECORD_BYTES;
 /// A record may take 1/N of the memory limit even when the data has reached that limit. A member's container has room
 /// for it.
 const HEADROOM_DIVISOR: u64 = 16;
-/// The minimum memory that a record may take when the data has reached the memory limit.
+/// The lower bound of that headroom, for small memory limits.
 const HEADROOM_BYTES_MIN: u64 = (32 << 20) + LONG_RECORD_BYTES as u64;
 /// An entry's description (the changes that recreate it) is at most this many times its size in memory.
 const DESCRIPTION_FACTOR_MAX: usize = 8;

@@ -9,9 +9,9 @@ use crate::keyspace::{Eviction, FLUSH_BYTES, LANE_COUNT, TOKEN_KEY_BYTES};
 /// With a policy that evicts, writes may exceed the memory limit by 1/N while eviction catches up.
 pub(super) const OVERSHOOT_DIVISOR: u64 = 16;
 /// Refill tokens may take 1/N of the memory limit, in addition to the data.
-const MEMORY_DIVISOR: u64 = 64;
+const METADATA_DIVISOR: u64 = 64;
 /// The memory that refill tokens may take if there is no memory limit.
-const UNLIMITED_BYTES_MAX: u64 = 64 << 20;
+const METADATA_BYTES_DEFAULT: u64 = 64 << 20;
 
 pub(super) struct MemoryLimits {
     /// 0 for no limit.
@@ -58,8 +58,8 @@ impl MemoryLimits {
     /// The memory budget of refill tokens. Flushed tags have a separate budget of the same size.
     fn metadata_bytes_max(&self) -> usize {
         let bytes = match self.maxmemory_bytes() {
-            0 => UNLIMITED_BYTES_MAX,
-            limit => limit / MEMORY_DIVISOR,
+            0 => METADATA_BYTES_DEFAULT,
+            limit => limit / METADATA_DIVISOR,
         };
         usize::try_from(bytes).unwrap_or(usize::MAX)
     }

@@ -54,7 +54,7 @@ pub(crate) struct ChangeNotifier {
 
 impl fmt::Debug for ChangeNotifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ChangeObserver").field("is_on", &self.is_on).finish_non_exhaustive()
+        f.debug_struct("ChangeNotifier").field("is_on", &self.is_on).finish_non_exhaustive()
     }
 }
 

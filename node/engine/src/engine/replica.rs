@@ -157,8 +157,8 @@ impl Engine {
                     self.sources.set(SourcePosition::decode(position).ok_or(BadRecord::Short)?)
                 }
                 Effect::KnownRing(ring) => self.slots.require_ring(ring),
-                Effect::Script { body, stays } => {
-                    self.script_caches.apply(None, CacheChange::Insert { body, is_pinned: stays })
+                Effect::Script { body, is_pinned } => {
+                    self.script_caches.apply(None, CacheChange::Insert { body, is_pinned })
                 }
                 Effect::FlushScripts => self.script_caches.apply(None, CacheChange::Flush),
                 Effect::BucketScripts { bucket, change } => self.script_caches.apply(Some(bucket), change),

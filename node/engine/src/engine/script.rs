@@ -7,9 +7,9 @@
 //!
 //! **A script may be suspended** with its lanes held, while its thread does other work ([`ScriptTxn::suspend`]). So may
 //! a long transaction. Therefore a thread must not simply block on a lane: it may have suspended the script itself, or
-//! the thread that did may be waiting for it. [`Engine::lock_unless_busy`] gives up on the lanes of suspended scripts.
-//! It blocks only while no suspendable execution is running, and such an execution starts only once no thread is
-//! blocked in this way.
+//! the thread that did may be waiting for it. [`lock_unless_busy`](super::LaneLocks::lock_unless_busy) gives up on the
+//! lanes of suspended scripts. It blocks only while no suspendable execution is running, and such an execution starts
+//! only once no thread is blocked in this way.
 
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
@@ -450,14 +450,14 @@ pub(super) struct RunningGuard<'a>(&'a Suspensions);
 
 impl<'a> RunningGuard<'a> {
     /// The caller must hold no lane.
-    pub(super) fn begin(scripts: &'a Suspensions) -> Self {
-        scripts.running.fetch_add(1, Ordering::SeqCst);
+    pub(super) fn begin(suspensions: &'a Suspensions) -> Self {
+        suspensions.running.fetch_add(1, Ordering::SeqCst);
         // Blocked threads assumed that no script is running. Wait until they have their lanes, so that none of them
         // finds its lane held by a script.
-        while scripts.blocked.load(Ordering::SeqCst) > 0 {
+        while suspensions.blocked.load(Ordering::SeqCst) > 0 {
             std::thread::yield_now();
         }
-        Self(scripts)
+        Self(suspensions)
     }
 }
 

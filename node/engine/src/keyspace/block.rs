@@ -3,7 +3,7 @@
 //! ```text
 //! header (8 bytes) │ lengths of key and extension (8, if the key is long or there is an extension) │
 //! expiry (8, if there is room for one) │ value (16, unless there is an area) │ key │ area │ extension │
-//! the second byte of the database number (if it needs two)
+//! the second byte of the encoded database (if it needs two)
 //! ```
 //! The area stores a short string or the fields of a small hash inline. The header describes the whole layout, so a
 //! table needs only an 8-byte pointer per entry, and a lookup that has found the pointer needs just one more memory
@@ -43,8 +43,8 @@ struct Header {
     shape: Shape,
 }
 
-/// The rest of the header, in 32 bits: the form (flags such as [`EXPIRY`]), the database number, and the lengths of the
-/// inline value (the area) and the key.
+/// The rest of the header, in 32 bits: the form (flags such as [`EXPIRY`]), the first byte of the encoded database, and
+/// the lengths of the inline value (the area) and the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Shape(u32);
 
@@ -91,12 +91,12 @@ impl Shape {
         self.0 & u32::from(flag) != 0
     }
 
-    /// The first byte of the database number.
+    /// The first byte of the encoded database: see [`Database::encode`].
     fn db(self) -> u8 {
         (self.0 >> DB_SHIFT) as u8
     }
 
-    /// 1 if the database number needs a second byte, which is stored at the end of the block, else 0.
+    /// 1 if the encoded database needs a second byte, which is stored at the end of the block, else 0.
     fn tail_len(self) -> usize {
         Database::has_second_byte(self.db()).into()
     }
@@ -174,7 +174,7 @@ impl Block {
 
     pub(super) fn db(&self) -> Database {
         let shape = self.shape();
-        // SAFETY: this block ends with the second byte of the database number, which `new` wrote (1, 3).
+        // SAFETY: this block ends with the second byte of the encoded database, which `new` wrote (1, 3).
         let second = (shape.tail_len() > 0).then(|| unsafe { self.byte(self.tail_offset()).read() });
         Database::decode(shape.db(), second)
     }

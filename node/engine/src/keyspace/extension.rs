@@ -2,10 +2,12 @@
 //! keys. Most strings have neither and pay nothing for them.
 //!
 //! ```text
-//! extension = present:u8 [flags:u32] [bits:u8] [cas:u64] tag:u64*      `present` has a bit for each of the three marks, from the lowest
+//! extension = present:u8 [flags:u32] [bits:u8] [cas:u64] tag:u64*
 //! ```
-//! Log records contain exactly these bytes. An entry with tags also stores the tag flush counter at the time of its
-//! write (its stamp, see `tags`), which log records omit.
+//! `present` has one bit for each of the three optional fields, starting at the lowest bit.
+//!
+//! Log records contain exactly these bytes. After them, an entry with tags also stores the tag flush counter at the
+//! time of its write (its stamp, see `tags`), which log records omit.
 
 use super::value::digest_of;
 

@@ -95,19 +95,19 @@ impl Default for SlotTable {
 }
 
 impl Lane {
-    pub(crate) fn new(seed: Seed, eviction: Eviction, number: usize, tokens: Tokens, common: &LaneShared) -> Self {
+    pub(crate) fn new(seed: Seed, eviction: Eviction, number: usize, tokens: Tokens, shared: &LaneShared) -> Self {
         let Seed([k0, _]) = seed;
         Self {
             slots: (0..SLOTS_PER_LANE).map(|_| SlotTable::default()).collect(),
-            buckets: BucketTables::new(Arc::clone(&common.tallies)),
-            flushed_tags: Arc::clone(&common.flushed_tags),
+            buckets: BucketTables::new(Arc::clone(&shared.tallies)),
+            flushed_tags: Arc::clone(&shared.flushed_tags),
             tagged: LaneSlots::NONE,
             last_seq: Seq(0),
             imported_seq: Seq(0),
             rng: Rng::new(k0.wrapping_add(number as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15)),
             eviction,
             ghosts: Ghosts::default(),
-            hints: Arc::clone(&common.hints),
+            hints: Arc::clone(&shared.hints),
             record: RecordWriter::default(),
             garbage: Garbage::default(),
             waiting: BlockedQueues::default(),
@@ -116,7 +116,7 @@ impl Lane {
             sweeps: BTreeMap::new(),
             seed,
             used_bytes: 0,
-            cold: ColdCounts::new(Arc::clone(&common.cold)),
+            cold: ColdCounts::new(Arc::clone(&shared.cold)),
             len: 0,
             volatile: 0,
             other_db_counts: BTreeMap::new(),
@@ -467,8 +467,8 @@ impl Lane {
         }
         if !self.watches.is_empty() {
             let taken = self.entry(key).filter(|_| matches!(change, Change::Del));
-            let fate = taken.map_or(WatchEffect::Changed, |entry| WatchEffect::of_removal(entry, now));
-            self.watches.notify(key, fate);
+            let effect = taken.map_or(WatchEffect::Changed, |entry| WatchEffect::of_removal(entry, now));
+            self.watches.notify(key, effect);
         }
     }
 }

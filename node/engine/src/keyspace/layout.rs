@@ -75,7 +75,7 @@ mod tests {
     fn lane_and_index_identify_a_slot() {
         assert!(Slot::all().all(|slot| slot_at(lane_of(slot), index_in_lane(slot)) == Some(slot)));
         assert_eq!((slot_at(LANE_COUNT, 0), slot_at(0, SLOTS_PER_LANE)), (None, None));
-        assert_eq!(lane_of(Slot::FIRST), 0, "a walk begins in the lane that guards scripts and functions");
+        assert_eq!(lane_of(Slot::FIRST), 0, "a scan begins in the lane that guards scripts and functions");
     }
 
     #[test]

@@ -81,8 +81,8 @@ impl Lane {
             .indexes()
             .filter_map(move |slot_index| Some((at(Database::ZERO, slot_index), self.slots.get(slot_index)?)));
         let bucket_tables = self.buckets.by_db.range(pool.db.sibling_range()).filter(move |(db, _)| **db >= from.db);
-        shared.chain(bucket_tables.flat_map(move |(db, bucket_tables)| {
-            bucket_tables.indexed_among(slots_of(*db)).map(move |(slot_index, table)| (at(*db, slot_index), table))
+        shared.chain(bucket_tables.flat_map(move |(db, db_tables)| {
+            db_tables.indexed_among(slots_of(*db)).map(move |(slot_index, table)| (at(*db, slot_index), table))
         }))
     }
 }

@@ -203,8 +203,8 @@ impl SlabPool {
             at.cast::<*mut u8>().write((*slab).free);
             (*slab).free = at;
             (*slab).used -= 1;
-            // Keep the pool's only slab even when it is empty. Otherwise a key that is repeatedly set and deleted would
-            // allocate a slab each time.
+            // Keep an empty slab if no other open slab has room. Otherwise a key that is repeatedly set and deleted
+            // would allocate a slab each time.
             let is_only = (*slab).previous.is_null() && (*slab).next.is_null() && !(*slab).is_closed;
             if (*slab).used == 0 && !is_only {
                 self.unlist(slab);

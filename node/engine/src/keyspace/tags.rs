@@ -145,10 +145,10 @@ impl Lane {
             return;
         }
         let mut watches = std::mem::take(&mut self.watches);
-        watches.notify_all(|account, bytes| {
-            let key = Key::new(self.seed, account, bytes);
+        watches.notify_all(|key_db, bytes| {
+            let key = Key::new(self.seed, key_db, bytes);
             let has_tag = self.entry(&key).is_some_and(|entry| entry.extension().tags.contains(&tag));
-            if account == db && slots.contains(key.slot) && has_tag {
+            if key_db == db && slots.contains(key.slot) && has_tag {
                 WatchEffect::Changed
             } else {
                 WatchEffect::Unaffected

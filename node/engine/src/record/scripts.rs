@@ -38,7 +38,7 @@ impl<'a> CacheChange<'a> {
     pub(crate) fn effect(self, bucket: Option<BucketId>) -> Effect<'a> {
         match (bucket, self) {
             (Some(bucket), change) => Effect::BucketScripts { bucket, change },
-            (None, Self::Insert { body, is_pinned }) => Effect::Script { body, stays: is_pinned },
+            (None, Self::Insert { body, is_pinned }) => Effect::Script { body, is_pinned },
             (None, Self::Flush) => Effect::FlushScripts,
         }
     }

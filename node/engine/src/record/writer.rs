@@ -102,8 +102,8 @@ impl RecordWriter {
         match *effect {
             Effect::Flush { db: Some(db) } => write_operation(op::FLUSH_DB, db, &mut self.bytes),
             Effect::Flush { db: None } => self.bytes.push(op::FLUSH_ALL),
-            Effect::Script { body, stays } => {
-                self.bytes.push(if stays { op::SCRIPT_THAT_STAYS } else { op::SCRIPT });
+            Effect::Script { body, is_pinned } => {
+                self.bytes.push(if is_pinned { op::PINNED_SCRIPT } else { op::SCRIPT });
                 write_bytes(body, &mut self.bytes);
             }
             Effect::FlushScripts => self.bytes.push(op::FLUSH_SCRIPTS),
@@ -125,11 +125,11 @@ impl RecordWriter {
                 self.bytes.push(op::EMPTY_SLOTS);
                 write_range(&slots, &mut self.bytes);
             }
-            Effect::Import(Import { slots, started_in: begun, from, position, slots_done: whole, ring }) => {
+            Effect::Import(Import { slots, started_in, from, position, slots_done, ring }) => {
                 self.bytes.push(op::IMPORT);
                 write_range(&slots, &mut self.bytes);
                 let Position { epoch, seq } = position;
-                let numbers = [begun.0, from.0.into(), epoch.0, seq.0, whole.into(), ring.0];
+                let numbers = [started_in.0, from.0.into(), epoch.0, seq.0, slots_done.into(), ring.0];
                 numbers.iter().for_each(|number| write_varint(*number, &mut self.bytes));
             }
             Effect::Source { position } => {

@@ -81,8 +81,8 @@ pub enum ProtocolError {
 /// Finds the arguments of one request after another in a connection's buffer.
 ///
 /// The buffer given to [`advance`](Self::advance) must always begin with the first byte of the present request; bytes
-/// may be added at its end between calls. After [`ParseStatus::Complete`], read [`args`](Self::args), then drop `consumed`
-/// bytes from the front of the buffer and call again: the next call begins a new request.
+/// may be added at its end between calls. After [`ParseStatus::Complete`], read [`args`](Self::args), then drop
+/// `consumed` bytes from the front of the buffer and call again: the next call begins a new request.
 #[derive(Debug, Default)]
 pub struct RequestParser {
     state: State,
@@ -214,9 +214,7 @@ impl RequestParser {
         ParseStatus::Complete { consumed: self.at }
     }
 
-    /// Returns the `*…\r
-    /// ` or `$…\r
-    /// ` line at `self.at` without its first byte and terminator, and advances past it.
+    /// Returns the `*…\r\n` or `$…\r\n` line at `self.at` without its first byte and terminator, and advances past it.
     fn line<'a>(
         &mut self,
         buf: &'a [u8],
@@ -322,8 +320,8 @@ fn bulk_length(line: &[u8], limits: &ParseLimits) -> Result<usize, ProtocolError
     }
 }
 
-/// Splits an inline request into words as a shell would: `"…"` with `
-///  \r \t \b \a \xHH` escapes, `'…'` with `\'` only.
+/// Splits an inline request into words as a shell would: `"…"` with `\n \r \t \b \a \xHH` escapes, `'…'` with `\'`
+/// only.
 fn split_words(line: &[u8], out: &mut Vec<u8>, words: &mut Vec<Range<usize>>) -> Result<(), ProtocolError> {
     let mut bytes = line.iter().copied().peekable();
     loop {

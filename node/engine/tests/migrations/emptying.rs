@@ -48,13 +48,13 @@ fn slots_are_emptied_lane_by_lane_whatever_is_in_them() {
     // An import that must first empty its slots also works lane by lane, whether it starts or resumes.
     let import =
         Import { slots, started_in: STARTED, from: ShardId(0), position: before, slots_done: 0, ring: FINISHED };
-    for whole in [0, 100] {
+    for slots_done in [0, 100] {
         run(&source, "MSET a 1 b 1 c 1 d 1");
         let with_one_lane = |_: Access| {
             assert_eq!(locked_lanes(&source), 1);
             true
         };
-        let import = Import { slots_done: whole, ..import };
+        let import = Import { slots_done, ..import };
         assert_eq!(source.begin_import(&import, &with_one_lane), Some(source.log().end().seq));
         replicate(&source, &replica);
         assert_eq!((source.key_count(), source.imports()), (remaining[0] + remaining[1], vec![import]));

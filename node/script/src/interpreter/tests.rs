@@ -258,7 +258,7 @@ fn a_suspended_script_resumes_where_it_stopped() {
             }
         }
     }
-    assert!(suspensions > 20, "{suspensions} rests");
+    assert!(suspensions > 20, "{suspensions} suspensions");
     assert_eq!(replies, ["a", "b"].map(|text| Some(format!("*2\r\n:500000\r\n$1\r\n{text}\r\n"))));
     let mut endless =
         Fiber::new(Stack::new().unwrap(), || run_in(&interpreter(), "while true do end", &[], Protocol::Resp2));
@@ -344,7 +344,7 @@ fn library_errors_match_the_c_libraries_and_include_the_line() {
     }
     let caught = "local ok, e = pcall(struct.unpack, 'i', 'ab') return e";
     assert_eq!(run(caught), "$46\r\nbad argument #2 to '?' (data string too short)\r\n");
-    assert!(run("return redis.log(1)").contains("on @user_script:1."), "the place is known though it is a tail call");
+    assert!(run("return redis.log(1)").contains("on @user_script:1."), "the line is known though it is a tail call");
 }
 
 #[test]
@@ -468,7 +468,7 @@ fn encoding_in_rust_obeys_the_time_and_memory_limits_of_the_script() {
         let error_reply = run(&mut TimeoutHost(9, Tick::Abort("enough")), &body);
         assert!(error_reply.starts_with("-ERR") && error_reply.contains("enough"), "{body}: {error_reply}");
         assert_eq!(run(&mut TimeoutHost(9, Tick::Abandon), &body), "");
-        assert_eq!(run(&mut Echo, "return 1"), ":1\r\n", "the next one goes on");
+        assert_eq!(run(&mut Echo, "return 1"), ":1\r\n", "the next script runs");
     }
     // The invalid option at the end of the format is reached only after everything else is written.
     let packed = "struct.pack(string.rep('s', 1000) .. '?', unpack(t))";
@@ -515,7 +515,7 @@ fn an_abort_stops_a_script_in_any_coroutine() {
         let error_reply =
             run_against(&mut TimeoutHost(3, Tick::Abort("enough")), &interpreter, body, &[], Protocol::Resp2);
         assert!(error_reply.starts_with("-ERR") && error_reply.contains("enough"), "{body}: {error_reply}");
-        assert_eq!(run_in(&interpreter, "return 1", &[], Protocol::Resp2), ":1\r\n", "the next one goes on");
+        assert_eq!(run_in(&interpreter, "return 1", &[], Protocol::Resp2), ":1\r\n", "the next script runs");
     }
 }
 
@@ -591,7 +591,7 @@ fn a_library_registers_functions_and_sees_little_else() {
     let mut host = TimeoutHost(3, Tick::Abort("FUNCTION LOAD timeout"));
     let error_reply = interpreter.library(&script_id(endless), endless, &mut host).unwrap_err();
     assert!(error_reply.contains("FUNCTION LOAD timeout"), "{error_reply}");
-    assert_eq!(run_in(&interpreter, "return 1", &[], Protocol::Resp2), ":1\r\n", "scripts go on");
+    assert_eq!(run_in(&interpreter, "return 1", &[], Protocol::Resp2), ":1\r\n", "scripts still run");
 }
 
 #[test]

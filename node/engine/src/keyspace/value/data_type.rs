@@ -90,8 +90,8 @@ pub(in crate::keyspace) trait Stored {
         self.element_count() == 0
     }
 
-    /// Drops about the given number of elements of a large collection that is being freed, and returns how many. Once it returns 0,
-    /// the rest is quick to drop.
+    /// Drops about the given number of elements of a large collection that is being freed, and returns how many. Once
+    /// it returns 0, the rest is quick to drop.
     fn drop_some(&mut self, _count: usize) -> usize {
         0
     }
