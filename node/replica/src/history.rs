@@ -43,7 +43,7 @@ impl History {
     /// Records that `epoch` starts at sequence `first`.
     pub fn begin(&mut self, epoch: ShardEpoch, first: Seq) {
         // An epoch without records leaves no trace.
-        while self.begins.last().is_some_and(|(_, begun)| *begun >= first) {
+        while self.begins.last().is_some_and(|(_, start)| *start >= first) {
             self.begins.pop();
         }
         if self.begins.last().is_none_or(|(last, _)| *last < epoch) {

@@ -140,7 +140,7 @@ pub struct MemberCore {
     subscriptions: BTreeMap<MemberId, Subscription>,
     source: Source,
     target: Target,
-    leftovers: StaleSlots,
+    stale_slots: StaleSlots,
     departed: DepartedSlots,
     /// The state from which the last [`Output::Slots`] was computed.
     shares_key: Option<SharesKey>,
@@ -193,7 +193,7 @@ impl MemberCore {
             subscriptions: BTreeMap::new(),
             source: Source::default(),
             target: Target::default(),
-            leftovers: StaleSlots::default(),
+            stale_slots: StaleSlots::default(),
             departed: DepartedSlots::default(),
             shares_key: None,
             termination: None,
@@ -313,8 +313,7 @@ impl MemberCore {
                 Some(shard) => self.run_duties(&ring, shard, now, &mut after, out),
                 None => {}
             }
-            // Pause incoming slots before proposing `TakeSlots`: they must not be written while it may commit (rule
-            // M6).
+            // Pause incoming slots before proposing `TakeSlots`: no writes to them while it may commit (rule M6).
             self.share_slots(&ring, now, out);
             match shard {
                 _ if self.is_retired => {}

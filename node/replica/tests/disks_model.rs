@@ -3,8 +3,9 @@
 //!
 //! This is a model of the rules, and shares no code with their implementation. It simplifies what the other searches
 //! cover: members learn the ring at once, leases end with their process, and replication with its acknowledgement is
-//! one step. Syncs, sync reports and the leader's proposal can be delayed arbitrarily. `RINGMASTER_BOUNDS="writes
-//! crashes lost-disks removals"` sets larger bounds.
+//! one step. Syncs, sync reports and the leader's proposal can be delayed arbitrarily.
+//!
+//! `RINGMASTER_BOUNDS="writes crashes lost-disks removals"` sets larger bounds.
 
 use ringmaster_ring::{Rule, SyncMode};
 
@@ -258,7 +259,7 @@ impl Model {
         }
         if let Some((log, is_old)) = member.report {
             let synced = if is_old && self.holds(Rule::SyncNamesLineage) { member.synced } else { Some(log) };
-            step("hear the disk of", &|next| (next.report, next.synced) = (None, synced), &|_| {});
+            step("receive the sync report of", &|next| (next.report, next.synced) = (None, synced), &|_| {});
         }
         // A healthy disk syncs within two seconds, but writing a snapshot may take arbitrarily long.
         let keeps_up =

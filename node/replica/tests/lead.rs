@@ -126,7 +126,7 @@ fn a_failed_confirmation_and_a_lost_leadership_grant_nothing() {
     leader.handle(LeadInput::QuorumConfirmed { round: RoundId(2) }, 1_004);
     leader.handle(ask, 1_005);
     let answers = leader.outputs.iter().filter(|o| matches!(o, LeadOutput::Answer { .. })).count();
-    assert_eq!(answers, 3, "each is told");
+    assert_eq!(answers, 3, "every request is answered");
     assert!(!leader.outputs.iter().any(|o| matches!(o, LeadOutput::Answer { granted: true, .. })));
 }
 

@@ -60,7 +60,7 @@ fn with_spare(member: &mut Member, ring: &Arc<Ring>, replaced: u32) -> Arc<Ring>
 #[test]
 fn without_an_operator_a_primary_hands_over_within_the_shortest_grace_period() {
     let (mut member, ring) = leaving(2);
-    assert_eq!(handovers(&mut member, &[1], 2_500), [], "an operator has the first word");
+    assert_eq!(handovers(&mut member, &[1], 2_500), [], "the operator gets time to act first");
     assert_eq!(handovers(&mut member, &[1], 1_000), to(1));
     member.learn(&changed(&ring, ShardChange::Handover { to: first(1) }));
     assert_eq!(handovers(&mut member, &[1], 5_000), [], "it serves no more");
@@ -146,6 +146,6 @@ fn retiring_the_replaced_member_does_not_shorten_the_discovery_delay() {
     assert_eq!(handovers(&mut member, &[1, 2], 5_000), []);
     let if_version = ring.members[&MemberId(1)].version;
     member.learn(&after(&ring, &Command::Retire { member: MemberId(1), if_version }));
-    assert_eq!(handovers(&mut member, &[2], 14_000), [], "clients have not heard of it yet");
+    assert_eq!(handovers(&mut member, &[2], 14_000), [], "clients have not discovered it yet");
     assert_eq!(handovers(&mut member, &[2], 2_000), to(2), "20 s after it joined, whatever else changed");
 }

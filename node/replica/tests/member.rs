@@ -68,14 +68,14 @@ fn a_replica_whose_stream_broke_is_removed_unless_it_reconnects_soon() {
     member.subscribe(first(1), 7, at(0, 0), true);
     member.ack(first(1), 7, 0);
     member.handle(Input::ReplicaLost { stream: StreamId(7), from: first(1) });
-    assert!(proposed(&member.run_for(200)).is_empty(), "it has time to connect anew");
+    assert!(proposed(&member.run_for(200)).is_empty(), "the replica has time to reconnect");
     assert_eq!(proposed(&member.run_for(100)), vec![ShardChange::Remove(first(1))]);
     let (mut member, _) = primary(2);
     member.subscribe(first(1), 7, at(0, 0), true);
     member.handle(Input::ReplicaLost { stream: StreamId(7), from: first(1) });
     member.subscribe(first(1), 8, at(0, 0), true);
     member.ack(first(1), 8, 0);
-    assert!(proposed(&member.run_for(400)).is_empty(), "it came again");
+    assert!(proposed(&member.run_for(400)).is_empty(), "the replica reconnected");
 }
 
 #[test]
@@ -307,7 +307,7 @@ fn a_successor_serves_on_the_release_once_it_holds_the_last_record() {
     let out = member.handle(Input::Applied { last: at(1, 1) });
     let start = at(1, 1);
     assert!(has(&out, |o| matches!(o, Output::Serve { epoch: ShardEpoch(2), start: s } if *s == start)), "{out:?}");
-    assert_eq!(proposed(&out), [], "its former primary first has to hear what was kept");
+    assert_eq!(proposed(&out), [], "the former primary must first learn which writes survived");
     let out = member.grant(&out);
     assert_eq!(proposed(&out), []);
     member.handle(Input::Subscribe {

@@ -45,7 +45,7 @@ pub trait Env: Clone + Send + Sync + 'static {
     fn disk(&self) -> Arc<dyn Disk>;
     /// Runs a task until it completes or the process exits.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static);
-    /// Runs work that may block on other threads in the background.
+    /// Runs `work` in the background, where it may block while it waits for other threads.
     fn spawn_blocking(&self, work: impl FnOnce() + Send + 'static);
     fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send;
     fn listen(&self, port: u16) -> impl Future<Output = io::Result<Self::Listener>> + Send;

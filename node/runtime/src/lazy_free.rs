@@ -78,7 +78,7 @@ pub fn drop_now(dropped: GarbageBatch) {
 /// new data needs the memory immediately.
 ///
 /// A retired member receives no new data, and exits soon. Until then it forwards its clients' requests, which freeing
-/// would delay (ADR 0020). Its memory is freed when the returned function is dropped, because the process may go on to
+/// would delay (ADR 0020). Its memory is freed when the returned function is dropped, because the process may later
 /// join a newly formed ring.
 pub fn for_discarded(gate: Arc<Gate>) -> impl Fn(GarbageBatch) + Send + Sync {
     let deferred = Mutex::new(Vec::new());
@@ -238,7 +238,10 @@ mod tests {
         run(&engine, &format!("SET new {}", "v".repeat(bytes as usize / 10)));
         for room in [room(&engine), room(&Engine::new(EngineConfig::default()))] {
             let CallCounts { waited, asked, .. } = drop_all([flushed()], room);
-            assert!(waited == 1 && asked <= KEYS / FAST_STEP_ENTRIES + 1, "{waited} waits, {asked} looks");
+            assert!(
+                waited == 1 && asked <= KEYS / FAST_STEP_ENTRIES + 1,
+                "{waited} waits, {asked} collection requests"
+            );
         }
         // Dropping the first item brings the second under the limit.
         let both = drop_all([flushed(), flushed()], bytes * 3 / 2);

@@ -26,8 +26,8 @@ impl LogFormat {
     }
 }
 
-/// Modules of `ringmaster_node` that existing log filters may name, with their current paths. All other modules have
-/// the same names.
+/// Top-level modules of `ringmaster_node` that existing log filters may name, with their current paths. The other
+/// top-level modules still have their old names.
 const MOVED_MODULES: [(&str, &str); 4] = [
     ("anew", "ringmaster_cluster::restart"),
     ("graveyard", "ringmaster_runtime::lazy_free"),

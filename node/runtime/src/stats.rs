@@ -110,17 +110,20 @@ impl TimeHistogram {
 
     /// Each bucket's upper bound in µs, and its count. The last bucket has no bound.
     pub fn counts(&self) -> impl Iterator<Item = (Option<u64>, u64)> {
-        self.0.into_iter().enumerate().map(|(place, count)| ((place + 1 < TIME_BUCKETS).then_some(1 << place), count))
+        self.0
+            .into_iter()
+            .enumerate()
+            .map(|(bucket, count)| ((bucket + 1 < TIME_BUCKETS).then_some(1 << bucket), count))
     }
 
     /// The cumulative distribution, scaled to `calls`: for each non-empty bucket, its bound in µs and the number of
     /// calls within that bound.
     pub fn cumulative(&self, calls: u64) -> impl Iterator<Item = (u64, u64)> {
         let (sum, mut seen) = (u128::from(self.sum().max(1)), 0);
-        self.0.into_iter().enumerate().filter(|(_, count)| *count > 0).map(move |(place, count)| {
+        self.0.into_iter().enumerate().filter(|(_, count)| *count > 0).map(move |(bucket, count)| {
             seen += count;
             let within = u128::from(seen) * u128::from(calls) / sum;
-            (1 << place, u64::try_from(within).unwrap_or(u64::MAX))
+            (1 << bucket, u64::try_from(within).unwrap_or(u64::MAX))
         })
     }
 

@@ -4,7 +4,7 @@
 //! A reader skips unknown fields, and uses the default for a missing field. So a new field needs `#[serde(default)]`,
 //! and nothing may be renamed. A new variant is sent only once the ring's feature level includes it: `levels.rs` in the
 //! ring's crate explains how to add one, and `docs/internals/formats.md` lists what each version reads.
-//! `tests/golden.rs` pins the output of feature level 1. Cache data is not MessagePack: it travels as records in stream
+//! The golden tests pin the output of feature level 1. Cache data is not MessagePack: it travels as records in stream
 //! frames.
 
 use std::io;

@@ -32,7 +32,7 @@ pub use open::OpenedStore;
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
     pub volumes: Volumes,
-    /// Identifies this process. Files that the same member wrote before the ring was formed anew are accepted too,
+    /// Identifies this process. Files that this member wrote in an earlier generation of the ring are accepted too,
     /// because member numbers are never reused.
     pub origin: Origin,
     /// A file of the log is closed once it has this size.

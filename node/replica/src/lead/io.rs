@@ -68,15 +68,12 @@ pub enum LeadInput {
 pub enum LeadOutput {
     /// Check with a quorum that this voter is still the leader, using heartbeats sent from now on. The confirmation
     /// must be in the Raft term of the last [`LeadInput::Leading`]; one in a later term counts as a failure.
-    /// [`LeadInput::Leading`]: a confirmation of a later term is a failure.
     ConfirmQuorum { round: RoundId },
     /// Answer a request for a lease.
     Answer { route: RouteId, ask: AskId, granted: bool, prev_over: bool, is_long: bool },
     /// Propose this command to the ring. It must be refused unless its log entry has the term of the last
     /// [`LeadInput::Leading`]. A voter may be deposed and re-elected before it learns of either, and meanwhile it does
     /// not know the leases that the other leader granted. The proposal is repeated while it is still needed.
-    /// [`LeadInput::Leading`]: a voter may be deposed and re-elected before it learns of either, and its decisions in
-    /// between miss the grants of the other leader. The proposal is repeated while it is still needed.
     Propose(Command),
     /// Check whether a member is alive, both directly and through other members.
     Probe { member: MemberId },

@@ -253,8 +253,8 @@ impl FailureDetector {
         let Some(suspected_at) = self.primaries.get(&shard).and_then(|watched| watched.suspected_at) else {
             return false;
         };
-        let probe = self.last_probes.get(&member).is_some_and(|probe| probe.at >= suspected_at);
-        probe || now.since(suspected_at) > timeouts.silence
+        let has_result = self.last_probes.get(&member).is_some_and(|probe| probe.at >= suspected_at);
+        has_result || now.since(suspected_at) > timeouts.silence
     }
 
     /// Extends the primaries' deadlines by the time for which this process was paused.

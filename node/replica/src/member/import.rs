@@ -15,8 +15,7 @@ use ringmaster_ring::{
 use super::{AfterPublish, MemberCore, MoveStart, Output, StreamId};
 use crate::Mono;
 
-/// The first backoff after a stream fails. It is short because the source shard may be making requests for the slots
-/// wait.
+/// The first backoff after a stream fails. It is short because the source shard may have paused the slots.
 const BACKOFF_FIRST: Duration = Duration::from_millis(5);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// How long to wait for the answer to a stream request. A new primary of the source shard answers only once it serves.
@@ -237,7 +236,7 @@ impl MemberCore {
                 }
             }
             Some(_) => {}
-            None if now < import.retry_at || self.leftovers.is_emptying(slots) => {}
+            None if now < import.retry_at || self.stale_slots.is_emptying(slots) => {}
             None => {
                 let (id, source, epoch) = (self.follow.next_id(), source.primary, source.epoch);
                 import.stream = Some(Stream { id, source, epoch, stage: Stage::Requested(now) });

@@ -66,9 +66,9 @@ impl MemberCore {
     fn can_take_over(&self, replica: Holder, ring: &Ring, asked_at: Mono, now: Mono) -> bool {
         let (Some(progress), Some(member)) = (&self.progress, ring.members.get(&replica.member)) else { return false };
         let joined_at = self.joined_at.get(&replica.member).copied().flatten();
-        let known_after = if ring.settings.tls == TlsUse::Off { DISCOVERY_DELAY } else { DISCOVERY_DELAY_TLS };
+        let discovery_delay = if ring.settings.tls == TlsUse::Off { DISCOVERY_DELAY } else { DISCOVERY_DELAY_TLS };
         let is_late = now.since(asked_at) >= ANY_REPLICA_AFTER;
-        let is_known = joined_at.is_none_or(|at| now.since(at) >= known_after || (is_late && at <= asked_at));
+        let is_known = joined_at.is_none_or(|at| now.since(at) >= discovery_delay || (is_late && at <= asked_at));
         let lag_max = millis(ring.settings.copy_lag_ms_max);
         replica.member != self.me.member
             && !member.leaving

@@ -321,7 +321,7 @@ impl ReplicaProgress {
         }
     }
 
-    /// The in-sync replicas to remove: those that restarted, are gone, lag too much, or have a diverged log.
+    /// The in-sync replicas to remove: those that restarted, are gone, lag too much, or cannot resume from this log.
     pub(super) fn to_remove(
         &self,
         me: Holder,

@@ -86,7 +86,7 @@ impl MemberCore {
         let settled = Some((ring.epoch, early));
         let empties = self.is_primary(shard) || !Rule::EmptyByLog.holds();
         let is_enabled = empties && ring.has(Feature::SlotMoves) && Rule::LeftoversAreEmptied.holds();
-        let StaleSlots { epoch, clean, emptying, settled: before, retry_at } = &mut self.leftovers;
+        let StaleSlots { epoch, clean, emptying, settled: before, retry_at } = &mut self.stale_slots;
         if !is_enabled || *before == settled {
             return;
         }
@@ -115,7 +115,7 @@ impl MemberCore {
     }
 
     pub(super) fn on_emptied(&mut self, is_done: bool, now: Mono) {
-        let StaleSlots { epoch, clean, emptying, settled: _, retry_at } = &mut self.leftovers;
+        let StaleSlots { epoch, clean, emptying, settled: _, retry_at } = &mut self.stale_slots;
         match emptying.take() {
             Some((emptied_in, slots)) if is_done && emptied_in == *epoch => {
                 *clean = SlotRange::union(clean, &slots);

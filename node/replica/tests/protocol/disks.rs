@@ -347,8 +347,8 @@ fn a_shard_waits_for_a_disk_that_may_return_but_no_longer_than_configured() {
     configure(&mut world, |settings| settings.disk_wait_s = Some(5));
     remove_permanently(&mut world, 0);
     cut(&mut world, &[1], 0);
-    let prospect = world.ring().recovery_outlook(ShardId(0));
-    assert!(matches!(prospect, Some(RecoveryOutlook::AwaitsDisks { best: Some(_), .. })), "{prospect:?}");
+    let outlook = world.ring().recovery_outlook(ShardId(0));
+    assert!(matches!(outlook, Some(RecoveryOutlook::AwaitsDisks { best: Some(_), .. })), "{outlook:?}");
     world.run_ms(3_000);
     assert_eq!((recovery(&world), world.serving()), ((Some(false), 1, 0), vec![1]));
 }

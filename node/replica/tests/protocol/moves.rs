@@ -248,7 +248,7 @@ fn end_of_freeze(e: &Envelope) -> bool {
 }
 
 fn move_frames(what: fn(&MoveFrame) -> bool) -> impl Fn(&Envelope) -> bool + 'static {
-    move |e| matches!(&e.packet, Packet::MoveStream { what: given, .. } if what(given))
+    move |e| matches!(&e.packet, Packet::MoveStream { what: frame, .. } if what(frame))
 }
 
 fn progress(e: &Envelope) -> bool {

@@ -392,7 +392,7 @@ fn thread_sleeps_before_its_reply(world: &mut World) {
     world.write(1);
     world.run_ms(100);
     assert_eq!(world.ledger.acknowledged, 1);
-    assert!(world.read(0, Access::Read, clock_read_at), "the thread had looked at the lease before");
+    assert!(world.read(0, Access::Read, clock_read_at), "the thread checked the lease earlier");
     world.run_ms(50);
 }
 

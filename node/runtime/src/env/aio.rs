@@ -23,7 +23,7 @@ use super::pages::Pages;
 
 /// The maximum number of reads in flight. All processes on a machine usually share a limit of 65,536.
 const QUEUE_DEPTH: usize = 64;
-/// `IOCB_FLAG_RESFD`: a completed read signals an eventfd.
+/// Makes a completed read signal an eventfd.
 const IOCB_FLAG_RESFD: u32 = 1;
 
 /// `struct iocb` of `linux/aio_abi.h`, on a little-endian processor.
@@ -277,7 +277,7 @@ mod tests {
         aio.begin((0..=QUEUE_DEPTH).map(wanted).collect(), |number, error| record(number, Err(error)));
         tokio::select! {
             Err(error) = aio.watch(|| aio.finish(record)) => panic!("{error}"),
-            () = tokio::time::sleep(std::time::Duration::from_secs(60)) => panic!("the bell does not ring"),
+            () = tokio::time::sleep(std::time::Duration::from_secs(60)) => panic!("the eventfd was not signalled"),
             () = all_done.notified() => {}
         }
 

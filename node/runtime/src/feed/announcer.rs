@@ -116,8 +116,8 @@ impl Announcer {
         if counts.is_empty() {
             state.counts.remove(&group);
         }
-        for link in state.peer_states.values_mut().filter(|link| link.session.is_some()) {
-            link.unsent.insert((group, Arc::clone(&name)));
+        for peer_state in state.peer_states.values_mut().filter(|peer_state| peer_state.session.is_some()) {
+            peer_state.unsent.insert((group, Arc::clone(&name)));
         }
         self.record_change(&mut state);
         if before.is_none() && count > 0 {
@@ -147,9 +147,12 @@ impl Announcer {
     /// `peer` even if it is down.
     pub fn grant_filter_lease(&self, peer: Holder, until: Mono) -> Option<RequiredSession> {
         let state = &mut *self.state.lock();
-        let link = state.peer_states.get_mut(&peer).filter(|link| !link.is_down && link.acknowledged >= state.added)?;
-        link.filters_until = Some(until);
-        Some(link.session.map_or(RequiredSession::NothingThrough { session: state.sessions }, |session| {
+        let peer_state = state
+            .peer_states
+            .get_mut(&peer)
+            .filter(|peer_state| !peer_state.is_down && peer_state.acknowledged >= state.added)?;
+        peer_state.filters_until = Some(until);
+        Some(peer_state.session.map_or(RequiredSession::NothingThrough { session: state.sessions }, |session| {
             RequiredSession::In { session }
         }))
     }
@@ -157,8 +160,8 @@ impl Announcer {
     /// Removes other members' expired permissions to skip pub/sub messages.
     pub fn expire_filters(&self, now: Mono) {
         let mut state = self.state.lock();
-        for link in state.peer_states.values_mut() {
-            link.filters_until.take_if(|until| *until <= now);
+        for peer_state in state.peer_states.values_mut() {
+            peer_state.filters_until.take_if(|until| *until <= now);
         }
         state.open_barriers();
     }
@@ -190,18 +193,19 @@ impl Announcer {
     pub fn begin(&self, peer: Holder) -> Option<Announcement> {
         let state = &mut *self.state.lock();
         let is_idle = state.is_idle();
-        let link = state.peer_states.get_mut(&peer)?;
+        let peer_state = state.peer_states.get_mut(&peer)?;
         // A member that is down is retried until it answers, so that the next client that subscribes knows whether to
         // wait for it.
-        if is_idle && !link.is_down {
-            *link = PeerState { acknowledged: state.version, ..link.without_session() };
+        if is_idle && !peer_state.is_down {
+            *peer_state = PeerState { acknowledged: state.version, ..peer_state.without_session() };
             state.open_barriers();
             return None;
         }
         state.sessions += 1;
-        (link.session, link.sent) = (Some(state.sessions), 0);
+        (peer_state.session, peer_state.sent) = (Some(state.sessions), 0);
         let groups = state.counts.iter();
-        link.unsent = groups.flat_map(|(group, counts)| counts.keys().map(|name| (*group, Arc::clone(name)))).collect();
+        peer_state.unsent =
+            groups.flat_map(|(group, counts)| counts.keys().map(|name| (*group, Arc::clone(name)))).collect();
         state.announcement(peer, true)
     }
 
@@ -213,9 +217,9 @@ impl Announcer {
     /// Records that the last announcement was acknowledged. Returns whether the session is still needed.
     pub fn acknowledge(&self, peer: Holder) -> bool {
         let mut state = self.state.lock();
-        let Some(link) = state.peer_states.get_mut(&peer) else { return false };
-        let sent = link.sent;
-        (link.acknowledged, link.is_down) = (sent, false);
+        let Some(peer_state) = state.peer_states.get_mut(&peer) else { return false };
+        let sent = peer_state.sent;
+        (peer_state.acknowledged, peer_state.is_down) = (sent, false);
         state.open_barriers();
         sent < state.version || !state.is_idle()
     }
@@ -223,7 +227,10 @@ impl Announcer {
     /// Ends the session with a member that does not answer.
     pub fn fail(&self, peer: Holder) {
         let mut state = self.state.lock();
-        state.peer_states.entry(peer).and_modify(|link| *link = PeerState { is_down: true, ..link.without_session() });
+        state
+            .peer_states
+            .entry(peer)
+            .and_modify(|peer_state| *peer_state = PeerState { is_down: true, ..peer_state.without_session() });
         state.open_barriers();
     }
 
@@ -267,7 +274,12 @@ impl State {
     }
 
     fn acknowledged(&self, by: fn(&PeerState) -> bool) -> u64 {
-        self.peer_states.values().filter(|link| by(link)).map(|link| link.acknowledged).min().unwrap_or(u64::MAX)
+        self.peer_states
+            .values()
+            .filter(|peer_state| by(peer_state))
+            .map(|peer_state| peer_state.acknowledged)
+            .min()
+            .unwrap_or(u64::MAX)
     }
 
     fn open_barriers(&mut self) {
@@ -280,11 +292,11 @@ impl State {
     }
 
     fn announcement(&mut self, peer: Holder, is_first: bool) -> Option<Announcement> {
-        let link = self.peer_states.get_mut(&peer).filter(|link| link.sent < self.version)?;
-        let session = link.session?;
+        let peer_state = self.peer_states.get_mut(&peer).filter(|peer_state| peer_state.sent < self.version)?;
+        let session = peer_state.session?;
         let (mut changes, mut bytes) = (BTreeMap::new(), 0);
         while bytes < BATCH_BYTES_MAX
-            && let Some((group @ (namespace, kind), name)) = link.unsent.pop_first()
+            && let Some((group @ (namespace, kind), name)) = peer_state.unsent.pop_first()
         {
             let counts = self.counts.get(&group);
             let names = counts.map_or(0, BTreeMap::len);
@@ -294,8 +306,8 @@ impl State {
                 changed.counts.push((name.to_vec(), counts.and_then(|counts| counts.get(&name)).copied().unwrap_or(0)));
             }
         }
-        if link.unsent.is_empty() {
-            link.sent = self.version;
+        if peer_state.unsent.is_empty() {
+            peer_state.sent = self.version;
         }
         let topics = self.topics.keys().copied().collect();
         Some(Announcement { session, is_first, topics, changes: changes.into_values().collect() })

@@ -85,7 +85,7 @@ pub fn with_immediate_purge<T>(work: impl FnOnce() -> T) -> T {
 /// allocator fills them.
 pub fn pages_with_room() -> Vec<Page> {
     /// Ends the visit when the list is full.
-    unsafe extern "C" fn note(
+    unsafe extern "C" fn record_page(
         _: *const c_void,
         area: *const Area,
         _: *mut c_void,
@@ -106,8 +106,9 @@ pub fn pages_with_room() -> Vec<Page> {
     let mut capacity = 4_096;
     loop {
         let mut pages = Vec::<Page>::with_capacity(capacity);
-        // SAFETY: the heap belongs to this thread, and `note` does not allocate (invariant 2).
-        let is_complete = unsafe { mi_heap_visit_blocks(mi_heap_get_default(), false, note, (&raw mut pages).cast()) };
+        // SAFETY: the heap belongs to this thread, and `record_page` does not allocate (invariant 2).
+        let is_complete =
+            unsafe { mi_heap_visit_blocks(mi_heap_get_default(), false, record_page, (&raw mut pages).cast()) };
         // mimalloc reports the visit of a heap without pages as incomplete.
         if is_complete || pages.len() < pages.capacity() {
             return pages;

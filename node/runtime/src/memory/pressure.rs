@@ -6,7 +6,10 @@
 //! | free | what happens |
 //! |---|---|
 //! | under 4 | defragmentation works harder |
-//! | under 2 | writers are slowed. Once defragmentation can free no more, the limit for data is lowered until 3 are free |
+//! | under 2 | writers are slowed. Once defragmentation can free no more, the data limit is lowered until 3 are free |
+//!
+//! A lower limit makes the primary evict or answer `OOM`, depending on its eviction policy. If eviction frees no
+//! memory, the limit is not lowered further.
 //!
 //! Writes that need memory are refused under every eviction policy if less than one margin would be free even after
 //! halving the memory that is reserved for clients.

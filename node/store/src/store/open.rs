@@ -59,9 +59,9 @@ impl Store {
             None if !has_files => Manifest::default(),
             None => return Err(StoreError::damaged(MANIFEST, "it is missing, though there are logs or snapshots")),
         };
-        let mut found = OpenedStore { config, manifest, durable: None, held: HeldLog::default(), torn_bytes: 0 };
-        found.check_logs()?;
-        Ok(found)
+        let mut opened = OpenedStore { config, manifest, durable: None, held: HeldLog::default(), torn_bytes: 0 };
+        opened.check_logs()?;
+        Ok(opened)
     }
 }
 

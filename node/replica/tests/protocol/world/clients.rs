@@ -223,8 +223,8 @@ impl World {
     /// Describes work that remains after faults have stopped: a migration in progress, or stale data in another shard's
     /// region.
     pub fn unfinished(&self) -> Option<String> {
-        if let Some(under_way) = self.ring().moves.first() {
-            return Some(format!("{under_way:?} does not end"));
+        if let Some(migration) = self.ring().moves.first() {
+            return Some(format!("{migration:?} does not end"));
         }
         self.nodes.iter().enumerate().filter(|(_, node)| node.alive).find_map(|(index, node)| {
             let foreign = |region: &Region| Some(self.owner(*region)) != node.shard && node.data.has(*region);

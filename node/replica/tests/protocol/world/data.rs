@@ -64,7 +64,7 @@ pub struct ImportState {
     pub begun: RingEpoch,
     /// The position in the source shard's log. `None` before the scan.
     pub position: Option<Position>,
-    /// The version of the ring that the primary had when it wrote this record.
+    /// The epoch of the ring that the primary had when it wrote this record.
     pub ring: RingEpoch,
 }
 
@@ -93,7 +93,7 @@ pub struct Data {
     pub imports: [Option<ImportState>; REGIONS],
     /// Whether a region's data is neither emptied nor half imported.
     pub is_whole: [bool; REGIONS],
-    /// The newest ring version that any applied record carried.
+    /// The newest ring epoch that any applied record carried.
     pub ring: RingEpoch,
 }
 

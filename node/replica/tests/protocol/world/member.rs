@@ -139,12 +139,12 @@ impl World {
                 if self.nodes[to].out.get(&member).is_some_and(|out| out.to == from && out.stream == stream) {
                     self.nodes[to].out.remove(&member);
                 }
-                self.nodes[to].exports.retain(|giving| (giving.stream, giving.to) != (stream, from));
+                self.nodes[to].exports.retain(|export| (export.stream, export.to) != (stream, from));
                 self.input(to, Input::MoveLost { stream, from });
                 self.input(to, Input::ReplicaLost { stream, from });
             }
             Packet::StreamLost { stream } => {
-                self.nodes[to].imports.retain(|taking| taking.stream != stream);
+                self.nodes[to].imports.retain(|import| import.stream != stream);
                 self.input(to, Input::ImportLost { stream });
                 self.input(to, Input::StreamLost { stream });
             }
@@ -275,11 +275,11 @@ impl World {
                 self.local(index, delay, Packet::Barrier);
             }
             Output::OpenStream { stream, to, epoch, start } => {
-                let (walk, next) = match start {
+                let (needs_scan, next) = match start {
                     StreamStart::After(seq) => (false, seq.0 + 1),
                     StreamStart::Walk => (true, 0),
                 };
-                let out = OutStream { stream, to, epoch, needs_scan: walk, next, release: None };
+                let out = OutStream { stream, to, epoch, needs_scan, next, release: None };
                 self.nodes[index].out.insert(to.member, out);
                 self.frame_to(index, to, stream, Frame::Accepted { epoch, start });
                 self.local(index, 100_000, Packet::Pump);

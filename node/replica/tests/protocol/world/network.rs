@@ -96,7 +96,7 @@ impl World {
                     let to = Holder { member: MemberId(key.0 as u32), boot: key.1 };
                     let node = &self.nodes[*n];
                     node.out.values().any(|out| out.to == to && out.stream == key.2)
-                        || node.exports.iter().any(|giving| giving.to == to && giving.stream == key.2)
+                        || node.exports.iter().any(|export| export.to == to && export.stream == key.2)
                 })
                 .collect();
             for primary in primaries {
@@ -109,15 +109,15 @@ impl World {
 
     /// Breaks the slot migration streams on which this member sends slots.
     pub fn break_moves_from(&mut self, index: usize) {
-        let streams: Vec<_> = self.nodes[index].exports.iter().map(|giving| (giving.to, giving.stream)).collect();
+        let streams: Vec<_> = self.nodes[index].exports.iter().map(|export| (export.to, export.stream)).collect();
         for (to, stream) in streams {
             self.break_stream((to.member.0 as usize, to.boot, stream), index);
         }
     }
 
     /// From now on, holds or drops every packet that matches `predicate`.
-    pub fn filter(&mut self, fate: FilterAction, predicate: impl Fn(&Envelope) -> bool + 'static) {
-        self.filters.push((fate, Box::new(predicate)));
+    pub fn filter(&mut self, action: FilterAction, predicate: impl Fn(&Envelope) -> bool + 'static) {
+        self.filters.push((action, Box::new(predicate)));
     }
 
     /// Removes all filters, and delivers the held packets now, in the order in which they were sent.
