@@ -1,7 +1,7 @@
 //! Communication between members: authenticated connections on one port, which carry framed requests and replies.
 //!
 //! A connection opens with a handshake that names the cluster, the ring's generation number and both processes, and
-//! proves that both know the ring's secret. After that the connection serves one [`Purpose`]: requests, Raft's
+//! proves that both know the ring's secret. After that the connection serves one [`Purpose`], such as requests, Raft's
 //! requests, or a shard's replication stream.
 
 mod delta;

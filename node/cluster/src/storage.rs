@@ -124,7 +124,7 @@ trait Host: Send + Sync + 'static {
     /// Asks the shard's primary where each epoch began in its log. `None` if no primary answers in time.
     fn primary_history(&self) -> Option<History>;
     fn send_input(&self, input: Input);
-    /// Makes the log files available for catching up replicas. The number is the `lineage` counter of their data.
+    /// Offers the log files' durable records to replicas that catch up. The number is their data's `lineage` counter.
     fn offer(&self, logs: Option<(u64, Logs)>);
     /// Publishes the disk's progress, for throttling writers. `None` while the disk does not follow the log.
     fn set_progress(&self, appended: Option<DiskProgress>);

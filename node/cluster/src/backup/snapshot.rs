@@ -35,7 +35,7 @@ pub enum SnapshotFailure {
     #[error("the last writes were not acknowledged by all copies in time")]
     NotCommitted,
     #[error(transparent)]
-    Walk(ScanError),
+    Scan(ScanError),
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -78,7 +78,7 @@ impl Snapshot {
                 Ok(SnapshotStep::Continue) if slept_at.elapsed() < SLICE => continue,
                 Ok(SnapshotStep::Continue | SnapshotStep::Busy) => thread::sleep(SLICE),
                 Err(SnapshotError::Scan(ScanError::Trimmed(_))) => return Err(SnapshotFailure::Outrun),
-                Err(SnapshotError::Scan(error)) => return Err(SnapshotFailure::Walk(error)),
+                Err(SnapshotError::Scan(error)) => return Err(SnapshotFailure::Scan(error)),
                 Err(SnapshotError::Io(error)) => return Err(error.into()),
             }
             slept_at = Instant::now();

@@ -221,7 +221,7 @@ impl RaftStore {
     }
 }
 
-/// Clears a Raft log that dates from before the ring was formed anew as `generation`, so that the member comes back as
+/// Clears a Raft log that dates from before the ring was formed again as `generation`, so that the member comes back as
 /// a new voter. Leaves the log alone if it belongs to another cluster, or to this or a later generation.
 pub async fn leave_former_generation(
     disk: &dyn Disk,
@@ -486,11 +486,11 @@ mod tests {
         for record in &records() {
             bytes.extend(encode(record).unwrap());
         }
-        let valid_bytes = bytes.len();
-        let last = valid_bytes / 3;
-        for length in valid_bytes - last + 1..valid_bytes {
-            let (found, stored) = decode_all(&bytes[..length]).unwrap();
-            assert_eq!((found.len(), stored), (2, valid_bytes - last), "cut at {length}");
+        let total = bytes.len();
+        let last = total / 3;
+        for length in total - last + 1..total {
+            let (found, decoded_bytes) = decode_all(&bytes[..length]).unwrap();
+            assert_eq!((found.len(), decoded_bytes), (2, total - last), "cut at {length}");
         }
     }
 
@@ -510,8 +510,8 @@ mod tests {
         let valid_bytes = bytes.len();
         for zeros in [1, 7, 8, 500] {
             bytes.resize(valid_bytes + zeros, 0);
-            let (found, stored) = decode_all(&bytes).unwrap();
-            assert_eq!((found.len(), stored), (1, valid_bytes), "{zeros} zeros");
+            let (found, decoded_bytes) = decode_all(&bytes).unwrap();
+            assert_eq!((found.len(), decoded_bytes), (1, valid_bytes), "{zeros} zeros");
         }
     }
 
@@ -521,8 +521,8 @@ mod tests {
         let valid_bytes = bytes.len();
         bytes.extend([0; 64]);
         bytes.extend([0xa5; 200]);
-        let (found, stored) = decode_all(&bytes).unwrap();
-        assert_eq!((found.len(), stored), (1, valid_bytes));
+        let (found, decoded_bytes) = decode_all(&bytes).unwrap();
+        assert_eq!((found.len(), decoded_bytes), (1, valid_bytes));
     }
 
     #[test]

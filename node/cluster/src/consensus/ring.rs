@@ -261,7 +261,7 @@ impl<E: Env> Consensus<E> {
     /// Proposes a command. This works only on the leader.
     ///
     /// # Errors
-    /// [`ConsensusError::NotLeader`]: the command will not be applied. After any other error it is unknown whether it will be.
+    /// [`ConsensusError::NotLeader`]: the command will not be applied. After any other error, the outcome is unknown.
     pub async fn propose(&self, command: Command) -> Result<ProposalOutcome, ConsensusError> {
         self.propose_in(None, command).await
     }

@@ -296,9 +296,7 @@ impl<E: Env> Driver<E> {
                 self.following.send_replace(Some(Upstream { stream, primary, epoch, last, may_discard }));
             }
             Output::Unfollow { stream } => {
-                self.scan_stream.send_if_modified(|scan_stream| {
-                    scan_stream.take_if(|scan_stream| *scan_stream == stream).is_some()
-                });
+                self.scan_stream.send_if_modified(|current| current.take_if(|id| *id == stream).is_some());
                 self.following.send_if_modified(|following| {
                     let ends = following.is_some_and(|f| f.stream == stream);
                     following.take_if(|_| ends);

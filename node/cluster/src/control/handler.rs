@@ -18,10 +18,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 impl<E: Env> Handler<Request, Response> for Control<E> {
     async fn handle(&self, from: Peer, request: Request) -> Response {
         match request {
-            Request::News(news) => {
-                self.view.offer(&news.ring);
-                if news.leader.is_some() {
-                    self.view.set_leader(news.leader);
+            Request::News(update) => {
+                self.view.offer(&update.ring);
+                if update.leader.is_some() {
+                    self.view.set_leader(update.leader);
                 }
                 Response::Done
             }

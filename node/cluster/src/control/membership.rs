@@ -186,11 +186,11 @@ impl<E: Env> Control<E> {
     /// Asks for a newer ring. Returns whether there was one, or `None` if the peer did not answer.
     pub(super) async fn pull_from(&self, pool: &Pool<E, Request, Response>, address: &Address) -> Option<bool> {
         let request = Request::Pull { known: self.view.version() };
-        let Ok(Response::News(news)) = pool.call(address, &request, PULL_TIMEOUT).await else { return None };
-        let Some(news) = news else { return Some(false) };
-        let newer = self.view.offer(&news.ring);
-        if newer && news.leader.is_some() {
-            self.view.set_leader(news.leader);
+        let Ok(Response::News(update)) = pool.call(address, &request, PULL_TIMEOUT).await else { return None };
+        let Some(update) = update else { return Some(false) };
+        let newer = self.view.offer(&update.ring);
+        if newer && update.leader.is_some() {
+            self.view.set_leader(update.leader);
         }
         Some(newer)
     }

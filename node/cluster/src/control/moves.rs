@@ -259,9 +259,9 @@ impl<E: Env> Driver<E> {
         // Once this member has proposed `TakeSlots`, the slots must not change until the outcome is known (rule M6).
         // The source shard may already have seen the commit and emptied them. Once this member serves the slots,
         // imported data that is still waiting for its lane must not be written either.
-        let is_frozen =
+        let is_read_only =
             || self.engine().slots().of(slots.first) != SlotState::Elsewhere && Rule::ImportStandsWhileTaking.holds();
-        let permit = |_| self.serves_in(own_epoch) && !is_frozen();
+        let permit = |_| self.serves_in(own_epoch) && !is_read_only();
         let own = match piece {
             Piece::Start => self.engine().begin_import(&import, &permit),
             Piece::Scan(chunk) => self.engine().import_chunk(&import, chunk, &permit)?,

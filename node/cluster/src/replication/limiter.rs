@@ -30,7 +30,7 @@ impl Bandwidth {
     /// Returns the share for slot migrations. Bytes charged to it also count against this budget.
     #[must_use]
     pub fn for_slots(&self) -> Self {
-        let part = self.bytes_per_second.map(|parent| (parent / SLOTS_DIVISOR).max(1));
+        let part = self.bytes_per_second.map(|rate| (rate / SLOTS_DIVISOR).max(1));
         Self { bytes_per_second: part, paid_at: Arc::default(), parent: Some(Box::new(self.clone())) }
     }
 

@@ -335,11 +335,11 @@ mod tests {
                 let replica = 100 * MB;
                 let stream =
                     Simulation { log_bytes_max: LOG_BYTES_MAX, writers, replica, lacks, stage: Stage::CatchingUp };
-                let course = stream.run(10_000);
-                assert!(course.ms < 3_000, "{lacks} bytes behind writers of {writers}: {course:?}");
+                let outcome = stream.run(10_000);
+                assert!(outcome.ms < 3_000, "{lacks} bytes behind writers of {writers}: {outcome:?}");
                 // Writers that never pause give the replica no chance to hold the last record.
                 let for_last_record = if writers > MB { LAST_RECORD_WAIT.as_millis() as u64 } else { 0 };
-                assert!(course.held_ms <= for_last_record, "{lacks} bytes behind writers of {writers}: {course:?}");
+                assert!(outcome.held_ms <= for_last_record, "{lacks} bytes behind writers of {writers}: {outcome:?}");
             }
         }
     }
@@ -352,11 +352,11 @@ mod tests {
             (LOG_BYTES_MAX, MB, 500 * MB, 20 * MB),
             (1 << 20, MB / 2, 20 * MB, 4 * MB),
         ] {
-            let course = Simulation { log_bytes_max, writers, replica, lacks, stage: Stage::CatchingUp }.run(60_000);
-            assert!(course.ms < 3_000 + 12 * 1_000 * lacks / replica, "{writers} against {replica}: {course:?}");
-            let written = (course.ms - course.held_ms) * writers / 1_000;
-            let carried = course.ms * replica / 1_000;
-            assert!(written * 2 > carried - lacks, "{writers} against {replica}: they were stopped: {course:?}");
+            let outcome = Simulation { log_bytes_max, writers, replica, lacks, stage: Stage::CatchingUp }.run(60_000);
+            assert!(outcome.ms < 3_000 + 12 * 1_000 * lacks / replica, "{writers} against {replica}: {outcome:?}");
+            let written = (outcome.ms - outcome.held_ms) * writers / 1_000;
+            let carried = outcome.ms * replica / 1_000;
+            assert!(written * 2 > carried - lacks, "{writers} against {replica}: they were stopped: {outcome:?}");
         }
     }
 
@@ -364,9 +364,9 @@ mod tests {
     fn a_slow_in_sync_replica_does_not_fall_out_of_the_log() {
         let (writers, replica) = (200 * MB, 50 * MB);
         let stream = Simulation { log_bytes_max: LOG_BYTES_MAX, writers, replica, lacks: 0, stage: Stage::InSync };
-        let course = stream.run(30_000);
-        assert!(course.lag_max < LOG_BYTES_MAX / 2, "{course:?}");
-        assert!(course.held_ms < 30_000 * 4 / 5, "{course:?}");
+        let outcome = stream.run(30_000);
+        assert!(outcome.lag_max < LOG_BYTES_MAX / 2, "{outcome:?}");
+        assert!(outcome.held_ms < 30_000 * 4 / 5, "{outcome:?}");
     }
 
     #[test]
@@ -378,11 +378,11 @@ mod tests {
             let lag = Lag { taken_bytes, lacks_bytes, room_bytes: 60 << 20 };
             pace.wait(Stage::CatchingUp, lag, &writers, now, PERIOD)
         };
-        for look in 1..=10 {
-            wait(look * 2 * MB, 30 << 20, look * 20_000);
+        for sample in 1..=10 {
+            wait(sample * 2 * MB, 30 << 20, sample * 20_000);
         }
-        for look in 1..=40 {
-            assert_eq!(wait(20 * MB, 100 << 20, 200_000 + look * 20_000), Duration::ZERO, "look {look}");
+        for sample in 1..=40 {
+            assert_eq!(wait(20 * MB, 100 << 20, 200_000 + sample * 20_000), Duration::ZERO, "sample {sample}");
         }
     }
 
@@ -424,7 +424,7 @@ mod tests {
 
     fn busy_writers() -> Writers {
         let mut writers = Writers::default();
-        (0..5).for_each(|look| writers.record(look * MB, Mono(1).plus(PERIOD * look as u32)));
+        (0..5).for_each(|sample| writers.record(sample * MB, Mono(1).plus(PERIOD * sample as u32)));
         writers
     }
 

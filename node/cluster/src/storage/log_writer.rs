@@ -320,12 +320,12 @@ impl LogWriter {
         let is_needed = store.needs_snapshot() || self.log.problem.is_some();
         let (capacity_bytes, data_bytes) = (self.report.log_capacity_bytes(), self.host.engine().data_bytes());
         let long_bytes = data_bytes.max(LOG_BYTES).min(capacity_bytes / 4).max(1 << 20);
-        if let Snapshot::Writing(snapshotting) = &self.snapshot {
+        if let Snapshot::Writing(job) = &self.snapshot {
             // A throttled snapshot could be so much slower than the writes that the log fills the volume first.
             if is_needed || store.replay_bytes() > long_bytes + long_bytes / 4 {
-                snapshotting.hurry();
+                job.hurry();
             }
-            let Some(outcome) = snapshotting.outcome() else { return Ok(()) };
+            let Some(outcome) = job.outcome() else { return Ok(()) };
             self.snapshot = Snapshot::Pending(outcome?);
         }
         if let Snapshot::Pending(written) = &self.snapshot {
@@ -410,7 +410,7 @@ impl LogWriter {
 
     /// On a full volume, deletes the old log files that were kept only for replicas.
     fn free_space(&mut self) {
-        let mut problems = [&self.log, &self.snapshots].into_iter().flat_map(|setback| &setback.problem);
+        let mut problems = [&self.log, &self.snapshots].into_iter().flat_map(|retry| &retry.problem);
         if problems.any(|problem| problem.cause == StorageCause::Full)
             && let FileState::Claimed(store) = &mut self.files
         {
@@ -461,13 +461,13 @@ impl LogWriter {
         let now = self.host.now();
         if self.measured_at == Mono::ZERO || now.since(self.measured_at) >= RETRY_DELAY {
             self.measured_at = now;
-            let rooms = [&self.volumes.main, &self.volumes.log].map(|files| files.space().unwrap_or_default());
+            let disk_space = [&self.volumes.main, &self.volumes.log].map(|files| files.space().unwrap_or_default());
             let has_grown =
-                rooms.iter().zip(self.report.rooms()).any(|(is, was)| is.capacity_bytes > was.capacity_bytes);
+                disk_space.iter().zip(self.report.disk_space()).any(|(is, was)| is.capacity_bytes > was.capacity_bytes);
             if has_grown {
                 (self.snapshots.retry_at, self.snapshot_pause) = (now, RETRY_DELAY);
             }
-            self.report.update(|facts| facts.disk_space = rooms);
+            self.report.update(|facts| facts.disk_space = disk_space);
         }
         self.report.update(|facts| {
             (facts.covered_at, facts.state) = (self.covered_at, StorageState::Stopped);

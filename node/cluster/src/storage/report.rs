@@ -67,13 +67,13 @@ impl StorageReport {
         self.sync
     }
 
-    pub(super) fn rooms(&self) -> [DiskSpace; 2] {
+    pub(super) fn disk_space(&self) -> [DiskSpace; 2] {
         self.facts.lock().disk_space
     }
 
     /// The volume size on which log compaction is based. A volume of unknown size counts as large.
     pub(super) fn log_capacity_bytes(&self) -> u64 {
-        let [_, log] = self.rooms();
+        let [_, log] = self.disk_space();
         if log.capacity_bytes == 0 { self.target_bytes } else { log.capacity_bytes.min(self.target_bytes) }
     }
 
@@ -126,9 +126,9 @@ impl Persistence for StorageReport {
         let StorageFacts { state, mut problem, synced, covered_at, disk_space: [main, log], .. } = self.facts();
         let is_ahead = state != StorageState::Loading && self.engine.log().end().seq > synced.seq;
         let unsynced_ms = if is_ahead { now.ms_since(covered_at) } else { 0 };
-        if let Some(of_tier) = self.tier.as_ref().and_then(|tier| tier.problem()) {
+        if let Some(tier_problem) = self.tier.as_ref().and_then(|tier| tier.problem()) {
             // If the tier has lost a value, snapshots fail with an I/O error. The tier's problem names the real cause.
-            problem = problem.filter(|problem| problem.cause != StorageCause::IoError).or(Some(of_tier));
+            problem = problem.filter(|problem| problem.cause != StorageCause::IoError).or(Some(tier_problem));
         }
         if problem.is_none() && state == StorageState::Writing && unsynced_ms > SLOW_AFTER_MS {
             let message = format!("writes have been waiting for the disk for more than {SLOW_AFTER_MS} ms");

@@ -1,7 +1,7 @@
 //! The disk tier's threads. One moves values out of memory and compacts the tier's files (*segments*), and the others
 //! read values back on demand.
 //!
-//! They live as long as the engine, even if the ring is formed anew. In: the engine's requests, through `ColdStore`.
+//! They live as long as the engine, even across in-process restarts. In: the engine's requests, through `ColdStore`.
 //! Out: segment files (`ringmaster-store`), and the state that [`Tier`] reports.
 
 mod async_reads;

@@ -235,7 +235,7 @@ struct Source<'a, E: Env> {
     to: BufWriter<WriteHalf<E::Stream>>,
     orders: mpsc::UnboundedReceiver<Order>,
     slots: SlotRange,
-    /// Tracks what was sent: all changes before its cursor, up to its log position.
+    /// Tracks what was sent: the data before its cursor, and all changes to that data up to its log position.
     scan: Scan,
     /// The log position of the last data frame sent, which the target stores as its resume point.
     checkpoint: Seq,
