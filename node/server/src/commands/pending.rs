@@ -241,7 +241,10 @@ impl Replies {
     /// The status of a first reply that must be produced again from `source`. That is impossible if a later request
     /// wrote, because the new reply would reflect that write.
     fn void_status(&self, source: RerunSource) -> HoldStatus {
-        let wrote = |held: &HeldReply| matches!(held.reason, HoldReason::Gate { ticket, .. } if ticket.kind == TicketKind::Write);
+        let wrote = |held: &HeldReply| match held.reason {
+            HoldReason::Gate { ticket, .. } => ticket.kind == TicketKind::Write,
+            _ => false,
+        };
         if self.held.iter().skip(1).any(wrote) { HoldStatus::Unanswerable } else { HoldStatus::Void(source) }
     }
 
@@ -414,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn only_writes_are_timed_and_until_their_reply_is_released() {
+    fn only_writes_are_timed_and_the_timing_ends_when_the_reply_is_released() {
         for (access, is_write) in [(Access::Read, false), (Access::Write, true)] {
             let (gate, mut replies, longest) = (Gate::default(), Replies::new(), LongestWrites::default());
             let _woken = gate.publish(&primary());

@@ -348,8 +348,8 @@ impl Adapter {
         self.others_bytes = others_bytes;
         let steps = self.steps.capacity() * size_of::<Step>();
         let own = FIXED_BYTES + steps + self.arg_bytes.capacity() + self.replies.capacity() + self.caller.held_bytes();
-        let holdings = MemoryUsage { query_free: free_bytes, total: own + others_bytes, ..MemoryUsage::default() };
-        self.session.client.record_memory(holdings);
+        let usage = MemoryUsage { query_free: free_bytes, total: own + others_bytes, ..MemoryUsage::default() };
+        self.session.client.record_memory(usage);
         self.thread.shared.registry.enforce_memory_limit(self.thread.limits().memory_bytes_max);
     }
 

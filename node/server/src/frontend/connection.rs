@@ -409,13 +409,13 @@ impl Connection {
                 self.client().poke();
             }
             // Read the clock again: a lease may have expired during execution.
-            let settled = self.settle(moment.refreshed())?;
+            let status = self.settle(moment.refreshed())?;
             self.input.forget(self.replies.input_needed_from());
             self.check_sizes()?;
             if self.session.turn.needs_fiber {
                 return ControlFlow::Continue(());
             }
-            if !self.prepare_to_wait(settled) {
+            if !self.prepare_to_wait(status) {
                 return ControlFlow::Continue(());
             }
         }
@@ -466,8 +466,8 @@ impl Connection {
             return;
         }
         if let Front::Blocked { wait, .. } = &self.front {
-            let standing = wait.poll(moment.now);
-            if !self.end_block(standing, moment) {
+            let status = wait.poll(moment.now);
+            if !self.end_block(status, moment) {
                 return;
             }
         }
@@ -541,10 +541,10 @@ impl Connection {
     /// long replies, however long the pipeline is.
     fn is_full(&self) -> bool {
         let bytes_max = self.thread.config.reply_backlog_bytes_max.max(self.surplus_bytes);
-        let shares = &self.session.proxy;
-        let bytes = self.replies.bytes().saturating_add(shares.held_bytes());
+        let proxy = &self.session.proxy;
+        let bytes = self.replies.bytes().saturating_add(proxy.held_bytes());
         let awaits_replies =
-            self.session.peer.at_proxy_port && shares.caller().is_some_and(|caller| caller.is_window_full());
+            self.session.peer.at_proxy_port && proxy.caller().is_some_and(|caller| caller.is_window_full());
         awaits_replies
             || bytes >= bytes_max
             || self.replies.held_count()

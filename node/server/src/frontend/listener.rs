@@ -103,7 +103,7 @@ pub fn start(config: ServeConfig, shared: Arc<Shared>) -> Result<ServeHandle, Se
     let threads = Vec::with_capacity(count);
     let mut handle = ServeHandle { port: config.client_port, proxy_port, memcached_port, http_api_port, stop, threads };
     let parts = shared.stats.of_threads(count).iter().zip(shared.hub.signals(count));
-    for (number, (counters, bell)) in parts.enumerate() {
+    for (number, (counters, signal)) in parts.enumerate() {
         let address = SocketAddr::new(ip, handle.port);
         let args = ThreadArgs {
             number,
@@ -111,7 +111,7 @@ pub fn start(config: ServeConfig, shared: Arc<Shared>) -> Result<ServeHandle, Se
             config: Arc::clone(&config),
             shared: Arc::clone(&shared),
             counters: Arc::clone(counters),
-            bell: Arc::clone(bell),
+            signal: Arc::clone(signal),
             stopped: stopped.clone(),
             proxy: proxy.as_ref().map(SharedListener::try_clone).transpose()?,
             ports: Arc::clone(&ports),
@@ -185,7 +185,7 @@ struct ThreadArgs {
     config: Arc<ServeConfig>,
     shared: Arc<Shared>,
     counters: Arc<crate::state::stats::Counters>,
-    bell: Arc<crate::state::wake::ThreadSignal>,
+    signal: Arc<crate::state::wake::ThreadSignal>,
     stopped: watch::Receiver<bool>,
     proxy: Option<SharedListener>,
     ports: Arc<ProtocolPorts>,
@@ -194,7 +194,7 @@ struct ThreadArgs {
 impl ThreadArgs {
     /// The thread's main function. It first reports its port, or the error that prevents it from listening.
     fn run(self, report: &mpsc::Sender<io::Result<u16>>) {
-        let Self { number, address, config, shared, counters, bell, mut stopped, proxy, ports } = self;
+        let Self { number, address, config, shared, counters, signal, mut stopped, proxy, ports } = self;
         let runtime = match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
             Ok(runtime) => runtime,
             Err(error) => return drop(report.send(Err(error))),
@@ -219,7 +219,7 @@ impl ThreadArgs {
         let rings = shared.rings.get().cloned().unwrap_or_else(|| watch::channel(None).1);
         let thread = Rc::new(Thread {
             rings: Rings::new(shared.holder, rings),
-            waiters: Waiters::new(bell),
+            waiters: Waiters::new(signal),
             scripts: Runner::new(Arc::clone(&shared)),
             fibers: Fibers::default(),
             stopwatch: Stopwatch::default(),
@@ -283,17 +283,17 @@ async fn finish_tier_reads(thread: Rc<Thread>) {
 
 /// Records this thread's heartbeat, releases its heap's free memory once the data has shrunk, and defragments the heap.
 async fn run_maintenance(thread: Rc<Thread>) {
-    let returns = RefCell::new(Purger::default());
+    let purger = RefCell::new(Purger::default());
     let used_bytes = || thread.shared.engine.used_bytes();
     let periodic = async {
         loop {
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;
             thread.counters.pulse.add(1);
             thread.counters.longest_writes.rotate(thread.waiters.oldest_write(), boot_now());
-            returns.borrow_mut().poll(used_bytes());
+            purger.borrow_mut().poll(used_bytes());
         }
     };
-    let after_drops = collect_on_request_then(|| returns.borrow_mut().purge_between_polls(used_bytes()));
+    let after_drops = collect_on_request_then(|| purger.borrow_mut().purge_between_polls(used_bytes()));
     tokio::join!(periodic, after_drops, defrag::run_on_request());
 }
 

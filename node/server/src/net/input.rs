@@ -471,7 +471,7 @@ mod tests {
         input.read_buffer().extend_from_slice(b"*1\r\n$4\r\nECHO\r\n");
         let lengths: Vec<usize> = std::iter::from_fn(|| take(&mut input)).map(|args| args.len()).collect();
         assert_eq!(lengths, [1, 2_000, 1]);
-        assert!(input.ranges.capacity() < 1_000, "they are kept once");
+        assert!(input.ranges.capacity() < 1_000, "only the parser holds the ranges");
     }
 
     #[test]

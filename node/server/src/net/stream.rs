@@ -52,7 +52,7 @@ pub(crate) struct TlsStream {
 /// The bytes that are encrypted but not yet written to the socket.
 #[derive(Debug, Default)]
 struct UnsentBytes {
-    /// The length of that prefix of the last write's plaintext.
+    /// How many bytes at the start of the last write's plaintext are already encrypted.
     len: usize,
     /// In debug builds, the plaintext's hash, to check that the caller retries with the same bytes.
     hash: u64,

@@ -91,7 +91,7 @@ pub(crate) struct SessionTransfer {
     pub(crate) mode: ReplyMode,
     /// A transaction that the client began here. The client already has the replies to these requests.
     pub(crate) begun: Requests,
-    /// The client's subscriptions at this member. They end once the primary has them.
+    /// The client's subscriptions at this member. They end shortly after the primary has them.
     pub(crate) subscriptions: Option<Box<Subscriptions>>,
 }
 

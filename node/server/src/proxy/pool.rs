@@ -349,7 +349,7 @@ async fn transfer(pool: &Pool, connection: &PooledConnection, upstream: Upstream
                 Ok(Some(Reply::Message(_))) => {}
                 Ok(Some(Reply::Moved | Reply::Ended)) => return End::NotExecuted,
                 Err(UpstreamError::Greeting(why)) => return End::Refused(why),
-                Err(error @ UpstreamError::NoReply(_)) => {
+                Err(error @ UpstreamError::InvalidReply(_)) => {
                     tracing::warn!(%error, "a member that executes requests of this one's clients");
                     return End::Lost;
                 }

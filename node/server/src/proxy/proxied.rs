@@ -291,7 +291,7 @@ impl Drop for ProxiedRequest {
 
 impl fmt::Debug for ProxiedRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Exchange").field("parts", &self.parts).finish_non_exhaustive()
+        f.debug_struct("ProxiedRequest").field("parts", &self.parts).finish_non_exhaustive()
     }
 }
 

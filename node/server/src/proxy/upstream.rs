@@ -361,7 +361,7 @@ pub(crate) enum UpstreamError {
     #[error("it refuses the greeting: {0}")]
     Greeting(String),
     #[error(transparent)]
-    NoReply(#[from] InvalidReply),
+    InvalidReply(#[from] InvalidReply),
 }
 
 /// Waits for the next event on an upstream connection, and performs its I/O. `waiting_bytes` is the size of the

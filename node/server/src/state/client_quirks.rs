@@ -18,7 +18,7 @@ pub(crate) enum Quirk {
     /// The library does not wait for the confirmation of a SUBSCRIBE. A retired member closes with a TCP reset.
     SubscribesWithoutWaiting,
     /// The cluster client may request the topology on a closed connection at its next redirect, and then give up. A
-    /// retired member lingers while such a client is connected.
+    /// retired member lingers while such a client is connected, for up to `linger_s`.
     GivesUpAtRedirect,
     /// By default, the cluster client never refreshes the topology, but it reconnects to the same address without an
     /// error. A retired member closes the connection at a redirect.

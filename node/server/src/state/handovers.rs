@@ -24,7 +24,7 @@ const SPREAD_MS: u64 = 5_000;
 #[derive(Debug, Default)]
 pub(crate) struct Handovers {
     history: Mutex<SlotHistory>,
-    /// How many connections currently use handover forwarding. Each takes a second socket.
+    /// How many upstream connections temporary forwarding holds, in use or cached. Each takes an extra socket.
     pub(crate) forwarding_count: AtomicUsize,
 }
 

@@ -56,13 +56,13 @@ impl LongestWrites {
     /// None if no write has ended in the last minute.
     pub(crate) fn longest(&self, now: Mono) -> Option<LongestWrite> {
         let (second, current_ns) = (now.0 / NS_PER_S, self.current_ns.load(Ordering::Relaxed));
-        let present = (current_ns > 0).then(|| LongestWrite { took_us: (current_ns / NS_PER_US).max(1), ago_s: 0 });
-        let noted = self.history.iter().map(|entry| entry.load(Ordering::Relaxed)).filter(|noted| *noted > 0);
-        let noted = noted.map(|noted| LongestWrite {
-            took_us: noted & u64::from(u32::MAX),
-            ago_s: second.saturating_sub(noted >> 32),
+        let current = (current_ns > 0).then(|| LongestWrite { took_us: (current_ns / NS_PER_US).max(1), ago_s: 0 });
+        let stored = self.history.iter().map(|entry| entry.load(Ordering::Relaxed)).filter(|stored| *stored > 0);
+        let stored = stored.map(|stored| LongestWrite {
+            took_us: stored & u64::from(u32::MAX),
+            ago_s: second.saturating_sub(stored >> 32),
         });
-        noted.filter(|write| write.ago_s < SECONDS).chain(present).max_by_key(|write| write.took_us)
+        stored.filter(|write| write.ago_s < SECONDS).chain(current).max_by_key(|write| write.took_us)
     }
 }
 

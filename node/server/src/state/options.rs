@@ -63,7 +63,7 @@ impl Default for ServeConfig {
     }
 }
 
-/// What Sentinel clients are told.
+/// The settings that are advertised to Sentinel clients.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 #[group(requires_all = ["sentinel-name", "sentinel-announce"])]
 pub struct SentinelConfig {

@@ -474,9 +474,9 @@ impl<'a, 's> Supervisor<'a, 's> {
         }
         if is_permitted(&self.shared.gate, self.access, now) {
             self.without_role = None;
-            let is_in_the_way =
+            let blocks_replication =
                 self.access == Access::ReplicaRead && elapsed > BLOCKING_TIMEOUT && txn.has_lane_waiters();
-            return is_in_the_way.then_some(Tick::Abort(BLOCKS_REPLICATION));
+            return blocks_replication.then_some(Tick::Abort(BLOCKS_REPLICATION));
         }
         if self.can_be_abandoned && !self.wrote {
             return Some(Tick::Abandon);

@@ -137,7 +137,7 @@ impl Topology {
         let stable = self
             .ring
             .stable_address_of(member)
-            .and_then(|(shard, place, _)| self.advertised_stable_address(shard, place, tls));
+            .and_then(|(shard, index, _)| self.advertised_stable_address(shard, index, tls));
         Some(match stable {
             Some(address) => AdvertisedAddress { member: Some(member), id, peer_port: own.peer_port, ..address },
             None => AdvertisedAddress {
@@ -155,17 +155,17 @@ impl Topology {
     fn advertised_stable_address(
         &self,
         shard: ShardId,
-        place: StableAddress,
+        index: StableAddress,
         tls: Option<&Tls>,
     ) -> Option<AdvertisedAddress<'_>> {
-        let places = &self.ring.places;
-        let ip = places.of_shard(shard).get(usize::from(place.0))?;
-        let name = tls.map(|_| places.name(shard, place));
+        let stable = &self.ring.places;
+        let ip = stable.of_shard(shard).get(usize::from(index.0))?;
+        let name = tls.map(|_| stable.name(shard, index));
         if !tls.zip(name.as_ref()).is_none_or(|(tls, name)| tls.covers(name)) {
             return None;
         }
-        let id = format!("{:04x}{:04x}{}", STABLE_ID_PREFIX | place.0, shard.0, self.ring.cluster);
-        Some(AdvertisedAddress { member: None, id, ip, name, port: places.addresses.port, peer_port: 0 })
+        let id = format!("{:04x}{:04x}{}", STABLE_ID_PREFIX | index.0, shard.0, self.ring.cluster);
+        Some(AdvertisedAddress { member: None, id, ip, name, port: stable.addresses.port, peer_port: 0 })
     }
 
     /// All advertised addresses of a shard: those of [`Topology::listed_members`], then the unassigned stable
@@ -173,10 +173,10 @@ impl Topology {
     pub(crate) fn advertised_addresses(&self, shard: ShardId, tls: Option<&Tls>) -> Vec<AdvertisedAddress<'_>> {
         let members: Vec<(MemberId, Option<StableAddress>)> =
             self.listed_members(shard).map(|(id, member)| (id, member.place)).collect();
-        let places = (0..).map(StableAddress).take(self.ring.places.of_shard(shard).len());
-        let free = places.filter(|place| !members.iter().any(|(_, taken)| *taken == Some(*place)));
+        let stable = (0..).map(StableAddress).take(self.ring.places.of_shard(shard).len());
+        let free = stable.filter(|index| !members.iter().any(|(_, taken)| *taken == Some(*index)));
         let free: Vec<AdvertisedAddress<'_>> =
-            free.filter_map(|place| self.advertised_stable_address(shard, place, tls)).collect();
+            free.filter_map(|index| self.advertised_stable_address(shard, index, tls)).collect();
         members.iter().filter_map(|(id, _)| self.advertised_address(*id, tls)).chain(free).collect()
     }
 
@@ -237,7 +237,7 @@ fn address(ring: &Ring, member: MemberId) -> Option<(&str, u16)> {
 pub(crate) struct Rings {
     me: Holder,
     cache: RefCell<RingCache>,
-    /// The last result of `is_restoring`. Once false, it stays false.
+    /// Whether the ring was restoring at the last check, or `None` if there was no ring. Once false, it stays false.
     restoring: Cell<Option<bool>>,
 }
 

@@ -142,7 +142,7 @@ impl<'a> ScriptRequest<'a> {
     fn run(
         &self,
         thread: &Thread,
-        watch: Supervisor<'_, '_>,
+        supervisor: Supervisor<'_, '_>,
         txn: &mut ScriptTxn<'_, '_>,
         effects: &mut ScriptEffects,
         reply: &mut ReplyBuf,
@@ -150,7 +150,7 @@ impl<'a> ScriptRequest<'a> {
         *effects = ScriptEffects::default();
         let Self { read_only, is_keyless_on_replica, reader, .. } = *self;
         let rights = self.rights.as_ref();
-        let watch = watch.of_function(self.function);
+        let supervisor = supervisor.of_function(self.function);
         let start = reply.len();
         if self.script.declared().allows_oom {
             txn.allow_oom();
@@ -159,7 +159,7 @@ impl<'a> ScriptRequest<'a> {
             confinement: Confinement::begin(thread, self, txn),
             bucket_user: self.bucket_user.as_ref(),
             thread,
-            watch,
+            supervisor,
             txn,
             effects,
             read_only,
@@ -207,7 +207,7 @@ struct ScriptHost<'a, 's, 't, 'e> {
     thread: &'a Thread,
     confinement: Confinement,
     bucket_user: Option<&'a Arc<User>>,
-    watch: Supervisor<'a, 's>,
+    supervisor: Supervisor<'a, 's>,
     txn: &'a mut ScriptTxn<'t, 'e>,
     effects: &'a mut ScriptEffects,
     read_only: bool,
@@ -288,7 +288,7 @@ impl ScriptHost<'_, '_, '_, '_> {
                 track_reads(true);
                 // A bucket's script can be rolled back, so it can be killed even after a write.
                 if self.txn.has_written() && self.bucket_user.is_none() {
-                    self.watch.record_write();
+                    self.supervisor.record_write();
                 }
                 if spec.flags.has(Flags::WRITE) {
                     self.confinement.check_limits(called, self.txn, self.effects.bytes);
@@ -328,7 +328,7 @@ impl Host for ScriptHost<'_, '_, '_, '_> {
     }
 
     fn tick(&mut self, memory_bytes: usize) -> Tick {
-        let tick = self.watch.tick(self.txn, memory_bytes);
+        let tick = self.supervisor.tick(self.txn, memory_bytes);
         self.is_abandoned |= tick == Tick::Abandon;
         tick
     }
@@ -379,14 +379,14 @@ impl ScriptHost<'_, '_, '_, '_> {
         }
         let pubsub = &self.thread.shared.pubsub;
         let message = pubsub.message(self.txn.db().bucket(), scope, channel, payload);
-        reply.count(pubsub.receivers(View::of(self.watch.client()), &message));
+        reply.count(pubsub.receivers(View::of(self.supervisor.client()), &message));
         self.effects.messages.push(message);
         self.effects.bytes = bytes;
     }
 
     /// Runs a command's handler in a temporary session.
     fn call_in_temp_session(&self, answer: ReplyFn, spec: &'static CommandSpec, args: &[&[u8]], reply: &mut ReplyBuf) {
-        let mut session = Session::new(Arc::clone(self.watch.client()), &self.thread.shared.acl);
+        let mut session = Session::new(Arc::clone(self.supervisor.client()), &self.thread.shared.acl);
         session.request.holds_lanes = true;
         if let Some(user) = self.bucket_user {
             session.act_as(Arc::clone(user));
@@ -401,7 +401,7 @@ impl ScriptHost<'_, '_, '_, '_> {
             (SessionCommand::Command, args) => super::command::command(args, reply),
             (SessionCommand::Ping, args) => super::ping(args, false, reply),
             (SessionCommand::Pubsub, args) => {
-                super::pubsub::pubsub(&self.thread.shared.pubsub, View::of(self.watch.client()), args, reply)
+                super::pubsub::pubsub(&self.thread.shared.pubsub, View::of(self.supervisor.client()), args, reply)
             }
             (SessionCommand::Publish, [_, channel, payload]) => self.publish(Scope::Ring, channel, payload, reply),
             (SessionCommand::Spublish, [_, channel, payload]) => self.publish(Scope::Shard, channel, payload, reply),
@@ -493,8 +493,8 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     let outcome = gated::run_gated(thread, call.session, access, routing_slot, moment, reply, |ctx, reply| {
         let mut has_finished = true;
         let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
-            let watch = Supervisor::new(&client, &mut slices, access, true);
-            has_finished = request.run(thread, watch, txn, &mut effects, reply);
+            let supervisor = Supervisor::new(&client, &mut slices, access, true);
+            has_finished = request.run(thread, supervisor, txn, &mut effects, reply);
         };
         let executed = engine.execute_script(&request.engine_call(), ctx, &mut script, reply);
         if has_finished {

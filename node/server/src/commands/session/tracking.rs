@@ -261,11 +261,11 @@ impl Session {
     pub(crate) fn reader(&self, protocol: Protocol) -> Option<TrackedReader> {
         let TrackingState { tracker, caching, .. } = self.tracked.as_deref()?;
         let options = tracker.options;
-        let requested = !options.broadcast
+        let tracks_reads = !options.broadcast
             && (!options.opt_in || *caching == Some(true))
             && (!options.opt_out || *caching != Some(false));
         let can_receive = options.redirect.is_some() || protocol == Protocol::Resp3;
-        (requested && can_receive).then_some(TrackedReader { audience: tracker.audience, client: self.client.id })
+        (tracks_reads && can_receive).then_some(TrackedReader { audience: tracker.audience, client: self.client.id })
     }
 
     /// Tracks the keys that a command reads. See [`TrackedReader::track`].

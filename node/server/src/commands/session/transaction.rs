@@ -543,7 +543,7 @@ pub(crate) fn execute(
             log_duration(thread, &session.client, (spec, args), took, moment);
         }
     }
-    let unpublished = std::mem::take(&mut session.pending_messages);
+    let messages = std::mem::take(&mut session.pending_messages);
     let mut flushed = session.request.flushed.take();
     for TxnCommand { spec, args } in &queued {
         db = session.selected_by(thread, spec, args).unwrap_or(db);
@@ -554,7 +554,7 @@ pub(crate) fn execute(
     let replied = reply.as_bytes().get(mark..).unwrap_or_default();
     if first_time && replied.starts_with(b"*") && !replied.starts_with(b"*-1") {
         session.request.flushed = flushed;
-        for message in unpublished {
+        for message in messages {
             thread.shared.publish(message);
         }
     }

@@ -137,8 +137,8 @@ impl Connection {
                 }
             }
             RequestOutcome::Replied | RequestOutcome::Close => replies.hold_for_order(mark),
-            RequestOutcome::Gated { ticket, after, rerun: again } => {
-                let source = again.map(|again| match again {
+            RequestOutcome::Gated { ticket, after, rerun } => {
+                let source = rerun.map(|kind| match kind {
                     RerunKind::Request => RerunSource::Request { offset: input.offset(), db },
                     RerunKind::Transaction(transaction) => RerunSource::Transaction { transaction, db },
                 });

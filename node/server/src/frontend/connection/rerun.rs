@@ -25,10 +25,10 @@ impl Connection {
     pub(super) fn settle(&mut self, moment: Moment) -> ControlFlow<(), HoldStatus> {
         loop {
             let Thread { shared, counters, .. } = &*self.thread;
-            let settled = self.replies.release_ready(&shared.gate, moment.now, &counters.longest_writes);
-            match settled {
+            let status = self.replies.release_ready(&shared.gate, moment.now, &counters.longest_writes);
+            match status {
                 HoldStatus::NoneHeld | HoldStatus::Waiting(..) | HoldStatus::Remote => {
-                    return ControlFlow::Continue(settled);
+                    return ControlFlow::Continue(status);
                 }
                 HoldStatus::Lost => {
                     counters.unanswerable().add(1);
@@ -39,7 +39,7 @@ impl Connection {
                 }
                 HoldStatus::Void(ref source) => match self.execute_again(source, moment) {
                     Rerun::Done => continue,
-                    Rerun::Parked => return ControlFlow::Continue(settled),
+                    Rerun::Parked => return ControlFlow::Continue(status),
                     Rerun::Elsewhere => {
                         // The other member can execute this request and the following ones, if none of them has changed
                         // anything here.

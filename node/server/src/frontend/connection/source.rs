@@ -29,7 +29,7 @@ impl Connection {
     #[cold]
     pub(super) fn finish_at_source(&mut self, now: Mono) -> bool {
         let Front::AtSource { len, wait } = &self.front else { return true };
-        let (len, then, mut reply) = match wait.proxied.progress() {
+        let (len, next, mut reply) = match wait.proxied.progress() {
             Progress::InFlight => return false,
             Progress::Answered => (*len, wait.next, wait.proxied.reply()),
             Progress::Lost => {
@@ -41,7 +41,7 @@ impl Connection {
         let unblock = self.client().block.requested();
         self.client().block.end();
         let has_time = self.waits_until.and_then(|(_, deadline)| deadline).is_none_or(|deadline| now < deadline);
-        match (then, is_null(&reply)) {
+        match (next, is_null(&reply)) {
             _ if is_error(&reply) => {}
             (NextStep::Replace, _) => {
                 self.input.replace(len, &reply);
@@ -54,7 +54,7 @@ impl Connection {
             (NextStep::Select(db), false) => self.session.set_db(db),
             _ => {}
         }
-        if matches!(then, NextStep::Repeat { is_read: true, .. } | NextStep::Select(_)) {
+        if matches!(next, NextStep::Repeat { is_read: true, .. } | NextStep::Select(_)) {
             // An invalidation may have overtaken this reply.
             self.session.invalidate_all();
         }

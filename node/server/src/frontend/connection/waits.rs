@@ -30,15 +30,15 @@ const WAIT_POLL_DIVISOR: u32 = 8;
 impl Connection {
     /// Acts on the state of a blocked request. Returns whether the next request may be executed, which may be this
     /// request again.
-    pub(super) fn end_block(&mut self, standing: WaitStatus, moment: Moment) -> bool {
+    pub(super) fn end_block(&mut self, status: WaitStatus, moment: Moment) -> bool {
         let Front::Blocked { len, wait } = std::mem::replace(&mut self.front, Front::Free) else { return true };
-        let is_over = matches!(standing, WaitStatus::Unblocked | WaitStatus::Elsewhere | WaitStatus::Served(_));
+        let is_over = matches!(status, WaitStatus::Unblocked | WaitStatus::Elsewhere | WaitStatus::Served(_));
         if is_over {
             self.client().record_end_of_wait(self.thread.shared.clock.ms_of(moment.now));
         }
         let silent = is_over && is_silent(self.session.reply_mode, &mut self.session.reply_mode);
         let mark = self.replies.mark();
-        match standing {
+        match status {
             WaitStatus::Waiting => {
                 if self.alarm.is_none() {
                     self.alarm = wait.deadline.map(|deadline| alarm_at(deadline, moment.now));
@@ -186,16 +186,16 @@ impl Connection {
 
     /// Registers what this connection waits for with the thread's waiters. Returns true if the connection was not
     /// registered before: it may then have missed a change of the gate, and must check everything once more.
-    pub(super) fn prepare_to_wait(&mut self, settled: HoldStatus) -> bool {
+    pub(super) fn prepare_to_wait(&mut self, status: HoldStatus) -> bool {
         let parked = matches!(self.front, Front::Parked | Front::Elsewhere(_));
-        let until = match settled {
+        let until = match status {
             HoldStatus::Void(_) => WaitCondition::Changed,
             _ if parked => WaitCondition::Changed,
             HoldStatus::Waiting(ticket, after) => WaitCondition::Answered(ticket, after),
             HoldStatus::NoneHeld | HoldStatus::Unanswerable | HoldStatus::Remote | HoldStatus::Lost => {
                 self.waits = false;
                 self.waiter.stop();
-                let is_waiting = self.front.is_waiting() || matches!(settled, HoldStatus::Remote);
+                let is_waiting = self.front.is_waiting() || matches!(status, HoldStatus::Remote);
                 self.client().blocked.store(is_waiting, Ordering::Relaxed);
                 return false;
             }

@@ -92,7 +92,7 @@ impl PinnedConnection {
             self.announce_move(spec, now);
         }
         Some(match spec.map_or("", |spec| spec.name).as_bytes() {
-            b"ping" if self.sent.is_empty() && self.ends_at_ping() => {
+            b"ping" if self.sent.is_empty() && self.closes_at_ping() => {
                 self.ending = true;
                 return None;
             }
@@ -181,7 +181,7 @@ impl PinnedConnection {
         }
     }
 
-    fn ends_at_ping(&self) -> bool {
+    fn closes_at_ping(&self) -> bool {
         self.temporary.is_none()
             && self.thread.rings.newest().is_some_and(|topology| closes_at_ping(&topology, self.state.library()))
     }

@@ -175,10 +175,10 @@ mod tests {
         }
         assert!(
             overlap.should_deliver_at(now, Current, &message("__keyevent@0__:expired", "k")),
-            "nobody else tells it"
+            "only the primary sends it"
         );
         assert_eq!(overlap.end().unwrap(), [message("news", "c")]);
-        assert!(!overlap.should_deliver_at(now, Current, &message("news", "late")), "it was given before");
+        assert!(!overlap.should_deliver_at(now, Current, &message("news", "late")), "it was already delivered");
         assert!(overlap.should_deliver_at(now, Current, &message("news", "late")));
         assert!(overlap.should_deliver_at(now, Former, &message("news", "old")));
         assert!(overlap.should_deliver_at(now.plus(OVERLAP * 2), Current, &message("news", "old")), "published again");

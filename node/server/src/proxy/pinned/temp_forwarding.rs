@@ -125,7 +125,7 @@ impl CachedConnection {
 
 impl fmt::Debug for CachedConnection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Kept").finish_non_exhaustive()
+        f.debug_struct("CachedConnection").finish_non_exhaustive()
     }
 }
 

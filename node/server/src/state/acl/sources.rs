@@ -228,7 +228,7 @@ mod tests {
         assert!(admits(&sources, "ann", "") && !admits(&sources, "bob", ""));
         sources.set_ring_users(&Users::default());
         let left = sources.effective_users();
-        assert_eq!(left.keys().collect::<Vec<_>>(), [b"bob".as_slice(), DEFAULT], "she went with the ring's word");
+        assert_eq!(left.keys().collect::<Vec<_>>(), [b"bob".as_slice(), DEFAULT], "ann was deleted through the ring");
     }
 
     #[test]

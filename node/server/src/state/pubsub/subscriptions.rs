@@ -96,11 +96,11 @@ impl Subscriptions {
 
     fn change_count(&mut self, kind: Kind, change: impl Fn(usize) -> usize) {
         let [channels, patterns, shard_channels] = &mut self.counts;
-        let shown = &self.client.info;
+        let info = &self.client.info;
         let (count, counter) = match kind {
-            Kind::Channel => (channels, &shown.channels),
-            Kind::Pattern => (patterns, &shown.patterns),
-            Kind::ShardChannel => (shard_channels, &shown.shard_channels),
+            Kind::Channel => (channels, &info.channels),
+            Kind::Pattern => (patterns, &info.patterns),
+            Kind::ShardChannel => (shard_channels, &info.shard_channels),
         };
         *count = change(*count);
         counter.store(*count, Ordering::Relaxed);

@@ -32,20 +32,20 @@ impl RingConfig {
         client: &Arc<Client>,
         in_flight: &mut Option<Arc<Proposal>>,
     ) -> ChangeStatus {
-        let mut in_force = self.applied.lock();
-        if let Some(standing) = in_force.status(client, in_flight) {
-            return standing;
+        let mut applied = self.applied.lock();
+        if let Some(status) = applied.status(client, in_flight) {
+            return status;
         }
-        let bucket = in_force.buckets.buckets.values().find(|bucket| bucket.db == number);
+        let bucket = applied.buckets.buckets.values().find(|bucket| bucket.db == number);
         let Some(bucket) = bucket.filter(|_| shared.control().accepts_proposals()) else {
             return ChangeStatus::Refused("the bucket belongs to no cluster".to_owned());
         };
         let settings = [(format!("{PREFIX}{number}"), format!("{} {letters}", bucket.uid))].into();
-        if in_force.config.is_unchanged_by(Author::Client, &settings) {
+        if applied.config.is_unchanged_by(Author::Client, &settings) {
             return ChangeStatus::Applied;
         }
-        let change = ConfigChange { if_version: in_force.config.version, author: Author::Client, settings };
-        drop(in_force);
+        let change = ConfigChange { if_version: applied.config.version, author: Author::Client, settings };
+        drop(applied);
         *in_flight = Some(shared.propose(Command::Config(change), client));
         ChangeStatus::InProgress
     }

@@ -19,8 +19,8 @@ use crate::state::thread::Thread;
 
 impl RingConfig {
     pub(crate) fn is_any_pending(&self, changes: &[Change]) -> bool {
-        let in_force = self.applied.lock();
-        changes.iter().any(|change| in_force.pending.contains_key(change.name))
+        let applied = self.applied.lock();
+        changes.iter().any(|change| applied.pending.contains_key(change.name))
     }
 
     /// Applies changes here, and proposes them to the ring afterwards. Never returns `InProgress`.
@@ -31,8 +31,8 @@ impl RingConfig {
         ring: &Ring,
         changes: &[Change],
     ) -> ChangeStatus {
-        let mut in_force = self.applied.lock();
-        let settings = match in_force.diff(shared, config, changes) {
+        let mut applied = self.applied.lock();
+        let settings = match applied.diff(shared, config, changes) {
             Ok(settings) if settings.is_empty() => return ChangeStatus::Applied,
             Ok(settings) => settings,
             Err(rejection) => return ChangeStatus::Refused(rejection.to_string()),
@@ -44,27 +44,27 @@ impl RingConfig {
             return ChangeStatus::Refused(rejection.to_string());
         }
         for change in changes.iter().filter(|change| settings.contains_key(change.name)) {
-            in_force.apply(shared, config, change);
+            applied.apply(shared, config, change);
         }
-        in_force.pending.extend(settings);
+        applied.pending.extend(settings);
         self.has_pending.notify_one();
         ChangeStatus::Applied
     }
 
     fn pending_change(&self) -> Option<ConfigChange> {
-        let in_force = self.applied.lock();
-        let (if_version, settings) = (in_force.config.version, in_force.pending.clone());
+        let applied = self.applied.lock();
+        let (if_version, settings) = (applied.config.version, applied.pending.clone());
         (!settings.is_empty()).then_some(ConfigChange { if_version, author: Author::Client, settings })
     }
 
     /// Gives settings the ring's values again after the ring has accepted or rejected their proposal, unless another
     /// value is pending by now.
     fn release(&self, thread: &Thread, proposed: &BTreeMap<String, String>) {
-        let mut in_force = self.applied.lock();
+        let mut applied = self.applied.lock();
         for (name, value) in proposed {
-            if in_force.pending.get(name) == Some(value) {
-                in_force.pending.remove(name);
-                in_force.follow_ring(&thread.shared, &thread.config, name);
+            if applied.pending.get(name) == Some(value) {
+                applied.pending.remove(name);
+                applied.follow_ring(&thread.shared, &thread.config, name);
             }
         }
     }

@@ -33,20 +33,20 @@ impl RingConfig {
         in_flight: &mut Option<Arc<Proposal>>,
         decide: impl FnOnce(&Users) -> Result<Option<UsersChange>, String>,
     ) -> ChangeStatus {
-        let mut in_force = self.applied.lock();
-        if let Some(standing) = in_force.status(client, in_flight) {
-            return standing;
+        let mut applied = self.applied.lock();
+        if let Some(status) = applied.status(client, in_flight) {
+            return status;
         }
-        let change = match decide(&in_force.users) {
+        let change = match decide(&applied.users) {
             // Propose a deletion even if the ring lacks the user, because a proposal that adds it may be in flight.
-            Ok(Some(change)) if !change.deleted.is_empty() || !in_force.users.is_unchanged_by(&change) => change,
+            Ok(Some(change)) if !change.deleted.is_empty() || !applied.users.is_unchanged_by(&change) => change,
             Ok(_) => return ChangeStatus::Applied,
             Err(why) => return ChangeStatus::Refused(why),
         };
         let deletes = !change.deleted.is_empty();
         let proposal = shared.propose(Command::Users(change), client);
         if deletes {
-            in_force.deleting.push((client.id, Arc::downgrade(&proposal)));
+            applied.deleting.push((client.id, Arc::downgrade(&proposal)));
         }
         *in_flight = Some(proposal);
         ChangeStatus::InProgress
