@@ -294,6 +294,7 @@ fn has_token(http: &HttpState, headers: &HeaderMap) -> bool {
     token.is_some_and(|token| http.secrets.accept(token.trim().as_bytes()))
 }
 
+/// Returns the refusal to send if the request lacks the ring's token.
 fn check_token(http: &HttpState, headers: &HeaderMap) -> Option<Response> {
     if has_token(http, headers) {
         return None;

@@ -96,7 +96,7 @@ struct Monitor {
     /// The lowest overhead (memory other than data) since the last round.
     overhead_bytes_min: u64,
     /// The number and start time of the defragmentation round that a memory pressure decision is waiting for. Memory
-    /// counts as compact once every thread finds nothing to free in that round or a later one.
+    /// counts as compact once every active thread finds nothing to free in that round or a later one.
     awaited_round: Option<(u64, Instant)>,
     /// The peak resident memory since defragmentation began to free scattered pages.
     defrag_peak_bytes: u64,

@@ -1,5 +1,5 @@
-//! Tests that real members release fragmented memory and stay within their container's limit. Each test writes the
-//! limit to a file, and checks the peak that the kernel reports. The tests on kind and the soak test run under limits
+//! Tests that real members release fragmented memory and stay within their container's limit. The tests write the
+//! limit to a file, and check the peak that the kernel reports. The tests on kind and the soak test run under limits
 //! that the kernel enforces.
 
 use std::path::PathBuf;

@@ -118,7 +118,7 @@ fn fail_over_during_migration(test: &'static str, shard: ShardId) {
     cluster.until("the slots have moved", |ring| {
         // After a failover at the source the import may restart, because it may hold records that the new primary never
         // had.
-        assert!(shard == SOURCE || imported_slots(&cluster).any(|whole| whole > 500), "the import began anew");
+        assert!(shard == SOURCE || imported_slots(&cluster).any(|whole| whole > 500), "the import restarted");
         owns(ring, TARGET, moving)
     });
     let acknowledged = check(&writers.stop(), &cluster.ports());

@@ -39,7 +39,7 @@ fn a_replica_alone_serves_every_acknowledged_write_in_the_next_generation() {
     // A retry, as after a lost response, changes nothing.
     assert_eq!(survivor.recover(Generation(2)).presence, now.presence);
     let former: Ring = survivor.get("/v1/ring").unwrap();
-    assert_eq!(former.generation, Generation(1), "it tells the ring of before until there is another");
+    assert_eq!(former.generation, Generation(1), "it reports the former ring until there is a new one");
 
     let succession = succession(former, survivor, &now);
     for _ in 0..2 {

@@ -39,7 +39,7 @@ impl Listener for TlsOrPlain {
                 (socket, from) = Listener::accept(&mut self.listener) => {
                     self.handshakes.spawn(open(socket, from, self.keys.clone()));
                 }
-                Some(opened) = self.handshakes.join_next() => match opened.unwrap_or_else(|join_error| Err(join_error.into())) {
+                Some(opened) = self.handshakes.join_next() => match opened.unwrap_or_else(|error| Err(error.into())) {
                     Ok(opened) => return opened,
                     Err(error) => tracing::debug!(%error, "no TLS for a request over HTTP"),
                 },

@@ -81,8 +81,8 @@ pub(super) async fn verify(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Response> {
-    if let Some(resume_at) = check_token(&http, &headers) {
-        return Err(resume_at);
+    if let Some(refused) = check_token(&http, &headers) {
+        return Err(refused);
     }
     let body = axum::body::to_bytes(body, BODY_BYTES_MAX).await;
     let body = body.map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()).into_response())?;

@@ -51,7 +51,7 @@ fn relay(host: &str, port: u16, target: Arc<AtomicU16>) {
 /// A cluster client that never refreshes the topology, like Lettuce with its default settings.
 struct Client {
     connections: BTreeMap<String, BufReader<TcpStream>>,
-    first_address: String,
+    start_address: String,
     /// Whether a request starts at the address of the last redirect, as in most clients. Lettuce always starts at its
     /// original address.
     remembers: bool,
@@ -59,7 +59,7 @@ struct Client {
 
 impl Client {
     fn ask(&mut self, words: &[&str]) -> Result<String, String> {
-        let mut address = self.first_address.clone();
+        let mut address = self.start_address.clone();
         let mut redirects = Vec::new();
         for _ in 0..=REDIRECTIONS_MAX {
             // Try twice, because a closed connection is only noticed at its next use.
@@ -69,7 +69,7 @@ impl Client {
             moved.split(' ').next_back().unwrap().clone_into(&mut address);
             redirects.push(address.clone());
             if self.remembers {
-                self.first_address.clone_from(&address);
+                self.start_address.clone_from(&address);
             }
         }
         Err(format!("sent around: {redirects:?}"))
@@ -100,7 +100,7 @@ type WriterResult = Result<(usize, Duration), String>;
 
 /// Writes keys in a loop until `stop` is set.
 fn write_until(stop: &AtomicBool, address: String, name: usize) -> WriterResult {
-    let mut client = Client { connections: BTreeMap::new(), first_address: address, remembers: name.is_multiple_of(2) };
+    let mut client = Client { connections: BTreeMap::new(), start_address: address, remembers: name.is_multiple_of(2) };
     let (mut count, mut longest) = (0, Duration::ZERO);
     while !stop.load(Ordering::Relaxed) {
         let (key, began) = (format!("{name}-{}", count % 100), Instant::now());
@@ -123,10 +123,10 @@ impl Addresses {
     /// Routes each address to the member that the ring assigns to it, or else to the primary.
     fn update_routes(&self, cluster: &Cluster) {
         for (index, target) in (0..).zip(&self.targets) {
-            let AddressTarget { member, is_fallback: stands_in } =
+            let AddressTarget { member, is_fallback } =
                 cluster.ring().address_target(SHARD, StableAddress(index)).unwrap();
             let member = cluster.members.iter().find(|known| known.id == member).unwrap();
-            let port = if stands_in && self.use_guest_port { member.guest_port } else { member.port() };
+            let port = if is_fallback && self.use_guest_port { member.guest_port } else { member.port() };
             target.store(port, Ordering::Relaxed);
         }
     }
@@ -168,7 +168,7 @@ fn replace_all(test: &'static str, times: usize, use_guest_port: bool, have_secr
         relay(&host(index), port, Arc::clone(target));
     }
     let are_published = |ring: &Ring| !ring.places.addresses.hosts.is_empty();
-    cluster.propose_until("clients are told of the addresses", are_published, |ring| {
+    cluster.propose_until("the addresses are advertised", are_published, |ring| {
         let hosts = BTreeMap::from([(SHARD, (0..ADDRESS_COUNT).map(host).collect())]);
         let addresses = StableAddressTable { port, hosts, names: String::new() };
         Command::NamePlaces { if_version: ring.places.version, addresses }

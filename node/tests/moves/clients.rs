@@ -66,7 +66,7 @@ impl Client {
         assert_eq!(self.ask_at(port, &["FLUSHALL"]).unwrap(), "+OK");
     }
 
-    /// Sends the next request for the slot of `key` to `port`.
+    /// Routes the next request for the slot of `key` to `port`.
     pub fn route_to(&mut self, key: &str, port: u16) {
         self.port_of_slot[usize::from(Slot::of_key(key.as_bytes()).number())] = port;
     }

@@ -71,7 +71,7 @@ fn a_primary_hands_over_within_a_short_grace_period_without_an_operator() {
 
     // Simulate SIGKILL.
     founder_rt.shutdown_background();
-    wait("the shard goes on without it", &|| !shard().in_sync.contains_key(&leaving.member));
+    wait("the shard continues without it", &|| !shard().in_sync.contains_key(&leaving.member));
     let before = written.load(Ordering::Relaxed);
     wait("writes go on", &|| written.load(Ordering::Relaxed) > before);
     stop.store(true, Ordering::Relaxed);

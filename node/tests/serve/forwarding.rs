@@ -144,11 +144,11 @@ fn a_user_has_the_same_rights_at_the_primary() {
     }
     let mut client = pair.second.connect();
     assert_eq!(client.ask("AUTH ann pw"), "OK");
-    assert_eq!(client.ask("GET other"), "-NOPERM No permissions to access a key", "says the copy");
+    assert_eq!(client.ask("GET other"), "-NOPERM No permissions to access a key", "refused by the replica");
     assert_eq!(client.ask("SET k v"), "OK");
     assert_eq!(pair.second.shared.stats().forwarded, 1);
     assert_eq!(client.ask("GET k"), "v");
-    assert_eq!(client.ask("GET other"), "-NOPERM No permissions to access a key", "says the primary");
+    assert_eq!(client.ask("GET other"), "-NOPERM No permissions to access a key", "refused by the primary");
     assert_eq!(direct.ask("ACL SETUSER ann -set"), "OK");
     assert_eq!(client.ask("SET k v"), "-NOPERM User ann has no permissions to run the 'set' command");
     assert_eq!(direct.ask("ACL DELUSER ann"), "1");
@@ -467,7 +467,7 @@ fn scripts_that_a_retired_member_has_dropped_are_found_by_the_primary() {
         assert_eq!(queued.ask(request), "QUEUED");
     }
     assert_eq!(queued.ask("EXEC"), "[found found]");
-    assert_eq!(unknown.ask("FCALL other 0"), "-ERR Function not found", "says the primary");
+    assert_eq!(unknown.ask("FCALL other 0"), "-ERR Function not found", "the reply comes from the primary");
     assert_eq!(pair.first.shared.stats().forwarded, 5);
 }
 
@@ -508,7 +508,7 @@ fn when_the_primary_dies_only_clients_with_unanswered_requests_are_closed() {
     std::thread::sleep(SILENCE);
     idle.send("SET a 2").expect_silence();
     pair.hand_over();
-    assert_eq!(idle.reply(), "OK", "it was sent to nobody before");
+    assert_eq!(idle.reply(), "OK", "the request had not been forwarded before");
 }
 
 #[test]
@@ -592,7 +592,7 @@ fn a_half_closed_client_gets_its_forwarded_replies() {
     waiting.send("BLPOP list 0");
     until_blocked(&pair.first);
     drop(waiting);
-    until("nobody waits", || pair.first.engine.waiter_count() == 0);
+    until("no client is blocked", || pair.first.engine.waiter_count() == 0);
     assert_eq!(pair.first.connect().ask("RPUSH list x"), "1");
     assert_eq!(pair.first.connect().ask("LLEN list"), "1");
 }

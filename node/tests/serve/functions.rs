@@ -79,5 +79,5 @@ fn clusterscan_continues_from_shard_to_shard() {
     };
     found.sort();
     assert_eq!(found, ["2", "b", "{b}2"]);
-    assert_eq!(moved, "-MOVED 8192 127.0.0.1:7003", "the other shard goes on");
+    assert_eq!(moved, "-MOVED 8192 127.0.0.1:7003", "the scan continues at the other shard");
 }

@@ -249,7 +249,7 @@ fn a_replica_serves_only_readonly_clients_and_only_committed_data() {
     assert_eq!(reader.ask("GET b"), moved());
     assert_eq!(reader.ask("READONLY"), "OK");
     node.publish(|state| state.fresh_until = Mono::ZERO);
-    assert_eq!(reader.ask("GET b"), moved(), "it has not heard from its primary for too long");
+    assert_eq!(reader.ask("GET b"), moved(), "the replica has had no contact with its primary for too long");
 }
 
 #[test]
@@ -350,7 +350,7 @@ fn a_parked_request_is_not_executed_after_its_client_disconnects() {
     node.wait_for_clients(0);
     node.publish(|state| state.phase = Phase::Primary);
     std::thread::sleep(SILENCE);
-    assert_eq!(node.engine.log().end().seq, Seq(0), "nobody waits for it any more");
+    assert_eq!(node.engine.log().end().seq, Seq(0), "the request was dropped with its client");
 }
 
 #[test]

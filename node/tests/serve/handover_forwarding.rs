@@ -129,7 +129,7 @@ fn a_transaction_is_executed_as_a_whole_by_the_successor() {
     assert_eq!(client.ask("EXEC"), "[1 2]");
     assert_eq!(client.ask("EXEC"), "-ERR EXEC without MULTI");
     assert_eq!(client.ask("INCR b"), "3");
-    assert_eq!(watching.ask("EXEC"), "nil", "nobody knows whether the key has changed");
+    assert_eq!(watching.ask("EXEC"), "nil", "the watched key may have changed");
     assert_eq!(watching.ask("WATCH b"), moved(&pair.second), "what is watched has to be watched there");
     assert_eq!(watching.ask("INCR b"), "4");
     // The successor could not execute a command that changes the client's connection, such as SUBSCRIBE.
@@ -171,7 +171,7 @@ fn blocking_commands_and_wait_are_answered_by_the_successor() {
     gone.send("BLPOP {b}list 0").send("CLUSTER MYID");
     until_blocked(&pair.second);
     drop(gone);
-    until("nobody waits", || pair.second.engine.waiter_count() == 0);
+    until("no client is blocked", || pair.second.engine.waiter_count() == 0);
     assert_eq!(after.ask("RPUSH {b}list y"), "1");
     assert_eq!(after.ask("LLEN {b}list"), "1");
 }
@@ -276,7 +276,7 @@ fn the_successor_executes_forwarded_requests_as_the_clients_user() {
     assert_eq!(ann.ask("GET b"), "-NOPERM User ann has no permissions to run the 'get' command");
     assert_eq!(bob.ask("GET b"), moved(&pair.second), "the successor does not know this user");
     assert_eq!(ann.ask("AUTH bob pw"), "OK");
-    assert_eq!(ann.ask("GET b"), moved(&pair.second), "and the way of the other one is not used for it");
+    assert_eq!(ann.ask("GET b"), moved(&pair.second), "the former user's upstream connection is not reused");
 }
 
 #[test]
@@ -296,7 +296,7 @@ fn clients_do_not_notice_a_second_handover_either() {
     pair.second.publish(|state| (state.phase, state.epoch) = (Phase::Replica, ShardEpoch(3)));
     let mut replies = [here.reply(), there.reply()];
     replies.sort();
-    assert_eq!(replies, ["101", "102"], "by the first member, which goes on where it was");
+    assert_eq!(replies, ["101", "102"], "executed by the first member, on its own data");
     assert_eq!((here.ask("INCR b"), there.ask("INCR b")), ("103".into(), "104".into()));
 }
 
@@ -389,7 +389,7 @@ fn redirects_start_at_a_different_time_for_each_connection() {
         assert!(age < Duration::from_secs(17), "{redirected:?}");
         let count =
             clients.iter_mut().filter_map(|client| client.ask("INCR b").strip_prefix("-MOVED").map(drop)).count();
-        assert!(count >= redirected.len(), "who was redirected stays so");
+        assert!(count >= redirected.len(), "a redirected client is never forwarded again");
         redirected.resize(count, age);
         std::thread::sleep(Duration::from_millis(20));
     }

@@ -67,7 +67,7 @@ fn a_failing_hello_is_answered_without_forwarding() {
     assert!(client.ask("HELLO 3").starts_with("-NOAUTH"));
     assert!(client.ask("HELLO 3 AUTH default wrong").starts_with("-WRONGPASS"));
     assert!(client.ask("INFO").starts_with("-NOAUTH"));
-    assert_eq!(pair.second.shared.stats().forwarded, 0, "nobody was let in");
+    assert_eq!(pair.second.shared.stats().forwarded, 0, "no client has logged in");
     assert!(client.ask("HELLO 3 AUTH default secret").contains("role master"));
     assert_eq!(client.ask("GET a"), "nil");
 }
@@ -170,8 +170,8 @@ fn tracking_clients_at_any_member_get_invalidations() {
     assert_eq!(listener.reply(), "[message __redis__:invalidate [a]]");
     assert_eq!(cache.reply(), "[invalidate [a]]");
     pair.hand_over();
-    assert_eq!(cache.reply(), "[invalidate nil]", "what it read before may have changed unheard");
-    until("the next primary tells it", || {
+    assert_eq!(cache.reply(), "[invalidate nil]", "invalidations may have been missed");
+    until("the next primary tracks the client", || {
         let listed = pair.second.connect().ask("INFO clients");
         listed.contains("tracking_clients:1")
     });

@@ -318,7 +318,7 @@ fn users_keep_their_rights_and_connections_outlive_passwords() {
     assert_eq!(client.ask("SET a 1"), "OK");
     run_at_all("ACL SETUSER ann resetpass >other");
     for key in KEYS {
-        assert_eq!(client.ask(&format!("SET {key} 2")), "OK", "over a way that is new, too");
+        assert_eq!(client.ask(&format!("SET {key} 2")), "OK", "also over a new upstream connection");
         let denial = "-NOPERM User ann has no permissions to run the 'del' command";
         assert_eq!(client.ask(&format!("DEL {key}")), denial);
         assert_eq!(client.ask("DEL a b c"), denial);

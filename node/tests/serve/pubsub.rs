@@ -157,7 +157,7 @@ fn a_retired_member_redirects_its_subscribers_before_it_exits() {
         again.expect_eof();
     }
     assert!(node.connect().ask("CLUSTER NODES").contains("master"));
-    assert_eq!(other.ask("SUBSCRIBE bar"), "[subscribe bar 2]", "it finds its way by itself");
+    assert_eq!(other.ask("SUBSCRIBE bar"), "[subscribe bar 2]", "node-redis needs no redirect");
 }
 
 #[test]
@@ -206,7 +206,7 @@ fn subscribers_of_the_booksleeve_channel_are_notified_of_role_changes() {
     node.hand_over();
     let message = "[message __Booksleeve_MasterChanged *]";
     assert_eq!(listener.reply(), message);
-    assert_eq!(listener.reply(), message, "once more, for who was reading the roles already");
+    assert_eq!(listener.reply(), message, "repeated for clients that were already reading the roles");
     other.expect_silence();
 }
 

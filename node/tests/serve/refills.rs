@@ -90,7 +90,7 @@ fn check_round_trip(cluster: &Cluster, port: u16, there: impl Fn(), back: impl F
     let before = token_in(&holder.ask(GET_TOKEN));
     waiter.send(GET_TOKEN);
     until("it waits", || home.engine.waiter_count() == 1);
-    assert_eq!(holder.ask("GET b"), "nil", "the wait holds nobody else up");
+    assert_eq!(holder.ask("GET b"), "nil", "the wait does not block other clients");
     there();
     let between = token_in(&waiter.reply());
     assert_eq!(refill(&mut holder, &before), "nil");

@@ -220,7 +220,7 @@ fn a_script_whose_reply_takes_forever_to_encode_causes_busy_and_can_be_killed() 
     client.send_args(&[b"EVAL", body.as_bytes(), b"1", b"b"]);
     let began = Instant::now();
     while other.ask("GET b") != format!("-{BUSY}") {
-        assert!(began.elapsed() < TIMEOUT, "nobody is told that it takes long");
+        assert!(began.elapsed() < TIMEOUT, "no client gets BUSY");
     }
     assert_eq!(other.ask("PING"), "PONG");
     assert_eq!(other.ask("SCRIPT KILL"), "OK");
@@ -247,7 +247,7 @@ fn an_endless_script_blocks_only_clients_that_need_its_keys_until_it_is_killed()
     }
     waiting.send("GET b").expect_silence();
     assert_eq!(other.ask("CONFIG SET busy-reply-threshold 1"), "OK");
-    assert_eq!(waiting.reply(), format!("-{BUSY}"), "it waited, and was then told");
+    assert_eq!(waiting.reply(), format!("-{BUSY}"), "the request waited, and then got BUSY");
     assert_eq!(waiting.ask("GET b"), format!("-{BUSY}"));
     assert_eq!(waiting.ask("GET 2"), "99");
     assert_eq!(other.ask("SCRIPT KILL"), "OK");
@@ -353,7 +353,7 @@ fn a_script_that_has_not_written_does_not_delay_a_handover() {
     let mut node = one_thread(5_000);
     let (mut looping, mut transaction) = (node.connect(), node.connect());
     looping.send_args(&[b"EVAL", b"while true do end", b"1", b"b"]).expect_silence();
-    until("it is under way", || node.engine.barrier() == Err(LaneBusy));
+    until("the script is running", || node.engine.barrier() == Err(LaneBusy));
     node.publish(|state| state.phase = Phase::Frozen);
     looping.expect_silence();
     until("it is put off", || node.engine.barrier().is_ok());

@@ -61,7 +61,7 @@ fn a_user_deleted_at_one_member_is_deleted_at_all() {
     ann.expect_closed();
     assert_eq!(admin.ask("ACL DELUSER nobody"), "0");
     assert_eq!(admin.ask("ACL DELUSER default"), "-ERR The 'default' user cannot be removed");
-    assert_eq!(change(&mut cluster, &mut bob, "DELUSER bob"), "1", "whoever deletes itself is told so");
+    assert_eq!(change(&mut cluster, &mut bob, "DELUSER bob"), "1", "a user that deletes itself still gets the reply");
     bob.expect_closed();
     assert_eq!(admin.ask("ACL USERS"), "[default]");
     cluster.expect_no_proposal();

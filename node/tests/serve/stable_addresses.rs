@@ -17,10 +17,10 @@ pub fn with_stable_addresses() -> Node {
 fn with_stable_addresses_and(configure: impl FnOnce(&mut ServeConfig)) -> Node {
     let mut node = Node::with(configure);
     node.publish_ring(|ring| {
-        for (member, place) in [(1, 0), (2, 1), (3, 0)] {
-            ring.members.get_mut(&MemberId(member)).unwrap().place = Some(StableAddress(place));
+        for (member, index) in [(1, 0), (2, 1), (3, 0)] {
+            ring.members.get_mut(&MemberId(member)).unwrap().place = Some(StableAddress(index));
         }
-        let hosts = |shard: u16, count| (0..count).map(|place| format!("10.96.{shard}.{place}")).collect();
+        let hosts = |shard: u16, count| (0..count).map(|index| format!("10.96.{shard}.{index}")).collect();
         ring.places.version = Version(1);
         ring.places.addresses = StableAddressTable {
             port: 6379,
@@ -96,19 +96,19 @@ fn a_guest_port_client_is_closed_if_a_redirect_could_return_it_to_the_same_conne
     assert_eq!(busy.send_bytes(b"$1\r\nb\r\n").reply(), moved);
     busy.expect_eof();
     for _ in 0..3 {
-        assert_eq!(others.ask("GET b"), moved, "that is another way");
+        assert_eq!(others.ask("GET b"), moved, "this client did not connect through the guest port");
     }
 }
 
 #[test]
 fn a_retired_member_closes_a_client_that_it_redirects_to_its_own_former_address() {
-    for (place, is_own_address) in [(0, true), (2, false)] {
+    for (index, is_own_address) in [(0, true), (2, false)] {
         let mut node = with_stable_addresses();
         let mut client = begin_request(node.connect());
         hand_over(&mut node, 1);
         node.retire_me();
-        node.publish_ring(|ring| ring.members.get_mut(&MemberId(2)).unwrap().place = Some(StableAddress(place)));
-        let moved = format!("-MOVED 3300 10.96.0.{place}:6379");
+        node.publish_ring(|ring| ring.members.get_mut(&MemberId(2)).unwrap().place = Some(StableAddress(index)));
+        let moved = format!("-MOVED 3300 10.96.0.{index}:6379");
         assert_eq!(client.send_bytes(b"$1\r\nb\r\n").reply(), moved);
         match is_own_address {
             true => client.expect_eof(),

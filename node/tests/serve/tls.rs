@@ -195,7 +195,7 @@ fn when_tls_is_required_new_plain_connections_get_an_error() {
     }
     let refusals = node.shared.samples().into_iter().find(|sample| sample.name == "tls_refusals").unwrap();
     assert_eq!((format!("{:?}", refusals.value).as_str(), node.shared.stats().connections_refused), ("Counter(1)", 0));
-    assert_eq!(before.ask("GET k"), "nil", "who is connected stays");
+    assert_eq!(before.ask("GET k"), "nil", "existing connections stay open");
     assert_eq!(files.connect(node.port(), "cache-1.members.test").ask("SET k v"), "OK");
 }
 
@@ -312,7 +312,7 @@ fn with_cluster_mode_off_requests_are_forwarded_over_tls_too() {
     assert_eq!(client.ask(&format!("SET k {value}")), "OK");
     assert_eq!(client.ask("GET k"), value);
     assert_eq!((pair.first.engine.key_count(), pair.second.engine.key_count()), (1, 0), "the primary has executed it");
-    assert_eq!(pair.first.shared.clients_over_tls(), Some(1), "the way there uses TLS");
+    assert_eq!(pair.first.shared.clients_over_tls(), Some(1), "the upstream connection uses TLS");
     pair.hand_over();
     assert_eq!(client.ask("SET k w"), "OK", "here from now on");
     let mut at_first = files.connect(pair.first.port(), "cache-1.members.test");
@@ -346,7 +346,9 @@ fn a_shared_upstream_connection_is_reopened_once_tls_is_required() {
     let mut client = Client::connect(pair.second.handle.as_ref().unwrap().proxy_port().unwrap());
     assert_eq!((client.ask("SET b 0").as_str(), pair.first.shared.clients_over_tls()), ("OK", Some(0)));
     require_tls_mid_pipeline(&mut pair, &mut client);
-    until("the old way has ended", || pair.first.shared.clients_over_tls() == Some(pair.first.shared.clients()));
+    until("the old upstream connection is closed", || {
+        pair.first.shared.clients_over_tls() == Some(pair.first.shared.clients())
+    });
 }
 
 #[test]
@@ -361,7 +363,7 @@ fn per_client_upstream_connections_are_reopened_without_loss_once_tls_is_require
     assert_eq!([watcher.ask("MULTI"), watcher.ask("SET b 0")], ["OK", "QUEUED"]);
     watcher.ask("EXEC");
     assert_eq!(watcher.ask("GET b"), "2000", "the key was watched all along");
-    until("the old ways have ended", || {
+    until("the old upstream connections are closed", || {
         (pair.first.shared.clients(), pair.first.shared.clients_over_tls()) == (3, Some(3))
     });
     counter.ask("PUBLISH news second");

@@ -83,7 +83,7 @@ fn tracking_honours_prefixes_options_and_redirects() {
     listener.ask("UNSUBSCRIBE");
     old.ask("GET b");
     writer.ask("SET b 5");
-    assert_eq!(listener.ask("GET b"), "5", "who does not listen is told nothing");
+    assert_eq!(listener.ask("GET b"), "5", "an unsubscribed client gets no invalidation");
     for (line, error) in [
         ("CLIENT TRACKING ON PREFIX x", "-ERR PREFIX option requires BCAST mode to be enabled"),
         ("CLIENT TRACKING ON OPTIN OPTOUT", "-ERR You can't specify both OPTIN mode and OPTOUT mode"),

@@ -108,7 +108,7 @@ fn errors_for_unknown_commands_and_wrong_arities_match_redis() {
     assert_eq!(client.ask("GET"), "-ERR wrong number of arguments for 'get' command");
     assert_eq!(client.ask("CLIENT NOSUCH"), "-ERR unknown subcommand 'NOSUCH'. Try CLIENT HELP.");
     assert_eq!(client.ask("CLUSTER KEYSLOT"), "-ERR wrong number of arguments for 'cluster|keyslot' command");
-    assert_eq!(client.ask("PING"), "PONG", "the connection goes on");
+    assert_eq!(client.ask("PING"), "PONG", "the connection stays open");
 }
 
 #[test]
