@@ -83,7 +83,7 @@ fn next_step(
     let cluster = context.map(|context| &context.observed.cluster);
     let left_s = deadline(backup, cluster) - now.as_second();
     let waits_for = match (job, context) {
-        (Some(JobState::Done(figures)), _) => return BackupPlan { job: None, status: completed(backup, figures, now) },
+        (Some(JobState::Done(stats)), _) => return BackupPlan { job: None, status: completed(backup, stats, now) },
         (Some(JobState::Failed(why)), _) => return only(BackupPhase::Failed, why),
         // An existing Job may still be running, so slot migrations keep waiting for it.
         (Some(JobState::Forbidden(why)), _)
@@ -161,20 +161,18 @@ pub fn status(backup: &CacheBackup, phase: BackupPhase, why: Blocker, now: Times
     }
 }
 
-fn completed(backup: &CacheBackup, figures: Option<JobStats>, now: Timestamp) -> CacheBackupStatus {
-    let why = match figures.as_ref().filter(|figures| !figures.warning.is_empty()) {
-        Some(figures) => {
-            blocker("OlderOnesStay", format!("the backup is complete and verified, but {}", figures.warning))
-        }
+fn completed(backup: &CacheBackup, stats: Option<JobStats>, now: Timestamp) -> CacheBackupStatus {
+    let why = match stats.as_ref().filter(|stats| !stats.warning.is_empty()) {
+        Some(stats) => blocker("OlderOnesStay", format!("the backup is complete and verified, but {}", stats.warning)),
         None => blocker("", "the backup is complete and verified"),
     };
     let signed = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
     CacheBackupStatus {
-        bytes: figures.as_ref().map(|figures| signed(figures.bytes)),
-        size: figures.as_ref().map(|figures| size(figures.bytes)).unwrap_or_default(),
-        keys: figures.as_ref().map(|figures| signed(figures.keys)),
+        bytes: stats.as_ref().map(|stats| signed(stats.bytes)),
+        size: stats.as_ref().map(|stats| size(stats.bytes)).unwrap_or_default(),
+        keys: stats.as_ref().map(|stats| signed(stats.keys)),
         verified: true,
-        oldest_kept: figures.map(|figures| figures.oldest_kept).unwrap_or_default(),
+        oldest_kept: stats.map(|stats| stats.oldest_kept).unwrap_or_default(),
         ..status(backup, BackupPhase::Completed, why, now)
     }
 }
@@ -238,7 +236,7 @@ fn job_of(backup: &CacheBackup, cluster: &CacheCluster, builder: JobBuilder<'_>,
 fn backup_job_builder(context: ClusterContext<'_>) -> Result<JobBuilder<'_>, Blocker> {
     let builder = job_builder(context.observed, context.plan.spec(), context.jobs)?;
     let starts_migration =
-        context.plan.steps.iter().any(|note| matches!(note.step, Step::Propose(Command::MoveSlots { .. })));
+        context.plan.steps.iter().any(|planned| matches!(planned.step, Step::Propose(Command::MoveSlots { .. })));
     if !builder.ring.has(Feature::Backups) {
         Err(blocker(
             "MembersTooOld",

@@ -138,8 +138,8 @@ pub fn member_service(cluster: &str) -> String {
 
 /// The Service that provides one stable address of a shard.
 #[must_use]
-pub fn address(cluster: &str, shard: ShardId, place: StableAddress) -> String {
-    format!("{cluster}-shard-{shard}-{place}")
+pub fn address(cluster: &str, shard: ShardId, number: StableAddress) -> String {
+    format!("{cluster}-shard-{shard}-{number}")
 }
 
 /// The DNS name pattern of the stable addresses, with placeholders for the shard and address numbers.

@@ -251,7 +251,7 @@ impl Spec {
         Self::of(&CacheCluster { metadata: cluster.metadata.clone(), spec, status: None }, "").ok()
     }
 
-    /// By how much the data of a shard may exceed its memory. None without a disk tier.
+    /// By how much the data of a shard may exceed its memory. `None` without a disk tier.
     pub(crate) fn tier(&self) -> Option<Bytes> {
         self.persistence.as_ref()?.tier
     }

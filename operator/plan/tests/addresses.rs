@@ -67,7 +67,7 @@ fn a_new_cluster_advertises_services_by_the_time_it_is_ready() {
         }
     }
     assert_eq!(address_counts(&world), [3, 3]);
-    assert_eq!(plan(&world.observed(), world.now).addresses, Some(before_bootstrap), "none had to be led elsewhere");
+    assert_eq!(plan(&world.observed(), world.now).addresses, Some(before_bootstrap), "no Service changed its target");
 }
 
 #[test]

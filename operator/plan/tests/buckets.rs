@@ -43,8 +43,8 @@ fn desired_bucket(name: &str, spec: &str) -> DesiredBucket {
 }
 
 impl Fixture {
-    /// Applies the planned change to the ring. Returns each bucket's `Ready` status and its state, such as `True
-    /// Served`.
+    /// Applies the planned change to the ring. Returns each bucket's `Ready` status and its state, such as
+    /// `True Served`.
     fn reconcile(&mut self, desired: &[DesiredBucket]) -> Vec<String> {
         if let Some(change) = plan_buckets(&self.observed, desired, &self.services, self.now).change {
             let ring = self.observed.ring.take().unwrap().apply(&change).unwrap();
@@ -335,7 +335,7 @@ fn scaling_moves_a_bucket_only_to_a_shard_with_room_for_it() {
     let Some(Command::Buckets(mut change)) = plan_buckets(&world.observed(), &all, &[], world.now).change else {
         panic!()
     };
-    // Buckets 30 and 31 have slots near the end of their shards' ranges, which would migrate to a third shard.
+    // Databases 30 and 31 have slots near the end of their shards' ranges, which would migrate to a third shard.
     change.buckets.values_mut().zip([30, 31]).for_each(|(bucket, number)| bucket.db = number);
     world.ring = Some(world.ring.take().unwrap().apply(&Command::Buckets(change)).unwrap());
     for shards in [3, 2] {

@@ -162,7 +162,7 @@ fn every_case_matches_its_snapshot() {
         }
         let recorded = std::fs::read_to_string(&snap).unwrap_or_default();
         if recorded != record {
-            failures.push(format!("{name} goes otherwise now:\n{record}"));
+            failures.push(format!("{name} differs from its snapshot:\n{record}"));
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));

@@ -226,7 +226,7 @@ fn a_new_cluster_adopts_the_volumes_of_a_deleted_one_and_so_does_the_next() {
         world.settle(200);
         assert_intact(&world);
         assert_eq!(members(&world), before);
-        assert!(world.storage.pvcs.values().flatten().all(|claim| !claim.is_retained && !claim.deleting));
+        assert!(world.storage.pvcs.values().flatten().all(|pvc| !pvc.is_retained && !pvc.deleting));
     }
 }
 

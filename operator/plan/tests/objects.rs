@@ -348,6 +348,6 @@ fn the_stateful_set_stays_compatible_with_the_images_of_every_release() {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(&path, &rendered).unwrap();
         }
-        assert_eq!(std::fs::read_to_string(&path).unwrap_or_default(), rendered, "{name} is started otherwise now");
+        assert_eq!(std::fs::read_to_string(&path).unwrap_or_default(), rendered, "{name} differs from its golden file");
     }
 }

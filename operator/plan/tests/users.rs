@@ -251,7 +251,7 @@ fn invalid_users_or_settings_are_not_applied_but_block_nothing_else() {
     let problem = |field, why: &str| SpecProblem { field, why: why.to_owned() };
     world.environment.invalid_settings = vec![problem("spec.config", "nosuch: there is none")];
     let pdb_targets = world.turn(|| true).desired.unwrap().1;
-    assert_eq!((pdb_targets.copies, pdb_targets.shards.len()), (3, 1), "budgets are kept");
+    assert_eq!((pdb_targets.copies, pdb_targets.shards.len()), (3, 1), "the PDBs are kept");
     let (reason, message) = degraded(&world);
     assert!(reason == "InvalidSpec" && message.contains("spec.config: nosuch"), "{message}");
     world.settle(10);

@@ -94,7 +94,7 @@ impl JobState {
         let true_condition = |kind: &str| conditions.clone().find(|it| it.type_ == kind && it.status == "True");
         let age_s = job.creation_timestamp().map_or(0, |created| now.as_second() - created.0.as_second());
         match last_exit.and_then(|end| serde_json::from_str(end.message.as_ref()?).ok()) {
-            Some(JobReport::Done(figures)) => Self::Done(Some(figures)),
+            Some(JobReport::Done(stats)) => Self::Done(Some(stats)),
             Some(JobReport::Failed { reason, message }) => Self::Failed(Blocker { reason, message }),
             None if true_condition("Complete").is_some() => Self::Done(None),
             None if let Some(failed) = true_condition("Failed") => Self::Failed(Blocker {

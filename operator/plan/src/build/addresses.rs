@@ -10,20 +10,20 @@ use crate::{Spec, names};
 
 #[must_use]
 pub fn addresses(spec: &Spec, addresses: &Addresses) -> Vec<Service> {
-    addresses.iter().map(|((shard, place), behind)| address(spec, *shard, *place, *behind)).collect()
+    addresses.iter().map(|((shard, number), target)| address(spec, *shard, *number, *target)).collect()
 }
 
-fn address(spec: &Spec, shard: ShardId, place: StableAddress, behind: AddressTarget) -> Service {
-    let AddressTarget { member, is_fallback: stands_in } = behind;
-    let mut metadata = annotated(spec, names::address(&spec.name, shard, place), &spec.service.member_annotations);
+fn address(spec: &Spec, shard: ShardId, number: StableAddress, target: AddressTarget) -> Service {
+    let AddressTarget { member, is_fallback } = target;
+    let mut metadata = annotated(spec, names::address(&spec.name, shard, number), &spec.service.member_annotations);
     let labels = metadata.labels.get_or_insert_default();
     labels.insert(names::LABEL_SHARD.to_owned(), names::shard_label(Some(shard)));
-    labels.insert(names::LABEL_ADDRESS.to_owned(), place.to_string());
+    labels.insert(names::LABEL_ADDRESS.to_owned(), number.to_string());
     let mut selector = names::selector(&spec.uid);
     selector.insert(names::LABEL_MEMBER.to_owned(), member.to_string());
     // A member that stands in for an unassigned address needs a separate port to recognize that address's clients.
-    let target = if stands_in { names::UNASSIGNED_PORT_NAME } else { "redis" };
-    let target_port = Some(IntOrString::String(target.to_owned()));
+    let port_name = if is_fallback { names::UNASSIGNED_PORT_NAME } else { "redis" };
+    let target_port = Some(IntOrString::String(port_name.to_owned()));
     let port = ServicePort { target_port, ..port("redis", names::CLIENT_PORT) };
     let service = ServiceSpec {
         type_: Some("ClusterIP".to_owned()),

@@ -16,26 +16,26 @@ use crate::{Spec, names};
 /// `onCordon: Ignore` they stay, and the eviction itself triggers the replacement. The PDBs then allow one eviction at
 /// a time, and the evicted member serves until its spare has taken over.
 #[must_use]
-pub fn pdbs(spec: &Spec, guards: &PdbTargets) -> Vec<PodDisruptionBudget> {
+pub fn pdbs(spec: &Spec, targets: &PdbTargets) -> Vec<PodDisruptionBudget> {
     let evicted = match spec.on_cordon {
         OnCordon::Replace => 0,
         OnCordon::Ignore => 1,
     };
-    let shards = guards.shards.iter().map(|shard| pdb(spec, Some(*shard), guards.copies.saturating_sub(evicted)));
-    let empty = guards.empty_shards.iter().map(|shard| pdb(spec, Some(*shard), 0));
-    let witness = guards.witness.then(|| pdb(spec, None, 1 - evicted));
+    let shards = targets.shards.iter().map(|shard| pdb(spec, Some(*shard), targets.copies.saturating_sub(evicted)));
+    let empty = targets.empty_shards.iter().map(|shard| pdb(spec, Some(*shard), 0));
+    let witness = targets.witness.then(|| pdb(spec, None, 1 - evicted));
     shards.chain(empty).chain(witness).collect()
 }
 
 /// A merge patch that makes an existing PDB forbid the eviction of any ready member. `None` if it already does.
 #[must_use]
-pub fn block_evictions_patch(budget: &PodDisruptionBudget, ring: &Ring) -> Option<Value> {
-    let budget = budget.spec.as_ref()?;
-    let ready = match budget.selector.as_ref()?.match_labels.as_ref()?.get(names::LABEL_SHARD)?.parse() {
+pub fn block_evictions_patch(pdb: &PodDisruptionBudget, ring: &Ring) -> Option<Value> {
+    let pdb = pdb.spec.as_ref()?;
+    let ready = match pdb.selector.as_ref()?.match_labels.as_ref()?.get(names::LABEL_SHARD)?.parse() {
         Ok(shard) => ring.shards.contains_key(&shard).then_some(ring.settings.copies)?,
         Err(_) => 1,
     };
-    let is_closed = matches!(budget.min_available, Some(IntOrString::Int(present)) if present >= ready.into());
+    let is_closed = matches!(pdb.min_available, Some(IntOrString::Int(present)) if present >= ready.into());
     (!is_closed).then(|| json!({"spec": {"minAvailable": ready, "maxUnavailable": null}}))
 }
 

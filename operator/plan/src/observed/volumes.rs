@@ -57,7 +57,7 @@ impl VolumeClaim {
     pub fn change(&mut self, change: VolumeChange) {
         match change {
             VolumeChange::Grow(size) => self.requested = size,
-            VolumeChange::SetOwned(goes) => self.is_owned_by_cluster = goes,
+            VolumeChange::SetOwned(is_owned) => self.is_owned_by_cluster = is_owned,
             VolumeChange::Protect => self.is_protected = true,
             VolumeChange::Adopt => self.is_retained = false,
             VolumeChange::Delete => self.deleting = true,

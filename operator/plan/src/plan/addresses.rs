@@ -40,10 +40,10 @@ pub(super) fn at_bootstrap(view: &View<'_>) -> Option<Addresses> {
     for shard in view.spec.shard_ids() {
         let of_shard = view.observed.workloads.iter().filter(|(_, workload)| workload.shard == Some(shard));
         let founders: Vec<MemberId> = of_shard.map(|(id, _)| *id).collect();
-        let stand_in = AddressTarget { member: *founders.first()?, is_fallback: true };
+        let fallback = AddressTarget { member: *founders.first()?, is_fallback: true };
         for place in 0..=view.spec.copies {
             let own = founders.get(usize::from(place)).map(|&member| AddressTarget { member, is_fallback: false });
-            addresses.insert((shard, StableAddress(place)), own.unwrap_or(stand_in));
+            addresses.insert((shard, StableAddress(place)), own.unwrap_or(fallback));
         }
     }
     Some(addresses)
@@ -101,9 +101,9 @@ pub(super) fn reconcile(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
 /// Whether the address that is advertised for a member actually points to it.
 pub(super) fn point_to(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
     let Some((shard, place, host)) = ring.stable_address_of(id) else { return true };
-    let leads_there = Some(AddressTarget { member: id, is_fallback: false });
+    let expected = Some(AddressTarget { member: id, is_fallback: false });
     let address = view.observed.addresses.get(&(shard, place));
-    address.is_some_and(|address| address.host == host && address.target == leads_there)
+    address.is_some_and(|address| address.host == host && address.target == expected)
 }
 
 /// Whether a cluster that is not ready yet is about to advertise its Services. A client that connected now would learn

@@ -13,9 +13,9 @@ use crate::{counted, names};
 
 pub(super) fn adopt(view: &View<'_>, draft: &mut Draft) {
     let members = view.observed.volumes.keys().copied();
-    let claims = || members.clone().flat_map(|id| volumes::live_pvcs(view, id));
+    let pvcs = || members.clone().flat_map(|id| volumes::live_pvcs(view, id));
     let recovered: BTreeSet<_> = members.clone().filter(|id| volumes::live_pvcs(view, *id).next().is_some()).collect();
-    let (Some(&first_serial), Some(generation)) = (recovered.first(), claims().map(|claim| claim.generation).max())
+    let (Some(&first_serial), Some(generation)) = (recovered.first(), pvcs().map(|claim| claim.generation).max())
     else {
         let found = retained(view).unwrap_or_else(|| "no earlier cluster with this name left any".to_owned());
         let message = format!(
@@ -24,7 +24,7 @@ pub(super) fn adopt(view: &View<'_>, draft: &mut Draft) {
         );
         return draft.block("VolumesMissing", message);
     };
-    let shards = claims().filter_map(|claim| claim.shard).collect::<BTreeSet<_>>().len();
+    let shards = pvcs().filter_map(|claim| claim.shard).collect::<BTreeSet<_>>().len();
     if view.spec.volumes().is_none() || shards > usize::from(view.spec.shards) {
         let message = format!("adopting these volumes needs storage.type: Volume and shards: {shards}");
         return draft.block("InvalidSpec", message);

@@ -450,14 +450,14 @@ pub(super) fn is_ring_overdue(view: &View<'_>, id: MemberId) -> bool {
 /// memory to lose, because a member gets data only once it has a ring.
 fn report_missing_ring(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
     if view.observed.statuses.keys().all(|id| is_ring_overdue(view, *id)) {
-        let way_out = match disks::with_data(view).next().is_none() && loss::all_respond(view) {
+        let hint = match disks::with_data(view).next().is_none() && loss::all_respond(view) {
             true => recovery::start_empty_hint(view),
             false => recovery::recover_hint(view),
         };
         draft.block(
             "RingLost",
             format!(
-                "no member has the ring of generation {}: a voter may still come back, or the members cannot reach each other on port {PEER_PORT}. If neither is the case, {way_out}",
+                "no member has the ring of generation {}: a voter may still come back, or the members cannot reach each other on port {PEER_PORT}. If neither is the case, {hint}",
                 identity.generation,
             ),
         );

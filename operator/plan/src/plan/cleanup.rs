@@ -207,8 +207,8 @@ fn clear_retired(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, dr
 /// Whether a retired member has lingered long enough. It lingers for the full time if its image cannot tell whether
 /// clients need it, or while a Service points to it.
 fn has_lingered(view: &View<'_>, ring: &Ring, status: &MemberStatus) -> bool {
-    let mut behind = view.observed.addresses.values().filter_map(|address| address.target);
-    let is_reached = view.is_ready(status.member) || behind.any(|behind| behind.member == status.member);
+    let mut targets = view.observed.addresses.values().filter_map(|address| address.target);
+    let is_reached = view.is_ready(status.member) || targets.any(|target| target.member == status.member);
     let mut settings = ring.settings.clone().at_level(status.presence.feature_level);
     settings.quick_linger &= !is_reached;
     settings.has_lingered(status.retired_ms, status.last_client_use_ms)

@@ -1,5 +1,5 @@
 //! Maintains the number of copies of each shard, and adds a witness if the cluster has only two members, which cannot
-//! form a majority alone.
+//! tell a partition from a failure.
 
 use ringmaster_ring::{Command, Member, MemberId, ReserveMember, Ring, ShardId};
 

@@ -236,10 +236,10 @@ fn without_tier(view: &View<'_>, ring: &Ring) -> Option<Blocker> {
 fn of_problem(view: &View<'_>, id: MemberId, StorageProblem { cause, message }: &StorageProblem) -> Blocker {
     let replaced = "The operator replaces the member".to_owned();
     let give_up = |what_else: &str| {
-        let claims: Vec<&str> = volumes::live_pvcs(view, id).map(|claim| claim.name.as_str()).collect();
-        let (kind, names) = match claims.is_empty() {
+        let pvcs: Vec<&str> = volumes::live_pvcs(view, id).map(|claim| claim.name.as_str()).collect();
+        let (kind, names) = match pvcs.is_empty() {
             true => ("pod", crate::names::pod(&view.spec.name, id)),
-            false => ("pvc", claims.join(" ")),
+            false => ("pvc", pvcs.join(" ")),
         };
         let namespace = &view.spec.namespace;
         format!(

@@ -174,7 +174,7 @@ impl Draft {
     /// Drops all steps except user changes, because rotating a leaked password cannot wait. It also drops what the
     /// status would have recorded about the dropped steps.
     pub(super) fn pause(&mut self) {
-        self.steps.retain(|note| matches!(note.step, Step::Propose(Command::Users(_))));
+        self.steps.retain(|planned| matches!(planned.step, Step::Propose(Command::Users(_))));
         self.activities.clear();
         self.placement_failed.clear();
         self.failed_templates.clear();

@@ -80,7 +80,7 @@ fn report_long_leases(ring: &Ring, draft: &mut Draft) {
     for (id, shard) in shards::with_slots(ring) {
         let would_resume = match ring.recovery_outlook(id) {
             Some(RecoveryOutlook::Lost) => ring.settings.on_data_loss == OnDataLoss::StartEmpty,
-            prospect => matches!(prospect, Some(RecoveryOutlook::Recovers(_))),
+            outlook => matches!(outlook, Some(RecoveryOutlook::Recovers(_))),
         };
         if would_resume && ring.may_have_long_lease(shard) && shard.withdrawn_copy().is_none() {
             await_long_lease(&format!("all copies of shard {id}"), draft);

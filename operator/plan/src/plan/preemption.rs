@@ -28,7 +28,8 @@ pub(super) fn create_member(view: &View<'_>, ring: &Ring, new: NewMember, why: S
         true => view.pod(*other).is_some_and(|pod| pod.node.is_none() && pod.problem.is_none()),
         false => checks.contains_key(other),
     };
-    let is_taken = draft.steps.iter().any(|note| matches!(note.step, Step::CheckRoom { .. } | Step::CreateMember(_)));
+    let is_taken =
+        draft.steps.iter().any(|planned| matches!(planned.step, Step::CheckRoom { .. } | Step::CreateMember(_)));
     match checks.get(&id) {
         Some(check) if check.has_passed => draft.step(Step::CreateMember(new), why),
         Some(check) if check.lacks_class => {

@@ -235,7 +235,7 @@ fn is_unsettled(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member) -> 
 }
 
 fn of_founder(view: &View<'_>, id: MemberId, shard: Option<ringmaster_ring::ShardId>) -> MemberReport {
-    let knows_no_ring = view.has_no_ring(id);
+    let has_no_ring = view.has_no_ring(id);
     MemberReport {
         name: view.name(id),
         shard: shard.map(|shard| i32::from(shard.0)),
@@ -246,8 +246,8 @@ fn of_founder(view: &View<'_>, id: MemberId, shard: Option<ringmaster_ring::Shar
         lag: 0,
         absent_since: None,
         silent_since: silent_since(view, id),
-        received: knows_no_ring.then_some(NO_RING),
-        stalled_since: knows_no_ring.then(|| whole_seconds(view.without_ring_since(id).unwrap_or(view.now))),
+        received: has_no_ring.then_some(NO_RING),
+        stalled_since: has_no_ring.then(|| whole_seconds(view.without_ring_since(id).unwrap_or(view.now))),
         misplaced: String::new(),
         placement_tried: None,
         failed_template: String::new(),

@@ -116,11 +116,11 @@ fn passwords_of(name: &str, passwords: &Passwords) -> Option<Result<PasswordDige
 
 /// The users with which a ring is formed.
 pub(super) fn initial(view: &View<'_>) -> BTreeMap<String, UserRules> {
-    let surroundings = &view.observed.environment;
+    let environment = &view.observed.environment;
     let unread = Passwords::new();
-    let passwords = surroundings.user_passwords.as_ref().unwrap_or(&unread);
+    let passwords = environment.user_passwords.as_ref().unwrap_or(&unread);
     let rules = view.spec.users.iter().filter_map(|user| {
-        let rules = rules_of(user, passwords).filter(|_| surroundings.is_valid("spec.auth"));
+        let rules = rules_of(user, passwords).filter(|_| environment.is_valid("spec.auth"));
         let rules = rules.or_else(|| disabled_rules(user).filter(|_| view.spec.password.is_none()))?;
         Some((user.name.clone(), rules))
     });

@@ -306,8 +306,8 @@ impl<'a> View<'a> {
     }
 
     /// Whether the only voter that may form the ring answers.
-    pub(super) fn has_founder(&self, birth: BootstrapRecord) -> bool {
-        self.status(birth.founder).is_some_and(|founder| founder.presence.voter == birth.voter)
+    pub(super) fn has_founder(&self, record: BootstrapRecord) -> bool {
+        self.status(record.founder).is_some_and(|founder| founder.presence.voter == record.voter)
     }
 
     /// Whether the ring knows of a process in this pod.

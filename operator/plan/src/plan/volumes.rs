@@ -44,13 +44,13 @@ pub enum VolumeChange {
 pub(super) fn reconcile(view: &View<'_>, draft: &mut Draft) {
     for &id in view.observed.volumes.keys() {
         let unneeded = why_unneeded(view, id);
-        for claim in live_pvcs(view, id) {
+        for pvc in live_pvcs(view, id) {
             match unneeded {
                 Some(why) => {
-                    let why = format!("Deleting the PVC {}: {} {why}.", claim.name, view.name(id));
-                    step(draft, id, claim, VolumeChange::Delete, why);
+                    let why = format!("Deleting the PVC {}: {} {why}.", pvc.name, view.name(id));
+                    step(draft, id, pvc, VolumeChange::Delete, why);
                 }
-                None => reconcile_metadata(view, id, claim, draft),
+                None => reconcile_metadata(view, id, pvc, draft),
             }
         }
         // A StatefulSet recreates a deleted PVC with its original size, which may be too small by now.
@@ -63,16 +63,16 @@ pub(super) fn reconcile(view: &View<'_>, draft: &mut Draft) {
 
 /// The PVCs of a member that are not being deleted.
 pub(super) fn live_pvcs<'a>(view: &View<'a>, id: MemberId) -> impl Iterator<Item = &'a VolumeClaim> + use<'a> {
-    view.observed.volumes.get(&id).into_iter().flatten().filter(|claim| !claim.deleting)
+    view.observed.volumes.get(&id).into_iter().flatten().filter(|pvc| !pvc.deleting)
 }
 
 /// Whether any PVC of a member is being deleted. Kubernetes keeps it only until the pod exits.
 pub(super) fn is_deleted(view: &View<'_>, id: MemberId) -> bool {
-    view.observed.volumes.get(&id).is_some_and(|claims| claims.iter().any(|claim| claim.deleting))
+    view.observed.volumes.get(&id).is_some_and(|pvcs| pvcs.iter().any(|pvc| pvc.deleting))
 }
 
-fn step(draft: &mut Draft, member: MemberId, claim: &VolumeClaim, change: VolumeChange, why: String) {
-    draft.step(Step::Volume(VolumeStep { member, name: claim.name.clone(), uid: claim.uid.clone(), change }), why);
+fn step(draft: &mut Draft, member: MemberId, pvc: &VolumeClaim, change: VolumeChange, why: String) {
+    draft.step(Step::Volume(VolumeStep { member, name: pvc.name.clone(), uid: pvc.uid.clone(), change }), why);
 }
 
 /// Why a member's volumes are no longer needed, as the end of a message that starts with its name.
@@ -99,45 +99,44 @@ fn why_unneeded(view: &View<'_>, id: MemberId) -> Option<&'static str> {
 }
 
 fn generation(view: &View<'_>, id: MemberId) -> Option<Generation> {
-    live_pvcs(view, id).map(|claim| claim.generation).max()
+    live_pvcs(view, id).map(|pvc| pvc.generation).max()
 }
 
 fn belongs_to(view: &View<'_>, id: MemberId, identity: &Identity) -> bool {
     generation(view, id) == Some(identity.generation) || identity.recovered.contains(&id)
 }
 
-fn reconcile_metadata(view: &View<'_>, id: MemberId, claim: &VolumeClaim, draft: &mut Draft) {
-    if claim.is_retained {
-        step(draft, id, claim, VolumeChange::Adopt, format!("Adopting the PVC {}.", claim.name));
+fn reconcile_metadata(view: &View<'_>, id: MemberId, pvc: &VolumeClaim, draft: &mut Draft) {
+    if pvc.is_retained {
+        step(draft, id, pvc, VolumeChange::Adopt, format!("Adopting the PVC {}.", pvc.name));
     }
-    if !claim.is_protected {
-        let why = format!("Annotating the PVC {} so that Argo CD does not delete it.", claim.name);
-        step(draft, id, claim, VolumeChange::Protect, why);
+    if !pvc.is_protected {
+        let why = format!("Annotating the PVC {} so that Argo CD does not delete it.", pvc.name);
+        step(draft, id, pvc, VolumeChange::Protect, why);
     }
     let Some(volumes) = view.spec.volumes() else { return };
     let is_owned = volumes.on_delete == OnDelete::Delete;
-    if claim.is_owned_by_cluster != is_owned {
+    if pvc.is_owned_by_cluster != is_owned {
         let fate = if is_owned { "deleted" } else { "retained" };
-        let why = format!("The PVC {} will be {fate} when {} is deleted.", claim.name, view.spec.name);
-        step(draft, id, claim, VolumeChange::SetOwned(is_owned), why);
+        let why = format!("The PVC {} will be {fate} when {} is deleted.", pvc.name, view.spec.name);
+        step(draft, id, pvc, VolumeChange::SetOwned(is_owned), why);
     }
 }
 
 /// The PVCs of a data member that are smaller than the spec requires, each with its desired size.
 pub(super) fn too_small<'a>(view: &View<'a>, id: MemberId) -> impl Iterator<Item = (&'a VolumeClaim, Bytes)> + use<'a> {
     let volumes = view.spec.volumes();
-    live_pvcs(view, id).filter(|claim| claim.shard.is_some()).filter_map(move |claim| {
-        let wanted = volumes?.of_member(claim.shard).into_iter().find(|wanted| wanted.part == claim.part)?;
-        (claim.capacity < Some(wanted.size)).then_some((claim, wanted.size))
+    live_pvcs(view, id).filter(|pvc| pvc.shard.is_some()).filter_map(move |pvc| {
+        let wanted = volumes?.of_member(pvc.shard).into_iter().find(|wanted| wanted.part == pvc.part)?;
+        (pvc.capacity < Some(wanted.size)).then_some((pvc, wanted.size))
     })
 }
 
 /// Requests the expansion of a member's undersized PVCs. An unbound PVC cannot be resized.
 pub(super) fn grow(view: &View<'_>, id: MemberId, draft: &mut Draft) {
-    for (claim, size) in too_small(view, id).filter(|(claim, size)| claim.capacity.is_some() && claim.requested < *size)
-    {
-        let why = format!("Expanding the PVC {} to {size}.", claim.name);
-        step(draft, id, claim, VolumeChange::Grow(size), why);
+    for (pvc, size) in too_small(view, id).filter(|(pvc, size)| pvc.capacity.is_some() && pvc.requested < *size) {
+        let why = format!("Expanding the PVC {} to {size}.", pvc.name);
+        step(draft, id, pvc, VolumeChange::Grow(size), why);
     }
 }
 
@@ -147,14 +146,14 @@ pub(super) fn grow(view: &View<'_>, id: MemberId, draft: &mut Draft) {
 pub(super) fn await_members(view: &View<'_>, identity: &Identity, draft: &mut Draft) -> bool {
     let mut awaited = Vec::new();
     for &id in view.observed.volumes.keys().filter(|id| belongs_to(view, **id, identity)) {
-        let Some(claim) = live_pvcs(view, id).find(|claim| claim.capacity.is_some()) else { continue };
+        let Some(pvc) = live_pvcs(view, id).find(|pvc| pvc.capacity.is_some()) else { continue };
         if view.status(id).is_some_and(|status| !disks::is_loading(status)) {
             continue;
         }
         let name = view.name(id);
         if view.workload(id).is_none() {
             let new =
-                NewMember { former: fitting_spec(view, id), ..new_member(view, identity.generation, id, claim.shard) };
+                NewMember { former: fitting_spec(view, id), ..new_member(view, identity.generation, id, pvc.shard) };
             draft.step(Step::CreateMember(new), format!("Recreating {name} to read its volume."));
         } else if let Some(problem) = problem(view, id) {
             draft.cannot_start(name.clone(), problem);
@@ -181,7 +180,7 @@ pub(super) fn await_members(view: &View<'_>, identity: &Identity, draft: &mut Dr
 /// would not find its files.
 pub(super) fn fitting_spec(view: &View<'_>, id: MemberId) -> Option<Box<Spec>> {
     let is_witness = live_pvcs(view, id).next()?.shard.is_none();
-    let has_log = live_pvcs(view, id).any(|claim| claim.part == VolumePart::Log);
+    let has_log = live_pvcs(view, id).any(|pvc| pvc.part == VolumePart::Log);
     let fits = is_witness && view.spec.volumes().is_some();
     view.spec.with_volumes(has_log).filter(|_| !fits).map(Box::new)
 }
@@ -189,16 +188,16 @@ pub(super) fn fitting_spec(view: &View<'_>, id: MemberId) -> Option<Box<Spec>> {
 /// Why a member's PVC is not bound. The scheduler reports only that it is unbound.
 pub(super) fn unbound(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
     let (pod, set) = (view.pod(id).filter(|pod| pod.node.is_none())?, view.stateful_set(id)?);
-    let claims = live_pvcs(view, id).filter(|claim| claim.capacity.is_none());
-    let claim = claims.max_by_key(|claim| claim.bind_error.is_some())?;
-    let (field, namespace) = (claim.part.field(), &view.spec.namespace);
+    let pvcs = live_pvcs(view, id).filter(|pvc| pvc.capacity.is_none());
+    let pvc = pvcs.max_by_key(|pvc| pvc.bind_error.is_some())?;
+    let (field, namespace) = (pvc.part.field(), &view.spec.namespace);
     let lacks_class = |words: &str| {
         words.contains("no storage class is set") || words.contains("storageclass") && words.contains("not found")
     };
     // A StorageClass with `WaitForFirstConsumer` binds only after scheduling, so the scheduler's message has the real
     // cause.
     let waits_for_a_node = pod.problem.as_ref().is_some_and(|problem| !problem.message.contains("unbound"));
-    let (reason, message) = match claim.bind_error.as_deref() {
+    let (reason, message) = match pvc.bind_error.as_deref() {
         Some(words) if lacks_class(words) => (
             "StorageClassMissing",
             format!("{words}. Set {field}.className to a class from `kubectl get storageclass`"),
@@ -208,7 +207,7 @@ pub(super) fn unbound(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
         }
         None if waits_for_a_node || view.seconds_since(set.created_at) < BIND_TIMEOUT_S => return None,
         None => {
-            ("VolumeUnbound", format!("its PVC is not bound: see `kubectl describe pvc -n {namespace} {}`", claim.name))
+            ("VolumeUnbound", format!("its PVC is not bound: see `kubectl describe pvc -n {namespace} {}`", pvc.name))
         }
     };
     Some(PodProblem { reason: reason.to_owned(), message })

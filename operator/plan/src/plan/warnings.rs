@@ -7,13 +7,13 @@ use crate::buckets::adopted_buckets;
 use crate::observed::{self, CertificateProblem, Node};
 
 pub(super) fn report(view: &View<'_>, draft: &mut Draft) {
-    let budgets = &view.observed.environment.foreign_pdbs;
-    if !budgets.is_empty() {
+    let pdbs = &view.observed.environment.foreign_pdbs;
+    if !pdbs.is_empty() {
         draft.warn(
             "SeveralBudgets",
             format!(
                 "`kubectl drain` cannot evict members, because several PodDisruptionBudgets select them: delete {}, or change the selector",
-                budgets.join(", ")
+                pdbs.join(", ")
             ),
         );
     }

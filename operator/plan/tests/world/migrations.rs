@@ -86,7 +86,7 @@ impl World {
         let Some(ring) = &self.ring else { return Vec::new() };
         let is_target = |migration: &SlotMove| ring.shards[&migration.to].primary == holder;
         let incoming =
-            self.migrations.iter().filter(|(incoming, _)| ring.moves.contains(incoming) && is_target(incoming));
+            self.migrations.iter().filter(|(migration, _)| ring.moves.contains(migration) && is_target(migration));
         let progress_of = |(migration, turns): &(SlotMove, u64)| {
             let progress =
                 SyncProgress { bytes_done: turns << 20, bytes_total: MIGRATION_TURNS << 20, bytes_per_second: 1 << 20 };

@@ -33,10 +33,10 @@ pub(in crate::plan) fn report(view: &View<'_>) -> Option<FollowStatus> {
     };
     let is_requested = follow.is_some_and(|follow| follow.serve == Serve::Here)
         || following.is_some_and(|following| following.wanted.cut_over);
-    let (surroundings, former) = (&view.observed.environment, former.cloned().unwrap_or_default());
+    let (environment, former) = (&view.observed.environment, former.cloned().unwrap_or_default());
     let silent = FollowStatus { warnings: former.warnings, ..FollowStatus::default() };
-    let reported = surroundings.bridge.as_ref().map_or(silent, |report| of_bridge(report, stage));
-    let of_job = surroundings.restore_problem.clone();
+    let reported = environment.bridge.as_ref().map_or(silent, |report| of_bridge(report, stage));
+    let of_job = environment.restore_problem.clone();
     Some(FollowStatus {
         stage,
         problem: of_job.map(|Blocker { reason, message }| FollowProblem { reason, message }).or(reported.problem),

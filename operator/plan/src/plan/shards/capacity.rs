@@ -190,12 +190,12 @@ impl ShardUsage {
         // Every member must hold all of the shard's data, and some may still have an older spec.
         let outdated = ring.members_of(id).filter(|(_, member)| view.is_outdated(member));
         let former: Vec<Spec> = outdated.filter_map(|(id, member)| view.member_spec(id, &member.template)).collect();
-        let made_from = || former.iter().chain([view.spec]);
+        let member_specs = || former.iter().chain([view.spec]);
         // Count the tier only if the primary has one, and only as far as it has values that can move there.
         let (tier_size, tier_used, is_tier_exhausted) =
             disks::tier(status).map_or((0, 0, false), |tier| (tier.size_bytes, tier.used_bytes, tier.is_exhausted));
         let max_with = |tier_bytes: u64| {
-            made_from().map(|spec| spec.data_max().min(Bytes(spec.memory_max.0.saturating_add(tier_bytes)))).min()
+            member_specs().map(|spec| spec.data_max().min(Bytes(spec.memory_max.0.saturating_add(tier_bytes)))).min()
         };
         Some(Self {
             used: disks::data_bytes(status),
@@ -203,7 +203,7 @@ impl ShardUsage {
             max: max_with(if is_tier_exhausted { tier_used } else { tier_size })?,
             max_without_free_tier: max_with(tier_used)?,
             is_tier_exhausted,
-            evicts: made_from().map(|spec| EvictionScope::from(spec.policy)).min()?,
+            evicts: member_specs().map(|spec| EvictionScope::from(spec.policy)).min()?,
         })
     }
 }

@@ -26,10 +26,11 @@ pub(super) fn reconcile(
     moving: &[Migration],
     draft: &mut Draft,
 ) -> Option<Shortage> {
-    let remembered: Vec<&StallReport> = view.last_status.stalls().iter().filter(|stall| is_open(ring, stall)).collect();
+    let open_stalls: Vec<&StallReport> =
+        view.last_status.stalls().iter().filter(|stall| is_open(ring, stall)).collect();
     let mut shortages = Vec::new();
     for moved in moving {
-        let former = remembered.iter().copied().find(|stall| is_for(stall, moved));
+        let former = open_stalls.iter().copied().find(|stall| is_for(stall, moved));
         let Some(shortage) = room.shortage_of(moved) else {
             let is_kept = |stall: &&StallReport| stall.given_up || room.unknown(moved).is_some();
             draft.stalls.extend(former.filter(is_kept).cloned());
@@ -54,13 +55,13 @@ pub(super) fn reconcile(
             );
             draft.propose_on_both(from, to, Command::AbortMove { slots }, why);
         }
-        // A shard that evicts keys briefly exceeds its limit even in normal operation.
+        // Even in normal operation, a shard that evicts keys may exceed its limit for a moment.
         if is_over || shortage.evicts == EvictionScope::Nothing {
             shortages.push(shortage);
         }
         draft.stalls.push(stall);
     }
-    for stall in remembered.into_iter().filter(|stall| !moving.iter().any(|moved| is_for(stall, moved))) {
+    for stall in open_stalls.into_iter().filter(|stall| !moving.iter().any(|moved| is_for(stall, moved))) {
         shortages.extend(shortage_now(room, stall));
         draft.stalls.push(StallReport { given_up: true, ..stall.clone() });
     }
