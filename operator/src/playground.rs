@@ -89,7 +89,7 @@ pub(crate) struct Playground {
     #[arg(long, value_name = "ADDRESS")]
     metrics: Option<SocketAddr>,
     #[command(subcommand)]
-    order: Option<Command>,
+    command: Option<Command>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -140,7 +140,7 @@ enum Command {
 pub(crate) fn run(options: Playground) -> anyhow::Result<()> {
     // Single-threaded, because a member's process is killed when the thread that spawned it exits.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let request = match options.order {
+    let request = match options.command {
         None => return runtime.block_on(play(options)),
         Some(Command::Cordon { node }) => Request::Cordon(node),
         Some(Command::Uncordon { node }) => Request::Uncordon(node),
@@ -179,7 +179,7 @@ pub(crate) fn node(args: Vec<OsString>) -> ExitCode {
     ringmaster_node::run(std::iter::once(OsString::from("ringmaster-node")).chain(args))
 }
 
-async fn play(Playground { file, import, tls, port, metrics, order: _ }: Playground) -> anyhow::Result<()> {
+async fn play(Playground { file, import, tls, port, metrics, command: _ }: Playground) -> anyhow::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     let metrics = serve_metrics(metrics).await?;
     let manifest = read(file.as_deref(), &import)?;

@@ -60,12 +60,12 @@ async fn clusters_at_rest_cost_no_write_and_little_memory() {
     }
     println!("{count} clusters are made and settled after {} s", began.elapsed().as_secs());
     let unassigned = api.object("/api/v1/namespaces/team0/services/cache0-shard-0-2");
-    assert!(unassigned["spec"]["clusterIP"].is_string(), "clusters have the Services of their places");
+    assert!(unassigned["spec"]["clusterIP"].is_string(), "every stable address has a Service");
     // Let any work finish that is still in progress when the last cluster settles.
     let take_writes = || api.take_writes().into_iter().filter(|write| !write.contains("/leases/")).collect::<Vec<_>>();
     let began = Instant::now();
     while !take_writes().is_empty() {
-        assert!(began.elapsed() < TIMEOUT, "the operator goes on writing");
+        assert!(began.elapsed() < TIMEOUT, "the operator keeps writing");
         tokio::time::sleep(Duration::from_secs(2)).await;
     }
 

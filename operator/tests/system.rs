@@ -1,5 +1,5 @@
-//! The second tier of tests: playgrounds under load and faults, and backups in a real S3 server. Run it with `just
-//! system`.
+//! The second tier of tests: playgrounds under load and faults, and backups in a real S3 server. Run it with
+//! `just system`.
 
 #![allow(
     clippy::expect_used,

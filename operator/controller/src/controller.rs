@@ -200,7 +200,7 @@ async fn control_scope(
     let clusters = relevant_changes(clusters.reflect(writer), resource_fingerprint);
     let sets = watcher(scoped::<Metadata<StatefulSet>>(client, namespace), of_cluster.clone());
     let services = watcher(scoped::<Metadata<Service>>(client, namespace), of_cluster.clone());
-    let budgets = watcher(scoped::<Metadata<PodDisruptionBudget>>(client, namespace), of_cluster.clone());
+    let pdbs = watcher(scoped::<Metadata<PodDisruptionBudget>>(client, namespace), of_cluster.clone());
     let pods = watcher(scoped::<MaybeDecoded<Pod>>(client, namespace), of_cluster).default_backoff();
     let pods = relevant_changes(pods, pod_fingerprint);
     let (buckets, known) =
@@ -211,7 +211,7 @@ async fn control_scope(
         .with_config(ControllerConfig::default().debounce(DEBOUNCE).concurrency(0))
         .owns_stream(sets.default_backoff().touched_objects())
         .owns_stream(services.default_backoff().touched_objects())
-        .owns_stream(budgets.default_backoff().touched_objects())
+        .owns_stream(pdbs.default_backoff().touched_objects())
         .watches_stream(pods, |pod| cluster_of(&pod))
         .watches_stream(buckets, move |bucket| {
             let (namespace, bucket) = (bucket.namespace()?, bucket.readable()?);

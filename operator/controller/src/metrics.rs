@@ -92,8 +92,8 @@ impl Metrics {
         self.steps.get_or_create(&Kind { kind: kind.to_owned() }).inc();
     }
 
-    pub fn set_leader(&self, set_leader: bool) {
-        self.leads.set(i64::from(set_leader));
+    pub fn set_leader(&self, is_leader: bool) {
+        self.leads.set(i64::from(is_leader));
         self.watches.clear();
     }
 

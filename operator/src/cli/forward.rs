@@ -32,7 +32,7 @@ impl Forward {
         let first = tokio::time::timeout(CONNECT_TIMEOUT, lines.next_line()).await;
         let first = first.with_context(|| format!("kubectl cannot reach {pod}"))??;
         let port = first.as_deref().and_then(local_port).with_context(|| format!("kubectl cannot forward to {pod}"))?;
-        // kubectl prints a line for each connection, and would block if its output were not read.
+        // kubectl prints a line per connection, and would exit if its output were closed, or block if it were full.
         tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
         Ok(Self { port, process })
     }

@@ -114,8 +114,8 @@ fn describe_plan(plan: &ringmaster_plan::Plan) -> String {
     if plan.steps.is_empty() {
         text.push_str("The operator has nothing to do.\n");
     }
-    for note in &plan.steps {
-        text.push_str(&format!("{:<18} {}\n", reconcile::kind(&note.step), note.why));
+    for planned in &plan.steps {
+        text.push_str(&format!("{:<18} {}\n", reconcile::kind(&planned.step), planned.why));
     }
     text + &obstacles(plan) + &describe_progress(&plan.status)
 }

@@ -1,8 +1,8 @@
 //! Proxies a client to a member, and transparently switches to another member between two requests.
 //!
-//! A replaced member closes its connections while their clients are idle. But over a slow link such as `kubectl
-//! port-forward`, the next request may already be in flight, and fails. Only the client's end of the link knows that no
-//! request is in flight.
+//! A replaced member closes its connections while their clients are idle. But over a slow link such as
+//! `kubectl port-forward`, the next request may already be in flight, and fails. Only the client's end of the link
+//! knows that no request is in flight.
 
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};

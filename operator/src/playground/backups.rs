@@ -52,7 +52,7 @@ impl MemberAccess {
         serde_json::from_str(&access).context("the running playground has a different version")
     }
 
-    fn reach(self) -> RingClient {
+    fn into_client(self) -> RingClient {
         RingClient::new(self.cluster, &self.token, self.members, self.has_tls)
     }
 }
@@ -71,9 +71,9 @@ pub(super) async fn take(options: BackupOptions) -> anyhow::Result<()> {
     let name = name.unwrap_or_else(|| Timestamp::now().strftime("%Y%m%d-%H%M%S").to_string());
     let at: Location = to.child(&access.name).child(&name).to_string().parse()?;
     let once = || BackupTrigger::Manual(format!("{:032x}", rand::random::<u128>()));
-    let occasion = keep.map_or_else(once, |keep| BackupTrigger::Schedule { keep: keep.into() });
+    let trigger = keep.map_or_else(once, |keep| BackupTrigger::Schedule { keep: keep.into() });
     let limit = Duration::from_secs(deadline_seconds.into());
-    let figures = backup::take(&access.reach(), &Credentials::from_env(), &at, &occasion, limit).await?;
+    let figures = backup::take(&access.into_client(), &Credentials::from_env(), &at, &trigger, limit).await?;
     println!(
         "{at} is complete and verified: {}, about {} keys. {}",
         size(figures.bytes),
@@ -84,7 +84,7 @@ pub(super) async fn take(options: BackupOptions) -> anyhow::Result<()> {
 }
 
 pub(super) async fn export(options: &ExportOptions) -> anyhow::Result<()> {
-    crate::export::run(MemberAccess::fetch(0).await?.reach(), options).await
+    crate::export::run(MemberAccess::fetch(0).await?.into_client(), options).await
 }
 
 pub(super) struct PlaygroundBackups {
@@ -117,10 +117,10 @@ impl PlaygroundBackups {
 
 pub(super) async fn top(options: TopOptions) -> anyhow::Result<Measurement> {
     let access = MemberAccess::fetch(0).await?;
-    ringmaster_client::top::measure(move || access.clone().reach(), options).await
+    ringmaster_client::top::measure(move || access.clone().into_client(), options).await
 }
 
 pub(super) async fn check(options: crate::check::CheckOptions) -> anyhow::Result<()> {
     let access = MemberAccess::fetch(0).await?;
-    crate::check::run(|| access.clone().reach(), options).await
+    crate::check::run(|| access.clone().into_client(), options).await
 }

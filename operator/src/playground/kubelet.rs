@@ -128,7 +128,7 @@ impl Kubelet {
 
     pub(super) fn change_volume(&mut self, step: &VolumeStep) {
         let pvcs = self.members.get_mut(&step.member).into_iter().flat_map(|member| &mut member.volumes);
-        pvcs.filter(|claim| claim.uid == step.uid).for_each(|claim| claim.change(step.change));
+        pvcs.filter(|pvc| pvc.uid == step.uid).for_each(|pvc| pvc.change(step.change));
     }
 
     pub(super) fn volumes(&self) -> BTreeMap<MemberId, Vec<VolumeClaim>> {

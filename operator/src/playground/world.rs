@@ -183,8 +183,8 @@ impl World {
                     self.bootstrap = None;
                 }
             }
-            Step::RecordBootstrap(birth) => {
-                self.bootstrap.get_or_insert(*birth);
+            Step::RecordBootstrap(record) => {
+                self.bootstrap.get_or_insert(*record);
             }
             Step::CreateMember(new) => self.kubelet.create(spec, new, self.migration_variables(), Timestamp::now()),
             Step::ResizePod { .. }
@@ -426,19 +426,19 @@ impl World {
 impl Site for World {
     async fn survey(&mut self) -> anyhow::Result<Survey> {
         let observed = self.observe().await;
-        let (endpoints, births) = (self.kubelet.endpoints(), self.next_bootstraps.clone());
-        Ok(Survey { observed, endpoints, token: self.token.clone(), bootstraps: births })
+        let (endpoints, bootstraps) = (self.kubelet.endpoints(), self.next_bootstraps.clone());
+        Ok(Survey { observed, endpoints, token: self.token.clone(), bootstraps })
     }
 
-    async fn record_bootstrap(&mut self, birth: BootstrapRecord) -> anyhow::Result<()> {
-        if self.next_bootstraps.iter().all(|present| present.generation != birth.generation) {
-            self.next_bootstraps.push(birth);
+    async fn record_bootstrap(&mut self, record: BootstrapRecord) -> anyhow::Result<()> {
+        if self.next_bootstraps.iter().all(|present| present.generation != record.generation) {
+            self.next_bootstraps.push(record);
         }
         Ok(())
     }
 
     async fn write_identity(&mut self, identity: Identity, _token: &str) -> anyhow::Result<()> {
-        self.bootstrap = self.next_bootstraps.iter().find(|birth| birth.generation == identity.generation).copied();
+        self.bootstrap = self.next_bootstraps.iter().find(|record| record.generation == identity.generation).copied();
         self.next_bootstraps.clear();
         self.identity = Some(identity);
         Ok(())

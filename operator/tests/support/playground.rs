@@ -111,7 +111,7 @@ impl Playground {
         let mut process = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
         let Some(rest) = lines.find_map(|line| line.unwrap().strip_prefix(beginning).map(str::to_owned)) else {
-            panic!("the playground ended before it said {beginning}");
+            panic!("the playground exited before it printed {beginning}");
         };
         // Discard later output, so that the playground never blocks on a full pipe.
         thread::spawn(move || lines.for_each(drop));

@@ -126,7 +126,8 @@ impl fmt::Display for Tables {
     }
 }
 
-/// Removes control characters. Members escape key names, but anyone who may create pods can forge a member's response.
+/// Replaces control characters with spaces. Members escape key names, but anyone who may create pods can forge a
+/// member's response.
 fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
 }

@@ -167,7 +167,9 @@ impl Executor<'_> {
             Step::CreateIdentity(identity) => {
                 self.create(spec, identity_secret(&self.observed.cluster, identity, random_token())).await
             }
-            Step::RecordBootstrap(birth) => self.create(spec, bootstrap_secret(&self.observed.cluster, birth)).await,
+            Step::RecordBootstrap(bootstrap) => {
+                self.create(spec, bootstrap_secret(&self.observed.cluster, bootstrap)).await
+            }
             Step::CreateMember(new) => self.create_member(spec, new).await,
             Step::DeleteMember { member, uid } => self.delete_member(spec, *member, uid).await,
             Step::ResetReplicas { member, uid } => self.reset_replicas(spec, *member, uid).await,
@@ -432,7 +434,7 @@ pub fn kind(step: &Step) -> &'static str {
 fn event_action(step: &Step) -> String {
     match step {
         Step::CreateIdentity(identity) => format!("Generation{}", identity.generation),
-        Step::RecordBootstrap(birth) => format!("Generation{}", birth.generation),
+        Step::RecordBootstrap(bootstrap) => format!("Generation{}", bootstrap.generation),
         Step::Form { formation, .. } => format!("Generation{}", formation.generation),
         Step::CreateMember(new) | Step::CheckRoom { like: new, .. } => format!("Member{}", new.member),
         Step::Volume(step) => format!("Member{}", step.member),

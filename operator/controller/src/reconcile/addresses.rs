@@ -20,16 +20,16 @@ pub(super) fn observed(services: &ObjectList<Service>) -> BTreeMap<(ShardId, Sta
 
 /// A Service that has no IP yet counts as missing.
 fn address(service: &Service) -> Option<((ShardId, StableAddress), AddressService)> {
-    let (shard, place) = stable_address_of(service)?;
+    let (shard, index) = stable_address_of(service)?;
     let spec = service.spec.as_ref()?;
     let host = spec.cluster_ip.clone().filter(|ip| !ip.is_empty() && ip != "None")?;
     let member = spec.selector.as_ref().and_then(|selector| selector.get(names::LABEL_MEMBER)?.parse().ok());
     let unassigned_port = IntOrString::String(names::UNASSIGNED_PORT_NAME.to_owned());
-    let stands_in = spec.ports.iter().flatten().any(|port| port.target_port.as_ref() == Some(&unassigned_port));
-    let leads_to = member.map(|member| AddressTarget { member, is_fallback: stands_in });
+    let is_fallback = spec.ports.iter().flatten().any(|port| port.target_port.as_ref() == Some(&unassigned_port));
+    let target = member.map(|member| AddressTarget { member, is_fallback });
     let uid = service.uid()?;
     let created_at = service.creation_timestamp().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
-    Some(((shard, place), AddressService { uid, created_at, host, target: leads_to }))
+    Some(((shard, index), AddressService { uid, created_at, host, target }))
 }
 
 fn stable_address_of(service: &Service) -> Option<(ShardId, StableAddress)> {
@@ -41,8 +41,8 @@ fn stable_address_of(service: &Service) -> Option<(ShardId, StableAddress)> {
 /// is taken, the Service is later created with another one.
 pub(super) async fn reclaim(client: &Client, owner_uid: &str, wanted: &[Service], observed: &Observed) -> Vec<String> {
     let with_former_ip = |service: &Service| {
-        let (shard, place) = stable_address_of(service).filter(|place| !observed.addresses.contains_key(place))?;
-        let ip = observed.ring.as_ref()?.places.of_shard(shard).get(usize::from(place.0))?;
+        let (shard, index) = stable_address_of(service).filter(|key| !observed.addresses.contains_key(key))?;
+        let ip = observed.ring.as_ref()?.places.of_shard(shard).get(usize::from(index.0))?;
         let mut service = service.clone();
         service.spec.as_mut()?.cluster_ip = Some(ip.clone());
         Some(service)

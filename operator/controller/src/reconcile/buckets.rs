@@ -232,11 +232,11 @@ async fn update_service_and_status(
     mut verdict: BucketVerdict,
 ) -> Result<(), ClusterError> {
     let (uid, mut used) = (bucket.uid().unwrap_or_default(), None);
-    if let Some(in_force) = &verdict.applied {
-        let service = buckets::service(&bucket, &observed.cluster, in_force);
+    if let Some(applied) = &verdict.applied {
+        let service = buckets::service(&bucket, &observed.cluster, applied);
         if context.buckets.fresh_read(&bucket).and_then(|cached| cached.service).as_ref() != Some(&service) {
             // Usage changes constantly, so it is only written when the Service is checked.
-            used = buckets::usage(observed, in_force);
+            used = buckets::usage(observed, applied);
             let is_paused = observed.cluster.spec.maintenance.paused;
             match if is_paused { Ok(false) } else { reconcile_one(&context.client, &uid, &service, &[]).await } {
                 Ok(_) => {

@@ -40,8 +40,8 @@ impl Tokens {
         self.tokens().insert(RingKey::of(cluster, identity.generation), (identity.clone(), token.to_owned()));
     }
 
-    fn recall(&self, origin: &RingKey) -> Option<String> {
-        self.tokens().get(origin).map(|(_, token)| token.clone())
+    fn recall(&self, ring_key: &RingKey) -> Option<String> {
+        self.tokens().get(ring_key).map(|(_, token)| token.clone())
     }
 
     pub(super) fn newest(&self, cluster: &CacheCluster) -> Option<(Identity, String)> {
@@ -51,7 +51,8 @@ impl Tokens {
 
     /// Forgets the tokens of clusters with this name, except those whose UID satisfies `is_alive`.
     fn forget(&self, namespace: &str, name: &str, is_alive: impl Fn(&str) -> bool) {
-        self.tokens().retain(|origin, _| origin.namespace != namespace || origin.name != name || is_alive(&origin.uid));
+        self.tokens()
+            .retain(|ring_key, _| ring_key.namespace != namespace || ring_key.name != name || is_alive(&ring_key.uid));
     }
 
     fn tokens(&self) -> MutexGuard<'_, BTreeMap<RingKey, (Identity, String)>> {
@@ -94,15 +95,15 @@ pub(crate) async fn disband(
         }
         let Some(endpoint) = context.members.endpoint_of(pod) else { continue };
         let generation = pod.labels().get(names::LABEL_GENERATION).and_then(|text| text.parse().ok());
-        let origin = RingKey {
+        let ring_key = RingKey {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
             uid: uid.clone(),
             generation: generation.unwrap_or(Generation(1)),
         };
-        let token = match context.tokens.recall(&origin) {
+        let token = match context.tokens.recall(&ring_key) {
             Some(token) => Some(token),
-            None => read_token(context, &origin).await?,
+            None => read_token(context, &ring_key).await?,
         };
         let Some(token) = token else {
             tracing::warn!(pod = %pod.name_any(), %namespace, "the cluster's Secret is gone or has no owner, so the pod exits only after its grace period");
@@ -122,8 +123,8 @@ pub(crate) async fn disband(
 
 /// Also returns `None` for a Secret that the cluster does not own: it may be a copy, whose token the original cluster's
 /// members accept.
-pub(super) async fn read_token(context: &Context, origin: &RingKey) -> Result<Option<String>, ClusterError> {
-    let RingKey { namespace, name, uid, generation } = origin;
+pub(super) async fn read_token(context: &Context, ring_key: &RingKey) -> Result<Option<String>, ClusterError> {
+    let RingKey { namespace, name, uid, generation } = ring_key;
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), namespace);
     let secret_name = names::identity_secret(name, uid, *generation);
     let secret = with_timeout("get secret", secrets.get_opt(&secret_name)).await?;
@@ -135,7 +136,7 @@ pub(super) async fn read_token(context: &Context, origin: &RingKey) -> Result<Op
 mod tests {
     use super::*;
 
-    fn origin(name: &str, uid: &str, generation: u32) -> RingKey {
+    fn ring_key(name: &str, uid: &str, generation: u32) -> RingKey {
         let (namespace, name, uid) = ("shop".to_owned(), name.to_owned(), uid.to_owned());
         RingKey { namespace, name, uid, generation: Generation(generation) }
     }
@@ -143,20 +144,20 @@ mod tests {
     #[test]
     fn each_generation_has_its_token_and_a_cluster_without_pods_is_forgotten() {
         let tokens = Tokens::default();
-        let remember = |origin: RingKey, token: &str| {
+        let remember = |ring_key: RingKey, token: &str| {
             let (first_serial, image, recovered) = Default::default();
-            let (uuid, generation) = (ringmaster_ring::ClusterUuid(0), origin.generation);
+            let (uuid, generation) = (ringmaster_ring::ClusterUuid(0), ring_key.generation);
             let identity = Identity { uuid, generation, first_serial, image, recovered };
-            tokens.tokens().insert(origin, (identity, token.to_owned()));
+            tokens.tokens().insert(ring_key, (identity, token.to_owned()));
         };
-        remember(origin("sessions", "old", 1), "first");
-        remember(origin("sessions", "old", 2), "second");
-        remember(origin("sessions", "new", 1), "third");
-        remember(origin("other", "o", 1), "fourth");
-        assert_eq!(tokens.recall(&origin("sessions", "old", 1)).as_deref(), Some("first"));
+        remember(ring_key("sessions", "old", 1), "first");
+        remember(ring_key("sessions", "old", 2), "second");
+        remember(ring_key("sessions", "new", 1), "third");
+        remember(ring_key("other", "o", 1), "fourth");
+        assert_eq!(tokens.recall(&ring_key("sessions", "old", 1)).as_deref(), Some("first"));
         tokens.forget("shop", "sessions", |uid| uid == "new");
-        assert_eq!(tokens.recall(&origin("sessions", "old", 2)), None);
-        assert_eq!(tokens.recall(&origin("sessions", "new", 1)).as_deref(), Some("third"));
-        assert_eq!(tokens.recall(&origin("other", "o", 1)).as_deref(), Some("fourth"));
+        assert_eq!(tokens.recall(&ring_key("sessions", "old", 2)), None);
+        assert_eq!(tokens.recall(&ring_key("sessions", "new", 1)).as_deref(), Some("third"));
+        assert_eq!(tokens.recall(&ring_key("other", "o", 1)).as_deref(), Some("fourth"));
     }
 }

@@ -1,5 +1,5 @@
-//! Reads all inputs of a plan. The order matters: first the members and their ring, then the Kubernetes objects. So if
-//! the ring refers to an object that is missing, that object has really been deleted.
+//! Reads all inputs of a plan. The order matters: first the members and their ring, then the Kubernetes objects. So an
+//! object that existed when the ring was read can only be missing if it has been deleted since.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -65,7 +65,7 @@ pub(super) async fn observe_at(
     let pods: Api<Pod> = Api::namespaced(client.clone(), &namespace);
     let sets: Api<StatefulSet> = Api::namespaced(client.clone(), &namespace);
     let services: Api<Service> = Api::namespaced(client.clone(), &namespace);
-    let budgets: Api<PodDisruptionBudget> = Api::namespaced(client.clone(), &namespace);
+    let pdbs: Api<PodDisruptionBudget> = Api::namespaced(client.clone(), &namespace);
 
     let identity = identity::newest(client, &cluster).await?;
     let (identity, token) = identity.map_or((None, None), |(identity, token)| (Some(identity), Some(token)));
@@ -94,9 +94,9 @@ pub(super) async fn observe_at(
     let sets = with_timeout("list statefulsets", sets.list(&mine)).await?;
     let volumes = volumes::observe(client, &cluster, &sets).await?;
     let nodes = every_node(client, nodes, &pods).await?;
-    let (services, budgets) = tokio::try_join!(
+    let (services, pdbs) = tokio::try_join!(
         with_timeout("list services", services.list(&mine)),
-        with_timeout("list poddisruptionbudgets", budgets.list(&mine)),
+        with_timeout("list poddisruptionbudgets", pdbs.list(&mine)),
     )?;
     let bootstrap = match (&identity, &ring) {
         (Some(identity), None) => {
@@ -106,11 +106,10 @@ pub(super) async fn observe_at(
     };
     let workloads = workloads(&pods, &sets);
     let passwords = passwords.of_users(client, &cluster);
-    let (surroundings, passwords) = tokio::join!(surroundings(client, &cluster, &pods, &workloads), passwords);
+    let (environment, passwords) = tokio::join!(surroundings(client, &cluster, &pods, &workloads), passwords);
     // A ring that was read without the token omits its users.
-    let passwords_of_users = (members.can_send_tokens() && token.is_some()).then_some(passwords);
-    let surroundings =
-        Environment { user_passwords: passwords_of_users, retained_volumes: volumes.of_namesakes, ..surroundings };
+    let user_passwords = (members.can_send_tokens() && token.is_some()).then_some(passwords);
+    let environment = Environment { user_passwords, retained_volumes: volumes.retained, ..environment };
     let mut observed = Observed {
         cluster,
         defaults,
@@ -122,14 +121,14 @@ pub(super) async fn observe_at(
         statuses,
         ring,
         addresses: addresses::observed(&services),
-        environment: surroundings,
+        environment,
     };
     if let Some(token) = token.as_ref().filter(|_| members.can_send_tokens()) {
         observed.environment.bridge = bridge_report(members, &endpoints, token, &observed).await;
     }
     observed.environment.room_checks = room_checks::observe(client, &observed).await?;
-    let unexcluded = PendingExclusions { sets: unlabelled(sets.iter()), pvcs: volumes.unexcluded };
-    Ok((observed, Handles { endpoints, token, services: services.items, pdbs: budgets.items, exclusions: unexcluded }))
+    let exclusions = PendingExclusions { sets: unlabelled(sets.iter()), pvcs: volumes.unexcluded };
+    Ok((observed, Handles { endpoints, token, services: services.items, pdbs: pdbs.items, exclusions }))
 }
 
 /// Returns each member's endpoint and status.

@@ -53,23 +53,23 @@ impl Site for KubernetesSite {
         let defaults = Defaults { image: String::new() };
         let (observed, Handles { endpoints, token, .. }) =
             observe(&self.client, &self.members, &nodes, &Passwords::default(), cluster, defaults).await?;
-        let mut births = Vec::new();
+        let mut bootstraps = Vec::new();
         if let Some(identity) = &observed.identity {
             self.cluster = Some(observed.cluster.clone());
             let uid = observed.cluster.metadata.uid.as_deref().unwrap_or_default();
             let mut generation = identity.generation.next();
-            while let Some(birth) =
+            while let Some(bootstrap) =
                 super::identity::read_bootstrap(&self.client, namespace, name, uid, generation).await?
             {
-                births.push(birth);
+                bootstraps.push(bootstrap);
                 generation = generation.next();
             }
         }
-        Ok(Survey { observed, endpoints, token: token.unwrap_or_default(), bootstraps: births })
+        Ok(Survey { observed, endpoints, token: token.unwrap_or_default(), bootstraps })
     }
 
-    async fn record_bootstrap(&mut self, birth: BootstrapRecord) -> anyhow::Result<()> {
-        self.create(bootstrap_secret(self.cluster()?, &birth)).await
+    async fn record_bootstrap(&mut self, bootstrap: BootstrapRecord) -> anyhow::Result<()> {
+        self.create(bootstrap_secret(self.cluster()?, &bootstrap)).await
     }
 
     async fn write_identity(&mut self, identity: Identity, token: &str) -> anyhow::Result<()> {

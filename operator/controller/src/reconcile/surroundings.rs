@@ -28,20 +28,19 @@ pub(super) async fn surroundings(
     workloads: &BTreeMap<MemberId, Workload>,
 ) -> Environment {
     let namespace = cluster.namespace().unwrap_or_default();
-    let (budgets, password, certificate, (refusals, nodes_on_the_way)) = tokio::join!(
+    let (foreign_pdbs, password, certificate, (pod_rejections, pending_scale_ups)) = tokio::join!(
         foreign_pdbs(client, &namespace, pods),
         password_problem(client, &namespace, cluster),
         certificate_problem(client, &namespace, cluster),
         read_events(client, &namespace, workloads),
     );
-    let misfits = validate_acl_and_config(cluster);
     Environment {
-        foreign_pdbs: budgets,
+        foreign_pdbs,
         password,
-        invalid_settings: misfits,
+        invalid_settings: validate_acl_and_config(cluster),
         certificate,
-        pod_rejections: refusals,
-        pending_scale_ups: nodes_on_the_way,
+        pod_rejections,
+        pending_scale_ups,
         ..Environment::default()
     }
 }
@@ -62,13 +61,13 @@ pub(super) async fn fit_job(client: &Client, job: &mut Job) {
 async fn foreign_pdbs(client: &Client, namespace: &str, pods: &ObjectList<Pod>) -> Vec<String> {
     let api: Api<PodDisruptionBudget> = Api::namespaced(client.clone(), namespace);
     let of_others = ListParams::default().labels(&format!("app.kubernetes.io/managed-by!={}", names::MANAGER));
-    let Ok(budgets) = with_timeout("list poddisruptionbudgets", api.list(&of_others)).await else { return Vec::new() };
-    let selects_members = |budget: &PodDisruptionBudget| {
-        let selector = budget.spec.as_ref().and_then(|spec| spec.selector.clone());
+    let Ok(pdbs) = with_timeout("list poddisruptionbudgets", api.list(&of_others)).await else { return Vec::new() };
+    let selects_members = |pdb: &PodDisruptionBudget| {
+        let selector = pdb.spec.as_ref().and_then(|spec| spec.selector.clone());
         let selector = selector.and_then(|selector| Selector::try_from(selector).ok());
         selector.is_some_and(|selector| pods.iter().any(|pod| selector.matches(pod.labels())))
     };
-    budgets.iter().filter(|budget| selects_members(budget)).map(ResourceExt::name_any).collect()
+    pdbs.iter().filter(|pdb| selects_members(pdb)).map(ResourceExt::name_any).collect()
 }
 
 async fn password_problem(client: &Client, namespace: &str, cluster: &CacheCluster) -> Option<PasswordProblem> {
@@ -126,7 +125,7 @@ async fn read_events(
     let answers = futures::stream::iter(queries)
         .map(|(id, uid)| async move { (id, events_about(client, namespace, &uid).await) });
     let answers: Vec<(MemberId, Vec<Event>)> = answers.buffer_unordered(EVENT_QUERIES_MAX).collect().await;
-    let (mut refusals, mut nodes_on_the_way) = (BTreeMap::new(), BTreeSet::new());
+    let (mut rejections, mut pending_scale_ups) = (BTreeMap::new(), BTreeSet::new());
     for (id, events) in answers {
         let newest = events
             .iter()
@@ -134,14 +133,14 @@ async fn read_events(
             .max_by_key(|event| event.last_timestamp.as_ref().map(|at| at.0));
         if let Some(message) = newest.and_then(|event| event.message.as_deref()) {
             let why = message.split_once(" failed error: ").map_or(message, |(_, why)| why);
-            refusals.insert(id, why.to_owned());
+            rejections.insert(id, why.to_owned());
         }
         // The events of Cluster Autoscaler and Karpenter, respectively.
         if events.iter().any(|event| has_reason(event, "TriggeredScaleUp") || has_reason(event, "Nominated")) {
-            nodes_on_the_way.insert(id);
+            pending_scale_ups.insert(id);
         }
     }
-    (refusals, nodes_on_the_way)
+    (rejections, pending_scale_ups)
 }
 
 /// Empty if the events cannot be read.

@@ -207,7 +207,7 @@ async fn a_rejected_step_blocks_no_other_and_is_reported_once() {
     }
     api.take_writes();
     reconcile_once(&context).await;
-    assert_eq!(api.take_writes(), Vec::<String>::new(), "what was told is told again");
+    assert_eq!(api.take_writes(), Vec::<String>::new(), "the same failure was reported twice");
     api.refuse_nothing();
     reconcile_once(&context).await;
     assert!(api.object(&format!("{SETS}/sessions-1")).is_object());
@@ -359,7 +359,7 @@ async fn a_pod_rejection_is_quoted_once_with_a_hint() {
     let events = || api.take_writes().into_iter().filter(|write| write.ends_with("/events")).count();
     assert_eq!(events(), 1);
     reconcile_once(&context).await;
-    assert_eq!(events(), 0, "what was told is told again");
+    assert_eq!(events(), 0, "the same rejection was reported twice");
 }
 
 #[tokio::test]

@@ -27,7 +27,7 @@ const UNBOUND_REASONS: [&str; 2] = ["ProvisioningFailed", "FailedBinding"];
 pub(super) struct ClusterVolumes {
     pub(super) own: BTreeMap<MemberId, Vec<VolumeClaim>>,
     /// How many PVCs remain from each earlier cluster with this name, by the UID of its ring.
-    pub(super) of_namesakes: BTreeMap<String, usize>,
+    pub(super) retained: BTreeMap<String, usize>,
     /// The cluster's own PVCs that are not yet excluded from Velero backups.
     pub(super) unexcluded: Vec<PersistentVolumeClaim>,
 }
@@ -58,7 +58,7 @@ pub(super) async fn observe(
     for pvc in &pvcs {
         let ring_uid = pvc.labels().get(names::LABEL_RING).or(pvc.labels().get(names::LABEL_CLUSTER));
         if let Some(other) = ring_uid.filter(|ring_uid| *ring_uid != cluster.ring_uid()) {
-            *found.of_namesakes.entry(other.clone()).or_default() += 1;
+            *found.retained.entry(other.clone()).or_default() += 1;
         } else if let Some((member, pvc)) = member_of(pvc.labels()).zip(volume_claim(pvc, &uid)) {
             found.own.entry(member).or_default().push(pvc);
         }
@@ -67,9 +67,9 @@ pub(super) async fn observe(
     let unbound = found.own.values().flatten().filter(|pvc| pvc.capacity.is_none());
     let uids: Vec<String> = unbound.take(EVENT_QUERIES_MAX).map(|pvc| pvc.uid.clone()).collect();
     let answers = futures::stream::iter(uids).map(|uid| unbound_reason(events.clone(), uid));
-    let mut complaints: BTreeMap<String, Option<String>> = answers.buffer_unordered(EVENT_QUERIES_MAX).collect().await;
+    let mut bind_errors: BTreeMap<String, Option<String>> = answers.buffer_unordered(EVENT_QUERIES_MAX).collect().await;
     for pvc in found.own.values_mut().flatten() {
-        pvc.bind_error = complaints.remove(&pvc.uid).flatten();
+        pvc.bind_error = bind_errors.remove(&pvc.uid).flatten();
     }
     Ok(found)
 }
@@ -114,9 +114,9 @@ fn volume_claim(pvc: &PersistentVolumeClaim, cluster_uid: &str) -> Option<Volume
 async fn unbound_reason(events: Api<Event>, uid: String) -> (String, Option<String>) {
     let about = ListParams::default().fields(&format!("involvedObject.uid={uid}"));
     let events = with_timeout("list events", events.list(&about)).await.map(|events| events.items).unwrap_or_default();
-    let complaints =
+    let bind_errors =
         events.into_iter().filter(|event| event.reason.as_deref().is_some_and(|it| UNBOUND_REASONS.contains(&it)));
-    let newest = complaints.max_by_key(|event| event.last_timestamp.as_ref().map(|at| at.0));
+    let newest = bind_errors.max_by_key(|event| event.last_timestamp.as_ref().map(|at| at.0));
     (uid, newest.and_then(|event| event.message))
 }
 
@@ -130,7 +130,7 @@ pub(super) async fn execute(client: &Client, spec: &Spec, step: &VolumeStep) -> 
     };
     let done = match *change {
         VolumeChange::Grow(size) => patch(build::expand_pvc_patch(uid, size)).await,
-        VolumeChange::SetOwned(goes) => patch(build::pvc_owner_patch(spec, uid, goes)).await,
+        VolumeChange::SetOwned(is_owned) => patch(build::pvc_owner_patch(spec, uid, is_owned)).await,
         VolumeChange::Protect => patch(build::protect_pvc_patch(uid)).await,
         VolumeChange::Adopt => patch(build::adopt_pvc_patch(spec, uid)).await,
         VolumeChange::Delete => {

@@ -104,10 +104,10 @@ pub fn run_job(options: JobOptions) -> anyhow::Result<ExitCode> {
     })?;
     let truncate = |text: &str| text.chars().take(MESSAGE_LENGTH_MAX).collect();
     let (report, code) = match outcome {
-        Ok(mut figures) => {
-            tracing::info!(bytes = figures.bytes, keys = figures.keys, "done {}", figures.warning);
-            figures.warning = truncate(&figures.warning);
-            (JobReport::Done(figures), ExitCode::SUCCESS)
+        Ok(mut stats) => {
+            tracing::info!(bytes = stats.bytes, keys = stats.keys, "done {}", stats.warning);
+            stats.warning = truncate(&stats.warning);
+            (JobReport::Done(stats), ExitCode::SUCCESS)
         }
         Err(Failure { reason, message }) => {
             tracing::error!(reason, "{message}");

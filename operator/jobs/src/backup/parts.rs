@@ -52,13 +52,13 @@ pub(super) async fn write(
     tokio::try_join!(compress, upload).map(|((), parts)| parts)
 }
 
-/// Downloads and verifies a whole snapshot, and sends the pieces that `cut` extracts from it to `pieces`. If `pieces`
-/// is `None`, they are discarded.
+/// Downloads and verifies a whole snapshot, and sends the pieces that `builder` extracts from it to `pieces`. If
+/// `pieces` is `None`, they are discarded.
 pub(super) async fn read(
     folder: &Folder,
     shard: ShardId,
     parts: &[BackupPart],
-    mut cut: PieceBuilder,
+    mut builder: PieceBuilder,
     pieces: Option<mpsc::Sender<Bytes>>,
 ) -> Result<(SnapshotEnd, PieceBuilder), Failure> {
     let (sender, fetched) = mpsc::channel(1);
@@ -70,8 +70,8 @@ pub(super) async fn read(
         Ok(())
     };
     let decoding = tokio::task::spawn_blocking(move || {
-        let end = decode(PartsReader { parts: fetched, rest: Bytes::new() }, shard, &mut cut, pieces.as_ref())?;
-        anyhow::Ok((end, cut))
+        let end = decode(PartsReader { parts: fetched, rest: Bytes::new() }, shard, &mut builder, pieces.as_ref())?;
+        anyhow::Ok((end, builder))
     });
     // Report a failed download first: it also makes the decoder fail with a truncated snapshot.
     let (fetched, decoded): (Result<(), Failure>, _) = tokio::join!(fetch, decoding);
@@ -98,19 +98,19 @@ async fn fetch(folder: &Folder, part: &BackupPart) -> Result<Bytes, Failure> {
 fn decode(
     from: PartsReader,
     shard: ShardId,
-    cut: &mut PieceBuilder,
+    builder: &mut PieceBuilder,
     pieces: Option<&mpsc::Sender<Bytes>>,
 ) -> anyhow::Result<SnapshotEnd> {
     let mut snapshot = SnapshotReader::new(zstd::Decoder::new(from)?)?;
     anyhow::ensure!(snapshot.origin().shard == shard, "it belongs to {}", snapshot.origin());
     loop {
         let end = match snapshot.next_part()? {
-            SnapshotPart::Scan(chunk) => cut.add_chunk(&chunk).map(|()| None)?,
-            SnapshotPart::Records(batch) => cut.add_records(&batch).map(|()| None)?,
+            SnapshotPart::Scan(chunk) => builder.add_chunk(&chunk).map(|()| None)?,
+            SnapshotPart::Records(batch) => builder.add_records(&batch).map(|()| None)?,
             SnapshotPart::End(end) => Some(end),
         };
-        if cut.bytes() >= if end.is_some() { 1 } else { PIECE_BYTES } {
-            let piece = cut.take_piece();
+        if builder.bytes() >= if end.is_some() { 1 } else { PIECE_BYTES } {
+            let piece = builder.take_piece();
             pieces.map(|pieces| pieces.blocking_send(piece)).transpose()?;
         }
         if let Some(end) = end {

@@ -139,9 +139,9 @@ async fn copy_all(
         return Err(Failure::new("ClusterNotReady", "the cluster is being restored"));
     }
     let with_slots = ring.shards.iter().filter(|(_, shard)| !shard.slots.is_empty());
-    let request: Vec<_> =
+    let requests: Vec<_> =
         with_slots.map(|(id, shard)| SnapshotSpec { shard: *id, slots: shard.slots.clone() }).collect();
-    let copies = stream::iter(request).map(|request| async move {
+    let copies = stream::iter(requests).map(|request| async move {
         let parts = with_retries(|attempt| copy_shard(client, folder, &request, attempt)).await?;
         Ok((request, parts))
     });
@@ -176,10 +176,10 @@ async fn read_back(
     SnapshotSpec { shard, slots }: SnapshotSpec,
     parts: Vec<BackupPart>,
 ) -> Result<(ShardBackup, BTreeSet<u8>), Failure> {
-    let (end, cut) =
+    let (end, builder) =
         parts::read(folder, shard, &parts, PieceBuilder::new(slots.clone(), BTreeMap::new()), None).await?;
     tracing::info!("shard {shard} is stored as of {} and verified", end.position);
-    Ok((ShardBackup { shard, slots, position: end.position, keys: end.keys, parts }, cut.databases().clone()))
+    Ok((ShardBackup { shard, slots, position: end.position, keys: end.keys, parts }, builder.databases().clone()))
 }
 
 /// Reads all of a backup, as a restore would.

@@ -1,5 +1,6 @@
 //! Follows a source that forbids PSYNC, or another Ringmaster, with the commands of an ordinary client.
 //!
+//! It subscribes to keyspace notifications, scans all keys, and copies each key again when a notification names it.
 //! Writes that send no notification are detected from the source's statistics: see [`silent_writes`].
 
 mod copier;

@@ -43,9 +43,9 @@ impl Sink {
     pub(super) async fn open_all(bridge: &Arc<Bridge>, slots: &[SlotRange]) -> Result<Vec<Self>, Failure> {
         let opened = slots_by_shard(&bridge.ring(), slots).into_iter().map(|(shard, slots)| async move {
             let initial = fetch_progress(bridge, shard, &slots).await?;
-            let at = initial.positions.iter().find_map(|position| position.narrowed(&slots));
-            let at = at.unwrap_or(SourcePosition { slots, ..SourcePosition::default() });
-            Ok(Self { bridge: Arc::clone(bridge), shard, position: at, initial })
+            let position = initial.positions.iter().find_map(|position| position.narrowed(&slots));
+            let position = position.unwrap_or(SourcePosition { slots, ..SourcePosition::default() });
+            Ok(Self { bridge: Arc::clone(bridge), shard, position, initial })
         });
         try_join_all(opened).await
     }

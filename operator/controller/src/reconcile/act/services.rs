@@ -28,7 +28,7 @@ pub(super) async fn reconcile(
     let mut changed = plan.blocks_evictions && close_pdbs(context, observed, &handles.pdbs, refusals).await;
     let Some((spec, wanted)) = &plan.desired else { return changed };
     let (client, uid, cluster) = (&context.client, spec.uid.as_str(), &observed.cluster);
-    let budgets = if plan.blocks_evictions { Vec::new() } else { build::pdbs(spec, wanted) };
+    let pdbs = if plan.blocks_evictions { Vec::new() } else { build::pdbs(spec, wanted) };
     let (mut services, mut applied) = (build::services(spec).to_vec(), Vec::new());
     if let Some(addresses) = &plan.addresses {
         services.extend(build::addresses(spec, addresses));
@@ -41,10 +41,10 @@ pub(super) async fn reconcile(
         let name = names::proxy_service(&spec.name);
         changed |= guards::remove(client, uid, &name, &handles.services, refusals).await;
     }
-    applied.extend(guards::reconcile(client, uid, &budgets, &handles.pdbs, refusals).await);
+    applied.extend(guards::reconcile(client, uid, &pdbs, &handles.pdbs, refusals).await);
 
     let mut hasher = DefaultHasher::new();
-    json!([services, budgets]).to_string().hash(&mut hasher);
+    json!([services, pdbs]).to_string().hash(&mut hasher);
     // The same objects were up to date after the last reconciliation, so someone else has changed them.
     let was_up_to_date = context.rendered.get(uid) == Some(hasher.finish());
     for object in applied.iter().filter(|_| was_up_to_date) {
@@ -60,19 +60,19 @@ pub(super) async fn reconcile(
 async fn close_pdbs(
     context: &Context,
     observed: &Observed,
-    budgets: &[PodDisruptionBudget],
+    pdbs: &[PodDisruptionBudget],
     refusals: &mut Refusals,
 ) -> bool {
     let (cluster, mut changed) = (&observed.cluster, false);
     let (Some(ring), Some(uid)) = (&observed.ring, cluster.uid()) else { return false };
     let api: Api<PodDisruptionBudget> =
         Api::namespaced(context.client.clone(), &cluster.namespace().unwrap_or_default());
-    for budget in budgets.iter().filter(|budget| guards::belongs_to(*budget, &uid)) {
-        let Some(patch) = build::block_evictions_patch(budget, ring) else { continue };
+    for pdb in pdbs.iter().filter(|pdb| guards::belongs_to(*pdb, &uid)) {
+        let Some(patch) = build::block_evictions_patch(pdb, ring) else { continue };
         context.rendered.insert(&uid, 0, CACHE_TTL);
-        match with_timeout("patch budget", api.patch(&budget.name_any(), &patch_params(), &Patch::Merge(patch))).await {
+        match with_timeout("patch budget", api.patch(&pdb.name_any(), &patch_params(), &Patch::Merge(patch))).await {
             Ok(_) => changed = true,
-            Err(error) => refusals.record(&format!("Closing PodDisruptionBudget {}.", budget.name_any()), error),
+            Err(error) => refusals.record(&format!("Closing PodDisruptionBudget {}.", pdb.name_any()), error),
         }
     }
     changed

@@ -18,8 +18,8 @@ const SERVICES: &str = "/api/v1/namespaces/shop/services";
 
 type Addresses = BTreeMap<(ShardId, StableAddress), AddressTarget>;
 
-fn behind(member: u32, stands_in: bool) -> AddressTarget {
-    AddressTarget { member: MemberId(member), is_fallback: stands_in }
+fn behind(member: u32, is_fallback: bool) -> AddressTarget {
+    AddressTarget { member: MemberId(member), is_fallback }
 }
 
 /// The stable addresses of the first shard, each with the member that it should route to.

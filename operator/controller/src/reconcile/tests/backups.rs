@@ -1,5 +1,5 @@
-//! Tests of backup Jobs and statuses. The ring is a JSON fixture here; `tests/playground/backups.rs` uses real members
-//! and a real S3 server.
+//! Tests of backup Jobs and statuses. The ring is a JSON fixture here; `operator/tests/playground/backups.rs` uses real
+//! members and a real S3 server.
 
 use axum::http::Method;
 use ringmaster_plan::backups::job_name;

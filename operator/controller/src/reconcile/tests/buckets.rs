@@ -1,4 +1,5 @@
-//! Tests of a bucket's objects and status. The ring is a JSON fixture here; `tests/playground.rs` uses real members.
+//! Tests of a bucket's objects and status. The ring is a JSON fixture here; `operator/tests/playground.rs` uses real
+//! members.
 
 use axum::http::Method;
 use ringmaster_plan::Observed;

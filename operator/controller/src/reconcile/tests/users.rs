@@ -36,9 +36,9 @@ async fn a_secret_is_read_again_once_the_resource_changes() {
     assert_eq!(found().await, Err(PasswordProblem::SecretMissing));
     api.put(SECRET, secret_with("old"));
     let old = PasswordDigests::of(b"old").unwrap();
-    assert_eq!(found().await, Ok(old.clone()), "what is missing is looked for each time");
+    assert_eq!(found().await, Ok(old.clone()), "a missing Secret is not cached");
     api.put(SECRET, secret_with("new"));
-    assert_eq!(found().await, Ok(old), "nobody said that there is something new");
+    assert_eq!(found().await, Ok(old), "the password stays cached until the resource changes");
     api.change(CLUSTER, |cluster| cluster["metadata"]["annotations"] = json!({"exchanged": "1"}));
     assert_eq!(found().await, Ok(PasswordDigests::of(b"new").unwrap()));
 }

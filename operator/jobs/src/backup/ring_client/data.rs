@@ -92,8 +92,8 @@ impl RingClient {
     }
 
     /// Sends one piece. Returns once every in-sync copy has it.
-    pub(crate) async fn restore(&self, endpoint: &Endpoint, place: PieceId, bytes: Bytes) -> Result<(), MemberError> {
-        let PieceId { run, attempt, epoch, piece } = place;
+    pub(crate) async fn restore(&self, endpoint: &Endpoint, id: PieceId, bytes: Bytes) -> Result<(), MemberError> {
+        let PieceId { run, attempt, epoch, piece } = id;
         let path = format!("/v1/restore?run={run}&attempt={attempt}&epoch={epoch}&piece={piece}");
         let (status, body) =
             self.members.send(endpoint, Method::POST, &path, Some(&self.token), bytes, PIECE_TIMEOUT).await?;
