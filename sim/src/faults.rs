@@ -293,7 +293,7 @@ impl World {
             machine.voter.is_some_and(|voter| ring.is_some_and(|ring| ring.voters.contains(&voter)))
         };
         let survivor = match disks {
-            DiskLoss::AllButFounderLost => self.kubernetes.bootstrap.map(|birth| birth.founder),
+            DiskLoss::AllButFounderLost => self.kubernetes.bootstrap.map(|bootstrap| bootstrap.founder),
             DiskLoss::MostLost => {
                 let voters: Vec<MemberId> =
                     self.machines.values().filter(is_voter).map(|machine| machine.member).collect();
@@ -392,9 +392,8 @@ impl World {
             Target::Source { range, is_replica } => member_of(owner(range)?.1, is_replica)?,
             Target::Destination { range, is_replica } => {
                 let (slots, from) = owner(range)?;
-                let slot_move =
-                    ring.moves.iter().find(|slot_move| slot_move.slots == slots).map(|slot_move| slot_move.to);
-                member_of(slot_move.or_else(|| ring.shards.keys().copied().find(|id| *id != from))?, is_replica)?
+                let to = ring.moves.iter().find(|slot_move| slot_move.slots == slots).map(|slot_move| slot_move.to);
+                member_of(to.or_else(|| ring.shards.keys().copied().find(|id| *id != from))?, is_replica)?
             }
             Target::RingLeader => self.ring_leader()?,
             Target::Any(number) => {

@@ -368,9 +368,9 @@ impl World {
         }
         let Some(machine) = machine else { return Some(PodStep::Remove) };
         match &machine.process {
+            Some(process) if process.can_exit() && process.ring().is_some() => Some(PodStep::Remove),
             // Losing a disk that the ring cannot do without is outside the fault model, so such a pod's removal is
             // postponed.
-            Some(process) if process.can_exit() && process.ring().is_some() => Some(PodStep::Remove),
             Some(process) if process.can_exit() => {
                 (self.may_lose_disk(member) || self.is_membership_change_stuck()).then_some(PodStep::Remove)
             }

@@ -165,8 +165,8 @@ impl World {
                     self.kubernetes.set_identity(identity);
                 }
             }
-            Step::RecordBootstrap(birth) => {
-                self.kubernetes.bootstrap.get_or_insert(birth);
+            Step::RecordBootstrap(bootstrap) => {
+                self.kubernetes.bootstrap.get_or_insert(bootstrap);
             }
             Step::Form { founder, mut formation } => {
                 formation.settings.failover_after_ms = self.scenario.failover_after_ms;

@@ -31,9 +31,9 @@ impl Trace {
     }
 
     /// Prints a log line, if the trace is verbose.
-    pub fn log(&self, log: fmt::Arguments<'_>) {
+    pub fn log(&self, line: fmt::Arguments<'_>) {
         if self.shared.is_verbose {
-            println!("{:>7} ms  {log}", self.shared.time.ms());
+            println!("{:>7} ms  {line}", self.shared.time.ms());
         }
     }
 

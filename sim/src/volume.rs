@@ -148,8 +148,7 @@ impl Volume {
 
 struct StoreWriter {
     driver: Arc<Driver<SimEnv>>,
-    /// How many times the member had discarded its data when these files were started. `None` while they wait for a
-    /// complete copy.
+    /// The `DiskDuty::lineage` of the data that the files follow. `None` while they wait for a complete copy.
     lineage: Option<u64>,
     is_complete: bool,
     snapshot: Option<(SnapshotScan, NewSnapshot)>,

@@ -22,9 +22,9 @@ fn a_hundred_seeds_hold_every_invariant() {
     let writes: u64 = reports.iter().map(|report| report.counts.writes).sum();
     assert!(writes > 30_000, "only {writes} writes were acknowledged: the simulation has come to prove little");
     let upgraded = reports.iter().filter(|report| report.was_upgraded).count();
-    assert!(upgraded >= 10, "only {upgraded} rings of an older version were rolled to this one");
+    assert!(upgraded >= 10, "only {upgraded} rings of an older version were upgraded to this one");
     let moved: usize = reports.iter().map(|report| report.moved).sum();
-    assert!(moved > 100, "parts of the slots got another shard only {moved} times");
+    assert!(moved > 100, "slot ranges changed their shard only {moved} times");
 }
 
 /// These scenarios set up races that random faults rarely reach.
