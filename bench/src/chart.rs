@@ -24,10 +24,10 @@ pub(crate) fn ratios(measures: &[(&str, Measure)]) -> String {
     let with_goal = measures.iter().filter(|(_, measure)| measure.goal.is_some());
     let rows: Vec<(&str, &Measure, Spread)> =
         with_goal.filter_map(|(title, measure)| Some((*title, measure, measure.summary_ratio()?.1))).collect();
-    let mut tables: Vec<&str> = rows.iter().map(|(title, ..)| *title).collect();
-    tables.dedup();
+    let mut sections: Vec<&str> = rows.iter().map(|(title, ..)| *title).collect();
+    sections.dedup();
     // Each section has an extra row for its title.
-    let height = HEAD_PX + (rows.len() + tables.len()) as f64 * ROW_PX + FOOT_PX;
+    let height = HEAD_PX + (rows.len() + sections.len()) as f64 * ROW_PX + FOOT_PX;
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH_PX} {height}\" width=\"{WIDTH_PX}\" height=\"{height}\" \
          font-family=\"system-ui, sans-serif\" font-size=\"13\" fill=\"#24292f\">\n\

@@ -49,7 +49,7 @@ const DURATION_MS: u64 = 500;
 #[derive(Debug, Parser)]
 struct Options {
     /// Which pieces to run; without a name those of docs/benchmarks/performance.md. `report` runs none, and writes the tables anew.
-    #[arg(value_parser = PossibleValuesParser::new(BENCHMARKS.iter().map(|piece| piece.name).chain(["report"])))]
+    #[arg(value_parser = PossibleValuesParser::new(BENCHMARKS.iter().map(|entry| entry.name).chain(["report"])))]
     pieces: Vec<String>,
     /// Two rounds.
     #[arg(long)]

@@ -227,7 +227,7 @@ impl Server {
         let command: &[u8] = match self.protocol {
             Protocol::Resp => b"FLUSHALL\r\n",
             Protocol::Memcached => b"flush_all\r\n",
-            Protocol::Http { .. } => anyhow::bail!("no piece flushes over HTTP"),
+            Protocol::Http { .. } => anyhow::bail!("no benchmark flushes over HTTP"),
         };
         let reply = self.query(command)?;
         anyhow::ensure!(reply.contains("OK"), "{} does not flush: {reply}", self.kind.name());

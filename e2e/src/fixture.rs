@@ -93,7 +93,7 @@ impl Fixture {
             let foreign = namespaces.split_whitespace().find(|name| *name != NAMESPACE);
             ensure!(
                 foreign.is_none(),
-                "there are CacheClusters in {foreign:?}, and this claim needs a cluster without any"
+                "there are CacheClusters in {foreign:?}, and this test needs a cluster without any"
             );
             kubectl(&["-n", NAMESPACE, "delete", "cacheclusters", "--all", "--wait"]).await?;
             let members = "app.kubernetes.io/name=ringmaster,app.kubernetes.io/component=cache";
@@ -130,7 +130,7 @@ impl Fixture {
             object = Value::Null;
         }
         if !object.is_null() && self.cache.wait_settled(Duration::from_secs(90)).await.is_err() {
-            eprintln!("    {} does not come to rest: making it anew", self.cache.name);
+            eprintln!("    {} does not settle: recreating it", self.cache.name);
             self.cache.delete().await?;
             object = Value::Null;
         }

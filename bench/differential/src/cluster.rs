@@ -135,7 +135,7 @@ impl Cluster {
         let durations = self.handovers.durations.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let failures = self.handovers.failures.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let epochs = self.shard().map(|shard| shard.epoch.0 - self.first_epoch);
-        let ms = |durations: Option<&Duration>| durations.map_or(0, Duration::as_millis);
+        let ms = |duration: Option<&Duration>| duration.map_or(0, Duration::as_millis);
         println!(
             "{} handovers, of {} to {} ms from proposal to the new primary's word",
             durations.len(),

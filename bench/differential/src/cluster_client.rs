@@ -44,8 +44,8 @@ impl<'a> ClusterClient<'a> {
 
     fn primary_connections(&mut self) -> anyhow::Result<&mut [Connection; 2]> {
         if !self.connections.contains_key(&self.primary) {
-            let place = Endpoint::Tcp(self.primary.clone());
-            let connections = [Connection::open(&place, self.protocol)?, Connection::open(&place, self.protocol)?];
+            let primary = Endpoint::Tcp(self.primary.clone());
+            let connections = [Connection::open(&primary, self.protocol)?, Connection::open(&primary, self.protocol)?];
             self.connections.insert(self.primary.clone(), connections);
         }
         self.connections.get_mut(&self.primary).context("no connection")

@@ -331,7 +331,7 @@ impl<'g> Generator<'g> {
         // Malforming such a ZADD could add a different score to a set whose scores must be equal, which makes results
         // unspecified.
         let one_score = command[0] == b"ZADD" && command[1].get(self.key_prefix().len()) == Some(&b'y');
-        // Malforming these commands could change the state of the connection or the server.
+        // Malforming these commands could change the state of the connection or the server, or make a result random.
         const NEVER_MALFORMED: [&[u8]; 12] = [
             b"EXEC", b"COMMAND", b"SPOP", b"PFCOUNT", b"SELECT", b"HELLO", b"CLIENT", b"CONFIG", b"WAIT", b"XREAD",
             b"ROLE", b"SLOWLOG",

@@ -90,7 +90,7 @@ pub trait Target {
     /// Runs single commands, and returns one reply for each.
     fn call_all(&mut self, commands: &[Command]) -> anyhow::Result<Vec<Reply>> {
         let steps: Vec<Step> = commands.iter().cloned().map(Step::One).collect();
-        let replies = self.perform(&steps)?.into_iter().map(|output| match output {
+        let replies = self.perform(&steps)?.into_iter().map(|result| match result {
             StepResult::One(reply) => Ok(reply),
             other => anyhow::bail!("a command became {other:?}"),
         });

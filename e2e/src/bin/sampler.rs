@@ -1,6 +1,6 @@
-//! `sampler watch` polls a ring's members many times per second until its standard input ends. An input line `phase
-//! NAME` starts a phase. `sampler digests` compares the data of all copies while nothing writes. Both print JSON lines,
-//! the last of which is the result.
+//! `sampler watch` polls a ring's members many times per second until its standard input ends. An input line
+//! `phase NAME` starts a phase. `sampler digests` compares the data of all copies while nothing writes. Both print JSON
+//! lines, the last of which is the result.
 
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
@@ -15,7 +15,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 #[derive(Parser)]
 struct Options {
     #[command(subcommand)]
-    what: Mode,
+    mode: Mode,
     /// HOST:PORT of any member's HTTP, or of a name of several.
     #[arg(long, global = true, default_value = "127.0.0.1:8379")]
     seed: String,
@@ -33,11 +33,11 @@ enum Mode {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     let options = Options::parse();
-    let verdict = match options.what {
+    let result = match options.mode {
         Mode::Watch { period_ms } => watch_ring(&options.seed, Duration::from_millis(period_ms)).await,
         Mode::Digests => compare(&options.seed).await,
     };
-    match verdict {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             println!("{}", json!({ "kind": "failed", "error": format!("{error:#}") }));

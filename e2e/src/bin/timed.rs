@@ -13,9 +13,9 @@ fn main() -> Result<()> {
     let client = ClusterClient::new([format!("redis://{address}")])?;
     let mut connection = client.get_connection()?;
     for number in 0_u64.. {
-        let began = Instant::now();
+        let started = Instant::now();
         match redis::cmd("SET").arg(format!("redis-rs:{}", number % 100)).arg(number).exec(&mut connection) {
-            Ok(()) => println!("{}", began.elapsed().as_secs_f64() * 1_000.0),
+            Ok(()) => println!("{}", started.elapsed().as_secs_f64() * 1_000.0),
             Err(error) => {
                 println!("! {error}");
                 if error.to_string().contains("unexpected end of file") {

@@ -39,9 +39,9 @@ struct ProbeCounts {
     others_at_last: BTreeMap<ShardId, u64>,
 }
 
-/// An interval in which a member certainly served as primary: from the first response that said so to the last such
-/// request. A member whose lease has expired does not count. It may still report the primary role until it learns of
-/// its successor, but it executes nothing.
+/// An interval in which a member certainly served as primary: from receiving the first status that said so to
+/// requesting the last one. A member whose lease has expired does not count. It may still report the primary role until
+/// it learns of its successor, but it executes nothing.
 #[derive(Debug)]
 struct PrimaryInterval {
     shard: ShardId,

@@ -1,5 +1,5 @@
 //! Compares each slot's digest on the primary with that on each in-sync replica.
-//! In: a ring to which no client writes. Out: the number of slots compared, or the first difference.
+//! In: a ring to which no client writes. Out: the number of equal (slot, copy) pairs, or the first difference.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -84,7 +84,7 @@ async fn digests(ring: &Ring, member: MemberId) -> Result<Digests> {
     let address = ring.members.get(&member).and_then(|member| member.present.as_ref()).map(|present| &present.address);
     let address = address.with_context(|| format!("member {member} is in sync and has no address"))?;
     let body = Http::new(&address.host, address.http_port).get("/v1/digests", REQUEST_TIMEOUT).await;
-    let body = body.map_err(|missed| anyhow::anyhow!("member {member}: {missed:?}"))?;
+    let body = body.map_err(|error| anyhow::anyhow!("member {member}: {error:?}"))?;
     let digests: Digests = serde_json::from_slice(&body).context("digests cannot be read")?;
     if digests.position != digests.position_after {
         bail!("member {member} changed while its digests were made");

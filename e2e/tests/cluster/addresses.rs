@@ -183,9 +183,9 @@ impl Variant {
     /// Records and returns the names of the clients that do not get replies from all shards within `timeout`.
     async fn stalled_clients(&self, fixture: &Fixture, event: &str, timeout: Duration) -> Result<Vec<&'static str>> {
         let work = self.applications.iter().map(|application| application.wait_working_within(timeout));
-        let verdicts = self.applications.iter().zip(futures::future::join_all(work).await);
+        let results = self.applications.iter().zip(futures::future::join_all(work).await);
         let stalled: Vec<_> =
-            verdicts.filter(|(_, works)| works.is_err()).map(|(application, _)| application.name).collect();
+            results.filter(|(_, result)| result.is_err()).map(|(application, _)| application.name).collect();
         record(
             &fixture.settings,
             "addresses",

@@ -44,7 +44,7 @@ trait System {
     async fn wait_healthy(&self) -> Result<()>;
     /// The pod of some shard's primary.
     async fn primary(&self) -> Result<Pod>;
-    /// Triggers a rolling update of all pods.
+    /// Triggers a rolling update of all pods. May return before it has finished.
     async fn rollout(&self) -> Result<()>;
     async fn delete(self) -> Result<()>;
 }

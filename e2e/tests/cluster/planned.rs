@@ -227,7 +227,7 @@ async fn finish_and_check(fixture: &Fixture, run: Run) -> Result<()> {
     fixture.preload("check").await
 }
 
-/// Waits until a spare's pod exists. The replacement has then started, and takes some more seconds.
+/// Waits until a spare's pod exists. The replacement has then started, and needs a few more seconds to finish.
 async fn wait_for_spare(cache: &Cache, before: &BTreeSet<String>) -> Result<()> {
     wait_for("the pod of a spare", Duration::from_secs(60), || async {
         let pods: BTreeSet<String> = cache.pods().await?.into_keys().collect();

@@ -150,7 +150,8 @@ async fn run_on_new_cluster(fixture: &Fixture, name: &str) -> Result<Run> {
     Run::start_light(fixture, &fixture.cache, name).await
 }
 
-/// Kills a primary that is or is not the ring's leader, and waits until it is back in sync. Returns its shard.
+/// Kills a primary, and waits until it is back in sync. Returns its shard. `is_leader` selects whether the victim is
+/// the ring's leader.
 async fn kill_a_primary(fixture: &Fixture, run: &mut Run, phase: &str, is_leader: bool) -> Result<ShardId> {
     let leader = wait_for("a leader of the ring", Duration::from_secs(30), || async {
         Ok(Ok(fixture.cache.ring_leader().await?))

@@ -92,7 +92,7 @@ async fn validate_chart(fixture: &Fixture, values: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Runs kubectl as a member of the team.
+/// Runs kubectl as a developer on the team.
 async fn as_dev(arguments: &[&str], input: &str) -> Result<String> {
     run_with_input("kubectl", &[&["--as=dev", "-n", TEAM], arguments].concat(), input).await
 }

@@ -146,7 +146,7 @@ fn the_documented_rollback_of_the_operator_keeps_newer_fields_and_the_password()
         cache.wait_settled(SETTLE_TIMEOUT).await?;
 
         fixture.install(&release.chart, &["--reset-then-reuse-values", "--set", "crds.install=false"]).await?;
-        // Write once under the old operator. With the old CRD, this would drop the fields that it lacks.
+        // Write once under the old operator. If the CRD had been rolled back too, this would drop the newer fields.
         cache.patch(&json!({ "maintenance": { "lingerSeconds": LINGER_S } })).await?;
         fixture.install(&fixture.settings.chart(), &["--set", "crds.install=true"]).await?;
         fixture.kubernetes.wait_for_operator().await?;
