@@ -1,4 +1,4 @@
-//! Finds free ports for the servers. Also used by `bench/differential`.
+//! Finds free ports for the servers.
 
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -18,5 +18,4 @@ mod serve;
 mod support {
     pub mod buckets;
     pub mod cluster;
-    pub mod ports;
 }

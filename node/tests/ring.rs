@@ -22,10 +22,10 @@ use ringmaster_ring::{
     Address, BootId, ClusterUuid, Command, Database, FeatureLevel, Formation, FoundingMember, Generation, MemberId,
     Placement, ReserveMember, Settings, ShardId, Slot, SlotRange,
 };
+use ringmaster_testkit::ports::free_port;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket};
 
-use crate::support::ports::free_port;
 use disk::TestDisk;
 
 const TIMEOUT: Duration = Duration::from_secs(20);

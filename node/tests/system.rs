@@ -19,6 +19,5 @@ mod users;
 
 mod support {
     pub mod nodes;
-    pub mod ports;
     pub mod relay;
 }

@@ -44,7 +44,7 @@ struct Member {
 impl Playground {
     fn start(cluster: &str) -> Self {
         let reservation = Reservation::shared();
-        let port = reservation.port;
+        let port = reservation.ports.first;
         let scratch = std::env::temp_dir().join(format!("ringmaster-recovery-{}-{port}", std::process::id()));
         std::fs::create_dir_all(&scratch).unwrap();
         let file = scratch.join("sessions.yaml");

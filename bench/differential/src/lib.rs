@@ -8,8 +8,6 @@ pub mod generate;
 pub mod grammar;
 pub mod node;
 pub mod playground;
-#[path = "../../src/ports.rs"]
-mod ports;
 pub mod reply;
 mod scripts;
 pub mod state;

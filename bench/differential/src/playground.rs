@@ -11,11 +11,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use ringmaster_ring::{Command, MemberId, Ring, ShardId};
+use ringmaster_testkit::ports::PlaygroundPorts;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-
-use crate::ports::free_port;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -27,6 +26,7 @@ pub struct Playground {
     child: Child,
     program: PathBuf,
     directory: PathBuf,
+    _ports: PlaygroundPorts,
 }
 
 /// A member's process, as its command line describes it.
@@ -51,7 +51,8 @@ impl Playground {
             Some(program) => program.to_owned(),
             None => std::env::current_exe()?.with_file_name("ringmaster"),
         };
-        let port = free_port()?;
+        let ports = PlaygroundPorts::reserve();
+        let port = ports.first;
         let directory = std::env::temp_dir().join(format!("ringmaster-test-{}-{port}", process::id()));
         fs::create_dir_all(&directory)?;
         let file = directory.join("cluster.yaml");
@@ -64,7 +65,7 @@ impl Playground {
             .stdout(File::create(directory.join("output"))?)
             .spawn()
             .with_context(|| program.display().to_string())?;
-        let mut playground = Self { child, program, directory };
+        let mut playground = Self { child, program, directory, _ports: ports };
         let started = Instant::now();
         while playground.port("Ready").is_none() {
             let is_starting = playground.child.try_wait()?.is_none() && started.elapsed() < START_TIMEOUT;

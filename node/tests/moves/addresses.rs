@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 use ringmaster_ring::{
     AddressTarget, Command, Holder, MemberId, Ring, ShardChange, ShardId, StableAddress, StableAddressTable,
 };
+use ringmaster_testkit::ports::free_port;
 
 use crate::support::cluster::{Cluster, SHAPE, Shape, TIMEOUT};
-use crate::support::ports::free_port;
 
 const SHARD: ShardId = ShardId(0);
 const ADDRESS_COUNT: u16 = 3;

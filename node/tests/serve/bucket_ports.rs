@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use ringmaster_node::serve::ProtocolPort;
 use ringmaster_ring::{Bucket, BucketPlacement, BucketsChange, Command, Ring, ShardId};
+use ringmaster_testkit::ports::{free_port, free_ports};
 
 use super::forwarding::until;
 use super::harness::Client;
@@ -13,7 +14,6 @@ use super::http_api::HttpClient;
 use super::memcached::{Memcached, node_with};
 use crate::support::buckets::{PASSWORD, bucket};
 use crate::support::cluster::{Cluster, SHAPE, Shape};
-use crate::support::ports::free_port;
 
 /// Headers that log in the users `shop` and `blog` with [`PASSWORD`].
 const SHOP: &str = "|Authorization: Basic c2hvcDpvcGVuLXNlc2FtZQ==";
@@ -25,13 +25,8 @@ fn is_listening(port: u16) -> bool {
 
 #[test]
 fn ports_are_open_while_a_bucket_needs_them() {
-    // A bucket's own port is the shared port plus its database number, so find two free ports that are 16 apart.
-    let (http, mut free) = (free_port(), Vec::new());
-    let open = std::iter::repeat_with(free_port).find(|port| {
-        free.push(*port);
-        free.contains(&(port - 16))
-    });
-    let open = open.unwrap();
+    // A bucket's own port is the shared port plus its database number.
+    let (http, open) = (free_port(), free_ports(17) + 16);
     let mut node = node_with(|config| {
         config.memcached_port = ProtocolPort::ForBuckets(open - 16);
         config.http_api_port = ProtocolPort::ForBuckets(http);

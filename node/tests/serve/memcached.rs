@@ -9,6 +9,7 @@ use ringmaster_engine::Eviction;
 use ringmaster_node::serve::{ProtocolPort, ServeConfig};
 use ringmaster_replica::Phase;
 use ringmaster_ring::{FeatureLevel, Seq, ShardId, SlotRange};
+use ringmaster_testkit::ports::free_port;
 
 use super::forwarding::until;
 use super::harness::{Client, Node};
@@ -69,7 +70,7 @@ pub fn node_with(configure: impl FnOnce(&mut ServeConfig)) -> Node {
         (config.memcached_port, config.http_api_port) = (ProtocolPort::At(0), ProtocolPort::At(0));
         configure(config);
     };
-    let nowhere = crate::support::ports::free_port();
+    let nowhere = free_port();
     let node = Node::with_first_ring(ports, |ring| {
         ring.feature_level = FeatureLevel::SUPPORTED;
         ring.members

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use ringmaster_engine::Eviction;
 use ringmaster_node::serve::ProtocolPort;
 use ringmaster_ring::{Bucket, BucketPlacement, BucketsChange, Command};
+use ringmaster_testkit::ports::free_ports;
 
 use super::forwarding::until;
 use super::harness::{Client, Node};
 use super::memcached::{Memcached, node, node_with};
 use crate::support::buckets::{PASSWORD, bucket};
 use crate::support::cluster::{Cluster, SHAPE, Shape, TIMEOUT};
-use crate::support::ports::free_port;
 
 const GET: u8 = 0x00;
 const SET: u8 = 0x01;
@@ -140,12 +140,7 @@ fn sasl_gives_a_client_the_rights_of_its_user() {
 
 #[test]
 fn the_port_of_an_open_bucket_admits_no_other_user() {
-    let mut free = Vec::new();
-    let open = std::iter::repeat_with(free_port).find(|port| {
-        free.push(*port);
-        free.contains(&(port - 16))
-    });
-    let open = open.unwrap();
+    let open = free_ports(17) + 16;
     let mut node = node_with(|config| config.memcached_port = ProtocolPort::ForBuckets(open - 16));
     let buckets = [("shop".to_owned(), Bucket { is_open: true, ..bucket(16) }), ("blog".to_owned(), bucket(17))];
     node.publish_ring(|ring| Arc::make_mut(&mut ring.buckets).buckets = buckets.into());

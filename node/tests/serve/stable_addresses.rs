@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use ringmaster_node::serve::ServeConfig;
 use ringmaster_ring::{MemberId, ShardId, StableAddress, StableAddressTable, Version};
+use ringmaster_testkit::ports::free_port;
 
 use super::harness::{Client, Node};
-use crate::support::ports::free_port;
 
 /// A node with stable addresses: the first shard has two copies and the second has one, and each has one unassigned
 /// address.

@@ -5,6 +5,7 @@ use std::net::{Shutdown, TcpStream};
 use std::ops::Range;
 
 use ringmaster_ring::*;
+use ringmaster_testkit::ports::free_port;
 use rustix::process::Signal;
 
 use super::cluster::Cluster;
@@ -111,7 +112,7 @@ fn every_kind_of_request_gets_cold_values_and_the_replica_follows() {
 #[test]
 fn memcached_and_http_get_cold_values() {
     let mut cluster = Cluster::new("tier-protocols", &SMALL);
-    let ports = [(); 2].map(|()| crate::support::ports::free_port());
+    let ports = [(); 2].map(|()| free_port());
     cluster.nodes[0]
         .arguments
         .extend([format!("--memcached-port={}", ports[0]), format!("--http-api-port={}", ports[1])]);

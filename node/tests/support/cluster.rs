@@ -16,10 +16,9 @@ use ringmaster_node::peer::{Identity, ProposalOutcome, Secrets};
 use ringmaster_node::serve::{self, ProtocolPort, ProxyPort, ServeConfig, ServeHandle, Shared};
 use ringmaster_replica::{Gate, HeldLog, LeaderCore, MemberCore, MemberCoreConfig};
 use ringmaster_ring::*;
+use ringmaster_testkit::ports::free_port;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
-
-use super::ports::free_port;
 
 /// Generous, because the test machine may be busy.
 pub const TIMEOUT: Duration = Duration::from_secs(60);

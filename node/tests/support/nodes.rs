@@ -8,10 +8,9 @@ use std::process::{self, Child, Stdio};
 use std::time::{Duration, Instant};
 
 use ringmaster_ring::*;
+use ringmaster_testkit::ports::free_port;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-
-use super::ports::free_port;
 
 /// Generous, because the test machine may be busy.
 pub const TIMEOUT: Duration = Duration::from_secs(60);

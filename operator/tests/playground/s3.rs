@@ -5,12 +5,10 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
+use ringmaster_testkit::ports::free_ports;
 use serde_json::{Value, json};
 
 use super::*;
-
-/// The servers' ports are below the ephemeral range, and do not overlap those of playgrounds.
-static NEXT_PORT: AtomicU16 = AtomicU16::new(20_500);
 
 pub struct S3 {
     process: Child,
@@ -23,7 +21,7 @@ impl S3 {
     pub fn start() -> Self {
         let found = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../e2e/seaweedfs")).output().unwrap();
         assert!(found.status.success(), "{}", String::from_utf8_lossy(&found.stderr));
-        let port = NEXT_PORT.fetch_add(10, Ordering::Relaxed);
+        let port = free_ports(10);
         let folder = std::env::temp_dir().join(format!("ringmaster-s3-{}-{port}", std::process::id()));
         std::fs::create_dir_all(&folder).unwrap();
         let user = json!({"name": "jobs", "credentials": [{"accessKey": "id", "secretKey": "secret"}], "actions": ["Read", "Write", "List"]});

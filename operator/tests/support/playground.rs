@@ -104,7 +104,7 @@ impl Playground {
         options: &[&str],
         variables: &[(&str, &str)],
     ) -> (Self, String) {
-        let (port, scratch) = (reservation.port, std::env::temp_dir().join(unique_name("ringmaster-test")));
+        let (port, scratch) = (reservation.ports.first, std::env::temp_dir().join(unique_name("ringmaster-test")));
         std::fs::create_dir_all(&scratch).unwrap();
         let mut command = command(&scratch);
         command.args(["--port", &port.to_string()]).args(options).envs(variables.iter().copied());
