@@ -35,7 +35,7 @@ impl Shard {
         let seeds: Vec<String> = nodes.iter().map(|node| format!("127.0.0.1:{}", node.ports[1])).collect();
         nodes.iter_mut().for_each(|node| node.arguments.push(format!("--seeds={}", seeds.join(","))));
         let is_loading = |node: &Node| node.status().storage.is_some_and(|disk| disk.state == StorageState::Loading);
-        until("the disks", || (!nodes.iter().any(is_loading)).then_some(()));
+        until("the disks", || !nodes.iter().any(is_loading));
         // Long timeouts, so that a member that stalls on a busy machine keeps its role.
         let settings = Settings { copies: 2, lease_ms: 2_000, failover_after_ms: 10_000, ..Settings::default() };
         let formation = Formation { settings: Settings { copy_lag_ms_max, ..settings }, ..formation(&nodes) };
@@ -95,7 +95,7 @@ impl Shard {
 
     fn until_equal(&self) {
         let [one, other] = [0, 1].map(|node| &self.nodes[node]);
-        until("both copies in sync", || (one.status().in_sync && other.status().in_sync).then_some(()));
+        until("both copies in sync", || one.status().in_sync && other.status().in_sync);
         let digests = |node: &Node| node.get::<serde_json::Value>("/v1/digests").map(|all| all["digests"].clone());
         until("equal copies", || digests(one).filter(|all| !all.is_null() && Some(all) == digests(other).as_ref()));
     }
@@ -108,7 +108,7 @@ impl Shard {
             until(&format!("member {node} to free the memory of {what}"), || {
                 let (overhead, fragmented) = (overhead(), self.metric(node, "ringmaster_memory_fragmented_bytes"));
                 println!("member {node}: {} MiB beside the data, {} MiB fragmented", overhead / MIB, fragmented / MIB);
-                (overhead < 48 * MIB && fragmented < 8 * MIB).then_some(())
+                overhead < 48 * MIB && fragmented < 8 * MIB
             });
         }
         self.until_equal();
@@ -159,7 +159,7 @@ fn data_that_was_loaded_from_disk_is_defragmented_too_unless_that_is_switched_of
     shard.send("CONFIG SET activedefrag no", 0, 0..1);
     shard.send("DEL k#", 0, (0..80_000).filter(|number| number % 11 != 0));
     for node in 0..2 {
-        until("the count", || (shard.metric(node, "ringmaster_memory_fragmented_bytes") > 60 * MIB).then_some(()));
+        until("the count", || shard.metric(node, "ringmaster_memory_fragmented_bytes") > 60 * MIB);
     }
     shard.send("CONFIG SET activedefrag yes", 0, 0..1);
     shard.until_compact("loaded strings");
@@ -180,7 +180,7 @@ fn a_primary_evicts_for_a_replica_with_less_memory_until_the_replica_is_resized(
     assert_eq!([primary, replica].map(|node| shard.metric(node, LEVEL)), [0, 3]);
     assert_eq!(shard.metric(replica, "ringmaster_evicted_keys_total"), 0);
     shard.set_limit(replica, 600 * MIB);
-    until("the full size", || (shard.metric(primary, "ringmaster_max_bytes") == 200 * MIB).then_some(()));
+    until("the full size", || shard.metric(primary, "ringmaster_max_bytes") == 200 * MIB);
 }
 
 #[test]
@@ -237,7 +237,7 @@ fn a_primary_evicts_until_a_new_replica_fits() {
 fn without_eviction_a_replica_that_cannot_fit_stays_out_of_sync_and_alive_until_it_is_resized() {
     let shard = restart_too_small("unfit", "--policy=noeviction");
     let (primary, replica) = (&shard.nodes[shard.primary], shard.replica);
-    until("a full replica", || (shard.nodes[replica].status().used_bytes > 100 * MIB).then_some(()));
+    until("a full replica", || shard.nodes[replica].status().used_bytes > 100 * MIB);
     until("a write without it", || primary.command(&["SET", "a", "1"]).filter(|reply| reply == "+OK"));
     shard.send("SET more# *", 1_000, 0..20_000);
     // Without the memory limit, a full sync would have finished in this time.

@@ -47,7 +47,7 @@ fn a_member_compacts_its_log_by_its_size_and_is_capped_only_by_its_pods_limit() 
         until("a ring", || {
             let mut formation = formation(&nodes);
             formation.settings.copies = 1;
-            (nodes[0].post("/v1/form", &formation).0 == 200).then_some(())
+            nodes[0].post("/v1/form", &formation).0 == 200
         });
         let value = "x".repeat(60_000);
         // The data stays small, but the writes add up to three times the 32 MiB that the files should stay within.

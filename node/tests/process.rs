@@ -1,12 +1,13 @@
 //! Tests how the node's process handles signals.
 
 use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ringmaster_testkit::ports::free_port;
+use ringmaster_testkit::wait::Wait;
 use rustix::process::{Pid, Signal, kill_process};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
+const WAIT: Wait = Wait::up_to(Duration::from_secs(30)).every_ms(5);
 
 /// Kills the process on drop, so that a failed test does not leave it running.
 struct KillOnDrop(Child);
@@ -15,14 +16,6 @@ impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
-    }
-}
-
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !holds() {
-        assert!(began.elapsed() < TIMEOUT, "{what}");
-        std::thread::sleep(Duration::from_millis(5));
     }
 }
 
@@ -45,18 +38,14 @@ fn a_process_that_gets_sigterm_during_startup_exits_once_started() {
         .unwrap();
     let mut node = KillOnDrop(child);
     let pid = node.0.id();
-    until("it does not listen for SIGTERM before it has its secret", || {
+    WAIT.until("it handles SIGTERM before it has its secret", || {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
         let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).unwrap();
         u64::from_str_radix(caught.trim(), 16).unwrap() >> (Signal::TERM.as_raw() - 1) & 1 == 1
     });
     kill_process(Pid::from_child(&node.0), Signal::TERM).unwrap();
     std::fs::write(&token, "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef").unwrap();
-    let mut status = None;
-    until("it does not end", || {
-        status = node.0.try_wait().unwrap();
-        status.is_some()
-    });
-    assert!(status.unwrap().success(), "{status:?}");
+    let status = WAIT.until("it ends", || node.0.try_wait().unwrap());
+    assert!(status.success(), "{status:?}");
     std::fs::remove_dir_all(&folder).unwrap();
 }

@@ -30,7 +30,7 @@ fn a_replica_alone_serves_every_acknowledged_write_in_the_next_generation() {
     nodes[0].kill_and_wipe();
     nodes[2].kill_and_wipe();
     let survivor = &nodes[1];
-    until("it to miss the others", || survivor.status().ring_leader.is_none().then_some(()));
+    until("it to miss the others", || survivor.status().ring_leader.is_none());
 
     let now = survivor.recover(Generation(2));
     assert_eq!((now.former_boot, now.position, now.keys), (Some(before.presence.boot), before.position, 200));
@@ -46,7 +46,7 @@ fn a_replica_alone_serves_every_acknowledged_write_in_the_next_generation() {
         let (status, body) = survivor.post("/v1/succeed", &succession);
         assert_eq!(status, 200, "{body}");
     }
-    until("it to serve", || survivor.status().serves.then_some(()));
+    until("it to serve", || survivor.status().serves);
     for write in 0..200 {
         assert_eq!(survivor.command(&["GET", &format!("key-{write}")]).as_deref(), Some("kept"), "key-{write}");
     }

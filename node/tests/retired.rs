@@ -27,7 +27,7 @@ fn a_retired_member_drops_its_keys_but_does_not_free_their_memory_before_it_exit
     nodes.push(Node::start(&folder, spare.0, Some(0), &format!("127.0.0.1:{}", nodes[1].ports[1])));
     nodes[1].swap_in(SHARD, old, spare);
 
-    until("its keys to go", || (nodes[0].status().keys == 0).then_some(()));
+    until("its keys to go", || nodes[0].status().keys == 0);
     assert_eq!(nodes[3].status().keys, VALUES);
     // Any freed memory would have been returned to the kernel in this time.
     std::thread::sleep(Duration::from_secs(3));

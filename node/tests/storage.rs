@@ -84,7 +84,7 @@ fn with_every_second_synced_writes_survive_a_crash_and_a_clean_shutdown_loses_no
         await_writes(20);
         cluster.nodes.iter().for_each(|node| assert!(node.post("/v1/disband", &()).0 < 300));
         (0..3).for_each(|node| cluster.signal(node, Signal::TERM));
-        until("their end", || cluster.nodes.iter().all(|node| node.get::<Ring>("/v1/ring").is_none()).then_some(()));
+        until("their end", || cluster.nodes.iter().all(|node| node.get::<Ring>("/v1/ring").is_none()));
     });
     cluster.nodes.iter_mut().for_each(|node| assert!(node.process.wait().unwrap().success()));
     cluster.restart_all();
@@ -119,7 +119,7 @@ fn a_tail_that_was_never_acknowledged_does_not_survive_and_costs_no_full_sync() 
     let (mut client, before) = (cluster.client(primary).unwrap(), cluster.nodes[primary].status().position);
     let write = redis::cmd("SETRANGE").arg("tail").arg(0).arg(vec![7_u8; 24 << 20]).get_packed_command();
     client.send_packed_command(&write).unwrap();
-    until("the tail on the disk", || (cluster.storage(primary).synced > before).then_some(()));
+    until("the tail on the disk", || cluster.storage(primary).synced > before);
     cluster.nodes[primary].kill();
     cluster.signal(1 - primary, Signal::CONT);
     assert_eq!(cluster.primary(), 1 - primary);
@@ -168,7 +168,7 @@ fn the_disk_of_a_fully_synced_replica_is_enough_to_recover_the_shard() {
 fn slots_that_have_just_migrated_are_recovered_at_their_new_shard() {
     let mut cluster = Cluster::with_shards("moved", 2, &[]);
     let (slot, keys) = (Slot::of_key(b"b"), ["{b}one", "{b}two"]);
-    until("the first shard", || cluster.nodes[0].status().serves.then_some(()));
+    until("the first shard", || cluster.nodes[0].status().serves);
     keys.iter().for_each(|key| cluster.ask::<()>(0, &["SET", key, "moved"]));
     let slots = SlotRange { first: slot, last: slot };
     let begun = cluster.nodes[0].post("/v1/propose", &Command::MoveSlots { slots, from: ShardId(0), to: ShardId(1) });
@@ -228,7 +228,7 @@ fn a_recovered_member_keeps_its_files_in_the_next_generation() {
     let acknowledged = cluster.under_writes(|await_writes| await_writes(10));
     [0, 2].into_iter().for_each(|node| cluster.nodes[node].kill_and_wipe());
     let survivor = &cluster.nodes[1];
-    until("it to miss the others", || survivor.status().ring_leader.is_none().then_some(()));
+    until("it to miss the others", || survivor.status().ring_leader.is_none());
     survivor.recover(Generation(2));
     cluster.until_writing(1);
     let (now, former) = (survivor.status(), survivor.get::<Ring>("/v1/ring").unwrap());

@@ -66,7 +66,7 @@ impl Cluster {
             self.nodes[0].reserve_spare(SHARD, old, spare);
             self.start(spare.0, Some(0), with_certificates);
             self.nodes[0].swap_in(SHARD, old, spare);
-            until("its clients to go", || (self.nodes[1].status().clients == 0).then_some(()));
+            until("its clients to go", || self.nodes[1].status().clients == 0);
             self.nodes.remove(1);
         }
     }
@@ -122,7 +122,7 @@ impl Writer {
         let before = self.written.load(Ordering::Relaxed);
         until("more writes", || {
             assert!(!self.thread.is_finished(), "a request failed");
-            (self.written.load(Ordering::Relaxed) > before + 20).then_some(())
+            self.written.load(Ordering::Relaxed) > before + 20
         });
     }
 
@@ -185,7 +185,7 @@ async fn the_http_port_serves_tls_and_plain_probes_and_leaks_no_secret() {
 
     let plain = |path| with.request_as("", "GET", path, "").unwrap().1;
     assert_eq!(plain("/livez"), "ok\n");
-    until("connections with TLS", || (!plain("/metrics").contains("peer_tls_connections_total 0\n")).then_some(()));
+    until("connections with TLS", || !plain("/metrics").contains("peer_tls_connections_total 0\n"));
     assert!(plain("/metrics").contains("ringmaster_peer_plain_connections_total 0\n"));
     let mut output = ["/v1/ring", "/v1/rings", "/v1/status", "/v1/digests", "/metrics", "/readyz"].map(plain).concat();
     output.push_str(&std::fs::read_to_string(log).unwrap());

@@ -73,9 +73,9 @@ fn a_ring_formed_with_the_default_user_off_never_admits_anonymous_clients() {
     std::thread::scope(|scope| {
         scope.spawn(|| assert_eq!(nodes[0].post("/v1/form", &formation).0, 200));
         until("a password to be asked for", || {
-            let answer = nodes[0].command(&["ACL", "SETUSER", "early", "on", "nopass"])?;
+            let answer = nodes[0].command(&["ACL", "SETUSER", "early", "on", "nopass"]).unwrap_or_default();
             assert_ne!(answer, "+OK");
-            answer.starts_with("-NOAUTH").then_some(())
+            answer.starts_with("-NOAUTH")
         });
     });
     assert_eq!(nodes[0].command(&["AUTH", "ann", PASSWORD]).as_deref(), Some("+OK"));
@@ -99,7 +99,7 @@ fn with_a_password_callers_without_the_token_get_keyed_digests() {
     until_reply(&nodes[0], &["ACL", "SETUSER", "default", &format!(">{PASSWORD}")], "+OK");
     let keyed = digests(&nodes[0], "guessed");
     assert!(keyed.keys().eq(plain.keys()) && keyed.iter().all(|(slot, digest)| plain[slot] != *digest));
-    until("the same at the replica", || (digests(&nodes[1], "guessed") == keyed).then_some(()));
+    until("the same at the replica", || digests(&nodes[1], "guessed") == keyed);
     assert_eq!(digests(&nodes[0], crate::support::nodes::TOKEN), plain);
     drop(nodes);
     std::fs::remove_dir_all(folder).unwrap();

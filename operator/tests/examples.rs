@@ -1,15 +1,14 @@
 //! Runs every manifest in `docs/examples` in a playground.
 
-use std::time::{Duration, Instant};
-
 use kube::ResourceExt;
 use redis::cluster::ClusterClient;
 use redis::{Client, ConnectionLike};
 use ringmaster_plan::crd::CacheCluster;
+use ringmaster_testkit::wait::Wait;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::support::playground::Playground;
+use crate::support::playground::{Playground, TIMEOUT};
 
 #[test]
 fn every_example_serves_in_its_mode_with_its_eviction_policy() {
@@ -27,11 +26,7 @@ fn the_readme_example_requires_its_generated_password() {
         let client = Client::open(format!("redis://{login}127.0.0.1:{}", playground.port))?;
         redis::cmd("SET").arg("greeting").arg("hello").exec(&mut client.get_connection()?)
     };
-    let deadline = Instant::now() + Duration::from_secs(120);
-    while let Err(error) = set(&format!("default:{password}@")) {
-        assert!(Instant::now() < deadline, "{error}");
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    Wait::up_to(TIMEOUT).every_ms(200).until("a write", || set(&format!("default:{password}@")));
     assert_eq!(set("").unwrap_err().code(), Some("NOAUTH"));
 }
 

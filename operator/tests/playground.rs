@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use redis::cluster::{ClusterClient, ClusterConnection};
 use redis::{AsyncCommands, Commands};
+use ringmaster_testkit::wait::Wait;
 use rustix::process::Signal;
 
 use crate::support::playground::{Member, Playground, SLOW_REPAIR_CLUSTER, TIMEOUT, command, file_with, signal};
@@ -84,11 +85,10 @@ impl Ledger {
     /// must stop.
     fn wait_for_progress(&self) {
         self.in_a_row.store(0, Ordering::Relaxed);
-        let begin = Instant::now();
-        while self.in_a_row.load(Ordering::Relaxed) < 300 {
-            assert!(begin.elapsed() < TIMEOUT && !self.writer.is_finished(), "errors come again and again");
-            thread::sleep(Duration::from_millis(10));
-        }
+        Wait::up_to(TIMEOUT).every_ms(10).until("300 writes in a row", || {
+            assert!(!self.writer.is_finished(), "the writer has ended");
+            self.in_a_row.load(Ordering::Relaxed) >= 300
+        });
     }
 
     /// Checks that every acknowledged write is present. Returns their number, and the errors that the client could not

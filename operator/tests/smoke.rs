@@ -1,10 +1,9 @@
 //! The README's first command serves an ordinary cluster client, and leaves nothing behind.
 
 use std::collections::BTreeMap;
-use std::thread;
-use std::time::{Duration, Instant};
 
 use redis::Commands;
+use ringmaster_testkit::wait::Wait;
 
 use crate::support::playground::{Playground, TIMEOUT};
 
@@ -34,10 +33,6 @@ fn a_session_is_read_extended_and_forgotten() {
     assert_eq!((cart, all["user"].as_str(), all["cart"].as_str()), (4, "ann", "4"));
     assert!((1..=60_000).contains(&left_ms));
     let _: () = client.pexpire("session:1", 1).unwrap();
-    let begin = Instant::now();
-    while client.exists::<_, bool>("session:1").unwrap() {
-        assert!(begin.elapsed() < TIMEOUT, "the session does not expire");
-        thread::sleep(Duration::from_millis(5));
-    }
+    Wait::up_to(TIMEOUT).every_ms(5).until("the session expires", || !client.exists::<_, bool>("session:1").unwrap());
     playground.assert_clean_exit();
 }

@@ -1,10 +1,9 @@
 //! Tests numbered databases and single-shard buckets during slot migrations.
 
-use std::time::Instant;
-
 use redis::cluster::ClusterClient;
 use redis::{Connection, ConnectionLike, Value};
 use ringmaster_ring::{Bucket, BucketPlacement, BucketsChange, Command, Ring};
+use ringmaster_testkit::wait::Wait;
 
 use super::{SOURCE, TARGET, slots};
 use crate::support::buckets::{PASSWORD, bucket};
@@ -28,13 +27,8 @@ fn url(port: u16, user: &str, db: u8) -> String {
 
 /// Connects as `user`, retrying until the member has that user.
 pub fn connect(port: u16, user: &str, db: u8) -> Connection {
-    let (client, began) = (redis::Client::open(url(port, user, db)).unwrap(), Instant::now());
-    loop {
-        match client.get_connection() {
-            Ok(connection) => return connection,
-            Err(error) => assert!(began.elapsed() < TIMEOUT, "{error}"),
-        }
-    }
+    let client = redis::Client::open(url(port, user, db)).unwrap();
+    Wait::up_to(TIMEOUT).until("a connection", || client.get_connection())
 }
 
 fn show(value: &Value) -> String {

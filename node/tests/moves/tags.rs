@@ -2,10 +2,10 @@
 //! targets.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
 
 use redis::{Connection, RedisResult};
 use ringmaster_ring::{BucketsChange, Command, Ring};
+use ringmaster_testkit::wait::Wait;
 
 use super::{SOURCE, TARGET, slots};
 use crate::support::buckets::{PASSWORD, bucket};
@@ -17,13 +17,7 @@ const KEYS: usize = 40;
 fn connect(cluster: &Cluster, member: usize, user: &str) -> Connection {
     let client =
         redis::Client::open(format!("redis://{user}127.0.0.1:{}/", cluster.members[member].proxy_port())).unwrap();
-    let began = Instant::now();
-    loop {
-        match client.get_connection() {
-            Ok(connection) => return connection,
-            Err(error) => assert!(began.elapsed() < TIMEOUT, "{error}"),
-        }
-    }
+    Wait::up_to(TIMEOUT).until("a connection", || client.get_connection())
 }
 
 fn with_buckets(test: &'static str) -> (Cluster, [String; 2]) {

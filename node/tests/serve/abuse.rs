@@ -2,10 +2,10 @@
 //! same thread are still served.
 
 use std::io::{ErrorKind, Write};
-use std::time::{Duration, Instant};
 
 use ringmaster_engine::Eviction;
 use ringmaster_node::serve::{ClientLimits, DebugCommand};
+use ringmaster_testkit::wait::Wait;
 
 use super::harness::{Client, Node, TIMEOUT};
 
@@ -59,11 +59,10 @@ fn idle_connections_use_almost_no_memory() {
         assert_eq!(client.send_args(&[b"ECHO", &[b'x'; 10_000]]).reply().len(), 10_000);
     }
     let mut other = node.connect();
-    let began = Instant::now();
-    while info(&mut other, "mem_clients_normal") > IDLE * (3 << 10) + (256 << 10) {
-        assert!(began.elapsed() < TIMEOUT, "{} bytes", info(&mut other, "mem_clients_normal"));
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    Wait::up_to(TIMEOUT).every_ms(100).until("the buffers shrink", || {
+        let bytes = info(&mut other, "mem_clients_normal");
+        (bytes <= IDLE * (3 << 10) + (256 << 10)).then_some(()).ok_or(bytes)
+    });
     for client in &mut clients {
         assert_eq!(client.ask("PING"), "PONG", "they are served as before");
     }

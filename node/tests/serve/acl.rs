@@ -1,6 +1,6 @@
 //! Tests ACL permissions for single commands, transactions and scripts, and the ACL commands.
 
-use super::harness::Node;
+use super::harness::{Node, until};
 
 fn with_user(rules: &str) -> (Node, super::harness::Client, super::harness::Client) {
     let node = Node::with(|config| config.cluster_mode = false);
@@ -221,14 +221,14 @@ fn a_blocked_client_gets_nothing_after_its_rights_were_revoked() {
     ] {
         let (node, mut admin, mut client) = with_user("on >pw ~* +@all");
         client.send(request);
-        super::forwarding::until("it waits", || node.engine.waiter_count() == 1);
+        until("it waits", || node.engine.waiter_count() == 1);
         admin.send(&format!("ACL SETUSER ann {rule}")).send(write);
         assert!(client.reply().starts_with("-NOPERM"), "{request}");
         assert_eq!([admin.reply(), admin.reply(), admin.ask(left)].map(|reply| reply[..1].to_owned()), ["O", "1", "1"]);
     }
     let (node, mut admin, mut client) = with_user("on >pw ~* +@all");
     client.send("BLPOP q 0");
-    super::forwarding::until("it waits", || node.engine.waiter_count() == 1);
+    until("it waits", || node.engine.waiter_count() == 1);
     admin.send("ACL SETUSER ann -get").send("RPUSH q job");
     assert_eq!(client.reply(), "[q job]", "other changes do not matter");
 }

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use ringmaster_engine::{Ctx, ReplyBuf, UnixMs, lookup};
 use ringmaster_node::serve::{DebugCommand, Watchdog};
 use ringmaster_ring::Database;
+use ringmaster_testkit::wait::Wait;
 
 use super::control_plane::FakeDeparture;
-use super::forwarding::until;
-use super::harness::{Node, TIMEOUT};
+use super::harness::{Node, TIMEOUT, until};
 
 #[test]
 fn client_pause_delays_commands_until_it_ends() {
@@ -57,11 +57,7 @@ fn client_list_and_client_kill_apply_their_filters() {
     assert_eq!(admin.ask("CLIENT KILL NAME worker"), "1");
     worker.expect_closed();
     // The worker's connection closes before its BLPOP is removed from the engine.
-    let begin = std::time::Instant::now();
-    while node.engine.waiter_count() > 0 {
-        assert!(begin.elapsed() < std::time::Duration::from_secs(5), "it waits on");
-        std::thread::sleep(std::time::Duration::from_millis(5));
-    }
+    Wait::up_to(Duration::from_secs(5)).until("the wait ends", || node.engine.waiter_count() == 0);
 }
 
 #[test]

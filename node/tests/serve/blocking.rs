@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use ringmaster_replica::Phase;
 use ringmaster_ring::{Seq, ShardEpoch};
 
-use super::harness::{Client, Node};
+use super::harness::{Client, Node, until};
 
 /// Sends `request` on a new connection, and returns once it blocks. The member under test owns the slot of `b` and
 /// `{b}…`.
@@ -13,11 +13,7 @@ fn blocked_client(node: &Node, request: &str) -> Client {
     let before = node.engine.waiter_count();
     let mut client = node.connect();
     client.send(request);
-    let began = Instant::now();
-    while node.engine.waiter_count() <= before {
-        assert!(began.elapsed() < Duration::from_secs(10), "{request} does not wait");
-        std::thread::sleep(Duration::from_millis(2));
-    }
+    until(&format!("{request} waits"), || node.engine.waiter_count() > before);
     client
 }
 
@@ -95,10 +91,7 @@ fn client_unblock_ends_another_clients_wait() {
         let mut client = node.connect();
         let id = client.ask("CLIENT ID");
         client.send("BLPOP b 0");
-        let began = Instant::now();
-        while admin.ask(&format!("CLIENT UNBLOCK {id}{reason}")) == "0" {
-            assert!(began.elapsed() < Duration::from_secs(10));
-        }
+        until("it is unblocked", || admin.ask(&format!("CLIENT UNBLOCK {id}{reason}")) != "0");
         assert_eq!(client.reply(), reply);
         assert_eq!(admin.ask(&format!("CLIENT UNBLOCK {id}")), "0");
         assert_eq!(client.ask("PING"), "PONG");

@@ -8,8 +8,7 @@ use ringmaster_node::serve::ProtocolPort;
 use ringmaster_ring::{Bucket, BucketPlacement, BucketsChange, Command, Ring, ShardId};
 use ringmaster_testkit::ports::{free_port, free_ports};
 
-use super::forwarding::until;
-use super::harness::Client;
+use super::harness::{Client, until};
 use super::http_api::HttpClient;
 use super::memcached::{Memcached, node_with};
 use crate::support::buckets::{PASSWORD, bucket};

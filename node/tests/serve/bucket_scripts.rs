@@ -7,8 +7,8 @@ use ringmaster_engine::UnixMs;
 use ringmaster_node::serve::maintain_buckets;
 use ringmaster_ring::{Bucket, BucketPlacement, BucketsChange, Command, FeatureLevel, Ring, ShardId, SlotRange};
 
-use super::forwarding::{until, until_blocked};
-use super::harness::{Client, Node};
+use super::forwarding::until_blocked;
+use super::harness::{Client, Node, until};
 use crate::support::buckets::{PASSWORD, bucket};
 use crate::support::cluster::{Cluster, SHAPE, Shape};
 

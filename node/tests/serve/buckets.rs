@@ -2,7 +2,6 @@
 
 use std::io::Read;
 use std::sync::Arc;
-use std::time::Instant;
 
 use ringmaster_engine::{Arity, CommandSpec, Flags, Handler, Keys, UnixMs, commands};
 use ringmaster_node::peer::Secrets;
@@ -12,7 +11,7 @@ use ringmaster_ring::{
 };
 
 use super::forwarding::Pair;
-use super::harness::{Client, Node, SILENCE, TIMEOUT};
+use super::harness::{Client, Node, SILENCE, until, until_reply};
 use crate::support::buckets::{PASSWORD, bucket};
 
 const SHOP: u8 = 16;
@@ -37,10 +36,8 @@ fn node_with(shop: Bucket) -> Node {
 
 /// Logs in as the bucket `name`. It retries, because a member applies a ring shortly after it is published.
 fn client_of(node: &Node, name: &str) -> Client {
-    let (mut client, began) = (node.connect(), Instant::now());
-    while client.ask(&format!("AUTH {name} {PASSWORD}")) != "OK" {
-        assert!(began.elapsed() < TIMEOUT, "{name} is not let in");
-    }
+    let mut client = node.connect();
+    until_reply(&mut client, &format!("AUTH {name} {PASSWORD}"), "OK");
     client
 }
 
@@ -195,7 +192,7 @@ fn a_bucket_has_only_prefixed_channels_until_the_feature_level_rises() {
     assert_eq!(shop.ask("PUBLISH shop:news x"), "1");
     assert_eq!(listener.reply(), "[pmessage shop:* shop:news x]");
     node.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
-    super::forwarding::until("all channels are open", || shop.ask("PUBLISH news x") == "0");
+    until("all channels are open", || shop.ask("PUBLISH news x") == "0");
 }
 
 #[test]

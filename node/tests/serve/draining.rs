@@ -7,8 +7,8 @@ use ringmaster_node::ClientStats;
 use ringmaster_node::serve::ProxyPort;
 use ringmaster_ring::{FeatureLevel, Ring, ShardId};
 
-use super::forwarding::{Pair, until};
-use super::harness::{Client, ME, Node};
+use super::forwarding::Pair;
+use super::harness::{Client, ME, Node, until};
 use super::stable_addresses::with_stable_addresses;
 
 const MOVING: &str = "[MOVING 1 0 nil]";

@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use ringmaster_ring::{BucketsChange, Command, FeatureLevel, ShardId, Slot, SlotRange};
 use ringmaster_runtime::stats::{ClientStats, SampleValue};
 
-use super::forwarding::until;
-use super::harness::Client;
+use super::harness::{Client, until};
 use crate::support::buckets::{PASSWORD, bucket};
 use crate::support::cluster::{Cluster, SHAPE, Shape};
 

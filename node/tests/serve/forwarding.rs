@@ -4,7 +4,7 @@
 use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ringmaster_node::bus::{Message, Scope};
 use ringmaster_node::serve::{DebugCommand, ProxyPort, Replication, ServeConfig};
@@ -12,7 +12,7 @@ use ringmaster_replica::Phase;
 use ringmaster_ring::{FeatureLevel, MemberState, Position, ReplicaStatus, Ring, Seq, ShardEpoch, ShardId};
 
 use super::control_plane::FakeReplicas;
-use super::harness::{Client, ME, Node, OTHER, SILENCE, TIMEOUT};
+use super::harness::{Client, ME, Node, OTHER, SILENCE, until};
 
 /// The two members of a shard. The first one starts as the primary.
 pub struct Pair {
@@ -84,14 +84,6 @@ impl Pair {
             ring.shards.get_mut(&ShardId(0)).unwrap().in_sync.remove(&ME.member);
         });
         self.first.publish(|state| state.phase = Phase::Retired);
-    }
-}
-
-pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !holds() {
-        assert!(began.elapsed() < TIMEOUT, "{what}");
-        std::thread::sleep(Duration::from_millis(2));
     }
 }
 

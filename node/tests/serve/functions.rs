@@ -1,10 +1,8 @@
 //! Tests FUNCTION, FCALL and CLUSTERSCAN over sockets.
 
-use std::time::Instant;
-
 use ringmaster_ring::FeatureLevel;
 
-use super::harness::{Client, Node, TIMEOUT};
+use super::harness::{Client, Node, until};
 
 fn node() -> Node {
     let node = Node::primary();
@@ -45,10 +43,8 @@ fn an_endless_function_appears_in_function_stats_and_can_be_killed() {
     let code = "#!lua name=endless\nredis.register_function('loop', function() while true do end end)";
     assert_eq!(load(&mut other, code), "endless");
     looping.send("FCALL loop 1 b").expect_silence();
-    let began = Instant::now();
-    while !other.ask("FUNCTION STATS").contains("[running_script [name loop command [FCALL loop 1 b] duration_ms ") {
-        assert!(began.elapsed() < TIMEOUT, "{}", other.ask("FUNCTION STATS"));
-    }
+    let running = "[running_script [name loop command [FCALL loop 1 b] duration_ms ";
+    until(running, || other.ask("FUNCTION STATS").contains(running));
     assert_eq!(other.ask("FUNCTION KILL"), "OK");
     assert!(looping.reply().contains("Script killed by user"));
     assert!(other.ask("FUNCTION STATS").starts_with("[running_script nil "));

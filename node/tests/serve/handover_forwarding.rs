@@ -10,8 +10,8 @@ use ringmaster_replica::Phase;
 use ringmaster_ring::{FeatureLevel, Seq, ShardEpoch, ShardId};
 use socket2::{Domain, Socket, Type};
 
-use super::forwarding::{Pair, until, until_blocked};
-use super::harness::{Client, ME, Node, OTHER};
+use super::forwarding::{Pair, until_blocked};
+use super::harness::{Client, ME, Node, OTHER, until};
 
 /// The redirect to `to` for the slot of `b`, which both members serve in turn.
 fn moved(to: &Node) -> String {

@@ -16,6 +16,7 @@ use ringmaster_ring::{
     Address, BootId, ClusterUuid, Database, FeatureLevel, Formation, FoundingMember, Generation, Holder, MemberId,
     MemberState, Placement, Presence, Ring, RingEpoch, Seq, Settings, ShardEpoch, ShardId, SlotRange, VoterId,
 };
+use ringmaster_testkit::wait::{Attempt, Wait};
 use tokio::sync::watch;
 
 /// How long to wait for an expected reply or event.
@@ -25,6 +26,21 @@ pub const SILENCE: Duration = Duration::from_millis(150);
 /// The member under test, which is the first of two in shard 0. Shard 1 has only member 3.
 pub const ME: Holder = Holder { member: MemberId(1), boot: BootId(101) };
 pub const OTHER: Holder = Holder { member: MemberId(2), boot: BootId(102) };
+
+#[track_caller]
+pub fn until<A: Attempt>(what: &str, attempt: impl FnMut() -> A) -> A::Value {
+    Wait::up_to(TIMEOUT).until(what, attempt)
+}
+
+/// Repeats `request` until it gets the `expected` reply. One thread of a member applies settings and users, and the
+/// client may be served by another.
+#[track_caller]
+pub fn until_reply(client: &mut Client, request: &str, expected: &str) {
+    until(&format!("{expected} to {request}"), || match client.ask(request) {
+        reply if reply == expected => Ok(()),
+        reply => Err(reply),
+    });
+}
 
 pub struct Node {
     pub handle: Option<ServeHandle>,
@@ -158,16 +174,12 @@ impl Node {
     /// Waits until `count` clients are connected. The node notices a connect or disconnect slightly later than the
     /// client.
     pub fn wait_for_clients(&self, count: u64) {
-        let began = Instant::now();
-        while self.shared.clients() != count {
-            assert!(began.elapsed() < TIMEOUT, "{} clients instead of {count}", self.shared.clients());
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        until(&format!("{count} clients"), || self.shared.clients() == count);
     }
 
     /// Waits until the log has record `seq`. A missing reply alone does not prove that a write was executed.
     pub fn until_executed(&self, seq: u64) {
-        super::forwarding::until("the write is executed", || self.engine.log().end().seq >= Seq(seq));
+        until("the write is executed", || self.engine.log().end().seq >= Seq(seq));
     }
 
     pub fn port(&self) -> u16 {

@@ -9,7 +9,7 @@ use ringmaster_engine::Eviction;
 use ringmaster_replica::Phase;
 use ringmaster_ring::Bucket;
 
-use super::harness::{Client, Node};
+use super::harness::{Client, Node, until};
 use super::memcached::{node, node_with};
 use crate::support::buckets::bucket;
 use crate::support::cluster::{Cluster, SHAPE, TIMEOUT};
@@ -192,7 +192,7 @@ fn a_body_that_is_too_large_is_refused_before_it_is_sent() {
     let mut node = node_with(|config| config.limits.argument_bytes_max = 4 << 20);
     let shop = Bucket { memory_bytes: 1 << 20, ..bucket(16) };
     node.publish_ring(|ring| drop(Arc::make_mut(&mut ring.buckets).buckets.insert("shop".into(), shop)));
-    super::forwarding::until("the bucket is known", || node.connect().ask("AUTH shop open-sesame") == "OK");
+    until("the bucket is known", || node.connect().ask("AUTH shop open-sesame") == "OK");
     let begin = |headers: &str, len: usize| {
         let mut client = HttpClient::of(&node);
         let head = format!("PUT /keys/k HTTP/1.1|{headers}content-length: {len}||").replace('|', "\r\n");

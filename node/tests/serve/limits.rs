@@ -1,12 +1,11 @@
 //! Tests the limits on connections, and on the memory that one client may use.
 
 use std::io::{Read, Write};
-use std::time::Duration;
 
 use ringmaster_node::serve::ClientLimits;
 
 use super::forwarding::Pair;
-use super::harness::{Client, Node, SILENCE, TIMEOUT};
+use super::harness::{Client, Node, SILENCE, TIMEOUT, until};
 
 #[test]
 fn connections_above_the_limit_are_refused_until_one_closes() {
@@ -78,11 +77,7 @@ fn a_client_that_reads_nothing_for_too_long_is_closed() {
     for _ in 0..4 {
         client.send("GET b");
     }
-    let began = std::time::Instant::now();
-    while node.shared.stats().slow_readers == 0 {
-        assert!(began.elapsed() < TIMEOUT, "it is still there");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    until("it is disconnected", || node.shared.stats().slow_readers > 0);
     client.expect_closed();
 }
 

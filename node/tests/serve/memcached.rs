@@ -11,8 +11,7 @@ use ringmaster_replica::Phase;
 use ringmaster_ring::{FeatureLevel, Seq, ShardId, SlotRange};
 use ringmaster_testkit::ports::free_port;
 
-use super::forwarding::until;
-use super::harness::{Client, Node};
+use super::harness::{Client, Node, until};
 use crate::support::cluster::{Cluster, Member, SHAPE, Shape, TIMEOUT};
 
 pub struct Memcached(BufReader<TcpStream>);

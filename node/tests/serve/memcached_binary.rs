@@ -10,8 +10,7 @@ use ringmaster_node::serve::ProtocolPort;
 use ringmaster_ring::{Bucket, BucketPlacement, BucketsChange, Command};
 use ringmaster_testkit::ports::free_ports;
 
-use super::forwarding::until;
-use super::harness::{Client, Node};
+use super::harness::{Client, Node, until};
 use super::memcached::{Memcached, node, node_with};
 use crate::support::buckets::{PASSWORD, bucket};
 use crate::support::cluster::{Cluster, SHAPE, Shape, TIMEOUT};

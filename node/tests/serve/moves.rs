@@ -1,15 +1,13 @@
 //! Tests what clients see of a slot migration: their requests wait briefly, and are then redirected to the new shard.
 
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
 
 use ringmaster_node::serve::OnFlushed;
 use ringmaster_replica::Phase;
 use ringmaster_ring::{RingEpoch, Seq, SlotRange};
 
 use super::control_plane::FakeFlushes;
-use super::forwarding::until;
-use super::harness::{Client, Node};
+use super::harness::{Client, Node, until};
 
 /// The slots that migrate. They include the slot of `b`, but not that of `c`, which is in the same shard.
 fn leaving() -> SlotRange {
@@ -79,11 +77,7 @@ fn a_blocked_client_is_redirected_when_its_slot_migrates() {
     let mut node = Node::primary();
     let mut waiting = node.connect();
     waiting.send("BLPOP b 0");
-    let began = Instant::now();
-    while node.engine.waiter_count() == 0 {
-        assert!(began.elapsed() < Duration::from_secs(10), "it does not wait");
-        std::thread::sleep(Duration::from_millis(2));
-    }
+    until("it waits", || node.engine.waiter_count() > 0);
     node.park_slots(&[leaving()]);
     waiting.expect_silence();
     node.move_slots(leaving());

@@ -6,8 +6,8 @@ use ringmaster_node::bus::{Message, Scope};
 use ringmaster_node::peer::Secrets;
 use ringmaster_ring::FeatureLevel;
 
-use super::forwarding::{Pair, until};
-use super::harness::{Client, Node};
+use super::forwarding::Pair;
+use super::harness::{Client, Node, until};
 
 /// Two members at the current feature level. The first one is the primary.
 fn pair() -> Pair {

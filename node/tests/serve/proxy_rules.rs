@@ -2,8 +2,8 @@
 
 use ringmaster_ring::{Acks, Command, Settings, ShardId};
 
-use super::forwarding::{Pair, until};
-use super::harness::Client;
+use super::forwarding::Pair;
+use super::harness::{Client, until};
 use super::proxy_port::{clients, cluster};
 
 /// Runs `requests` in a transaction, and returns the reply to EXEC.

@@ -3,8 +3,8 @@
 
 use ringmaster_ring::{ShardId, Slot, SlotRange};
 
-use super::forwarding::{Pair, until};
-use super::harness::{Client, Node};
+use super::forwarding::Pair;
+use super::harness::{Client, Node, until};
 use crate::support::cluster::{Cluster, SHAPE, Shape};
 
 /// Requests a refill token for `b`, a key of the first shard.

@@ -1,13 +1,10 @@
 //! Tests scripts over sockets: data access, the gate, and scripts that never finish.
 
-use std::time::Instant;
-
 use ringmaster_engine::{Eviction, LaneBusy};
 use ringmaster_replica::Phase;
 use ringmaster_ring::{FeatureLevel, Seq};
 
-use super::forwarding::until;
-use super::harness::{Client, Node, TIMEOUT};
+use super::harness::{Client, Node, TIMEOUT, until, until_reply};
 
 const BUSY: &str = "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.";
 
@@ -218,10 +215,7 @@ fn a_script_whose_reply_takes_forever_to_encode_causes_busy_and_can_be_killed() 
     let (mut client, mut other) = (node.connect(), node.connect());
     let body = "local t = {} for i = 1, 60 do t = {t, t} end return t";
     client.send_args(&[b"EVAL", body.as_bytes(), b"1", b"b"]);
-    let began = Instant::now();
-    while other.ask("GET b") != format!("-{BUSY}") {
-        assert!(began.elapsed() < TIMEOUT, "no client gets BUSY");
-    }
+    until_reply(&mut other, "GET b", &format!("-{BUSY}"));
     assert_eq!(other.ask("PING"), "PONG");
     assert_eq!(other.ask("SCRIPT KILL"), "OK");
     assert!(client.reply().contains("Script killed by user"), "it was killed");

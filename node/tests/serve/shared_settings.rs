@@ -7,23 +7,10 @@ use ringmaster_node::serve::OnProposed;
 use ringmaster_ring::{Author, Command, ConfigChange, FeatureLevel, Rejection, Ring};
 
 use super::control_plane::FakeProposals;
-use super::forwarding::{Pair, until};
-use super::harness::{Client, Node, SILENCE, TIMEOUT};
+use super::forwarding::Pair;
+use super::harness::{Client, Node, SILENCE, TIMEOUT, until_reply};
 
 const EVENTS: &str = "CONFIG GET notify-keyspace-events";
-
-/// Repeats `request` until it gets the `expected` reply. One thread of a member applies settings, and the client may be
-/// served by another.
-pub fn until_reply(client: &mut Client, request: &str, expected: &str) {
-    let began = std::time::Instant::now();
-    loop {
-        let reply = client.ask(request);
-        if reply == expected {
-            return;
-        }
-        assert!(began.elapsed() < TIMEOUT, "{request} is {reply}, not {expected}");
-    }
-}
 
 /// Two members, and the commands that they propose to the ring. The test acts as the ring's leader.
 pub struct Cluster {
@@ -224,6 +211,5 @@ fn a_transactions_setting_is_rolled_back_if_the_ring_rejects_it() {
     assert_eq!(set_in_transaction(&mut client, &["timeout 900"]), "[OK]");
     let too_many = Rejection::BadSettings { why: "too many".to_owned() };
     cluster.proposals.recv_timeout(TIMEOUT).unwrap().1(ProposalOutcome::Rejected(too_many));
-    let client = std::cell::RefCell::new(client);
-    until("it has its default", || client.borrow_mut().ask("CONFIG GET timeout") == before);
+    until_reply(&mut client, "CONFIG GET timeout", &before);
 }

@@ -5,8 +5,8 @@ use ringmaster_node::peer::ProposalOutcome;
 use ringmaster_node::serve::UserFiles;
 use ringmaster_ring::{Author, Command, Feature, FeatureLevel, UserRules, UsersChange};
 
-use super::harness::{Client, Node, TIMEOUT};
-use super::shared_settings::{Cluster, until_reply};
+use super::harness::{Client, Node, TIMEOUT, until_reply};
+use super::shared_settings::Cluster;
 
 const WRONGPASS: &str = "-WRONGPASS invalid username-password pair or user is disabled.";
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use ringmaster_node::ClientStats;
 
-use super::forwarding::{Pair, until};
-use super::harness::{Client, Node};
+use super::forwarding::Pair;
+use super::harness::{Client, Node, until};
 use crate::support::buckets::{PASSWORD, bucket};
 use crate::support::cluster::{Cluster, SHAPE, Shape};
 

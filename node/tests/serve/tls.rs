@@ -14,8 +14,8 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-use super::forwarding::{Pair, until};
-use super::harness::{Client, Node, TIMEOUT, parse};
+use super::forwarding::Pair;
+use super::harness::{Client, Node, TIMEOUT, parse, until};
 use super::stable_addresses::with_stable_addresses;
 
 const HOST: &str = "cache-{member}.members.test";

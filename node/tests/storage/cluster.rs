@@ -68,12 +68,12 @@ impl Cluster {
     }
 
     pub fn until_writing(&self, node: usize) {
-        until("the disk is written", || (self.storage(node).state == StorageState::Writing).then_some(()));
+        until("the disk is written", || self.storage(node).state == StorageState::Writing);
     }
 
     /// Waits until both members are in sync and one serves. Returns the index of the primary.
     pub fn settle(&self) -> usize {
-        (0..2).for_each(|node| until("a member in sync", || self.nodes[node].status().in_sync.then_some(())));
+        (0..2).for_each(|node| until("a member in sync", || self.nodes[node].status().in_sync));
         self.primary()
     }
 
@@ -84,7 +84,7 @@ impl Cluster {
 
     pub fn until_synced(&self, node: usize) {
         let position = self.nodes[node].status().position;
-        until("an fsync", || (self.storage(node).synced >= position).then_some(()));
+        until("an fsync", || self.storage(node).synced >= position);
     }
 
     pub fn shard(&self) -> Shard {
@@ -130,7 +130,7 @@ impl Cluster {
     pub fn snapshot(&self, node: usize) {
         let before = self.info(node, "rdb_saves");
         assert_eq!(self.ask::<String>(node, &["BGSAVE"]), "Background saving started");
-        until("a snapshot", || (self.info(node, "rdb_saves") != before).then_some(()));
+        until("a snapshot", || self.info(node, "rdb_saves") != before);
     }
 
     pub fn assert_copies_are_equal(&self) {
@@ -156,7 +156,7 @@ impl Cluster {
         let now = || lengths.each_ref().map(|length| length.load(Ordering::Relaxed));
         let await_writes = |more| {
             let before = now();
-            until("writes", || now().iter().zip(before).all(|(now, before)| *now >= before + more).then_some(()));
+            until("writes", || now().iter().zip(before).all(|(now, before)| *now >= before + more));
         };
         std::thread::scope(|threads| {
             (0..WRITERS).for_each(|writer| drop(threads.spawn(move || write(writer))));

@@ -51,7 +51,7 @@ fn count(cluster: &Cluster, node: usize, field: &str) -> u64 {
 }
 
 fn assert_is_tiered(cluster: &Cluster, node: usize) {
-    until("room in memory", || (cluster.nodes[node].status().used_bytes <= MEMORY_BYTES).then_some(()));
+    until("room in memory", || cluster.nodes[node].status().used_bytes <= MEMORY_BYTES);
     assert!(cluster.storage(node).tier.unwrap().used_bytes > MEMORY_BYTES);
 }
 
@@ -106,7 +106,7 @@ fn every_kind_of_request_gets_cold_values_and_the_replica_follows() {
     cluster.assert_copies_are_equal();
 
     cluster.ask::<()>(primary, &["FLUSHALL"]);
-    (0..2).for_each(|node| until("no segments", || (count(&cluster, node, "tier_file_bytes") == 0).then_some(())));
+    (0..2).for_each(|node| until("no segments", || count(&cluster, node, "tier_file_bytes") == 0));
 }
 
 #[test]
@@ -198,7 +198,7 @@ fn an_unwritable_tier_is_reported_and_resumes_once_it_is_writable() {
     assert_has(&cluster, 0..written);
 
     std::fs::remove_file(directory).unwrap();
-    until("no problem", || cluster.storage(primary).problem.is_none().then_some(()));
+    until("no problem", || cluster.storage(primary).problem.is_none());
     fill(&cluster, written..KEYS);
     assert_has(&cluster, 0..KEYS);
 }

@@ -2,10 +2,11 @@
 //! over loopback sockets.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ringmaster_engine::{Engine, EngineConfig};
 use ringmaster_node::bus::Bus;
@@ -17,6 +18,7 @@ use ringmaster_node::serve::{self, ProtocolPort, ProxyPort, ServeConfig, ServeHa
 use ringmaster_replica::{Gate, HeldLog, LeaderCore, MemberCore, MemberCoreConfig};
 use ringmaster_ring::*;
 use ringmaster_testkit::ports::free_port;
+use ringmaster_testkit::wait::Wait;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
 
@@ -252,9 +254,7 @@ impl Cluster {
         assert!(matches!(formed, ProposalOutcome::Applied(_)), "{formed:?}");
         let cluster = Self { test, members };
         let has_ring = |member: &Member| member.control.view().ring().is_some();
-        while !cluster.members.iter().all(has_ring) {
-            std::thread::sleep(Duration::from_millis(2));
-        }
+        Wait::up_to(TIMEOUT).until("every member has the ring", || cluster.members.iter().all(has_ring));
         cluster
     }
 
@@ -265,14 +265,15 @@ impl Cluster {
     }
 
     pub fn until(&self, what: &str, holds: impl Fn(&Ring) -> bool) {
-        let began = Instant::now();
-        while !holds(&self.ring()) {
-            assert!(began.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}; {:#?}", self.ring());
+        Wait::up_to(TIMEOUT).until(fmt::from_fn(|f| write!(f, "{what}; {:#?}", self.ring())), || {
+            if holds(&self.ring()) {
+                return true;
+            }
             for member in &self.members {
                 assert_eq!(*member.failure.lock().unwrap(), None, "member {} ended", member.id);
             }
-            std::thread::sleep(Duration::from_millis(2));
-        }
+            false
+        });
     }
 
     pub fn propose(&self, command: Command) -> ProposalOutcome {
@@ -283,12 +284,9 @@ impl Cluster {
     /// Builds `command` from the newest ring and proposes it, until `holds` is true. Retries are needed because the
     /// ring may change concurrently, and a response may be lost.
     pub fn propose_until(&self, what: &str, holds: impl Fn(&Ring) -> bool, command: impl Fn(&Ring) -> Command) {
-        let began = Instant::now();
-        while !holds(&self.ring()) {
-            let proposed = self.propose(command(&self.ring()));
-            assert!(began.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}; {proposed:?}");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        Wait::up_to(TIMEOUT).every_ms(5).until(what, || {
+            if holds(&self.ring()) { Ok(()) } else { Err(format!("{:?}", self.propose(command(&self.ring())))) }
+        });
     }
 
     /// Starts a spare for the member `replaced`, and waits until the spare is in sync.

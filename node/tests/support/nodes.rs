@@ -5,10 +5,11 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{self, Child, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ringmaster_ring::*;
 use ringmaster_testkit::ports::free_port;
+use ringmaster_testkit::wait::{Attempt, Wait};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -182,15 +183,9 @@ pub fn spawn(arguments: &[String]) -> Child {
     command.args(arguments).stdin(Stdio::null()).spawn().unwrap()
 }
 
-pub fn until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let begin = Instant::now();
-    loop {
-        if let Some(found) = poll() {
-            return found;
-        }
-        assert!(begin.elapsed() < TIMEOUT, "waited in vain for {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+#[track_caller]
+pub fn until<A: Attempt>(what: &str, attempt: impl FnMut() -> A) -> A::Value {
+    Wait::up_to(TIMEOUT).every_ms(20).until(what, attempt)
 }
 
 pub fn formation(nodes: &[Node]) -> Formation {

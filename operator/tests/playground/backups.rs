@@ -283,10 +283,7 @@ fn with_tls_and_a_password_buckets_tags_and_functions_come_back_although_members
     target.wait("LOADING", |_| query("GET 2").contains("-LOADING"));
     assert!(query("SET 2 early").contains("-LOADING") && query("INFO persistence").contains("\nloading:1"));
     s3.signal(Signal::CONT);
-    let began = Instant::now();
-    while get_json(&first, "/v1/status")["keys"] == 0 {
-        assert!(began.elapsed() < TIMEOUT, "{}", target.run(&["status"]));
-    }
+    Wait::up_to(TIMEOUT).every_ms(0).until(target.describe("keys"), || get_json(&first, "/v1/status")["keys"] != 0);
     signal(first.pid, Signal::KILL);
     target.wait("the killed member to be back", |members| {
         members.iter().all(|member| ![0, first.pid].contains(&member.pid))

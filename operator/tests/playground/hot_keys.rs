@@ -58,11 +58,9 @@ fn fill_and_read(playground: &Playground, primary: &Member, [reader, other]: [&M
     let mut idle_s = |key: String| redis::cmd("OBJECT").arg("IDLETIME").arg(key).query::<u64>(&mut connection).unwrap();
     thread::sleep(Duration::from_millis(1_500));
     for_keys::<String>(reader, "GET", "hot", HOT);
-    let deadline = Instant::now() + TIMEOUT;
-    while idle_s(format!("hot:{}", HOT - 1)) >= idle_s(format!("unread:{}", UNREAD - 1)) {
-        assert!(Instant::now() < deadline, "no hint arrived:\n{}", playground.run(&["status"]));
-        thread::sleep(Duration::from_millis(50));
-    }
+    Wait::up_to(TIMEOUT).every_ms(50).until(playground.describe("a hint"), || {
+        idle_s(format!("hot:{}", HOT - 1)) < idle_s(format!("unread:{}", UNREAD - 1))
+    });
 }
 
 fn assert_hot_keys_stay(primary: &Member) {

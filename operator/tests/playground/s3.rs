@@ -52,11 +52,8 @@ impl S3 {
                 .stderr(Stdio::null())
                 .spawn()
                 .unwrap();
-        let (s3, began) = (Self { process, folder, port }, Instant::now());
-        while TcpStream::connect(("127.0.0.1", port)).is_err() {
-            assert!(began.elapsed() < TIMEOUT, "the S3 server does not start");
-            thread::sleep(Duration::from_millis(100));
-        }
+        let s3 = Self { process, folder, port };
+        Wait::up_to(TIMEOUT).every_ms(100).until("the S3 server", || TcpStream::connect(("127.0.0.1", port)));
         s3.request("POST", "", b"");
         s3
     }

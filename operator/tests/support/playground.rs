@@ -1,6 +1,7 @@
 //! Starts `ringmaster playground`, sends it commands, and reads its table of members.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -9,6 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use redis::cluster::{ClusterClient, ClusterConnection};
+use ringmaster_testkit::wait::Wait;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::reservation::Reservation;
@@ -166,17 +168,15 @@ impl Playground {
             .collect()
     }
 
+    /// A failure message: `what`, and the playground's status at the time of the failure.
+    pub fn describe(&self, what: &str) -> impl fmt::Display {
+        fmt::from_fn(move |f| write!(f, "{what}\n{}", self.run(&["status"])))
+    }
+
     pub fn wait(&self, what: &str, holds: impl Fn(&[Member]) -> bool) -> Vec<Member> {
-        let begin = Instant::now();
-        loop {
-            let members = self.members();
-            // A condition on all members would be vacuously true for an empty list.
-            if !members.is_empty() && holds(&members) {
-                return members;
-            }
-            assert!(begin.elapsed() < TIMEOUT, "waited in vain for {what}:\n{}", self.run(&["status"]));
-            thread::sleep(Duration::from_millis(100));
-        }
+        // A condition on all members would be vacuously true for an empty list.
+        let attempt = || Some(self.members()).filter(|members| !members.is_empty() && holds(members));
+        Wait::up_to(TIMEOUT).every_ms(100).until(self.describe(what), attempt)
     }
 
     pub fn wait_for_every_copy(&self) {
@@ -200,16 +200,12 @@ impl Playground {
 
     /// Waits for a slot migration, and returns its source and target shards.
     pub fn wait_for_migration(&self) -> (String, String) {
-        let begin = Instant::now();
-        loop {
+        Wait::up_to(TIMEOUT).every_ms(20).until(self.describe("slots to move"), || {
             let status = self.run(&["status"]);
             let moved = status.lines().find_map(|line| line.strip_prefix("moving slots ")?.split_once(" from shard "));
-            if let Some((from, to)) = moved.and_then(|(_, shards)| shards.split_once(" to shard ")) {
-                return (from.to_owned(), to.split(' ').next().unwrap().to_owned());
-            }
-            assert!(begin.elapsed() < TIMEOUT, "no slots move:\n{status}");
-            thread::sleep(Duration::from_millis(20));
-        }
+            let (from, to) = moved?.1.split_once(" to shard ")?;
+            Some((from.to_owned(), to.split(' ').next().unwrap().to_owned()))
+        })
     }
 
     pub fn assert_clean_exit(mut self) {
