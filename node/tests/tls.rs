@@ -7,11 +7,11 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use crate::support::nodes::{Node, TIMEOUT, TOKEN, formation, until};
-use crate::support::relay::Relay;
+use crate::support::relay::{HOST, Relay};
 use redis::Commands;
 use ringmaster_node::peer::{Secrets, TlsFailure, connect_over_tls};
 use ringmaster_ring::{Command, Ring, Settings, ShardId, TlsUse};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use ringmaster_testkit::http::{Request, block_on};
 
 const SHARD: ShardId = ShardId(0);
 const VALUE: &str = "a-value-of-a-client";
@@ -43,13 +43,12 @@ impl Cluster {
     }
 
     fn start(&mut self, member: u32, shard: Option<u32>, has_certificate: bool) {
-        let mut more =
-            vec![format!("--announce-host={}", crate::support::relay::HOST), "--cluster-mode=false".to_owned()];
+        let mut more = vec![format!("--announce-host={}", HOST), "--cluster-mode=false".to_owned()];
         if has_certificate {
             more.push(format!("--tls-certificate-file={}", self.folder.join("tls.crt").display()));
             more.push(format!("--tls-key-file={}", self.folder.join("tls.key").display()));
         }
-        let seed = self.nodes.first().map(|witness| format!("{}:{}", crate::support::relay::HOST, witness.ports[1]));
+        let seed = self.nodes.first().map(|witness| format!("{}:{}", HOST, witness.ports[1]));
         let node = Node::start_with(&self.folder, member, shard, &seed.unwrap_or_default(), more);
         node.ports.iter().for_each(|port| self.relay.forward_port(*port));
         self.nodes.push(node);
@@ -163,24 +162,26 @@ fn tls_is_enabled_and_disabled_under_writes_and_no_plaintext_is_sent_while_requi
     assert_eq!(client.get::<_, String>("long").unwrap(), long);
 }
 
-#[tokio::test]
-async fn the_http_port_serves_tls_and_plain_probes_and_leaks_no_secret() {
+#[test]
+fn the_http_port_serves_tls_and_plain_probes_and_leaks_no_secret() {
     let mut cluster = Cluster::form("tls-http");
     let log = cluster.folder.join("log");
     cluster.nodes[0].restart_with_debug_log(&log);
     cluster.until("the witness to come back", |_| true);
-    let dial =
-        async |node: &Node| tokio::net::TcpStream::connect((crate::support::relay::HOST, node.ports[2])).await.unwrap();
+    let dial = async |node: &Node| tokio::net::TcpStream::connect((HOST, node.ports[2])).await.unwrap();
     let connect = async |node, token| connect_over_tls(dial(node).await, &Secrets::parse(token).unwrap()).await;
     let (with, without) = (&cluster.nodes[0], &cluster.nodes[1]);
-    let _silent = dial(with).await;
-    assert!(matches!(connect(with, "other").await, Err(TlsFailure::OtherSecret)));
-    assert!(matches!(connect(without, TOKEN).await, Err(TlsFailure::Plain)));
-    let (mut stream, mut answer) = (connect(with, TOKEN).await.unwrap(), String::new());
-    let request = format!("GET /v1/ring HTTP/1.0\r\nAuthorization: Bearer {TOKEN}\r\n\r\n");
-    stream.write_all(request.as_bytes()).await.unwrap();
-    stream.read_to_string(&mut answer).await.unwrap();
-    assert!(answer.contains("200 OK") && answer.contains("featureLevel"), "{answer}");
+    let _silent = std::net::TcpStream::connect((HOST, with.ports[2])).unwrap();
+    let exchange = async {
+        assert!(matches!(connect(with, "other").await, Err(TlsFailure::OtherSecret)));
+        assert!(matches!(connect(without, TOKEN).await, Err(TlsFailure::Plain)));
+        let headers = &[("authorization", &*format!("Bearer {TOKEN}"))];
+        let request = Request { method: "GET", path: "/v1/ring", headers, body: b"" };
+        request.send_over(connect(with, TOKEN).await.unwrap()).await
+    };
+    let (status, ring) = block_on(TIMEOUT, exchange).unwrap();
+    let ring = String::from_utf8(ring).unwrap();
+    assert!(status == 200 && ring.contains("featureLevel"), "{status}: {ring}");
     assert!(!cluster.relay.take().contains(TOKEN));
 
     let plain = |path| with.request_as("", "GET", path, "").unwrap().1;

@@ -13,7 +13,9 @@ use ringmaster_differential::playground::{Playground, Process};
 use ringmaster_plan::Spec;
 use ringmaster_plan::build::MemberMemory;
 use ringmaster_ring::{Feature, MemberId, Ring};
+use ringmaster_testkit::http;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
+use tokio_rustls::TlsConnector;
 
 use crate::scenario::Scenario;
 
@@ -114,6 +116,17 @@ impl Cluster {
         };
         Ok(Connection { stream: BufReader::new(stream), socket })
     }
+
+    /// Returns the status and the body of the response.
+    pub fn send_http(&self, port: u16, request: &http::Request<'_>) -> anyhow::Result<(u16, Vec<u8>)> {
+        let Some(tls) = &self.tls else { return Ok(request.send(port, HANG_TIMEOUT)?) };
+        let (connector, name) = (TlsConnector::from(Arc::clone(tls)), TLS_NAME.try_into()?);
+        Ok(http::block_on(HANG_TIMEOUT, async {
+            let socket = tokio::net::TcpStream::connect(("127.0.0.1", port)).await?;
+            socket.set_nodelay(true)?;
+            request.send_over(connector.connect(name, socket).await?).await
+        })?)
+    }
 }
 
 impl Topology {
@@ -156,7 +169,9 @@ pub fn wait_for<T>(what: &str, mut poll: impl FnMut() -> anyhow::Result<Option<T
 pub fn unless_disconnected<T>(result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
     let Err(error) = &result else { return result.map(Some) };
     match error.downcast_ref::<io::Error>().map(io::Error::kind) {
-        Some(io::ErrorKind::WouldBlock) => Err(anyhow!("the server sent nothing for {HANG_TIMEOUT:?}")),
+        Some(io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
+            Err(anyhow!("the server sent nothing for {HANG_TIMEOUT:?}"))
+        }
         Some(_) => Ok(None),
         None => result.map(Some),
     }

@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{self, Child, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use ringmaster_ring::{Command, MemberId, Ring, ShardId};
+use ringmaster_testkit::http::Request;
 use ringmaster_testkit::ports::PlaygroundPorts;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
@@ -177,32 +176,12 @@ impl Process {
     /// Sends one request with the ring's token, and returns the body of the response.
     fn request(&self, method: &str, path: &str, body: &str) -> anyhow::Result<String> {
         ensure!(!self.is_stopped, "the process is stopped");
-        let mut stream = TcpStream::connect(("127.0.0.1", self.http_port))?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
         let authorization = format!("Bearer {}", fs::read_to_string(&self.token_file)?.trim());
-        let (status, response) = http(&mut stream, method, path, &authorization, body)?;
+        let headers = &[("authorization", &*authorization), ("content-type", "application/json")];
+        let (status, response) =
+            Request { method, path, headers, body: body.as_bytes() }.send(self.http_port, TIMEOUT)?;
+        let response = String::from_utf8(response)?;
         ensure!(status == 200, "{path} is answered with {status}: {response}");
         Ok(response)
     }
-}
-
-/// Sends the only request of a connection. Returns the status and the body.
-pub fn http(
-    stream: &mut (impl Read + Write),
-    method: &str,
-    path: &str,
-    authorization: &str,
-    body: &str,
-) -> io::Result<(u16, String)> {
-    let request = format!(
-        "{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nAuthorization: {authorization}\r\n\
-         Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    stream.write_all(request.as_bytes())?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response)?;
-    let head_and_body = response.split_once("\r\n\r\n");
-    let parsed = head_and_body.and_then(|(head, body)| Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned())));
-    parsed.ok_or(io::ErrorKind::UnexpectedEof.into())
 }

@@ -5,8 +5,10 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use anyhow::{Error, Result, ensure};
+use http_body_util::{BodyExt, Limited};
+use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -17,7 +19,7 @@ const BODY_BYTES_MAX: usize = 16 << 20;
 #[derive(Debug)]
 pub struct Http {
     address: String,
-    stream: Option<BufReader<TcpStream>>,
+    sender: Option<SendRequest<String>>,
 }
 
 /// Why a request failed: the connection could not be opened, or the member sent no successful response, which can have
@@ -31,65 +33,41 @@ pub enum HttpError {
 impl Http {
     #[must_use]
     pub fn new(host: &str, port: u16) -> Self {
-        Self { address: format!("{host}:{port}"), stream: None }
+        Self { address: format!("{host}:{port}"), sender: None }
     }
 
     /// Returns the body of `path`. A status other than 200 yields `HttpError::NoResponse`.
     pub async fn get(&mut self, path: &str, max_wait: Duration) -> Result<Vec<u8>, HttpError> {
-        match timeout(max_wait, self.fetch(path)).await {
-            Ok(Ok(body)) => Ok(body),
-            Ok(Err(error)) => {
-                self.stream = None;
-                Err(error)
-            }
-            Err(_) => {
-                self.stream = None;
-                Err(HttpError::NoResponse(format!("{path} took longer than {} ms", max_wait.as_millis())))
-            }
-        }
+        let timed_out = |_| HttpError::NoResponse(format!("{path} took longer than {} ms", max_wait.as_millis()));
+        timeout(max_wait, self.fetch(path)).await.map_err(timed_out)?
     }
 
     async fn fetch(&mut self, path: &str) -> Result<Vec<u8>, HttpError> {
         // A broken persistent connection proves little. Reconnect to find out whether the member still listens.
-        if let Some(stream) = self.stream.take()
-            && let Ok((body, stream)) = request(stream, &self.address, path).await
+        if let Some(sender) = self.sender.take()
+            && let Ok(body) = self.request(sender, path).await
         {
-            self.stream = Some(stream);
             return Ok(body);
         }
         let connected = TcpStream::connect(&self.address).await;
-        let stream = BufReader::new(connected.map_err(|error| HttpError::Unreachable(error.to_string()))?);
-        let (body, stream) =
-            request(stream, &self.address, path).await.map_err(|error| HttpError::NoResponse(format!("{error:#}")))?;
-        self.stream = Some(stream);
-        Ok(body)
+        let stream = connected.map_err(|error| HttpError::Unreachable(error.to_string()))?;
+        let exchange = async {
+            let (sender, connection) = handshake(TokioIo::new(stream)).await?;
+            tokio::spawn(connection);
+            self.request(sender, path).await
+        };
+        exchange.await.map_err(|error| HttpError::NoResponse(format!("{error:#}")))
     }
-}
 
-async fn request(mut stream: BufReader<TcpStream>, host: &str, path: &str) -> Result<(Vec<u8>, BufReader<TcpStream>)> {
-    stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n").as_bytes()).await?;
-    let mut line = String::new();
-    stream.read_line(&mut line).await?;
-    let code = line.split(' ').nth(1).context("no status line")?.to_owned();
-    let mut length = None;
-    loop {
-        line.clear();
-        if stream.read_line(&mut line).await? == 0 {
-            bail!("the connection ended within the headers");
-        }
-        let Some((name, value)) = line.split_once(':') else { break };
-        if name.eq_ignore_ascii_case("content-length") {
-            length = Some(value.trim().parse::<usize>()?);
-        }
+    /// Keeps the connection only after a success.
+    async fn request(&mut self, mut sender: SendRequest<String>, path: &str) -> Result<Vec<u8>> {
+        sender.ready().await?;
+        let request = hyper::Request::get(path).header("host", &self.address).body(String::new())?;
+        let response = sender.send_request(request).await?;
+        let status = response.status().as_u16();
+        let body = Limited::new(response, BODY_BYTES_MAX).collect().await.map_err(Error::from_boxed)?.to_bytes();
+        ensure!(status == 200, "status {status}: {}", String::from_utf8_lossy(&body).trim());
+        self.sender = Some(sender);
+        Ok(body.to_vec())
     }
-    let length = length.context("no content-length")?;
-    if length > BODY_BYTES_MAX {
-        bail!("{length} bytes are no member's answer");
-    }
-    let mut body = vec![0; length];
-    stream.read_exact(&mut body).await?;
-    if code != "200" {
-        bail!("status {code}: {}", String::from_utf8_lossy(&body).trim());
-    }
-    Ok((body, stream))
 }

@@ -14,7 +14,8 @@ use super::memcached::{node, node_with};
 use crate::support::buckets::bucket;
 use crate::support::cluster::{Cluster, SHAPE, TIMEOUT};
 
-/// An HTTP client that uses one connection for all requests.
+/// A raw HTTP client that uses one connection for all requests. Unlike hyper, it can send an invalid request, and can
+/// withhold a body until the response has arrived.
 pub struct HttpClient(BufReader<TcpStream>);
 
 #[derive(Debug)]

@@ -1,13 +1,14 @@
 //! Runs members as real processes, on loopback and each with its own data directory.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{self, Child, Stdio};
 use std::time::Duration;
 
 use ringmaster_ring::*;
+use ringmaster_testkit::http::Request;
 use ringmaster_testkit::ports::free_port;
 use ringmaster_testkit::wait::{Attempt, Wait};
 use serde::Serialize;
@@ -88,18 +89,10 @@ impl Node {
 
     /// Sends an HTTP request with `token` as the ring's secret. Returns the status and the body.
     pub fn request_as(&self, token: &str, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
-        let mut stream = TcpStream::connect(("127.0.0.1", self.ports[2])).ok()?;
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let length = body.len();
-        write!(
-            stream,
-            "{method} {path} HTTP/1.1\r\nHost: node\r\nConnection: close\r\nAuthorization: Bearer {token}\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n\r\n{body}"
-        )
-        .ok()?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).ok()?;
-        let (head, body) = answer.split_once("\r\n\r\n")?;
-        Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
+        let headers = &[("authorization", &*format!("Bearer {token}")), ("content-type", "application/json")];
+        let (status, body) =
+            Request { method, path, headers, body: body.as_bytes() }.send(self.ports[2], TIMEOUT).ok()?;
+        Some((status, String::from_utf8(body).ok()?))
     }
 
     pub fn get<T: DeserializeOwned>(&self, path: &str) -> Option<T> {

@@ -1,10 +1,7 @@
 //! An S3 server (SeaweedFS) on loopback. Tests inspect and corrupt its objects through its filer interface, which needs
 //! no credentials.
 
-use bytes::Bytes;
-use http_body_util::{BodyExt, Full};
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::TokioExecutor;
+use ringmaster_testkit::http::Request;
 use ringmaster_testkit::ports::free_ports;
 use serde_json::{Value, json};
 
@@ -92,14 +89,7 @@ impl Drop for S3 {
 
 /// Sends a request, and returns the response's body whatever its status.
 pub fn http(port: u16, method: &str, path: &str, body: &[u8]) -> Vec<u8> {
-    let mut request = hyper::Request::builder().method(method).uri(format!("http://127.0.0.1:{port}{path}"));
-    request = request.header("accept", "application/json");
-    if !body.is_empty() {
-        request = request.header("content-type", "application/octet-stream");
-    }
-    let request = request.body(Full::new(Bytes::copy_from_slice(body))).unwrap();
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
-        let answer = Client::builder(TokioExecutor::new()).build_http().request(request).await.unwrap();
-        answer.into_body().collect().await.unwrap().to_bytes().to_vec()
-    })
+    let headers = [("accept", "application/json"), ("content-type", "application/octet-stream")];
+    let headers = if body.is_empty() { &headers[..1] } else { &headers[..] };
+    Request { method, path, headers, body }.send(port, TIMEOUT).unwrap().1
 }

@@ -9,8 +9,8 @@ use anyhow::bail;
 use base64::Engine as _;
 use rand::Rng;
 use rand::rngs::StdRng;
-use ringmaster_differential::playground::http;
 use ringmaster_differential::reply::Reply;
+use ringmaster_testkit::http;
 
 use linearizability::Operation;
 pub use linearizability::Registers;
@@ -147,10 +147,12 @@ fn exchange_line(connection: &mut Connection, request: &str) -> io::Result<Strin
 fn over_http(client: &Client<'_>, key: &str, write: Option<usize>) -> anyhow::Result<Outcome> {
     let topology = client.cluster.topology();
     let Some(process) = topology.any_copy() else { return Ok(Outcome::Refused) };
-    let mut stream = client.cluster.connect(process.http_api_port)?.stream.into_inner();
     let login = base64::prelude::BASE64_STANDARD.encode(format!("{0}:{0}", client.tenant.name));
     let (method, body) = write.map_or(("GET", String::new()), |value| ("PUT", value.to_string()));
-    Ok(match http(&mut stream, method, &format!("/keys/{key}"), &format!("Basic {login}"), &body)? {
+    let headers = &[("authorization", &*format!("Basic {login}")), ("content-type", "application/json")];
+    let request = http::Request { method, path: &format!("/keys/{key}"), headers, body: body.as_bytes() };
+    let (status, body) = client.cluster.send_http(process.http_api_port, &request)?;
+    Ok(match (status, String::from_utf8_lossy(&body).into_owned()) {
         (200, value) => Outcome::Executed(Reply::Bulk(value.into())),
         (204, body) => Outcome::Executed(Reply::Simple(body)),
         (404, _) => Outcome::Executed(Reply::Null),
