@@ -2,20 +2,19 @@
 //! limit to a file, and check the peak that the kernel reports. The tests on kind and the soak test run under limits
 //! that the kernel enforces.
 
-use std::path::PathBuf;
+use redis::Pipeline;
+use ringmaster_ring::{Formation, Settings, StorageState};
+use tempfile::TempDir;
 
-use redis::{Connection, Pipeline};
-use ringmaster_ring::{Formation, Ring, Settings, StorageState};
-
-use crate::support::nodes::{Node, TIMEOUT, folder, formation, spawn, until};
+use crate::support::nodes::{Node, folder, formation, until};
 
 const MIB: u64 = 1 << 20;
 const LEVEL: &str = "ringmaster_memory_pressure";
 
 /// Two copies of one shard, and a witness.
 struct Shard {
-    folder: PathBuf,
     nodes: Vec<Node>,
+    folder: TempDir,
     primary: usize,
     replica: usize,
 }
@@ -25,39 +24,32 @@ impl Shard {
     fn new(test: &str, more: &[&str], copy_lag_ms_max: u32) -> Self {
         let (folder, mut nodes) = (folder(&format!("container-{test}")), Vec::<Node>::new());
         for (member, shard) in [(1, Some(0)), (2, Some(0)), (3, None)] {
-            let own = folder.join(member.to_string());
+            let own = folder.path().join(member.to_string());
             std::fs::create_dir_all(&own).unwrap();
             std::fs::write(own.join("memory.max"), "max").unwrap();
             let usual = ["RINGMASTER_CGROUP_DIR={data}", "--outside-port=0", "--log-bytes-max=4194304"];
             let arguments = usual.iter().chain(more).map(|word| word.replace("{data}", own.to_str().unwrap()));
             nodes.push(Node::start_with(&folder, member, shard, "", arguments.collect()));
         }
-        let seeds: Vec<String> = nodes.iter().map(|node| format!("127.0.0.1:{}", node.ports[1])).collect();
+        let seeds: Vec<String> = nodes.iter().map(Node::seed).collect();
         nodes.iter_mut().for_each(|node| node.arguments.push(format!("--seeds={}", seeds.join(","))));
         let is_loading = |node: &Node| node.status().storage.is_some_and(|disk| disk.state == StorageState::Loading);
         until("the disks", || !nodes.iter().any(is_loading));
         // Long timeouts, so that a member that stalls on a busy machine keeps its role.
         let settings = Settings { copies: 2, lease_ms: 2_000, failover_after_ms: 10_000, ..Settings::default() };
         let formation = Formation { settings: Settings { copy_lag_ms_max, ..settings }, ..formation(&nodes) };
-        assert_eq!(nodes[0].post("/v1/form", &formation).0, 200);
-        nodes[0].until("three voters", |ring: &Ring| ring.voters.len() == 3);
+        nodes[0].form(&formation);
+        nodes[0].until_three_voters();
         let primary = until("a primary", || (0..2).find(|node| nodes[*node].status().serves));
         let shard = Self { folder, nodes, primary, replica: 1 - primary };
         shard.until_equal();
         shard
     }
 
-    fn connect(&self, node: usize) -> Connection {
-        let client = redis::Client::open(("127.0.0.1", self.nodes[node].ports[0])).unwrap();
-        let connection = client.get_connection().unwrap();
-        connection.set_read_timeout(Some(TIMEOUT)).unwrap();
-        connection
-    }
-
     /// Sends a command for each number. In `template`, `#` stands for the number, `%` for the number modulo 50, and `*`
     /// for a value of `value_bytes` bytes.
     fn send(&self, template: &str, value_bytes: usize, numbers: impl Iterator<Item = usize>) {
-        let (mut connection, value) = (self.connect(self.primary), "v".repeat(value_bytes));
+        let (mut connection, value) = (self.nodes[self.primary].connect().unwrap(), "v".repeat(value_bytes));
         for batch in numbers.collect::<Vec<_>>().chunks(500) {
             let mut pipeline = Pipeline::new();
             for number in batch {
@@ -78,9 +70,7 @@ impl Shard {
 
     /// Reads a size from the member's `/proc/PID/status`.
     fn proc_bytes(&self, node: usize, name: &str) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.nodes[node].process.id())).unwrap();
-        let line = status.lines().find(|line| line.starts_with(name)).unwrap();
-        line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() << 10
+        self.nodes[node].process.status_kib(name) << 10
     }
 
     fn peak_bytes(&self, node: usize) -> u64 {
@@ -88,7 +78,7 @@ impl Shard {
     }
 
     fn set_limit(&self, node: usize, bytes: u64) {
-        let file = self.folder.join(format!("{}/memory.max", node + 1));
+        let file = self.folder.path().join(format!("{}/memory.max", node + 1));
         std::fs::write(file.with_extension("new"), bytes.to_string()).unwrap();
         std::fs::rename(file.with_extension("new"), file).unwrap();
     }
@@ -112,13 +102,6 @@ impl Shard {
             });
         }
         self.until_equal();
-    }
-}
-
-impl Drop for Shard {
-    fn drop(&mut self) {
-        self.nodes.clear();
-        drop(std::fs::remove_dir_all(&self.folder));
     }
 }
 
@@ -153,8 +136,7 @@ fn data_that_was_loaded_from_disk_is_defragmented_too_unless_that_is_switched_of
     shard.until_equal();
     let replica = &mut shard.nodes[shard.replica];
     until("the disk", || replica.status().storage.filter(|disk| disk.synced.seq >= replica.status().position.seq));
-    replica.kill();
-    replica.process = spawn(&replica.arguments);
+    replica.restart();
     shard.until_equal();
     shard.send("CONFIG SET activedefrag no", 0, 0..1);
     shard.send("DEL k#", 0, (0..80_000).filter(|number| number % 11 != 0));
@@ -188,7 +170,7 @@ fn without_eviction_a_full_container_refuses_writes_and_keeps_all_that_were_ackn
     let shard = Shard::new("noeviction", &["--memory-max=209715200", "--policy=noeviction"], 20_000);
     let limit = 160 * MIB;
     (0..2).for_each(|node| shard.set_limit(node, limit));
-    let (mut connection, value) = (shard.connect(shard.primary), vec![b'v'; 10_300]);
+    let (mut connection, value) = (shard.nodes[shard.primary].connect().unwrap(), vec![b'v'; 10_300]);
     let mut set = |number: usize| redis::cmd("SET").arg(number).arg(&value).exec(&mut connection);
     let (written, error) = (0..).find_map(|number| set(number).err().map(|error| (number, error))).unwrap();
     assert_eq!((error.code(), written > 6_000), (Some("OOM"), true), "after {written} keys");
@@ -212,7 +194,7 @@ fn a_replica_whose_container_is_full_stays_in_sync_while_its_primary_refuses_wri
     assert_eq!(primary.command(&["DEL", "k1"]).as_deref(), Some(":1"));
     shard.until_equal();
     shard.set_limit(replica, 600 * MIB);
-    until("a write", || primary.command(&["SET", "a", "1"]).filter(|reply| reply == "+OK"));
+    primary.until_reply(&["SET", "a", "1"], "+OK");
 }
 
 /// Restarts the replica without data, in a container that is too small for its primary's data.
@@ -220,9 +202,7 @@ fn restart_too_small(test: &str, policy: &str) -> Shard {
     let mut shard = Shard::new(test, &[policy, "--sync-bytes-per-second=40000000"], 1_000);
     shard.send("SET k# *", 1_000, 0..160_000);
     shard.set_limit(shard.replica, 128 * MIB);
-    let replica = &mut shard.nodes[shard.replica];
-    replica.kill();
-    replica.process = spawn(&replica.arguments);
+    shard.nodes[shard.replica].restart();
     shard
 }
 
@@ -238,7 +218,7 @@ fn without_eviction_a_replica_that_cannot_fit_stays_out_of_sync_and_alive_until_
     let shard = restart_too_small("unfit", "--policy=noeviction");
     let (primary, replica) = (&shard.nodes[shard.primary], shard.replica);
     until("a full replica", || shard.nodes[replica].status().used_bytes > 100 * MIB);
-    until("a write without it", || primary.command(&["SET", "a", "1"]).filter(|reply| reply == "+OK"));
+    primary.until_reply(&["SET", "a", "1"], "+OK");
     shard.send("SET more# *", 1_000, 0..20_000);
     // Without the memory limit, a full sync would have finished in this time.
     std::thread::sleep(std::time::Duration::from_secs(3));

@@ -4,13 +4,14 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use crate::support::nodes::{Node, folder, formation, until};
-use ringmaster_ring::Ring;
+use ringmaster_testkit::process::KillOnDrop;
 
 /// Restarts a member with these environment variables.
 fn in_pod(mut node: Node, variables: &[(&str, &str)]) -> Node {
     node.kill();
     let mut command = Command::new(env!("CARGO_BIN_EXE_ringmaster-node"));
-    node.process = command.args(&node.arguments).envs(variables.iter().copied()).stdin(Stdio::null()).spawn().unwrap();
+    command.args(&node.arguments).envs(variables.iter().copied()).stdin(Stdio::null());
+    node.process = KillOnDrop(command.spawn().unwrap());
     node
 }
 
@@ -18,20 +19,19 @@ fn in_pod(mut node: Node, variables: &[(&str, &str)]) -> Node {
 fn a_copied_member_in_another_namespace_is_refused() {
     let folder = folder("namespaces");
     let first = in_pod(Node::start(&folder, 1, Some(0), ""), &[("POD_NAMESPACE", "shop")]);
-    let seed = format!("127.0.0.1:{}", first.ports[1]);
+    let seed = first.seed();
     let second = in_pod(Node::start(&folder, 2, Some(0), &seed), &[("POD_NAMESPACE", "shop")]);
     // The third member sets no namespace, like a member of an earlier release.
     let nodes = [first, second, Node::start(&folder, 3, None, &seed)];
-    let copy = Node::start(&folder.join("copy"), 3, None, &seed);
-    std::fs::copy(folder.join("token"), folder.join("copy/token")).unwrap();
+    let copy = Node::start(folder.path().join("copy"), 3, None, &seed);
+    std::fs::copy(folder.path().join("token"), folder.path().join("copy/token")).unwrap();
     let copy = in_pod(copy, &[("POD_NAMESPACE", "shop-copy")]);
     copy.status();
-    assert_eq!(nodes[0].post("/v1/form", &formation(&nodes)).0, 200);
-    until("three voters", || nodes[2].get("/v1/ring").filter(|ring: &Ring| ring.voters.len() == 3));
+    nodes[0].form(&formation(&nodes));
+    nodes[2].until_three_voters();
     // The copy contacts its seed several times a second.
     std::thread::sleep(Duration::from_secs(1));
     assert_eq!(copy.status().ring_epoch, None);
-    std::fs::remove_dir_all(folder).ok();
 }
 
 #[test]
@@ -39,7 +39,7 @@ fn a_member_compacts_its_log_by_its_size_and_is_capped_only_by_its_pods_limit() 
     const MIB: u64 = 1 << 20;
     for (test, size, limit, capacity) in [("limit", 1_024, 64, 32), ("size", 32, 256, 160)] {
         let folder = folder(&format!("ephemeral-{test}"));
-        let shard = folder.join("shard");
+        let shard = folder.path().join("shard");
         let node = Node::start_with(&folder, 1, Some(0), "", vec![format!("--storage-dir={}", shard.display())]);
         let [size, limit] = [size, limit].map(|mib: u64| (mib * MIB).to_string());
         let nodes = [in_pod(node, &[("RINGMASTER_STORAGE_SIZE", &size), ("RINGMASTER_STORAGE_LIMIT", &limit)])];
@@ -52,9 +52,7 @@ fn a_member_compacts_its_log_by_its_size_and_is_capped_only_by_its_pods_limit() 
         let value = "x".repeat(60_000);
         // The data stays small, but the writes add up to three times the 32 MiB that the files should stay within.
         for write in 0..1_600 {
-            until("a write", || {
-                nodes[0].command(&["SET", &format!("k{}", write % 8), &value]).filter(|it| it == "+OK")
-            });
+            nodes[0].until_reply(&["SET", &format!("k{}", write % 8), &value], "+OK");
             let files = std::fs::read_dir(&shard).into_iter().flatten().flatten();
             let used: u64 = files.filter_map(|file| Some(file.metadata().ok()?.len())).sum();
             // `--storage-size` does not block writes, so the files may exceed it during a slow snapshot.
@@ -62,6 +60,5 @@ fn a_member_compacts_its_log_by_its_size_and_is_capped_only_by_its_pods_limit() 
         }
         let storage = until("a working disk", || nodes[0].status().storage.filter(|it| it.problem.is_none()));
         assert_eq!(storage.capacity_bytes, capacity * MIB);
-        std::fs::remove_dir_all(folder).ok();
     }
 }

@@ -1,51 +1,41 @@
 //! Tests how the node's process handles signals.
 
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::Duration;
 
 use ringmaster_testkit::ports::free_port;
+use ringmaster_testkit::process::KillOnDrop;
 use ringmaster_testkit::wait::Wait;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
+use tempfile::TempDir;
 
 const WAIT: Wait = Wait::up_to(Duration::from_secs(30)).every_ms(5);
-
-/// Kills the process on drop, so that a failed test does not leave it running.
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 /// PID 1 of a container ignores signals that it has no handler for. A pod that is deleted while it starts would then
 /// run until it is killed.
 #[test]
 fn a_process_that_gets_sigterm_during_startup_exits_once_started() {
-    let folder = std::env::temp_dir().join(format!("ringmaster-process-{}", std::process::id()));
-    std::fs::create_dir_all(&folder).unwrap();
-    let token = folder.join("token");
+    let folder = TempDir::new().unwrap();
+    let token = folder.path().join("token");
     // The token file is a FIFO, so the process blocks on it in the middle of its startup.
     assert!(Command::new("mkfifo").arg(&token).status().unwrap().success());
     let [client, peer, http] = [(); 3].map(|()| free_port());
     let child = Command::new(env!("CARGO_BIN_EXE_ringmaster-node"))
         .args(["--member=0", "--cluster=00000000-0000-4000-8000-000000000001", "--bind=127.0.0.1"])
         .arg(format!("--token-file={}", token.display()))
-        .arg(format!("--data-dir={}", folder.display()))
+        .arg(format!("--data-dir={}", folder.path().display()))
         .args([format!("--client-port={client}"), format!("--peer-port={peer}"), format!("--http-port={http}")])
         .spawn()
         .unwrap();
     let mut node = KillOnDrop(child);
-    let pid = node.0.id();
+    let pid = node.id();
     WAIT.until("it handles SIGTERM before it has its secret", || {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
         let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).unwrap();
         u64::from_str_radix(caught.trim(), 16).unwrap() >> (Signal::TERM.as_raw() - 1) & 1 == 1
     });
-    kill_process(Pid::from_child(&node.0), Signal::TERM).unwrap();
+    node.signal(Signal::TERM);
     std::fs::write(&token, "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef").unwrap();
-    let status = WAIT.until("it ends", || node.0.try_wait().unwrap());
+    let status = WAIT.until("it ends", || node.try_wait().unwrap());
     assert!(status.success(), "{status:?}");
-    std::fs::remove_dir_all(&folder).unwrap();
 }

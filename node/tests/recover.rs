@@ -5,27 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::support::nodes::{Node, cluster, spawn, until};
+use crate::support::nodes::{cluster, succession, until};
 use ringmaster_ring::*;
-
-/// Builds the next generation from a single surviving process.
-fn succession(former: Ring, node: &Node, now: &MemberStatus) -> Succession {
-    let former_boot = now.former_boot.unwrap();
-    let survivor = Survivor { former_boot, presence: now.presence.clone(), position: now.position };
-    Succession {
-        generation: now.generation,
-        next_serial: former.next_serial,
-        former,
-        is_former_outdated: false,
-        survivors: BTreeMap::from([(node.member, survivor)]),
-        takes_stale: false,
-        template: String::new(),
-    }
-}
 
 #[test]
 fn a_replica_alone_serves_every_acknowledged_write_in_the_next_generation() {
-    let (folder, mut nodes) = cluster("alone", 200);
+    let (_folder, mut nodes) = cluster("alone", 200);
     let before = nodes[1].status();
     nodes[0].kill_and_wipe();
     nodes[2].kill_and_wipe();
@@ -41,7 +26,7 @@ fn a_replica_alone_serves_every_acknowledged_write_in_the_next_generation() {
     let former: Ring = survivor.get("/v1/ring").unwrap();
     assert_eq!(former.generation, Generation(1), "it reports the former ring until there is a new one");
 
-    let succession = succession(former, survivor, &now);
+    let succession = succession(former, &now);
     for _ in 0..2 {
         let (status, body) = survivor.post("/v1/succeed", &succession);
         assert_eq!(status, 200, "{body}");
@@ -55,18 +40,15 @@ fn a_replica_alone_serves_every_acknowledged_write_in_the_next_generation() {
 
     // When the process restarts, its pod's options still name the first generation. It loses its data, but stays a
     // member of the new generation.
-    nodes[1].kill();
-    nodes[1].process = spawn(&nodes[1].arguments);
+    nodes[1].restart();
     let again = nodes[1].status();
     assert_eq!((again.generation, again.presence.voter), (Generation(2), now.presence.voter));
-    until("its ring", || nodes[1].get("/v1/ring").filter(|ring: &Ring| ring.generation == Generation(2)));
-    drop(nodes);
-    std::fs::remove_dir_all(folder).unwrap();
+    nodes[1].until("its ring", |ring| ring.generation == Generation(2));
 }
 
 #[test]
 fn recover_is_refused_while_the_ring_has_a_leader() {
-    let (folder, nodes) = cluster("led", 1);
+    let (_folder, nodes) = cluster("led", 1);
     let body = BTreeMap::from([("generation", Generation(2))]);
     let (status, why) =
         until("a leader that all know", || nodes[1].status().ring_leader.map(|_| nodes[1].post("/v1/recover", &body)));
@@ -74,14 +56,12 @@ fn recover_is_refused_while_the_ring_has_a_leader() {
     assert!(why.contains("has a leader"), "{why}");
     assert_eq!(nodes[1].status().generation, Generation(1));
     assert_eq!(nodes[0].command(&["GET", "key-0"]).as_deref(), Some("kept"));
-    drop(nodes);
-    std::fs::remove_dir_all(folder).unwrap();
 }
 
 /// While a majority is alive, the leader keeps trying to reach a lost voter, which may take minutes to return.
 #[test]
 fn the_leader_pauses_between_attempts_to_reach_a_dead_voter() {
-    let (folder, mut nodes) = cluster("gone", 0);
+    let (_folder, mut nodes) = cluster("gone", 0);
     let leader = until("a leader", || nodes[0].status().ring_leader);
     let gone = nodes.iter().rposition(|node| node.member != leader).unwrap();
     nodes[gone].kill();
@@ -105,6 +85,4 @@ fn the_leader_pauses_between_attempts_to_reach_a_dead_voter() {
     }
     // A slow machine can only reduce the number of connection attempts.
     assert!((1..400).contains(&calls), "{calls} calls in two seconds");
-    drop(nodes);
-    std::fs::remove_dir_all(folder).unwrap();
 }

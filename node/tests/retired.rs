@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::support::nodes::{Node, cluster, until};
 use ringmaster_ring::*;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 const SHARD: ShardId = ShardId(0);
 const VALUES: u64 = 1_000;
@@ -16,7 +16,7 @@ fn a_retired_member_drops_its_keys_but_does_not_free_their_memory_before_it_exit
     let (folder, mut nodes) = cluster("retired", 0);
     let (old, spare, value) = (nodes[0].member, MemberId(4), "v".repeat(VALUE_KIB as usize * 1024));
     for key in 0..VALUES {
-        until("a write", || nodes[0].command(&["SET", &key.to_string(), &value]).filter(|answer| answer == "+OK"));
+        nodes[0].until_reply(&["SET", &key.to_string(), &value], "+OK");
     }
     let configure = |ring: &Ring| Command::Configure {
         if_version: ring.settings_version,
@@ -24,25 +24,16 @@ fn a_retired_member_drops_its_keys_but_does_not_free_their_memory_before_it_exit
     };
     nodes[1].propose_until("a short linger", |ring| ring.settings.linger_s == 1, configure);
     nodes[1].reserve_spare(SHARD, old, spare);
-    nodes.push(Node::start(&folder, spare.0, Some(0), &format!("127.0.0.1:{}", nodes[1].ports[1])));
+    nodes.push(Node::start(&folder, spare.0, Some(0), &nodes[1].seed()));
     nodes[1].swap_in(SHARD, old, spare);
 
     until("its keys to go", || nodes[0].status().keys == 0);
     assert_eq!(nodes[3].status().keys, VALUES);
     // Any freed memory would have been returned to the kernel in this time.
     std::thread::sleep(Duration::from_secs(3));
-    let kept_kib = heap_kib(&nodes[0]);
+    let kept_kib = nodes[0].process.status_kib("RssAnon") + nodes[0].process.status_kib("VmSwap");
     assert!(kept_kib >= VALUES * VALUE_KIB, "only {kept_kib} KiB are left");
 
-    kill_process(Pid::from_child(&nodes[0].process), Signal::TERM).unwrap();
+    nodes[0].process.signal(Signal::TERM);
     assert!(until("its end", || nodes[0].process.try_wait().unwrap()).success());
-    drop(nodes);
-    std::fs::remove_dir_all(folder).unwrap();
-}
-
-/// The process's anonymous memory, resident or swapped out.
-fn heap_kib(node: &Node) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", node.process.id())).unwrap();
-    let parts = status.lines().filter_map(|line| line.strip_prefix("RssAnon:").or(line.strip_prefix("VmSwap:")));
-    parts.map(|part| part.trim_end_matches("kB").trim().parse::<u64>().unwrap()).sum()
 }

@@ -6,7 +6,7 @@ mod tier;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use crate::support::nodes::{spawn, until};
+use crate::support::nodes::{spawn, succession, until};
 use cluster::Cluster;
 use ringmaster_ring::*;
 use rustix::process::Signal;
@@ -178,7 +178,7 @@ fn slots_that_have_just_migrated_are_recovered_at_their_new_shard() {
     cluster.kill_all();
     cluster.restart_all();
     for key in keys {
-        until("the key", || cluster.nodes[1].command(&["GET", key]).filter(|value| value == "moved"));
+        cluster.nodes[1].until_reply(&["GET", key], "moved");
     }
     until("the source to drop them", || Some(cluster.nodes[0].status()).filter(|it| it.serves && it.keys == 0));
 }
@@ -231,21 +231,8 @@ fn a_recovered_member_keeps_its_files_in_the_next_generation() {
     until("it to miss the others", || survivor.status().ring_leader.is_none());
     survivor.recover(Generation(2));
     cluster.until_writing(1);
-    let (now, former) = (survivor.status(), survivor.get::<Ring>("/v1/ring").unwrap());
-    let former_boot = now.former_boot.unwrap();
-    let succession = Succession {
-        generation: now.generation,
-        next_serial: former.next_serial,
-        former,
-        is_former_outdated: false,
-        survivors: BTreeMap::from([(
-            now.member,
-            Survivor { former_boot, presence: now.presence, position: now.position },
-        )]),
-        takes_stale: false,
-        template: String::new(),
-    };
-    assert_eq!(survivor.post("/v1/succeed", &succession).0, 200);
+    let (now, former) = (survivor.status(), survivor.get("/v1/ring").unwrap());
+    assert_eq!(survivor.post("/v1/succeed", &succession(former, &now)).0, 200);
     cluster.assert_has(acknowledged);
     let acknowledged = cluster.under_writes(|await_writes| await_writes(10));
     cluster.nodes[1].kill();

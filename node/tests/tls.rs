@@ -1,6 +1,5 @@
 //! Tests TLS between real processes, by inspecting the traffic between them.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::{self, JoinHandle};
@@ -12,6 +11,7 @@ use redis::Commands;
 use ringmaster_node::peer::{Secrets, TlsFailure, connect_over_tls};
 use ringmaster_ring::{Command, Ring, Settings, ShardId, TlsUse};
 use ringmaster_testkit::http::{Request, block_on};
+use tempfile::TempDir;
 
 const SHARD: ShardId = ShardId(0);
 const VALUE: &str = "a-value-of-a-client";
@@ -22,7 +22,7 @@ const DIGEST: &str = "d7ecdf25eaf3deba0f2628771dbdd22d4138ab6cf38f91ed02a2ca0dec
 /// requests.
 struct Cluster {
     nodes: Vec<Node>,
-    folder: PathBuf,
+    folder: TempDir,
     relay: Relay,
 }
 
@@ -30,32 +30,28 @@ impl Cluster {
     fn form(test: &str) -> Self {
         let folder = crate::support::nodes::folder(test);
         let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-        std::fs::write(folder.join("tls.crt"), generated.cert.pem()).unwrap();
-        std::fs::write(folder.join("tls.key"), generated.signing_key.serialize_pem()).unwrap();
+        std::fs::write(folder.path().join("tls.crt"), generated.cert.pem()).unwrap();
+        std::fs::write(folder.path().join("tls.key"), generated.signing_key.serialize_pem()).unwrap();
         let mut cluster = Self { nodes: Vec::new(), folder, relay: Relay::default() };
         cluster.start(1, None, true);
         cluster.start(2, Some(0), false);
         cluster.start(3, Some(0), false);
-        assert_eq!(cluster.nodes[0].post("/v1/form", &formation(&cluster.nodes)).0, 200);
-        cluster.until("three voters", |ring| ring.voters.len() == 3);
-        until("a write", || cluster.nodes[0].command(&["SET", "first", VALUE]).filter(|answer| answer == "+OK"));
+        cluster.nodes[0].form(&formation(&cluster.nodes));
+        cluster.nodes[0].until_three_voters();
+        cluster.nodes[0].until_reply(&["SET", "first", VALUE], "+OK");
         cluster
     }
 
     fn start(&mut self, member: u32, shard: Option<u32>, has_certificate: bool) {
         let mut more = vec![format!("--announce-host={}", HOST), "--cluster-mode=false".to_owned()];
         if has_certificate {
-            more.push(format!("--tls-certificate-file={}", self.folder.join("tls.crt").display()));
-            more.push(format!("--tls-key-file={}", self.folder.join("tls.key").display()));
+            more.push(format!("--tls-certificate-file={}", self.folder.path().join("tls.crt").display()));
+            more.push(format!("--tls-key-file={}", self.folder.path().join("tls.key").display()));
         }
         let seed = self.nodes.first().map(|witness| format!("{}:{}", HOST, witness.ports[1]));
         let node = Node::start_with(&self.folder, member, shard, &seed.unwrap_or_default(), more);
         node.ports.iter().for_each(|port| self.relay.forward_port(*port));
         self.nodes.push(node);
-    }
-
-    fn until(&self, what: &str, holds: impl Fn(&Ring) -> bool) -> Ring {
-        self.nodes[0].until(what, holds)
     }
 
     /// Replaces each of the two copies with a spare, as the operator does in a rolling update.
@@ -77,21 +73,12 @@ impl Cluster {
         };
         self.nodes[0].propose_until("the mode", |ring| ring.settings.tls == tls, configure);
         for node in &self.nodes {
-            until("all to know the mode", || node.get("/v1/ring").filter(|ring: &Ring| ring.settings.tls == tls));
+            node.until("all to know the mode", |ring| ring.settings.tls == tls);
         }
     }
 
     fn connect(&self) -> redis::Connection {
-        let connection = redis::Client::open(("127.0.0.1", self.nodes[0].ports[0])).unwrap().get_connection().unwrap();
-        connection.set_read_timeout(Some(TIMEOUT)).unwrap();
-        connection
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        self.nodes.clear();
-        drop(std::fs::remove_dir_all(&self.folder));
+        self.nodes[0].connect().unwrap()
     }
 }
 
@@ -165,9 +152,9 @@ fn tls_is_enabled_and_disabled_under_writes_and_no_plaintext_is_sent_while_requi
 #[test]
 fn the_http_port_serves_tls_and_plain_probes_and_leaks_no_secret() {
     let mut cluster = Cluster::form("tls-http");
-    let log = cluster.folder.join("log");
+    let log = cluster.folder.path().join("log");
     cluster.nodes[0].restart_with_debug_log(&log);
-    cluster.until("the witness to come back", |_| true);
+    cluster.nodes[0].until("the witness to come back", |_| true);
     let dial = async |node: &Node| tokio::net::TcpStream::connect((HOST, node.ports[2])).await.unwrap();
     let connect = async |node, token| connect_over_tls(dial(node).await, &Secrets::parse(token).unwrap()).await;
     let (with, without) = (&cluster.nodes[0], &cluster.nodes[1]);
@@ -190,7 +177,7 @@ fn the_http_port_serves_tls_and_plain_probes_and_leaks_no_secret() {
     assert!(plain("/metrics").contains("ringmaster_peer_plain_connections_total 0\n"));
     let mut output = ["/v1/ring", "/v1/rings", "/v1/status", "/v1/digests", "/metrics", "/readyz"].map(plain).concat();
     output.push_str(&std::fs::read_to_string(log).unwrap());
-    let key = std::fs::read_to_string(cluster.folder.join("tls.key")).unwrap();
+    let key = std::fs::read_to_string(cluster.folder.path().join("tls.key")).unwrap();
     assert!(
         output.contains("started") && key.lines().chain([TOKEN]).all(|secret| !output.contains(secret)),
         "{output}"

@@ -1,55 +1,43 @@
 //! Tests ACL users with real processes: a user created at one member exists at all members, also after restarts, and
 //! passwords are not disclosed.
 
-use crate::support::nodes::{Node, cluster, until};
-use ringmaster_ring::{Feature, FeatureLevel, Formation, Ring, UserRules};
+use crate::support::nodes::{Node, TOKEN, cluster, folder, formation, until};
+use ringmaster_ring::{Feature, FeatureLevel, Formation, UserRules};
 
 const PASSWORD: &str = "open-sesame";
 /// The SHA-256 of `PASSWORD`.
 const DIGEST: &str = "d7ecdf25eaf3deba0f2628771dbdd22d4138ab6cf38f91ed02a2ca0dec7c8ab7";
 
-fn until_reply(node: &Node, words: &[&str], answer: &str) {
-    until(&format!("{answer} to {words:?}"), || node.command(words).filter(|given| given == answer));
-}
-
 fn until_users_are_shared(node: &Node) {
-    until("the feature level", || node.get("/v1/ring").filter(|ring: &Ring| ring.has(Feature::SharedUsers)));
+    node.until("the feature level", |ring| ring.has(Feature::SharedUsers));
 }
 
 #[test]
 fn a_user_created_at_one_member_exists_at_all_also_after_a_restart() {
-    let (folder, mut nodes) = cluster("users", 0);
+    let (_folder, mut nodes) = cluster("users", 0);
     until_users_are_shared(&nodes[1]);
-    until_reply(&nodes[1], &["ACL", "SETUSER", "ann", "on", &format!(">{PASSWORD}"), "~*", "+@all"], "+OK");
-    nodes.iter().for_each(|node| until_reply(node, &["AUTH", "ann", PASSWORD], "+OK"));
-    nodes[0].kill();
-    nodes[0].process = crate::support::nodes::spawn(&nodes[0].arguments);
+    nodes[1].until_reply(&["ACL", "SETUSER", "ann", "on", &format!(">{PASSWORD}"), "~*", "+@all"], "+OK");
+    nodes.iter().for_each(|node| node.until_reply(&["AUTH", "ann", PASSWORD], "+OK"));
+    nodes[0].restart();
     let refused = "-WRONGPASS invalid username-password pair or user is disabled.";
     until("it to come back", || nodes[0].command(&["PING"]));
     assert_eq!(nodes[0].command(&["AUTH", "ann", PASSWORD]).as_deref(), Some("+OK"), "it knew her when it came back");
-    until_reply(&nodes[0], &["ACL", "DELUSER", "ann"], ":1");
-    nodes.iter().for_each(|node| until_reply(node, &["AUTH", "ann", PASSWORD], refused));
-    drop(nodes);
-    std::fs::remove_dir_all(folder).unwrap();
+    nodes[0].until_reply(&["ACL", "DELUSER", "ann"], ":1");
+    nodes.iter().for_each(|node| node.until_reply(&["AUTH", "ann", PASSWORD], refused));
 }
 
 #[test]
 fn passwords_and_their_hashes_are_not_disclosed_without_the_rings_secret() {
     let (folder, mut nodes) = cluster("users-told", 0);
-    let log = folder.join("log");
+    let log = folder.path().join("log");
     until_users_are_shared(&nodes[1]);
     nodes[1].restart_with_debug_log(&log);
-    until_reply(&nodes[1], &["ACL", "SETUSER", "ann", "on", &format!(">{PASSWORD}"), "~*", "+@all"], "+OK");
-    until_reply(&nodes[1], &["AUTH", "ann", PASSWORD], "+OK");
-    until_reply(
-        &nodes[1],
-        &["AUTH", "bob", PASSWORD],
-        "-WRONGPASS invalid username-password pair or user is disabled.",
-    );
+    nodes[1].until_reply(&["ACL", "SETUSER", "ann", "on", &format!(">{PASSWORD}"), "~*", "+@all"], "+OK");
+    nodes[1].until_reply(&["AUTH", "ann", PASSWORD], "+OK");
+    nodes[1].until_reply(&["AUTH", "bob", PASSWORD], "-WRONGPASS invalid username-password pair or user is disabled.");
     for node in &nodes {
         until("the digest, which the operator needs", || {
-            node.request_as(crate::support::nodes::TOKEN, "GET", "/v1/ring", "")
-                .filter(|ring| ring.0 == 200 && ring.1.contains(DIGEST))
+            node.request_as(TOKEN, "GET", "/v1/ring", "").filter(|ring| ring.0 == 200 && ring.1.contains(DIGEST))
         });
         for path in ["/v1/ring", "/v1/rings", "/v1/status", "/metrics", "/readyz", "/v1/digests"] {
             let (_, body) = node.request_as("guessed", "GET", path, "").unwrap();
@@ -59,19 +47,17 @@ fn passwords_and_their_hashes_are_not_disclosed_without_the_rings_secret() {
     nodes[1].kill();
     let log = std::fs::read_to_string(log).unwrap();
     assert!(log.contains("started") && !log.contains(DIGEST) && !log.contains(PASSWORD), "{log}");
-    drop(nodes);
-    std::fs::remove_dir_all(folder).unwrap();
 }
 
 #[test]
 fn a_ring_formed_with_the_default_user_off_never_admits_anonymous_clients() {
-    let folder = crate::support::nodes::folder("users-first");
+    let folder = folder("users-first");
     let nodes = [1, 2].map(|member| Node::start(&folder, member, Some(0), ""));
     let users = [("default", "off".to_owned()), ("ann", format!("on #{DIGEST} ~* +@all"))];
     let users = users.map(|(name, rules)| (name.to_owned(), UserRules(rules))).into();
-    let formation = Formation { users, ..crate::support::nodes::formation(&nodes) };
+    let formation = Formation { users, ..formation(&nodes) };
     std::thread::scope(|scope| {
-        scope.spawn(|| assert_eq!(nodes[0].post("/v1/form", &formation).0, 200));
+        scope.spawn(|| nodes[0].form(&formation));
         until("a password to be asked for", || {
             let answer = nodes[0].command(&["ACL", "SETUSER", "early", "on", "nopass"]).unwrap_or_default();
             assert_ne!(answer, "+OK");
@@ -79,28 +65,22 @@ fn a_ring_formed_with_the_default_user_off_never_admits_anonymous_clients() {
         });
     });
     assert_eq!(nodes[0].command(&["AUTH", "ann", PASSWORD]).as_deref(), Some("+OK"));
-    drop(nodes);
-    std::fs::remove_dir_all(folder).unwrap();
 }
 
 #[test]
 fn with_a_password_callers_without_the_token_get_keyed_digests() {
-    let (folder, nodes) = cluster("users-digests", 3);
-    until("the feature level", || {
-        nodes[1].get("/v1/ring").filter(|it: &Ring| it.feature_level == FeatureLevel::SUPPORTED)
-    });
+    let (_folder, nodes) = cluster("users-digests", 3);
+    nodes[1].until("the feature level", |ring| ring.feature_level == FeatureLevel::SUPPORTED);
     let digests = |node: &Node, token: &str| {
         let (status, body) = node.request_as(token, "GET", "/v1/digests", "").unwrap();
         assert_eq!(status, 200);
         serde_json::from_str::<serde_json::Value>(&body).unwrap()["digests"].as_object().unwrap().clone()
     };
     let plain = digests(&nodes[0], "guessed");
-    assert_eq!((plain.len(), &plain), (3, &digests(&nodes[0], crate::support::nodes::TOKEN)));
-    until_reply(&nodes[0], &["ACL", "SETUSER", "default", &format!(">{PASSWORD}")], "+OK");
+    assert_eq!((plain.len(), &plain), (3, &digests(&nodes[0], TOKEN)));
+    nodes[0].until_reply(&["ACL", "SETUSER", "default", &format!(">{PASSWORD}")], "+OK");
     let keyed = digests(&nodes[0], "guessed");
     assert!(keyed.keys().eq(plain.keys()) && keyed.iter().all(|(slot, digest)| plain[slot] != *digest));
     until("the same at the replica", || digests(&nodes[1], "guessed") == keyed);
-    assert_eq!(digests(&nodes[0], crate::support::nodes::TOKEN), plain);
-    drop(nodes);
-    std::fs::remove_dir_all(folder).unwrap();
+    assert_eq!(digests(&nodes[0], TOKEN), plain);
 }

@@ -11,11 +11,12 @@ mod api;
 mod members;
 
 use std::path::Path;
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use api::FakeApi;
 use members::Kubelet;
+use ringmaster_testkit::process::KillOnDrop;
 use serde_json::{Value, json};
 
 /// The operator's memory limit for all clusters together: 60 MB.
@@ -74,7 +75,7 @@ async fn clusters_at_rest_cost_no_write_and_little_memory() {
     let (requests, cpu_ms) = (api.requests() - requests, operator.cpu_ms() - cpu_ms);
     let writes = take_writes();
     // The size of the program's code depends on the build, so the limit excludes it.
-    let (memory_kb, with_code_kb) = (operator.memory_kb("RssAnon:"), operator.memory_kb("VmRSS:"));
+    let (memory_kb, with_code_kb) = (operator.0.status_kib("RssAnon:"), operator.0.status_kib("VmRSS:"));
     println!(
         "{count} clusters at rest for {quiet_s} s (a round takes {round_s} s): {} writes, {requests} requests to the API server, {cpu_ms} ms of CPU ({:.2}% of a core, goal {CPU_PERCENT_GOAL}%), {:.1} MB, {:.1} MB with the code (goal {} MB)",
         writes.len(),
@@ -134,7 +135,7 @@ fn is_settled(cluster: &Value) -> bool {
 }
 
 /// The operator's own process.
-struct Operator(Child);
+struct Operator(KillOnDrop);
 
 impl Operator {
     fn start(server: &str) -> Self {
@@ -152,7 +153,7 @@ impl Operator {
         let program = std::env::var_os("RINGMASTER").unwrap_or_else(|| env!("CARGO_BIN_EXE_ringmaster").into());
         let mut command = Command::new(program);
         command.args(["run", "--node-image", "ringmaster-node:1", "--listen", "127.0.0.1:0", "--log", "warn"]);
-        Self(command.env("KUBECONFIG", config).spawn().unwrap())
+        Self(KillOnDrop(command.env("KUBECONFIG", config).spawn().unwrap()))
     }
 
     fn cpu_ms(&self) -> u64 {
@@ -160,18 +161,5 @@ impl Operator {
         // User and system time are the 12th and 13th fields after the name in parentheses, in hundredths of a second.
         let fields: Vec<&str> = stat.rsplit_once(')').unwrap().1.split_whitespace().collect();
         fields[11..13].iter().map(|ticks| ticks.parse::<u64>().unwrap() * 10).sum()
-    }
-
-    fn memory_kb(&self, field: &str) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.0.id())).unwrap();
-        let line = status.lines().find(|line| line.starts_with(field)).unwrap();
-        line.split_whitespace().nth(1).unwrap().parse().unwrap()
-    }
-}
-
-impl Drop for Operator {
-    fn drop(&mut self) {
-        drop(self.0.kill());
-        drop(self.0.wait());
     }
 }

@@ -1,18 +1,20 @@
 //! Starts the Valkey that serves as the reference.
 
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use ringmaster_engine::Protocol;
+use ringmaster_testkit::process::KillOnDrop;
+use tempfile::TempDir;
 
 use crate::target::{Endpoint, Server};
 
 /// A Valkey process. Dropping it kills the process and deletes its files.
 pub struct Valkey {
-    child: Child,
-    directory: PathBuf,
+    _child: KillOnDrop,
+    directory: TempDir,
 }
 
 impl Valkey {
@@ -26,16 +28,15 @@ impl Valkey {
                 PathBuf::from(path.lines().last().context("bench/peers brought no Valkey")?)
             }
         };
-        let directory = std::env::temp_dir().join(format!("ringmaster-differential-{}", std::process::id()));
-        std::fs::create_dir_all(&directory)?;
+        let directory = TempDir::with_prefix("ringmaster-differential-")?;
         let child = std::process::Command::new(program)
             .args(["--port", "0", "--unixsocket", "valkey.sock", "--save", "", "--appendonly", "no"])
             .args(["--enable-debug-command", "yes", "--hz", "500", "--dir"])
-            .arg(&directory)
+            .arg(directory.path())
             .current_dir(&directory)
             .stdout(Stdio::null())
             .spawn()?;
-        let valkey = Self { child, directory };
+        let valkey = Self { _child: KillOnDrop(child), directory };
         let deadline = Instant::now() + Duration::from_secs(10);
         while Server::connect(&valkey.endpoint(), Protocol::Resp2).is_err() {
             anyhow::ensure!(Instant::now() < deadline, "Valkey does not come up");
@@ -45,15 +46,6 @@ impl Valkey {
     }
 
     pub fn endpoint(&self) -> Endpoint {
-        Endpoint::Unix(self.directory.join("valkey.sock"))
-    }
-}
-
-impl Drop for Valkey {
-    fn drop(&mut self) {
-        // Best effort: the server holds no data worth saving.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        let _ = std::fs::remove_dir_all(&self.directory);
+        Endpoint::Unix(self.directory.path().join("valkey.sock"))
     }
 }

@@ -2,7 +2,6 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use rcgen::{CertificateParams, KeyPair, date_time_ymd};
@@ -13,6 +12,7 @@ use ringmaster_ring::{MemberId, TlsUse};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use tempfile::TempDir;
 
 use super::forwarding::Pair;
 use super::harness::{Client, Node, TIMEOUT, parse, until};
@@ -22,17 +22,16 @@ const HOST: &str = "cache-{member}.members.test";
 
 /// A member's certificate and key files, which are deleted when the test ends.
 struct TestCertificate {
-    folder: PathBuf,
+    _folder: TempDir,
     files: CertificateFiles,
 }
 
 impl TestCertificate {
     /// Creates a self-signed certificate for `names`.
     fn with(test: &str, names: &[&str]) -> Self {
-        let folder = std::env::temp_dir().join(format!("ringmaster-tls-{test}-{}", std::process::id()));
-        std::fs::create_dir_all(&folder).unwrap();
-        let files = CertificateFiles { certificate: folder.join("tls.crt"), key: folder.join("tls.key") };
-        let files = Self { folder, files };
+        let folder = TempDir::with_prefix(format!("ringmaster-tls-{test}-")).unwrap();
+        let files = CertificateFiles { certificate: folder.path().join("tls.crt"), key: folder.path().join("tls.key") };
+        let files = Self { _folder: folder, files };
         files.renew(names, 2999);
         files
     }
@@ -74,12 +73,6 @@ impl TestCertificate {
         let socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         TlsClient { stream: StreamOwned::new(session, socket), read: Vec::new() }
-    }
-}
-
-impl Drop for TestCertificate {
-    fn drop(&mut self) {
-        std::fs::remove_dir_all(&self.folder).unwrap();
     }
 }
 

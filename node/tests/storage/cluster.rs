@@ -7,17 +7,18 @@ use std::time::Duration;
 
 use redis::{Connection, FromRedisValue, RedisResult};
 use ringmaster_ring::*;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
+use tempfile::TempDir;
 
-use crate::support::nodes::{Node, TIMEOUT, folder, formation, spawn, until};
+use crate::support::nodes::{Node, folder, formation, spawn, until};
 
 /// The number of concurrent writers. Each pushes 0, 1, 2, … to its own list.
 pub const WRITERS: usize = 4;
 
 pub struct Cluster {
-    folder: PathBuf,
     /// Two members with data, and a witness.
     pub nodes: Vec<Node>,
+    folder: TempDir,
 }
 
 impl Cluster {
@@ -31,13 +32,14 @@ impl Cluster {
         let (folder, mut nodes) = (folder(&format!("storage-{test}")), Vec::<Node>::new());
         for (member, shard) in [(1, Some(0)), (2, Some(u32::from(shards) - 1)), (3, None)] {
             let mut arguments = vec!["--outside-port=0".to_owned(), "--storage-lasts=true".to_owned()];
-            arguments.push(format!("--storage-dir={}/{member}/shard", folder.display()));
+            let shard_dir = format!("{}/{member}/shard", folder.path().display());
+            arguments.push(format!("--storage-dir={shard_dir}"));
             // Member 2 keeps its write log in a separate directory.
-            arguments.extend((member == 2).then(|| format!("--storage-log-dir={}/2/shard/log", folder.display())));
+            arguments.extend((member == 2).then(|| format!("--storage-log-dir={shard_dir}/log")));
             arguments.extend(more.iter().map(|argument| (*argument).to_owned()));
             nodes.push(Node::start_with(&folder, member, shard, "", arguments));
         }
-        let seeds: Vec<String> = nodes.iter().map(|node| format!("127.0.0.1:{}", node.ports[1])).collect();
+        let seeds: Vec<String> = nodes.iter().map(Node::seed).collect();
         // These arguments apply to restarted processes. Raft's logging is off, because it would log every message to a
         // voter that is still down.
         for node in &mut nodes {
@@ -51,16 +53,14 @@ impl Cluster {
         let settings = Settings { copies: 2 / shards, copy_lag_ms_max: 20_000, ..Settings::default() };
         let settings = Settings { on_data_loss: OnDataLoss::Wait, lease_ms: 500, failover_after_ms: 2_000, ..settings };
         let formation = Formation { shards: slots.collect(), settings, ..formation(&cluster.nodes) };
-        assert_eq!(cluster.nodes[0].post("/v1/form", &formation).0, 200);
-        for node in &cluster.nodes {
-            until("three voters", || node.get("/v1/ring").filter(|ring: &Ring| ring.voters.len() == 3));
-        }
+        cluster.nodes[0].form(&formation);
+        cluster.nodes.iter().for_each(Node::until_three_voters);
         cluster.settle();
         cluster
     }
 
     pub fn directory(&self, node: usize) -> PathBuf {
-        self.folder.join(format!("{}/shard", node + 1))
+        self.folder.path().join(format!("{}/shard", node + 1))
     }
 
     pub fn storage(&self, node: usize) -> StorageStatus {
@@ -92,7 +92,7 @@ impl Cluster {
     }
 
     pub fn signal(&self, node: usize, signal: Signal) {
-        kill_process(Pid::from_child(&self.nodes[node].process), signal).unwrap();
+        self.nodes[node].process.signal(signal);
     }
 
     /// Stops and then kills all members, so that none can notice the failure of another.
@@ -111,10 +111,7 @@ impl Cluster {
     }
 
     pub fn client(&self, node: usize) -> RedisResult<Connection> {
-        let client = redis::Client::open(("127.0.0.1", self.nodes[node].ports[0]))?;
-        let connection = client.get_connection_with_timeout(TIMEOUT)?;
-        connection.set_read_timeout(Some(TIMEOUT))?;
-        Ok(connection)
+        self.nodes[node].connect()
     }
 
     pub fn ask<T: FromRedisValue>(&self, node: usize, words: &[&str]) -> T {
@@ -187,11 +184,4 @@ impl Cluster {
 
 fn list(writer: usize) -> String {
     format!("ledger-{writer}")
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        self.nodes.clear();
-        drop(std::fs::remove_dir_all(&self.folder));
-    }
 }

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -19,6 +18,7 @@ use ringmaster_replica::{Gate, HeldLog, LeaderCore, MemberCore, MemberCoreConfig
 use ringmaster_ring::*;
 use ringmaster_testkit::ports::free_port;
 use ringmaster_testkit::wait::Wait;
+use tempfile::TempDir;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
 
@@ -41,10 +41,6 @@ pub struct Member {
     shutdown: watch::Sender<bool>,
     threads: Vec<JoinHandle<()>>,
     failure: Arc<Mutex<Option<String>>>,
-}
-
-fn directory(test: &str, member: MemberId) -> PathBuf {
-    std::env::temp_dir().join(format!("ringmaster-{test}-{}-{member}", std::process::id()))
 }
 
 /// The layout of a test cluster. The slots are split evenly over the shards, which are numbered from 0.
@@ -79,7 +75,7 @@ pub const SHAPE: Shape = Shape {
 };
 
 impl Member {
-    fn start(test: &str, id: MemberId, shard: ShardId, shape: Shape, seeds: Vec<(String, u16)>) -> Self {
+    fn start(folder: &TempDir, id: MemberId, shard: ShardId, shape: Shape, seeds: Vec<(String, u16)>) -> Self {
         let boot = BootId(rand::random());
         let holder = Holder { member: id, boot };
         let secrets = Secrets::parse("secret").unwrap();
@@ -94,7 +90,7 @@ impl Member {
         let gate = Arc::new(Gate::default());
         let shared = Shared::new(holder, Arc::clone(&engine), Arc::clone(&gate));
         let port = free_port();
-        let env = RealEnv::new("127.0.0.1", RealDisk::open(&directory(test, id)).unwrap());
+        let env = RealEnv::new("127.0.0.1", RealDisk::open(&folder.path().join(id.to_string())).unwrap());
         let failure = Arc::new(Mutex::new(None));
         let (wake, hold, failed) = (Arc::clone(&shared), Arc::clone(&shared), Arc::clone(&failure));
         let parts = MemberParts {
@@ -213,16 +209,17 @@ impl Drop for Member {
 }
 
 pub struct Cluster {
-    test: &'static str,
     pub members: Vec<Member>,
+    folder: TempDir,
 }
 
 impl Cluster {
     pub fn new(test: &'static str, shape: Shape) -> Self {
         let Shape { shards, members, copies, .. } = shape;
+        let folder = TempDir::with_prefix(format!("ringmaster-{test}-")).unwrap();
         let start = |number: u16| {
             let (id, shard) = (MemberId(u32::from(number) + 1), ShardId(number / members));
-            Member::start(test, id, shard, shape, Vec::new())
+            Member::start(&folder, id, shard, shape, Vec::new())
         };
         let members: Vec<Member> = (0..shards * members).map(start).collect();
         let founders = members.iter().map(|member| {
@@ -252,7 +249,7 @@ impl Cluster {
         };
         let formed = members[0].runtime.block_on(members[0].control.form(formation)).unwrap();
         assert!(matches!(formed, ProposalOutcome::Applied(_)), "{formed:?}");
-        let cluster = Self { test, members };
+        let cluster = Self { members, folder };
         let has_ring = |member: &Member| member.control.view().ring().is_some();
         Wait::up_to(TIMEOUT).until("every member has the ring", || cluster.members.iter().all(has_ring));
         cluster
@@ -305,7 +302,7 @@ impl Cluster {
         });
         let living = self.members.iter().filter(|member| !member.is_killed());
         let seeds = living.map(|member| ("127.0.0.1".to_owned(), member.control.config().address.peer_port));
-        let spare = Member::start(self.test, id, shard, SHAPE, seeds.collect());
+        let spare = Member::start(&self.folder, id, shard, SHAPE, seeds.collect());
         self.members.push(spare);
         self.until("the spare is in sync", |ring| ring.is_advertised(id));
         id
@@ -359,13 +356,4 @@ impl Cluster {
 /// Whether a shard owns all of these slots.
 pub fn owns(ring: &Ring, shard: ShardId, slots: SlotRange) -> bool {
     SlotRange::difference(&[slots], &ring.shards[&shard].slots).is_empty()
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for member in &mut self.members {
-            member.kill();
-            let _ = std::fs::remove_dir_all(directory(self.test, member.id));
-        }
-    }
 }

@@ -3,16 +3,19 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
-use std::path::PathBuf;
-use std::process::{self, Child, Stdio};
+use std::path::{Path, PathBuf};
+use std::process::{self, Stdio};
 use std::time::Duration;
 
+use redis::{Connection, RedisResult};
 use ringmaster_ring::*;
 use ringmaster_testkit::http::Request;
 use ringmaster_testkit::ports::free_port;
+use ringmaster_testkit::process::KillOnDrop;
 use ringmaster_testkit::wait::{Attempt, Wait};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tempfile::TempDir;
 
 /// Generous, because the test machine may be busy.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
@@ -25,16 +28,16 @@ pub struct Node {
     pub ports: [u16; 3],
     data: PathBuf,
     pub arguments: Vec<String>,
-    pub process: Child,
+    pub process: KillOnDrop,
 }
 
 impl Node {
-    pub fn start(folder: &std::path::Path, member: u32, shard: Option<u32>, seeds: &str) -> Self {
+    pub fn start(folder: impl AsRef<Path>, member: u32, shard: Option<u32>, seeds: &str) -> Self {
         Self::start_with(folder, member, shard, seeds, Vec::new())
     }
 
     pub fn start_with(
-        folder: &std::path::Path,
+        folder: impl AsRef<Path>,
         member: u32,
         shard: Option<u32>,
         seeds: &str,
@@ -42,8 +45,7 @@ impl Node {
     ) -> Self {
         // The ports stay the same when the process restarts.
         let ports = [(); 3].map(|()| free_port());
-        let data = folder.join(member.to_string());
-        let token = folder.join("token");
+        let [data, token] = [&*member.to_string(), "token"].map(|name| folder.as_ref().join(name));
         std::fs::create_dir_all(&data).unwrap();
         let mut arguments = vec![
             format!("--member={member}"),
@@ -68,14 +70,19 @@ impl Node {
         self.process.wait().unwrap();
     }
 
+    pub fn restart(&mut self) {
+        self.kill();
+        self.process = spawn(&self.arguments);
+    }
+
     /// Restarts the process with debug logging to `file`.
-    pub fn restart_with_debug_log(&mut self, file: &std::path::Path) {
+    pub fn restart_with_debug_log(&mut self, file: &Path) {
         self.kill();
         let arguments = self.arguments.iter().map(|argument| argument.replace("--log=warn", "--log=debug"));
         let log = std::fs::File::create(file).unwrap();
         let mut command = process::Command::new(env!("CARGO_BIN_EXE_ringmaster-node"));
         command.args(arguments).stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
-        self.process = command.spawn().unwrap();
+        self.process = KillOnDrop(command.spawn().unwrap());
     }
 
     pub fn kill_and_wipe(&mut self) {
@@ -108,6 +115,22 @@ impl Node {
         until("a status", || self.get("/v1/status"))
     }
 
+    /// The address that other members use as a seed.
+    pub fn seed(&self) -> String {
+        format!("127.0.0.1:{}", self.ports[1])
+    }
+
+    pub fn connect(&self) -> RedisResult<Connection> {
+        let connection = redis::Client::open(("127.0.0.1", self.ports[0]))?.get_connection_with_timeout(TIMEOUT)?;
+        connection.set_read_timeout(Some(TIMEOUT))?;
+        Ok(connection)
+    }
+
+    /// Repeats a command until it gets the `expected` reply.
+    pub fn until_reply(&self, words: &[&str], expected: &str) {
+        until(&format!("{expected} to {}", words[0]), || self.command(words).is_some_and(|reply| reply == expected));
+    }
+
     /// Sends one command, and returns the reply without the line ending.
     pub fn command(&self, words: &[&str]) -> Option<String> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.ports[0])).ok()?;
@@ -118,6 +141,15 @@ impl Node {
         let first = lines.next()?.ok()?;
         let is_text = first.starts_with('$') && first != "$-1";
         if is_text { lines.next()?.ok() } else { Some(first) }
+    }
+
+    pub fn form(&self, formation: &Formation) {
+        let (status, body) = self.post("/v1/form", formation);
+        assert_eq!(status, 200, "{body}");
+    }
+
+    pub fn until_three_voters(&self) {
+        self.until("three voters", |ring| ring.voters.len() == 3);
     }
 
     /// Waits until `holds` is true for this member's ring, and returns the ring.
@@ -161,19 +193,12 @@ impl Node {
     }
 }
 
-impl Drop for Node {
-    fn drop(&mut self) {
-        drop(self.process.kill());
-        drop(self.process.wait());
-    }
-}
-
 /// Starts a node. An argument of the form `RINGMASTER_NAME=value` is passed as an environment variable.
-pub fn spawn(arguments: &[String]) -> Child {
+pub fn spawn(arguments: &[String]) -> KillOnDrop {
     let mut command = process::Command::new(env!("CARGO_BIN_EXE_ringmaster-node"));
     let (arguments, variables): (Vec<_>, Vec<_>) = arguments.iter().partition(|word| !word.starts_with("RINGMASTER_"));
     command.envs(variables.iter().filter_map(|variable| variable.split_once('=')));
-    command.args(arguments).stdin(Stdio::null()).spawn().unwrap()
+    KillOnDrop(command.args(arguments).stdin(Stdio::null()).spawn().unwrap())
 }
 
 #[track_caller]
@@ -198,26 +223,37 @@ pub fn formation(nodes: &[Node]) -> Formation {
     }
 }
 
-/// Creates a folder for a test, with the ring's token file in it.
-pub fn folder(test: &str) -> PathBuf {
-    let folder = std::env::temp_dir().join(format!("ringmaster-recover-{test}-{}", process::id()));
+/// Builds the next generation from a single surviving process, whose status is `now`.
+pub fn succession(former: Ring, now: &MemberStatus) -> Succession {
+    let former_boot = now.former_boot.unwrap();
+    let survivor = Survivor { former_boot, presence: now.presence.clone(), position: now.position };
+    Succession {
+        generation: now.generation,
+        next_serial: former.next_serial,
+        former,
+        is_former_outdated: false,
+        survivors: BTreeMap::from([(now.member, survivor)]),
+        takes_stale: false,
+        template: String::new(),
+    }
+}
+
+/// Creates a folder for a test, with the ring's token file in it. Drop the nodes before their folder.
+pub fn folder(test: &str) -> TempDir {
+    let folder = TempDir::with_prefix(format!("ringmaster-{test}-")).unwrap();
     // Write the token once, before any process reads it: rewriting the file would leave it empty for a moment.
-    std::fs::create_dir_all(&folder).unwrap();
-    std::fs::write(folder.join("token"), TOKEN).unwrap();
+    std::fs::write(folder.path().join("token"), TOKEN).unwrap();
     folder
 }
 
 /// Starts two copies of one shard and a witness, and makes `writes` acknowledged writes.
-pub fn cluster(test: &str, writes: usize) -> (PathBuf, Vec<Node>) {
+pub fn cluster(test: &str, writes: usize) -> (TempDir, Vec<Node>) {
     let folder = folder(test);
     let first = Node::start(&folder, 1, Some(0), "");
-    let seed = format!("127.0.0.1:{}", first.ports[1]);
+    let seed = first.seed();
     let nodes = vec![first, Node::start(&folder, 2, Some(0), &seed), Node::start(&folder, 3, None, &seed)];
-    assert_eq!(nodes[0].post("/v1/form", &formation(&nodes)).0, 200);
-    until("three voters", || nodes[1].get("/v1/ring").filter(|ring: &Ring| ring.voters.len() == 3));
-    for write in 0..writes {
-        let key = format!("key-{write}");
-        until("a write", || nodes[0].command(&["SET", &key, "kept"]).filter(|answer| answer == "+OK"));
-    }
+    nodes[0].form(&formation(&nodes));
+    nodes[1].until_three_voters();
+    (0..writes).for_each(|write| nodes[0].until_reply(&["SET", &format!("key-{write}"), "kept"], "+OK"));
     (folder, nodes)
 }

@@ -3,13 +3,15 @@
 
 use ringmaster_testkit::http::Request;
 use ringmaster_testkit::ports::free_ports;
+use ringmaster_testkit::process::KillOnDrop;
 use serde_json::{Value, json};
+use tempfile::TempDir;
 
 use super::*;
 
 pub struct S3 {
-    process: Child,
-    folder: PathBuf,
+    process: KillOnDrop,
+    _folder: TempDir,
     port: u16,
 }
 
@@ -19,10 +21,9 @@ impl S3 {
         let found = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../e2e/seaweedfs")).output().unwrap();
         assert!(found.status.success(), "{}", String::from_utf8_lossy(&found.stderr));
         let port = free_ports(10);
-        let folder = std::env::temp_dir().join(format!("ringmaster-s3-{}-{port}", std::process::id()));
-        std::fs::create_dir_all(&folder).unwrap();
+        let folder = TempDir::with_prefix("ringmaster-s3-").unwrap();
         let user = json!({"name": "jobs", "credentials": [{"accessKey": "id", "secretKey": "secret"}], "actions": ["Read", "Write", "List"]});
-        std::fs::write(folder.join("users.json"), json!({ "identities": [user] }).to_string()).unwrap();
+        std::fs::write(folder.path().join("users.json"), json!({ "identities": [user] }).to_string()).unwrap();
         let ports = ["s3", "filer", "master", "volume"].into_iter().zip((port..).step_by(2));
         let process =
             Command::new(String::from_utf8(found.stdout).unwrap().trim())
@@ -49,7 +50,7 @@ impl S3 {
                 .stderr(Stdio::null())
                 .spawn()
                 .unwrap();
-        let s3 = Self { process, folder, port };
+        let s3 = Self { process: KillOnDrop(process), _folder: folder, port };
         Wait::up_to(TIMEOUT).every_ms(100).until("the S3 server", || TcpStream::connect(("127.0.0.1", port)));
         s3.request("POST", "", b"");
         s3
@@ -62,7 +63,7 @@ impl S3 {
     }
 
     pub fn signal(&self, name: Signal) {
-        signal(i32::try_from(self.process.id()).unwrap(), name);
+        self.process.signal(name);
     }
 
     /// Sends a request for an object or a folder in the bucket.
@@ -76,14 +77,6 @@ impl S3 {
             serde_json::from_slice(&self.request("GET", &format!("{folder}/"), b"")).unwrap_or_default();
         let entries = listed["Entries"].as_array().into_iter().flatten();
         entries.map(|entry| entry["FullPath"].as_str().unwrap().rsplit('/').next().unwrap().to_owned()).collect()
-    }
-}
-
-impl Drop for S3 {
-    fn drop(&mut self) {
-        drop(self.process.kill());
-        drop(self.process.wait());
-        drop(std::fs::remove_dir_all(&self.folder));
     }
 }
 
