@@ -23,7 +23,7 @@ use redis::{AsyncCommands, Commands};
 use ringmaster_testkit::wait::Wait;
 use rustix::process::Signal;
 
-use crate::support::playground::{Member, Playground, SLOW_REPAIR_CLUSTER, TIMEOUT, command, file_with, signal};
+use crate::support::playground::{Member, Playground, SLOW_REPAIR_CLUSTER, TIMEOUT, file_with, signal};
 
 /// A background writer that remembers acknowledged writes. It sets each key only once, so the client's own retries are
 /// harmless.

@@ -4,16 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{self, Child, Stdio};
+use std::process::Child;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use ringmaster_ring::{Command, MemberId, Ring, ShardId};
 use ringmaster_testkit::http::Request;
 use ringmaster_testkit::ports::PlaygroundPorts;
+use ringmaster_testkit::process::playground_command;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use tempfile::TempDir;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -24,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 pub struct Playground {
     child: Child,
     program: PathBuf,
-    directory: PathBuf,
+    directory: TempDir,
     _ports: PlaygroundPorts,
 }
 
@@ -51,17 +53,15 @@ impl Playground {
             None => std::env::current_exe()?.with_file_name("ringmaster"),
         };
         let ports = PlaygroundPorts::reserve();
-        let port = ports.first;
-        let directory = std::env::temp_dir().join(format!("ringmaster-test-{}-{port}", process::id()));
-        fs::create_dir_all(&directory)?;
-        let file = directory.join("cluster.yaml");
+        let directory = TempDir::with_prefix("ringmaster-test-")?;
+        let file = directory.path().join("cluster.yaml");
         fs::write(&file, manifest)?;
-        let child = command(&program, &directory)
+        let child = playground_command(&program, &directory)
             .arg("--file")
             .arg(&file)
-            .args(["--port", &port.to_string()])
+            .args(["--port", &ports.first.to_string()])
             .envs(variables.iter().copied())
-            .stdout(File::create(directory.join("output"))?)
+            .stdout(File::create(directory.path().join("output"))?)
             .spawn()
             .with_context(|| program.display().to_string())?;
         let mut playground = Self { child, program, directory, _ports: ports };
@@ -76,7 +76,7 @@ impl Playground {
 
     /// Everything that the playground has printed.
     pub fn output(&self) -> String {
-        fs::read_to_string(self.directory.join("output")).unwrap_or_default()
+        fs::read_to_string(self.directory.path().join("output")).unwrap_or_default()
     }
 
     /// The port of the address that the playground has printed after this label.
@@ -87,7 +87,7 @@ impl Playground {
 
     /// Runs a subcommand such as `cordon node1`, and returns its output.
     pub fn run(&self, subcommand: &str) -> anyhow::Result<String> {
-        let output = command(&self.program, &self.directory).args(subcommand.split(' ')).output()?;
+        let output = playground_command(&self.program, &self.directory).args(subcommand.split(' ')).output()?;
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         ensure!(output.status.success(), "`playground {subcommand}` failed: {text}");
         Ok(text)
@@ -139,14 +139,7 @@ impl Drop for Playground {
         // The playground stops its members before it exits.
         let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
         let _ = self.child.wait();
-        let _ = fs::remove_dir_all(&self.directory);
     }
-}
-
-fn command(program: &Path, directory: &Path) -> process::Command {
-    let mut command = process::Command::new(program);
-    command.arg("playground").env("TMPDIR", directory).env("XDG_RUNTIME_DIR", directory).stdin(Stdio::null());
-    command
 }
 
 impl Process {

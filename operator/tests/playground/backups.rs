@@ -34,8 +34,8 @@ fn restored_from(name: &str) -> Value {
 
 /// A `ringmaster playground backup` command with no other credentials than those of `s3`.
 fn backup(playground: &Playground, s3: &S3, name: &str) -> Command {
-    let mut backup = command(&playground.scratch);
-    backup.env_clear().env("XDG_RUNTIME_DIR", &playground.scratch).envs(s3.credentials());
+    let mut backup = playground.command();
+    backup.env_clear().env("XDG_RUNTIME_DIR", playground.scratch.path()).envs(s3.credentials());
     backup.args(["backup", "--to", "s3://backups", "--name", name]);
     backup
 }
@@ -316,7 +316,7 @@ fn keep_deletes_only_its_own_backups_and_bad_credentials_or_backups_are_reported
         backup(&source, &s3, "x").env("AWS_SECRET_ACCESS_KEY", "wrong"),
         &["CredentialsRefused", "SignatureDoesNotMatch"],
     );
-    let mut elsewhere = command(&source.scratch);
+    let mut elsewhere = source.command();
     fails(elsewhere.envs(s3.credentials()).args(["backup", "--to", "s3://absent"]), &["NoSuchBucket", "absent"]);
 
     let foreign = json!({"cluster": format!("{:032x}", 1), "run": "schedule"}).to_string();

@@ -51,7 +51,7 @@ fn the_background_check_finds_an_altered_value_under_load_and_the_replica_is_rep
 #[test]
 fn a_requested_check_fails_and_names_the_replica_that_differs() {
     let (playground, replica) = with_altered_replica("clusterMode: false");
-    let output = command(&playground.scratch).arg("check").output().unwrap();
+    let output = playground.command().arg("check").output().unwrap();
     let id = replica.name.trim_start_matches("playground-");
     assert_eq!(String::from_utf8_lossy(&output.stdout), format!("Shard 0: member {id} differs from its primary.\n"));
     assert!(!output.status.success());

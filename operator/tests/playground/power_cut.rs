@@ -116,9 +116,8 @@ fn a_log_that_has_lost_synced_writes_does_not_win_against_the_complete_one() {
         let before = playground.wait("two copies", are_two_in_sync);
         let mut client = playground.client();
         (0..200).for_each(|key| client.set(key, key).unwrap());
-        let damaged = before.iter().find(|member| member.role == role).unwrap().name.trim_start_matches("playground-");
-        let log = format!("ringmaster-playground-{}/{damaged}/data/shard/log-0000000001", playground.process.id());
-        let log = std::fs::File::options().write(true).open(playground.scratch.join(log)).unwrap();
+        let damaged = playground.folder_of(before.iter().find(|member| member.role == role).unwrap());
+        let log = std::fs::File::options().write(true).open(damaged.join("data/shard/log-0000000001")).unwrap();
         // The members restart a second later.
         playground.run(&["power-cut"]);
         log.set_len(log.metadata().unwrap().len() / 2).unwrap();

@@ -4,14 +4,16 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use redis::cluster::{ClusterClient, ClusterConnection};
+use ringmaster_testkit::process::{KillOnDrop, playground_command};
 use ringmaster_testkit::wait::Wait;
 use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
 
 use super::reservation::Reservation;
 
@@ -19,13 +21,15 @@ use super::reservation::Reservation;
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Skips the operator's waits for clients to learn of a new member. The longest is 35 s, with TLS.
-pub const SKIP_WAITS: (&str, &str) = ("RINGMASTER_PLAYGROUND_READY_AGO_S", "60");
+const SKIP_WAITS: (&str, &str) = ("RINGMASTER_PLAYGROUND_READY_AGO_S", "60");
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_ringmaster");
 
 pub struct Playground {
-    pub process: Child,
+    process: KillOnDrop,
     /// The client port that the playground prints.
     pub port: u16,
-    pub scratch: PathBuf,
+    pub scratch: TempDir,
     _reservation: Reservation,
 }
 
@@ -35,6 +39,7 @@ pub struct Member {
     pub shard: String,
     pub role: String,
     pub state: String,
+    pub votes: bool,
     pub leads: bool,
     pub port: u16,
     pub pid: i32,
@@ -63,7 +68,6 @@ impl Playground {
     }
 
     /// Starts a playground whose members accept `DEBUG ALTER-COPY`.
-    #[allow(dead_code, reason = "only the system tests use it")]
     pub fn start_with_test_hooks(cluster: &str) -> Self {
         Self::start_in(
             Reservation::shared(),
@@ -94,7 +98,6 @@ impl Playground {
     }
 
     /// Waits for the first output line that starts with `beginning`, and also returns the rest of that line.
-    #[allow(dead_code, reason = "only the system tests use it")]
     pub fn start_until(cluster: &str, beginning: &str) -> (Self, String) {
         Self::run_until(Reservation::shared(), beginning, &["--file", &file_with(cluster)], &[SKIP_WAITS])
     }
@@ -106,9 +109,8 @@ impl Playground {
         options: &[&str],
         variables: &[(&str, &str)],
     ) -> (Self, String) {
-        let (port, scratch) = (reservation.ports.first, std::env::temp_dir().join(unique_name("ringmaster-test")));
-        std::fs::create_dir_all(&scratch).unwrap();
-        let mut command = command(&scratch);
+        let (port, scratch) = (reservation.ports.first, TempDir::with_prefix("ringmaster-test-").unwrap());
+        let mut command = playground_command(PROGRAM, &scratch);
         command.args(["--port", &port.to_string()]).args(options).envs(variables.iter().copied());
         let mut process = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
@@ -117,7 +119,7 @@ impl Playground {
         };
         // Discard later output, so that the playground never blocks on a full pipe.
         thread::spawn(move || lines.for_each(drop));
-        (Self { process, port, scratch, _reservation: reservation }, rest)
+        (Self { process: KillOnDrop(process), port, scratch, _reservation: reservation }, rest)
     }
 
     pub fn client(&self) -> ClusterConnection {
@@ -140,32 +142,25 @@ impl Playground {
             .unwrap()
     }
 
+    /// The command `ringmaster playground`, to which the caller adds a subcommand.
+    pub fn command(&self) -> Command {
+        playground_command(PROGRAM, &self.scratch)
+    }
+
     pub fn run(&self, words: &[&str]) -> String {
-        let output = command(&self.scratch).args(words).output().unwrap();
+        let output = self.command().args(words).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Parses the rows of the table that show members in the ring.
     pub fn members(&self) -> Vec<Member> {
-        let table = self.run(&["status"]);
-        let rows = table.lines().skip(1).map(|line| line.split_whitespace().collect::<Vec<_>>());
-        let members = rows.filter(|words| words.len() >= 8 && words[0].starts_with("playground-"));
-        members
-            .map(|words| {
-                let offset = usize::from(["leads", "votes"].contains(&words[4]));
-                Member {
-                    name: words[0].to_owned(),
-                    shard: words[1].to_owned(),
-                    role: words[2].to_owned(),
-                    state: words[3].to_owned(),
-                    leads: words[4] == "leads",
-                    port: words[4 + offset].parse().unwrap_or(0),
-                    pid: words[5 + offset].parse().unwrap_or(0),
-                    node: words[words.len() - 1].to_owned(),
-                }
-            })
-            .collect()
+        self.run(&["status"]).lines().filter_map(Member::parse).collect()
+    }
+
+    /// The folder that holds a member's log and volumes.
+    pub fn folder_of(&self, member: &Member) -> PathBuf {
+        let id = member.name.rsplit('-').next().unwrap();
+        self.scratch.path().join(format!("ringmaster-playground-{}/{id}", self.process.id()))
     }
 
     /// A failure message: `what`, and the playground's status at the time of the failure.
@@ -211,50 +206,60 @@ impl Playground {
     pub fn assert_clean_exit(mut self) {
         let pids: Vec<i32> = self.members().iter().map(|member| member.pid).filter(|pid| *pid > 0).collect();
         assert!(pids.len() >= 6, "three shards of two copies run in {pids:?}");
-        signal(i32::try_from(self.process.id()).unwrap(), Signal::INT);
+        self.process.signal(Signal::INT);
         assert!(self.process.wait().unwrap().success());
         for pid in pids {
             assert!(!PathBuf::from(format!("/proc/{pid}")).exists(), "process {pid} is left");
         }
         let left: Vec<_> = std::fs::read_dir(&self.scratch).unwrap().map(|entry| entry.unwrap().path()).collect();
         assert!(left.is_empty(), "{left:?} is left");
-        std::fs::remove_dir(&self.scratch).unwrap();
     }
 }
 
 impl Drop for Playground {
+    /// Stops the playground with SIGINT. The playground waits for its members, so their ports are free for the next
+    /// test.
     fn drop(&mut self) {
-        shut_down(&mut self.process);
+        let began = Instant::now();
+        while matches!(self.process.try_wait(), Ok(None)) {
+            self.process.signal(if began.elapsed() < TIMEOUT { Signal::INT } else { Signal::KILL });
+            thread::sleep(Duration::from_millis(20));
+        }
     }
 }
 
-/// Stops a playground with SIGINT. The playground waits for its members, so their ports are free for the next test.
-pub fn shut_down(process: &mut Child) {
-    let began = Instant::now();
-    while matches!(process.try_wait(), Ok(None)) {
-        signal(
-            i32::try_from(process.id()).unwrap(),
-            if began.elapsed() < TIMEOUT { Signal::INT } else { Signal::KILL },
-        );
-        thread::sleep(Duration::from_millis(20));
+impl Member {
+    /// Parses a row of the table. Returns `None` for other lines, and for most members that have no process.
+    fn parse(line: &str) -> Option<Self> {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let is_number = |word: &str| word.parse::<u32>().is_ok();
+        if words.len() < 8 || !is_number(words[0].rsplit_once('-')?.1) {
+            return None;
+        }
+        // Columns shift: a witness has no shard, and only voters have a Raft role.
+        let (shard, rest) = if is_number(words[1]) { (words[1], &words[2..]) } else { ("", &words[1..]) };
+        let votes = ["leads", "votes"].contains(&rest[2]);
+        let numbers = &rest[2 + usize::from(votes)..];
+        Some(Self {
+            name: words[0].to_owned(),
+            shard: shard.to_owned(),
+            role: rest[0].to_owned(),
+            state: rest[1].to_owned(),
+            votes,
+            leads: rest[2] == "leads",
+            port: numbers[0].parse().unwrap_or(0),
+            pid: numbers[1].parse().unwrap_or(0),
+            node: words[words.len() - 1].to_owned(),
+        })
     }
 }
 
 pub fn file_with(cluster: &str) -> String {
-    let file = format!("{}/{}.yaml", env!("CARGO_TARGET_TMPDIR"), unique_name("cluster"));
+    static FILES: AtomicU16 = AtomicU16::new(0);
+    let number = FILES.fetch_add(1, Ordering::Relaxed);
+    let file = format!("{}/cluster-{}-{number}.yaml", env!("CARGO_TARGET_TMPDIR"), std::process::id());
     std::fs::write(&file, cluster).unwrap();
     file
-}
-
-fn unique_name(prefix: &str) -> String {
-    static NAMES: AtomicU16 = AtomicU16::new(0);
-    format!("{prefix}-{}-{}", std::process::id(), NAMES.fetch_add(1, Ordering::Relaxed))
-}
-
-pub fn command(scratch: &PathBuf) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ringmaster"));
-    command.arg("playground").env("TMPDIR", scratch).env("XDG_RUNTIME_DIR", scratch).stdin(Stdio::null());
-    command
 }
 
 pub fn signal(pid: i32, signal: Signal) {
