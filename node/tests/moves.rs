@@ -14,7 +14,7 @@ use ringmaster_engine::{Ctx, ReplyBuf, SlotState, UnixMs, lookup};
 use ringmaster_node::peer::ProposalOutcome;
 use ringmaster_ring::{Command, Database, ImportProgress, ShardId, Slot, SlotRange};
 
-use crate::support::cluster::{Cluster, SHAPE, Shape, owns};
+use crate::support::cluster::{InProcessCluster, SHAPE, Shape, owns};
 use clients::{Client, Flood, Ledger, Writers, check};
 
 const SOURCE: ShardId = ShardId(0);
@@ -37,7 +37,7 @@ fn value(group: usize, key: usize) -> String {
 }
 
 /// Writes strings and hashes that are spread over the slots.
-fn fill(cluster: &Cluster) {
+fn fill(cluster: &InProcessCluster) {
     let mut client = Client::new(cluster.ports()[0]);
     for group in 0..GROUPS {
         let strings = (0..KEYS_PER_GROUP).flat_map(|at| [key(group, at), value(group, at)]);
@@ -49,7 +49,7 @@ fn fill(cluster: &Cluster) {
     }
 }
 
-fn check_filled(cluster: &Cluster) {
+fn check_filled(cluster: &InProcessCluster) {
     let mut client = Client::new(cluster.ports()[0]);
     for group in 0..GROUPS {
         for at in 0..KEYS_PER_GROUP {
@@ -62,7 +62,7 @@ fn check_filled(cluster: &Cluster) {
 
 #[test]
 fn slots_migrate_to_another_shard_and_back_under_writes() {
-    let cluster = Cluster::new("moves", SHAPE);
+    let cluster = InProcessCluster::new("moves", SHAPE);
     fill(&cluster);
     let moving = (0..GROUPS).map(|group| key(group, 0)).find(|key| is_in_source(key)).unwrap();
     let mut client = Client::new(cluster.ports()[0]);
@@ -82,14 +82,14 @@ fn slots_migrate_to_another_shard_and_back_under_writes() {
 }
 
 /// A cluster whose slot migrations take several seconds, and whose shards can survive the loss of a member.
-fn slow_cluster(test: &'static str) -> Cluster {
-    let cluster = Cluster::new(test, Shape { members: 3, sync_bytes_per_second: 200_000, ..SHAPE });
+fn slow_cluster(test: &'static str) -> InProcessCluster {
+    let cluster = InProcessCluster::new(test, Shape { members: 3, sync_bytes_per_second: 200_000, ..SHAPE });
     fill(&cluster);
     cluster
 }
 
 /// Waits until the target has received some of the slots, but not all.
-fn until_half_way(cluster: &Cluster) {
+fn until_half_way(cluster: &InProcessCluster) {
     cluster.until("some slots have arrived", |ring| {
         assert!(!ring.moves.is_empty(), "the move is over already");
         cluster.primary_of(TARGET).engine.imports().iter().any(|import| import.slots_done > 500)
@@ -100,7 +100,7 @@ fn until_half_way(cluster: &Cluster) {
 }
 
 /// The number of fully imported slots at each live member of the target shard.
-fn imported_slots(cluster: &Cluster) -> impl Iterator<Item = u16> {
+fn imported_slots(cluster: &InProcessCluster) -> impl Iterator<Item = u16> {
     let members = cluster.members.iter().filter(|member| !member.is_killed() && member.shard() == TARGET);
     members.map(|member| member.engine.imports().iter().map(|import| import.slots_done).max().unwrap_or(0))
 }
@@ -163,7 +163,7 @@ fn a_migration_continues_through_handovers_on_both_sides() {
 
 #[test]
 fn a_stalled_import_stays_within_the_backlog_while_other_slots_are_written() {
-    let mut cluster = Cluster::new("quiet", SHAPE);
+    let mut cluster = InProcessCluster::new("quiet", SHAPE);
     cluster.until("four members have three votes", |ring| ring.voters.len() == 3);
     // A target shard that is missing a copy does not take ownership of slots.
     cluster.kill_primary_of(TARGET);
@@ -185,7 +185,7 @@ fn a_stalled_import_stays_within_the_backlog_while_other_slots_are_written() {
 
 #[test]
 fn slots_are_not_frozen_until_the_targets_replicas_have_the_scanned_data() {
-    let cluster = Cluster::new("spreads", Shape { long_timeouts: true, ..SHAPE });
+    let cluster = InProcessCluster::new("spreads", Shape { long_timeouts: true, ..SHAPE });
     let (source, target) = (cluster.primary_of(SOURCE), cluster.primary_of(TARGET));
     let replica = cluster.members.iter().find(|one| one.shard() == TARGET && one.port() != target.port()).unwrap();
     let slot = Slot::of_key(b"b");
@@ -215,7 +215,7 @@ fn slots_are_not_frozen_until_the_targets_replicas_have_the_scanned_data() {
 
 #[test]
 fn large_values_and_collections_migrate_while_they_change() {
-    let cluster = Cluster::new("long", SHAPE);
+    let cluster = InProcessCluster::new("long", SHAPE);
     let mut client = Client::new(cluster.ports()[0]);
     // Larger than the whole replication backlog.
     let long = "x".repeat(6 << 20);
@@ -242,7 +242,7 @@ fn large_values_and_collections_migrate_while_they_change() {
 
 #[test]
 fn a_migration_finishes_however_much_clients_write_to_its_slots() {
-    let cluster = Cluster::new("flooded", SHAPE);
+    let cluster = InProcessCluster::new("flooded", SHAPE);
     let keys = (0..).map(|name| format!("flooded-{name}")).filter(|name| is_in_source(name)).take(6);
     let flood = Flood::start(cluster.ports()[0], keys, 32 << 10);
     cluster.move_slots(slots(0, 8_191), SOURCE, TARGET);
@@ -253,7 +253,7 @@ fn a_migration_finishes_however_much_clients_write_to_its_slots() {
 /// first, which has already been flushed.
 #[test]
 fn no_key_survives_flushing_every_primary_while_slots_migrate() {
-    let cluster = Cluster::new("flushed", SHAPE);
+    let cluster = InProcessCluster::new("flushed", SHAPE);
     let mut client = Client::new(cluster.ports()[0]);
     let (mut from, mut to) = (SOURCE, TARGET);
     for round in 0..2 {
@@ -297,7 +297,7 @@ fn an_aborted_migration_leaves_nothing_at_the_target_and_can_be_restarted() {
 
 #[test]
 fn several_migrations_run_at_once_and_in_both_directions() {
-    let cluster = Cluster::new("crossing", SHAPE);
+    let cluster = InProcessCluster::new("crossing", SHAPE);
     fill(&cluster);
     let writers = Writers::start(&cluster.ports(), 4, 200);
     let there = [slots(0, 999), slots(1_000, 1_999), slots(5_000, 5_999)];

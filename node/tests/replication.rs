@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use ringmaster_ring::ShardId;
 
-use crate::support::cluster::{Cluster, SHAPE, Shape, TIMEOUT};
+use crate::support::cluster::{InProcessCluster, SHAPE, Shape, TIMEOUT};
 
 const ONE_SHARD: Shape = Shape { shards: 1, long_timeouts: true, ..SHAPE };
 
@@ -21,7 +21,7 @@ fn set(mut client: &TcpStream, bytes: usize) {
 }
 
 /// A client of the primary that has written enough for the replication stream to move to the serving thread.
-fn writer(cluster: &Cluster) -> TcpStream {
+fn writer(cluster: &InProcessCluster) -> TcpStream {
     let client = TcpStream::connect(("127.0.0.1", cluster.primary_of(ShardId(0)).port())).unwrap();
     client.set_read_timeout(Some(TIMEOUT)).unwrap();
     (0..200).for_each(|_| set(&client, 1));
@@ -38,7 +38,7 @@ fn eventually(holds: impl Fn() -> bool) -> bool {
 
 #[test]
 fn a_write_is_committed_while_the_serving_thread_is_blocked() {
-    let cluster = Cluster::new("blocked-serving-thread", ONE_SHARD);
+    let cluster = InProcessCluster::new("blocked-serving-thread", ONE_SHARD);
     let (client, primary) = (writer(&cluster), cluster.primary_of(ShardId(0)));
     let (gate, next) = (Arc::clone(primary.control.driver().gate()), primary.engine.log().end().seq.next());
     let ((report, reported), is_first) = (mpsc::channel(), AtomicBool::new(true));
@@ -54,7 +54,7 @@ fn a_write_is_committed_while_the_serving_thread_is_blocked() {
 
 #[test]
 fn the_replica_has_every_acknowledged_write_while_the_stream_changes_threads() {
-    let cluster = Cluster::new("stream-changes-threads", ONE_SHARD);
+    let cluster = InProcessCluster::new("stream-changes-threads", ONE_SHARD);
     let (client, primary) = (writer(&cluster), cluster.primary_of(ShardId(0)));
     let replica = cluster.members.iter().find(|member| member.id != primary.id).unwrap();
     for number in 1..=300 {

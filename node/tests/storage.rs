@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use crate::support::nodes::{spawn, succession, until};
-use cluster::Cluster;
+use cluster::StorageCluster;
 use ringmaster_ring::*;
 use rustix::process::Signal;
 
@@ -17,7 +17,7 @@ const SHORT_LOG: &str = "--log-bytes-max=262144";
 const LIBRARY: &str = "#!lua name=kept\nredis.register_function('seven', function() return 7 end)";
 
 /// Writes one megabyte, waiting for each write to be acknowledged before the next.
-fn fill(cluster: &Cluster, node: usize) {
+fn fill(cluster: &StorageCluster, node: usize) {
     let (mut client, value) = (cluster.client(node).unwrap(), "v".repeat(10_000));
     for key in 0..100 {
         redis::cmd("SET").arg(format!("fill-{key}")).arg(&value).exec(&mut client).unwrap();
@@ -31,7 +31,7 @@ fn files(directory: &Path) -> BTreeMap<String, Vec<u8>> {
 
 #[test]
 fn with_always_no_acknowledged_write_is_lost_when_all_members_are_killed() {
-    let mut cluster = Cluster::new("always", &[ALWAYS]);
+    let mut cluster = StorageCluster::new("always", &[ALWAYS]);
     let primary = cluster.primary();
     cluster.ask::<()>(primary, &["SET", "flushed", "1"]);
     cluster.ask::<()>(primary, &["FLUSHALL"]);
@@ -64,7 +64,7 @@ fn with_always_no_acknowledged_write_is_lost_when_all_members_are_killed() {
 
 #[test]
 fn with_every_second_synced_writes_survive_a_crash_and_a_clean_shutdown_loses_nothing() {
-    let mut cluster = Cluster::new("second", &[]);
+    let mut cluster = StorageCluster::new("second", &[]);
     let mut synced = [0; cluster::WRITERS];
     cluster.under_writes(|await_writes| {
         await_writes(20);
@@ -95,7 +95,7 @@ fn with_every_second_synced_writes_survive_a_crash_and_a_clean_shutdown_loses_no
 
 #[test]
 fn a_restarted_member_gets_only_what_it_missed_also_from_the_disk_of_its_primary() {
-    let mut cluster = Cluster::new("missed", &[SHORT_LOG, ALWAYS]);
+    let mut cluster = StorageCluster::new("missed", &[SHORT_LOG, ALWAYS]);
     let primary = cluster.primary();
     let replica = 1 - primary;
     let acknowledged = cluster.under_writes(|await_writes| await_writes(10));
@@ -111,7 +111,7 @@ fn a_restarted_member_gets_only_what_it_missed_also_from_the_disk_of_its_primary
 
 #[test]
 fn a_tail_that_was_never_acknowledged_does_not_survive_and_costs_no_full_sync() {
-    let mut cluster = Cluster::new("tail", &[]);
+    let mut cluster = StorageCluster::new("tail", &[]);
     let primary = cluster.primary();
     let acknowledged = cluster.under_writes(|await_writes| await_writes(10));
     cluster.signal(1 - primary, Signal::STOP);
@@ -144,7 +144,7 @@ fn a_tail_that_was_never_acknowledged_does_not_survive_and_costs_no_full_sync() 
 
 #[test]
 fn the_disk_of_a_fully_synced_replica_is_enough_to_recover_the_shard() {
-    let mut cluster = Cluster::new("synced", &[SHORT_LOG, ALWAYS]);
+    let mut cluster = StorageCluster::new("synced", &[SHORT_LOG, ALWAYS]);
     let primary = cluster.primary();
     let replica = 1 - primary;
     fill(&cluster, primary);
@@ -166,7 +166,7 @@ fn the_disk_of_a_fully_synced_replica_is_enough_to_recover_the_shard() {
 
 #[test]
 fn slots_that_have_just_migrated_are_recovered_at_their_new_shard() {
-    let mut cluster = Cluster::with_shards("moved", 2, &[]);
+    let mut cluster = StorageCluster::with_shards("moved", 2, &[]);
     let (slot, keys) = (Slot::of_key(b"b"), ["{b}one", "{b}two"]);
     until("the first shard", || cluster.nodes[0].status().serves);
     keys.iter().for_each(|key| cluster.ask::<()>(0, &["SET", key, "moved"]));
@@ -185,7 +185,7 @@ fn slots_that_have_just_migrated_are_recovered_at_their_new_shard() {
 
 #[test]
 fn damaged_and_foreign_files_are_reported_and_left_alone_while_the_member_serves_from_memory() {
-    let mut cluster = Cluster::new("unusable", &[]);
+    let mut cluster = StorageCluster::new("unusable", &[]);
     let acknowledged = cluster.under_writes(|await_writes| await_writes(10));
     cluster.snapshot(0);
     for cause in [StorageCause::Damaged, StorageCause::Foreign] {
@@ -224,7 +224,7 @@ fn damaged_and_foreign_files_are_reported_and_left_alone_while_the_member_serves
 
 #[test]
 fn a_recovered_member_keeps_its_files_in_the_next_generation() {
-    let mut cluster = Cluster::new("anew", &[ALWAYS]);
+    let mut cluster = StorageCluster::new("anew", &[ALWAYS]);
     let acknowledged = cluster.under_writes(|await_writes| await_writes(10));
     [0, 2].into_iter().for_each(|node| cluster.nodes[node].kill_and_wipe());
     let survivor = &cluster.nodes[1];

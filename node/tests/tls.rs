@@ -20,13 +20,13 @@ const DIGEST: &str = "d7ecdf25eaf3deba0f2628771dbdd22d4138ab6cf38f91ed02a2ca0dec
 
 /// Two copies without a certificate, and a witness with one. The witness is never replaced, and forwards the clients'
 /// requests.
-struct Cluster {
+struct RelayedCluster {
     nodes: Vec<Node>,
     folder: TempDir,
     relay: Relay,
 }
 
-impl Cluster {
+impl RelayedCluster {
     fn form(test: &str) -> Self {
         let folder = crate::support::nodes::folder(test);
         let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
@@ -120,12 +120,12 @@ impl Writer {
 
 #[test]
 fn tls_is_enabled_and_disabled_under_writes_and_no_plaintext_is_sent_while_required() {
-    let mut cluster = Cluster::form("tls-comes");
+    let mut cluster = RelayedCluster::form("tls-comes");
     let (writer, mut client, long) = (Writer::begin(cluster.connect()), cluster.connect(), VALUE.repeat(20_000));
     client.set::<_, _, ()>("long", &long).unwrap();
     redis::cmd("ACL").arg(&["SETUSER", "ann", &format!("#{DIGEST}")]).exec(&mut client).unwrap();
     // Each spare receives all data and the ring, so the relay would see them if they were not encrypted.
-    let readable = |cluster: &Cluster| {
+    let readable = |cluster: &RelayedCluster| {
         writer.expect_progress();
         let traffic = cluster.relay.take();
         assert!(traffic.len() > long.len(), "members go through the relay");
@@ -151,7 +151,7 @@ fn tls_is_enabled_and_disabled_under_writes_and_no_plaintext_is_sent_while_requi
 
 #[test]
 fn the_http_port_serves_tls_and_plain_probes_and_leaks_no_secret() {
-    let mut cluster = Cluster::form("tls-http");
+    let mut cluster = RelayedCluster::form("tls-http");
     let log = cluster.folder.path().join("log");
     cluster.nodes[0].restart_with_debug_log(&log);
     cluster.nodes[0].until("the witness to come back", |_| true);

@@ -14,7 +14,7 @@ use ringmaster_ring::{
 };
 use ringmaster_testkit::ports::free_port;
 
-use crate::support::cluster::{Cluster, SHAPE, Shape, TIMEOUT};
+use crate::support::cluster::{InProcessCluster, SHAPE, Shape, TIMEOUT};
 
 const SHARD: ShardId = ShardId(0);
 const ADDRESS_COUNT: u16 = 3;
@@ -121,7 +121,7 @@ struct Addresses {
 
 impl Addresses {
     /// Routes each address to the member that the ring assigns to it, or else to the primary.
-    fn update_routes(&self, cluster: &Cluster) {
+    fn update_routes(&self, cluster: &InProcessCluster) {
         for (index, target) in (0..).zip(&self.targets) {
             let AddressTarget { member, is_fallback } =
                 cluster.ring().address_target(SHARD, StableAddress(index)).unwrap();
@@ -131,7 +131,7 @@ impl Addresses {
         }
     }
 
-    fn replace(&self, cluster: &mut Cluster, member: MemberId) {
+    fn replace(&self, cluster: &mut InProcessCluster, member: MemberId) {
         let spare = cluster.start_spare(member);
         self.update_routes(cluster);
         if cluster.ring().is_primary(member) {
@@ -159,7 +159,7 @@ impl Addresses {
 /// Replaces all members `times` times, while two clients use each address. Without the members' shared secret, a former
 /// primary redirects immediately instead of forwarding.
 fn replace_all(test: &'static str, times: usize, use_guest_port: bool, have_secret: bool) -> Vec<WriterResult> {
-    let mut cluster = Cluster::new(test, Shape { shards: 1, have_secret, ..SHAPE });
+    let mut cluster = InProcessCluster::new(test, Shape { shards: 1, have_secret, ..SHAPE });
     cluster.until("both members are in sync", |ring| ring.shards[&SHARD].in_sync.len() == 2);
     let port = free_port();
     let addresses = Addresses { targets: (0..ADDRESS_COUNT).map(|_| Arc::default()).collect(), use_guest_port };
@@ -186,7 +186,7 @@ fn replace_all(test: &'static str, times: usize, use_guest_port: bool, have_secr
             std::thread::spawn(move || write_until(&stop, format!("{host}:{port}"), name))
         })
         .collect();
-    let present = |cluster: &Cluster| cluster.ring().members_of(SHARD).map(|(id, _)| id).collect::<Vec<_>>();
+    let present = |cluster: &InProcessCluster| cluster.ring().members_of(SHARD).map(|(id, _)| id).collect::<Vec<_>>();
     let founders = present(&cluster);
     for _ in 0..times {
         for member in present(&cluster) {

@@ -7,11 +7,11 @@ use ringmaster_testkit::wait::Wait;
 
 use super::{SOURCE, TARGET, slots};
 use crate::support::buckets::{PASSWORD, bucket};
-use crate::support::cluster::{Cluster, SHAPE, Shape, TIMEOUT};
+use crate::support::cluster::{InProcessCluster, SHAPE, Shape, TIMEOUT};
 
 /// A cluster with two buckets: `jobs` is in slot 544, and `shop` is spread over all shards.
-pub fn with_buckets(test: &'static str) -> Cluster {
-    let cluster = Cluster::new(test, Shape { long_timeouts: true, ..SHAPE });
+pub fn with_buckets(test: &'static str) -> InProcessCluster {
+    let cluster = InProcessCluster::new(test, Shape { long_timeouts: true, ..SHAPE });
     let jobs = Bucket { placement: BucketPlacement::OneShard, memory_bytes: 1 << 20, ..bucket(16) };
     let buckets = || [("jobs".to_owned(), jobs.clone()), ("shop".to_owned(), bucket(17))].into();
     let change = |ring: &Ring| Command::Buckets(BucketsChange { if_version: ring.buckets.version, buckets: buckets() });

@@ -9,19 +9,19 @@ use ringmaster_testkit::wait::Wait;
 
 use super::{SOURCE, TARGET, slots};
 use crate::support::buckets::{PASSWORD, bucket};
-use crate::support::cluster::{Cluster, SHAPE, Shape, TIMEOUT};
+use crate::support::cluster::{InProcessCluster, SHAPE, Shape, TIMEOUT};
 
 const KEYS: usize = 40;
 
 /// Connects to a member's proxy port. `user` is `name:password@`, or empty for no login.
-fn connect(cluster: &Cluster, member: usize, user: &str) -> Connection {
+fn connect(cluster: &InProcessCluster, member: usize, user: &str) -> Connection {
     let client =
         redis::Client::open(format!("redis://{user}127.0.0.1:{}/", cluster.members[member].proxy_port())).unwrap();
     Wait::up_to(TIMEOUT).until("a connection", || client.get_connection())
 }
 
-fn with_buckets(test: &'static str) -> (Cluster, [String; 2]) {
-    let cluster = Cluster::new(test, Shape { long_timeouts: true, ..SHAPE });
+fn with_buckets(test: &'static str) -> (InProcessCluster, [String; 2]) {
+    let cluster = InProcessCluster::new(test, Shape { long_timeouts: true, ..SHAPE });
     let buckets = || [("shop".to_owned(), bucket(16)), ("blog".to_owned(), bucket(17))].into();
     let change = |ring: &Ring| Command::Buckets(BucketsChange { if_version: ring.buckets.version, buckets: buckets() });
     cluster.propose_until("there are buckets", |ring| !ring.buckets.is_empty(), change);

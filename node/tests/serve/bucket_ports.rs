@@ -12,7 +12,7 @@ use super::harness::{Client, until};
 use super::http_api::HttpClient;
 use super::memcached::{Memcached, node_with};
 use crate::support::buckets::{PASSWORD, bucket};
-use crate::support::cluster::{Cluster, SHAPE, Shape};
+use crate::support::cluster::{InProcessCluster, SHAPE, Shape};
 
 /// Headers that log in the users `shop` and `blog` with [`PASSWORD`].
 const SHOP: &str = "|Authorization: Basic c2hvcDpvcGVuLXNlc2FtZQ==";
@@ -58,7 +58,7 @@ fn ports_are_open_while_a_bucket_needs_them() {
 
 #[test]
 fn each_bucket_has_its_own_keys_and_limits_at_every_member() {
-    let cluster = Cluster::new("bucket-ports", Shape { members: 1, copies: 1, ..SHAPE });
+    let cluster = InProcessCluster::new("bucket-ports", Shape { members: 1, copies: 1, ..SHAPE });
     let shop = Bucket { memory_bytes: 1 << 20, ..bucket(16) };
     let blog = Bucket { requests_per_s: Some(40), ..bucket(17) };
     let buckets = [("shop".to_owned(), shop), ("blog".to_owned(), blog)];
@@ -96,7 +96,7 @@ fn each_bucket_has_its_own_keys_and_limits_at_every_member() {
 
 #[test]
 fn above_its_rate_limit_a_buckets_pipelines_wait_and_keep_their_order() {
-    let cluster = Cluster::new("bucket-pipelines", Shape { members: 1, copies: 1, ..SHAPE });
+    let cluster = InProcessCluster::new("bucket-pipelines", Shape { members: 1, copies: 1, ..SHAPE });
     let shop = Bucket { memory_bytes: 1 << 20, requests_per_s: Some(400), ..bucket(16) };
     let buckets = [("shop".to_owned(), shop)];
     cluster.propose_until(
@@ -125,7 +125,8 @@ fn above_its_rate_limit_a_buckets_pipelines_wait_and_keep_their_order() {
 
 #[test]
 fn every_protocol_finds_the_keys_of_a_bucket_on_one_shard_through_any_member() {
-    let cluster = Cluster::new("one-shard-ports", Shape { members: 1, copies: 1, long_timeouts: true, ..SHAPE });
+    let cluster =
+        InProcessCluster::new("one-shard-ports", Shape { members: 1, copies: 1, long_timeouts: true, ..SHAPE });
     let buckets = [("shop".to_owned(), Bucket { placement: BucketPlacement::OneShard, ..bucket(16) })];
     cluster.propose_until(
         "the ring has the bucket",

@@ -10,7 +10,7 @@ use ringmaster_ring::{Bucket, BucketPlacement, BucketsChange, Command, FeatureLe
 use super::forwarding::until_blocked;
 use super::harness::{Client, Node, until};
 use crate::support::buckets::{PASSWORD, bucket};
-use crate::support::cluster::{Cluster, SHAPE, Shape};
+use crate::support::cluster::{InProcessCluster, SHAPE, Shape};
 
 const TOO_LONG: &str = "-ERR the script exceeded bucket-script-time-limit, and was rolled back";
 const DOES_NOT_FIT: &str = "-OOM the script's writes do not fit into the bucket, and were rolled back";
@@ -261,7 +261,7 @@ fn scripts_are_refused_while_a_member_could_not_read_their_records() {
 
 #[test]
 fn cached_scripts_survive_handovers_and_migrations_and_rolled_back_writes_reach_no_replica() {
-    let cluster = Cluster::new("bucket-scripts", Shape { shards: 2, ..SHAPE });
+    let cluster = InProcessCluster::new("bucket-scripts", Shape { shards: 2, ..SHAPE });
     let buckets = [("jobs".to_owned(), jobs()), ("shop".to_owned(), Bucket { memory_bytes: 1 << 20, ..bucket(16) })];
     let change = |ring: &Ring| BucketsChange { if_version: ring.buckets.version, buckets: buckets.clone().into() };
     cluster.propose_until(

@@ -7,14 +7,14 @@ use ringmaster_runtime::stats::{ClientStats, SampleValue};
 
 use super::harness::{Client, until};
 use crate::support::buckets::{PASSWORD, bucket};
-use crate::support::cluster::{Cluster, SHAPE, Shape};
+use crate::support::cluster::{InProcessCluster, SHAPE, Shape};
 
 const FLUSH: &str = "[invalidate nil]";
 /// Members 0 and 1 hold the key `b`, members 2 and 3 the key `a`. The first of each pair is the primary.
 const STEADY: Shape = Shape { long_timeouts: true, ..SHAPE };
 
-fn cluster(test: &'static str, shape: Shape) -> Cluster {
-    let cluster = Cluster::new(test, shape);
+fn cluster(test: &'static str, shape: Shape) -> InProcessCluster {
+    let cluster = InProcessCluster::new(test, shape);
     let buckets = [("shop".to_owned(), bucket(16)), ("blog".to_owned(), bucket(17))];
     cluster.propose_until(
         "there are buckets",
@@ -31,7 +31,7 @@ fn connect(port: u16, user: &str) -> Client {
     client
 }
 
-fn proxied(cluster: &Cluster, member: usize, user: &str) -> Client {
+fn proxied(cluster: &InProcessCluster, member: usize, user: &str) -> Client {
     connect(cluster.members[member].proxy_port(), user)
 }
 
@@ -48,7 +48,7 @@ fn prepare(mut client: Client, requests: &str) -> Client {
     client
 }
 
-fn set_events(cluster: &Cluster, user: &str, letters: &str) {
+fn set_events(cluster: &InProcessCluster, user: &str, letters: &str) {
     run(&mut proxied(cluster, 0, user), &format!("CONFIG SET notify-keyspace-events {letters}"));
     for member in &cluster.members {
         let (mut client, expected) = (connect(member.port(), user), format!("[notify-keyspace-events {letters}]"));
@@ -56,7 +56,7 @@ fn set_events(cluster: &Cluster, user: &str, letters: &str) {
     }
 }
 
-fn move_b(cluster: &Cluster) {
+fn move_b(cluster: &InProcessCluster) {
     let slot = Slot::of_key(b"b");
     cluster.move_slots(SlotRange { first: slot, last: slot }, ShardId(0), ShardId(1));
 }
@@ -261,7 +261,7 @@ fn a_key_that_is_too_long_to_track_is_invalidated_right_after_its_reply() {
 fn client_caches_are_flushed_by_flushall_migrations_handovers_and_failovers() {
     let mut cluster = cluster("flushed", SHAPE);
     cluster.until("four members have three votes", |ring| ring.voters.len() == 3);
-    let changes: [fn(&mut Cluster); 4] = [
+    let changes: [fn(&mut InProcessCluster); 4] = [
         |cluster| drop(run(&mut proxied(cluster, 0, "default"), "FLUSHALL")),
         |cluster| move_b(cluster),
         |cluster| cluster.hand_over(ShardId(1)),
@@ -287,7 +287,7 @@ fn caches_are_flushed_for_as_long_as_a_primary_is_unreachable() {
 
 /// Waits until the first member sends messages only to members with subscribers. Each attempt publishes to an unused
 /// channel and to `marker`, and expects a single send.
-fn until_filtered(cluster: &Cluster, publisher: &mut Client, marker: &mut Client) {
+fn until_filtered(cluster: &InProcessCluster, publisher: &mut Client, marker: &mut Client) {
     let sent =
         || match cluster.members[0].shared().samples().iter().find(|it| it.name == "messages_sent").unwrap().value {
             SampleValue::Counter(count) => count,
@@ -303,7 +303,7 @@ fn until_filtered(cluster: &Cluster, publisher: &mut Client, marker: &mut Client
 
 #[test]
 fn a_large_cluster_sends_messages_only_to_subscribers_and_a_new_one_misses_none() {
-    let mut cluster = Cluster::new("filtered", Shape { shards: 4, members: 1, copies: 1, ..STEADY });
+    let mut cluster = InProcessCluster::new("filtered", Shape { shards: 4, members: 1, copies: 1, ..STEADY });
     let [mut publisher, mut marker, mut last] = [0, 1, 2].map(|at| connect(cluster.members[at].port(), "default"));
     run(&mut marker, "SUBSCRIBE marker");
     let ports = [cluster.members[1].port(), cluster.members[2].port(), cluster.members[3].proxy_port()];

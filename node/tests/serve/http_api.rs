@@ -12,7 +12,7 @@ use ringmaster_ring::Bucket;
 use super::harness::{Client, Node, until};
 use super::memcached::{node, node_with};
 use crate::support::buckets::bucket;
-use crate::support::cluster::{Cluster, SHAPE, TIMEOUT};
+use crate::support::cluster::{InProcessCluster, SHAPE, TIMEOUT};
 
 /// A raw HTTP client that uses one connection for all requests. Unlike hyper, it can send an invalid request, and can
 /// withhold a body until the response has arrived.
@@ -70,7 +70,7 @@ impl HttpClient {
 
 #[test]
 fn every_member_serves_single_keys_and_batches_of_all_shards() {
-    let cluster = Cluster::new("http-every", SHAPE);
+    let cluster = InProcessCluster::new("http-every", SHAPE);
     let mut resp = Client::connect(cluster.members[0].proxy_port());
     for member in &cluster.members {
         let mut client = HttpClient::connect(member.serving().http_api_port().unwrap());

@@ -12,7 +12,7 @@ use ringmaster_ring::{FeatureLevel, Seq, ShardId, SlotRange};
 use ringmaster_testkit::ports::free_port;
 
 use super::harness::{Client, Node, until};
-use crate::support::cluster::{Cluster, Member, SHAPE, Shape, TIMEOUT};
+use crate::support::cluster::{InProcessCluster, Member, SHAPE, Shape, TIMEOUT};
 
 pub struct Memcached(BufReader<TcpStream>);
 
@@ -127,7 +127,7 @@ fn rename_and_copy_do_not_carry_the_cas_value_over() {
 
 #[test]
 fn a_cas_value_is_invalid_once_its_item_is_flushed() {
-    let cluster = Cluster::new("memcached-ends", Shape { shards: 1, members: 1, copies: 1, ..SHAPE });
+    let cluster = InProcessCluster::new("memcached-ends", Shape { shards: 1, members: 1, copies: 1, ..SHAPE });
     let (mut client, mut resp) = (Memcached::at(&cluster.members[0]), Client::connect(cluster.members[0].port()));
     assert_eq!(resp.ask("SET k old EX 500 TAGS 1 row"), "OK");
     assert_eq!(client.ask("mg k R900"), "HD", "its refill would outlast a flush of the tag");
@@ -298,7 +298,7 @@ fn the_memcached_port_serves_no_data_below_its_feature_level() {
 
 #[test]
 fn every_member_serves_the_keys_of_all_shards_and_cas_values_outlast_a_handover() {
-    let cluster = Cluster::new("memcached-every", Shape { long_timeouts: true, ..SHAPE });
+    let cluster = InProcessCluster::new("memcached-every", Shape { long_timeouts: true, ..SHAPE });
     let keys: Vec<String> = (0..1_500).map(|number| format!("key-{number}")).collect();
     let mut first = Memcached::at(&cluster.members[0]);
     let sets: Vec<String> = keys.iter().map(|key| format!("set {key} 5 0 {} noreply|{key}", key.len())).collect();
@@ -317,7 +317,7 @@ fn every_member_serves_the_keys_of_all_shards_and_cas_values_outlast_a_handover(
 
 #[test]
 fn pipelines_are_executed_once_and_in_order_while_primaries_change_and_slots_move() {
-    let cluster = Cluster::new("memcached-moves", Shape { long_timeouts: true, ..SHAPE });
+    let cluster = InProcessCluster::new("memcached-moves", Shape { long_timeouts: true, ..SHAPE });
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for (number, member) in cluster.members.iter().enumerate() {
@@ -348,7 +348,7 @@ fn pipelines_are_executed_once_and_in_order_while_primaries_change_and_slots_mov
 
 #[test]
 fn a_connection_outlasts_the_death_of_another_member() {
-    let mut cluster = Cluster::new("memcached-death", SHAPE);
+    let mut cluster = InProcessCluster::new("memcached-death", SHAPE);
     let mut client = Memcached::at(cluster.primary_of(ShardId(0)));
     assert_eq!(client.ask("set a 9 0 1|x"), "STORED");
     cluster.until("three members vote", |ring| ring.voters.len() >= 3);

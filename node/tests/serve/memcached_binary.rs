@@ -13,7 +13,7 @@ use ringmaster_testkit::ports::free_ports;
 use super::harness::{Client, Node, until};
 use super::memcached::{Memcached, node, node_with};
 use crate::support::buckets::{PASSWORD, bucket};
-use crate::support::cluster::{Cluster, SHAPE, Shape, TIMEOUT};
+use crate::support::cluster::{InProcessCluster, SHAPE, Shape, TIMEOUT};
 
 const GET: u8 = 0x00;
 const SET: u8 = 0x01;
@@ -153,7 +153,8 @@ fn the_port_of_an_open_bucket_admits_no_other_user() {
 
 #[test]
 fn stats_count_each_command_once_over_all_shards_and_for_its_own_bucket() {
-    let cluster = Cluster::new("memcached-stats", Shape { members: 1, copies: 1, long_timeouts: true, ..SHAPE });
+    let cluster =
+        InProcessCluster::new("memcached-stats", Shape { members: 1, copies: 1, long_timeouts: true, ..SHAPE });
     let buckets = [
         ("shop".to_owned(), bucket(16)),
         ("blog".to_owned(), Bucket { placement: BucketPlacement::OneShard, ..bucket(17) }),

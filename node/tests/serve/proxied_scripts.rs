@@ -4,7 +4,7 @@ use ringmaster_ring::ShardId;
 
 use super::bucket_scripts::eval;
 use super::harness::Client;
-use crate::support::cluster::{Cluster, SHAPE, Shape};
+use crate::support::cluster::{InProcessCluster, SHAPE, Shape};
 
 const ON_ALL_KEYS: [&str; 6] = ["'KEYS', '*'", "'SCAN', 0", "'DBSIZE'", "'RANDOMKEY'", "'FLUSHDB'", "'FLUSHALL'"];
 
@@ -15,7 +15,7 @@ fn assert_refused(reply: &str) {
 
 #[test]
 fn a_script_that_needs_other_shards_is_refused_and_changes_nothing() {
-    let cluster = Cluster::new("partial-scripts", Shape { shards: 2, ..SHAPE });
+    let cluster = InProcessCluster::new("partial-scripts", Shape { shards: 2, ..SHAPE });
     let mut client = Client::connect(cluster.members[0].proxy_port());
     assert_eq!(client.ask("MSET a old b old"), "OK");
     assert_eq!(eval(&mut client, "return {redis.call('ECHO', 'x'), #redis.call('TIME')}", &[]), "[x 2]");
@@ -47,7 +47,7 @@ fn a_script_that_needs_other_shards_is_refused_and_changes_nothing() {
 
 #[test]
 fn with_one_shard_a_script_without_keys_sees_all_of_them() {
-    let cluster = Cluster::new("whole-scripts", Shape { shards: 1, members: 1, copies: 1, ..SHAPE });
+    let cluster = InProcessCluster::new("whole-scripts", Shape { shards: 1, members: 1, copies: 1, ..SHAPE });
     let mut client = Client::connect(cluster.members[0].proxy_port());
     assert_eq!(client.ask("MSET a old b old"), "OK");
     let body = "for _, key in ipairs(redis.call('KEYS', '*')) do redis.call('DEL', key) end";

@@ -11,13 +11,13 @@ use ringmaster_ring::{BootId, FeatureLevel, ShardId, Slot, SlotRange};
 
 use super::forwarding::Pair;
 use super::harness::{Client, ME, Node};
-use crate::support::cluster::{Cluster, SHAPE, Shape, owns};
+use crate::support::cluster::{InProcessCluster, SHAPE, Shape, owns};
 
 /// One key for each of the three shards, in shard order.
 const KEYS: [&str; 3] = ["b", "c", "a"];
 
-pub fn cluster(test: &'static str) -> Cluster {
-    let cluster = Cluster::new(test, Shape { shards: 3, ..SHAPE });
+pub fn cluster(test: &'static str) -> InProcessCluster {
+    let cluster = InProcessCluster::new(test, Shape { shards: 3, ..SHAPE });
     let shards = SlotRange::split(3);
     for (key, range) in KEYS.iter().zip(shards) {
         assert!(range.contains(Slot::of_key(key.as_bytes())), "{key}");
@@ -25,7 +25,7 @@ pub fn cluster(test: &'static str) -> Cluster {
     cluster
 }
 
-pub fn clients(cluster: &Cluster) -> Vec<Client> {
+pub fn clients(cluster: &InProcessCluster) -> Vec<Client> {
     cluster.members.iter().map(|member| Client::connect(member.proxy_port())).collect()
 }
 
@@ -297,7 +297,7 @@ fn a_member_starts_without_the_default_proxy_port_if_it_is_in_use() {
 
 #[test]
 fn the_proxy_port_serves_no_data_below_its_feature_level() {
-    let cluster = Cluster::new("old", Shape { level: FeatureLevel(5), ..SHAPE });
+    let cluster = InProcessCluster::new("old", Shape { level: FeatureLevel(5), ..SHAPE });
     let mut client = Client::connect(cluster.members[0].proxy_port());
     assert_eq!(client.ask("PING"), "PONG");
     assert!(client.ask("GET a").starts_with("-ERR this port serves data once"));
@@ -305,7 +305,7 @@ fn the_proxy_port_serves_no_data_below_its_feature_level() {
 
 #[test]
 fn users_keep_their_rights_and_connections_outlive_passwords() {
-    let cluster = Cluster::new("users", Shape { shards: 3, is_attached: false, ..SHAPE });
+    let cluster = InProcessCluster::new("users", Shape { shards: 3, is_attached: false, ..SHAPE });
     let run_at_all = |request: &str| {
         for member in &cluster.members {
             assert_eq!(Client::connect(member.port()).ask(request), "OK", "{request}");

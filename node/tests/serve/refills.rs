@@ -5,7 +5,7 @@ use ringmaster_ring::{ShardId, Slot, SlotRange};
 
 use super::forwarding::Pair;
 use super::harness::{Client, Node, until};
-use crate::support::cluster::{Cluster, SHAPE, Shape};
+use crate::support::cluster::{InProcessCluster, SHAPE, Shape};
 
 /// Requests a refill token for `b`, a key of the first shard.
 const GET_TOKEN: &str = "GETEX b FILL 600 WAIT 600";
@@ -85,7 +85,7 @@ fn with_cluster_mode_off_a_forwarded_wait_continues_at_the_next_primary() {
 
 /// Moves the key to another member and back, and checks that older tokens are refused. The key is deleted while the
 /// other member serves it, which leaves no record for the first member. Both clients connect to `port`.
-fn check_round_trip(cluster: &Cluster, port: u16, there: impl Fn(), back: impl Fn()) {
+fn check_round_trip(cluster: &InProcessCluster, port: u16, there: impl Fn(), back: impl Fn()) {
     let (mut holder, mut waiter, home) = (Client::connect(port), Client::connect(port), cluster.primary_of(FIRST));
     let before = token_in(&holder.ask(GET_TOKEN));
     waiter.send(GET_TOKEN);
@@ -103,7 +103,7 @@ fn check_round_trip(cluster: &Cluster, port: u16, there: impl Fn(), back: impl F
 
 #[test]
 fn a_primary_that_comes_back_accepts_no_old_token() {
-    let cluster = Cluster::new("tokens-handover", Shape { shards: 2, members: 2, ..SHAPE });
+    let cluster = InProcessCluster::new("tokens-handover", Shape { shards: 2, members: 2, ..SHAPE });
     let hand_over = || cluster.hand_over(FIRST);
     // The former primary forwards the requests of these clients.
     check_round_trip(&cluster, cluster.primary_of(FIRST).port(), hand_over, hand_over);
@@ -111,7 +111,7 @@ fn a_primary_that_comes_back_accepts_no_old_token() {
 
 #[test]
 fn a_slot_that_comes_back_accepts_no_old_token() {
-    let cluster = Cluster::new("tokens-move", Shape { shards: 2, ..SHAPE });
+    let cluster = InProcessCluster::new("tokens-move", Shape { shards: 2, ..SHAPE });
     let slots = SlotRange { first: Slot::new(3_200).unwrap(), last: Slot::of_key(b"b") };
     let there = || cluster.move_slots(slots, FIRST, ShardId(1));
     let back = || cluster.move_slots(slots, ShardId(1), FIRST);

@@ -13,12 +13,12 @@ use super::harness::{Client, Node, SILENCE, TIMEOUT, until_reply};
 const EVENTS: &str = "CONFIG GET notify-keyspace-events";
 
 /// Two members, and the commands that they propose to the ring. The test acts as the ring's leader.
-pub struct Cluster {
+pub struct PairWithFakeLeader {
     pub pair: Pair,
     pub proposals: Receiver<(Command, OnProposed)>,
 }
 
-impl Cluster {
+impl PairWithFakeLeader {
     pub fn new() -> Self {
         let mut pair = Pair::new();
         pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
@@ -72,7 +72,7 @@ impl Cluster {
 
 #[test]
 fn config_set_at_one_member_applies_to_all() {
-    let mut cluster = Cluster::new();
+    let mut cluster = PairWithFakeLeader::new();
     let mut client = cluster.pair.second.connect();
     assert_eq!(cluster.set(&mut client, "notify-keyspace-events Ex slowlog-max-len 7"), "OK");
     assert_eq!(client.ask(EVENTS), "[notify-keyspace-events xE]", "at the primary");
@@ -88,7 +88,7 @@ fn config_set_at_one_member_applies_to_all() {
 
 #[test]
 fn a_new_member_has_the_settings_before_it_serves_its_first_client() {
-    let mut cluster = Cluster::new();
+    let mut cluster = PairWithFakeLeader::new();
     let mut client = cluster.pair.first.connect();
     cluster.set(&mut client, "notify-keyspace-events Ex");
     let config = cluster.ring().config.clone();
@@ -98,7 +98,7 @@ fn a_new_member_has_the_settings_before_it_serves_its_first_client() {
 
 #[test]
 fn two_concurrent_config_sets_both_succeed() {
-    let mut cluster = Cluster::new();
+    let mut cluster = PairWithFakeLeader::new();
     let (mut one, mut other) = (cluster.pair.first.connect(), cluster.pair.second.connect());
     one.send("CONFIG SET notify-keyspace-events Ex");
     other.send("CONFIG SET timeout 100");
@@ -113,9 +113,9 @@ fn two_concurrent_config_sets_both_succeed() {
 
 #[test]
 fn clients_cannot_change_a_setting_of_the_resource_and_removing_it_restores_the_default() {
-    let mut cluster = Cluster::new();
+    let mut cluster = PairWithFakeLeader::new();
     let mut client = cluster.pair.first.connect();
-    let configure = |cluster: &mut Cluster, settings: &[(&str, &str)]| {
+    let configure = |cluster: &mut PairWithFakeLeader, settings: &[(&str, &str)]| {
         let settings = settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let if_version = cluster.ring().config.version;
         let change = ConfigChange { if_version, author: Author::Resource, settings };
@@ -141,7 +141,7 @@ fn clients_cannot_change_a_setting_of_the_resource_and_removing_it_restores_the_
 
 #[test]
 fn config_set_fails_without_a_leader() {
-    let cluster = Cluster::new();
+    let cluster = PairWithFakeLeader::new();
     let mut client = cluster.pair.first.connect();
     client.send("CONFIG SET timeout 5").expect_silence();
     cluster.proposals.recv_timeout(TIMEOUT).unwrap().1(ProposalOutcome::Unknown);
@@ -151,7 +151,7 @@ fn config_set_fails_without_a_leader() {
 
 #[test]
 fn a_transaction_does_not_wait_for_the_ring() {
-    let mut cluster = Cluster::new();
+    let mut cluster = PairWithFakeLeader::new();
     let mut client = cluster.pair.first.connect();
     for (line, reply) in [("MULTI", "OK"), ("CONFIG SET timeout 9", "QUEUED"), ("EXEC", "[OK]")] {
         assert_eq!(client.ask(line), reply);
@@ -168,7 +168,7 @@ fn set_in_transaction(client: &mut Client, settings: &[&str]) -> String {
     client.ask("EXEC")
 }
 
-impl Cluster {
+impl PairWithFakeLeader {
     fn decide_until(&mut self, name: &str, value: &str) {
         while self.ring().config.settings.get(name).is_none_or(|set| set.value != value) {
             self.decide_next();
@@ -178,7 +178,7 @@ impl Cluster {
 
 #[test]
 fn all_settings_of_a_transaction_reach_the_ring_even_if_it_has_no_leader_at_first() {
-    let mut cluster = Cluster::new();
+    let mut cluster = PairWithFakeLeader::new();
     let mut client = cluster.pair.first.connect();
     assert_eq!(set_in_transaction(&mut client, &["timeout 900", "notify-keyspace-events Ex"]), "[OK OK]");
     cluster.proposals.recv_timeout(TIMEOUT).unwrap().1(ProposalOutcome::Unknown);
@@ -192,7 +192,7 @@ fn all_settings_of_a_transaction_reach_the_ring_even_if_it_has_no_leader_at_firs
 
 #[test]
 fn the_last_value_wins_even_if_the_ring_had_it_before_the_transaction() {
-    let mut cluster = Cluster::new();
+    let mut cluster = PairWithFakeLeader::new();
     let mut client = cluster.pair.first.connect();
     assert_eq!(cluster.set(&mut client, "timeout 500"), "OK");
     assert_eq!(set_in_transaction(&mut client, &["timeout 900"]), "[OK]");
@@ -205,7 +205,7 @@ fn the_last_value_wins_even_if_the_ring_had_it_before_the_transaction() {
 
 #[test]
 fn a_transactions_setting_is_rolled_back_if_the_ring_rejects_it() {
-    let cluster = Cluster::new();
+    let cluster = PairWithFakeLeader::new();
     let mut client = cluster.pair.first.connect();
     let before = client.ask("CONFIG GET timeout");
     assert_eq!(set_in_transaction(&mut client, &["timeout 900"]), "[OK]");

@@ -6,19 +6,19 @@ use ringmaster_node::serve::UserFiles;
 use ringmaster_ring::{Author, Command, Feature, FeatureLevel, UserRules, UsersChange};
 
 use super::harness::{Client, Node, TIMEOUT, until_reply};
-use super::shared_settings::Cluster;
+use super::shared_settings::PairWithFakeLeader;
 
 const WRONGPASS: &str = "-WRONGPASS invalid username-password pair or user is disabled.";
 
 /// Sends an ACL command, commits the resulting proposal, and returns the reply.
-fn change(cluster: &mut Cluster, client: &mut Client, words: &str) -> String {
+fn change(cluster: &mut PairWithFakeLeader, client: &mut Client, words: &str) -> String {
     client.send(&format!("ACL {words}"));
     cluster.decide_next();
     client.reply()
 }
 
 /// Sets the users that the `CacheCluster` defines.
-fn set_resource_users(cluster: &mut Cluster, users: &[(&str, &str)]) {
+fn set_resource_users(cluster: &mut PairWithFakeLeader, users: &[(&str, &str)]) {
     let users = users.iter().map(|(name, rules)| ((*name).to_owned(), UserRules((*rules).to_owned())));
     let (if_version, author) = (cluster.ring().users.version, Author::Resource);
     let change = UsersChange { if_version, author, users: users.collect(), deleted: Default::default() };
@@ -28,7 +28,7 @@ fn set_resource_users(cluster: &mut Cluster, users: &[(&str, &str)]) {
 
 #[test]
 fn a_user_created_at_one_member_can_log_in_at_all() {
-    let mut cluster = Cluster::new();
+    let mut cluster = PairWithFakeLeader::new();
     let (mut here, mut there) = (cluster.pair.first.connect(), cluster.pair.second.connect());
     assert_eq!(change(&mut cluster, &mut here, "SETUSER ann on >old ~k* &* +@all"), "OK");
     until_reply(&mut there, "AUTH ann old", "OK");
@@ -50,7 +50,7 @@ fn a_user_created_at_one_member_can_log_in_at_all() {
 
 #[test]
 fn a_user_deleted_at_one_member_is_deleted_at_all() {
-    let mut cluster = Cluster::new();
+    let mut cluster = PairWithFakeLeader::new();
     let mut admin = cluster.pair.first.connect();
     assert_eq!(change(&mut cluster, &mut admin, "SETUSER ann on nopass ~* +@all"), "OK");
     assert_eq!(change(&mut cluster, &mut admin, "SETUSER bob on nopass ~* +@all"), "OK");
@@ -69,7 +69,7 @@ fn a_user_deleted_at_one_member_is_deleted_at_all() {
 
 #[test]
 fn a_new_member_has_the_users_before_it_serves_its_first_client() {
-    let mut cluster = Cluster::new();
+    let mut cluster = PairWithFakeLeader::new();
     let mut client = cluster.pair.first.connect();
     change(&mut cluster, &mut client, "SETUSER ann on >pw ~* &* +@all");
     change(&mut cluster, &mut client, "SETUSER default off");
@@ -82,7 +82,7 @@ fn a_new_member_has_the_users_before_it_serves_its_first_client() {
 
 #[test]
 fn clients_cannot_change_users_that_the_resource_defines() {
-    let mut cluster = Cluster::new();
+    let mut cluster = PairWithFakeLeader::new();
     let mut client = cluster.pair.first.connect();
     set_resource_users(&mut cluster, &[("shop", "on nopass ~shop:* +@read")]);
     until_reply(&mut client, "ACL USERS", "[default shop]");
@@ -100,7 +100,7 @@ fn clients_cannot_change_users_that_the_resource_defines() {
 
 #[test]
 fn denying_a_command_of_a_newer_version_leaves_other_permissions_intact() {
-    let mut cluster = Cluster::new();
+    let mut cluster = PairWithFakeLeader::new();
     let rules = "on nopass ~k &* +@all -later -flushall (~a +get -later) (~b +get -@later)";
     set_resource_users(&mut cluster, &[("shop", rules), ("job", "on nopass ~* +@all -@later")]);
     let mut client = cluster.pair.first.connect();
@@ -118,7 +118,7 @@ fn denying_a_command_of_a_newer_version_leaves_other_permissions_intact() {
 
 #[test]
 fn anonymous_clients_are_disconnected_when_the_resource_disables_the_default_user() {
-    let mut cluster = Cluster::new();
+    let mut cluster = PairWithFakeLeader::new();
     let mut client = cluster.pair.first.connect();
     set_resource_users(&mut cluster, &[("shop", "on nopass ~* +@all")]);
     until_reply(&mut client, "ACL USERS", "[default shop]");
@@ -135,7 +135,7 @@ fn anonymous_clients_are_disconnected_when_the_resource_disables_the_default_use
 
 #[test]
 fn two_concurrent_user_changes_both_succeed() {
-    let mut cluster = Cluster::new();
+    let mut cluster = PairWithFakeLeader::new();
     let (mut one, mut other) = (cluster.pair.first.connect(), cluster.pair.second.connect());
     one.send("ACL SETUSER ann on >a");
     other.send("ACL SETUSER ann >b");
@@ -154,7 +154,7 @@ fn a_password_from_a_file_can_only_be_changed_in_the_file() {
     let folder = std::env::temp_dir().join(format!("ringmaster-shared-users-{}", std::process::id()));
     std::fs::create_dir_all(&folder).unwrap();
     std::fs::write(folder.join("password"), "of-file\n").unwrap();
-    let mut cluster = Cluster::new();
+    let mut cluster = PairWithFakeLeader::new();
     for node in [&cluster.pair.first, &cluster.pair.second] {
         UserFiles::new(None, Some(folder.join("password"))).read_into(node.shared.acl()).unwrap();
     }
@@ -172,7 +172,7 @@ fn a_password_from_a_file_can_only_be_changed_in_the_file() {
 
 #[test]
 fn users_are_local_below_the_feature_level_and_with_an_acl_file() {
-    let mut cluster = Cluster::new();
+    let mut cluster = PairWithFakeLeader::new();
     cluster.pair.publish_ring(|ring| ring.feature_level = FeatureLevel(Feature::SharedUsers.level().0 - 1));
     let (mut client, mut other) = (cluster.pair.first.connect(), cluster.pair.second.connect());
     assert_eq!(client.ask("ACL SETUSER ann on nopass"), "OK");
@@ -196,7 +196,7 @@ fn users_are_local_below_the_feature_level_and_with_an_acl_file() {
 
 #[test]
 fn existing_local_users_reach_all_members_once_the_feature_level_rises() {
-    let mut cluster = Cluster::new();
+    let mut cluster = PairWithFakeLeader::new();
     cluster.pair.publish_ring(|ring| ring.feature_level = FeatureLevel(Feature::SharedUsers.level().0 - 1));
     let (mut one, mut other) = (cluster.pair.first.connect(), cluster.pair.second.connect());
     for (client, name) in [(&mut one, "bob"), (&mut other, "cy")] {
@@ -224,7 +224,7 @@ fn existing_local_users_reach_all_members_once_the_feature_level_rises() {
 
 #[test]
 fn acl_setuser_is_refused_until_the_member_has_a_ring() {
-    let mut cluster = Cluster::new();
+    let mut cluster = PairWithFakeLeader::new();
     let mut client = cluster.pair.first.connect();
     cluster.pair.first.forget_ring();
     let refused = "-ERR this member does not know yet who the users of its cluster are: try again";
@@ -234,7 +234,7 @@ fn acl_setuser_is_refused_until_the_member_has_a_ring() {
 
 #[test]
 fn changes_of_users_are_refused_without_a_leader_and_in_transactions() {
-    let cluster = Cluster::new();
+    let cluster = PairWithFakeLeader::new();
     let mut client = cluster.pair.first.connect();
     client.send("ACL SETUSER ann on").expect_silence();
     cluster.proposals.recv_timeout(TIMEOUT).unwrap().1(ProposalOutcome::Unknown);
@@ -251,7 +251,7 @@ fn changes_of_users_are_refused_without_a_leader_and_in_transactions() {
 
 #[test]
 fn a_user_who_revokes_its_own_acl_permission_still_gets_ok() {
-    let mut cluster = Cluster::new();
+    let mut cluster = PairWithFakeLeader::new();
     let mut client = cluster.pair.first.connect();
     client.send("ACL SETUSER default -@dangerous");
     // Apply the change before the client gets the proposal's outcome.

@@ -7,7 +7,7 @@ use ringmaster_node::ClientStats;
 use super::forwarding::Pair;
 use super::harness::{Client, Node, until};
 use crate::support::buckets::{PASSWORD, bucket};
-use crate::support::cluster::{Cluster, SHAPE, Shape};
+use crate::support::cluster::{InProcessCluster, SHAPE, Shape};
 
 fn node() -> Node {
     Node::with(|config| config.cluster_mode = false)
@@ -132,7 +132,7 @@ fn a_request_through_a_replica_counts_only_at_the_primary() {
 
 #[test]
 fn a_request_at_the_proxy_port_counts_once_in_the_cluster() {
-    let cluster = Cluster::new("counted", Shape { shards: 2, ..SHAPE });
+    let cluster = InProcessCluster::new("counted", Shape { shards: 2, ..SHAPE });
     run(&mut Client::connect(cluster.members[0].proxy_port()), "GET a; GET b; MULTI; GET a; EXEC; MGET a b c");
     let infos: Vec<String> =
         cluster.members.iter().map(|member| Client::connect(member.port()).ask("INFO all")).collect();

@@ -15,13 +15,13 @@ use crate::support::nodes::{Node, folder, formation, spawn, until};
 /// The number of concurrent writers. Each pushes 0, 1, 2, … to its own list.
 pub const WRITERS: usize = 4;
 
-pub struct Cluster {
+pub struct StorageCluster {
     /// Two members with data, and a witness.
     pub nodes: Vec<Node>,
     folder: TempDir,
 }
 
-impl Cluster {
+impl StorageCluster {
     /// One shard with two copies.
     pub fn new(test: &str, more: &[&str]) -> Self {
         Self::with_shards(test, 1, more)

@@ -8,7 +8,7 @@ use ringmaster_ring::*;
 use ringmaster_testkit::ports::free_port;
 use rustix::process::Signal;
 
-use super::cluster::Cluster;
+use super::cluster::StorageCluster;
 use crate::support::nodes::{TIMEOUT, until};
 
 const MEMORY_BYTES: u64 = 4 << 20;
@@ -28,7 +28,7 @@ fn for_each_hundred(keys: Range<usize>, mut with: impl FnMut(Range<usize>)) {
     keys.clone().step_by(100).for_each(|first| with(first..keys.end.min(first + 100)));
 }
 
-fn fill(cluster: &Cluster, keys: Range<usize>) {
+fn fill(cluster: &StorageCluster, keys: Range<usize>) {
     let mut client = cluster.client(cluster.primary()).unwrap();
     for_each_hundred(keys, |numbers| {
         let mut sets = redis::pipe();
@@ -37,7 +37,7 @@ fn fill(cluster: &Cluster, keys: Range<usize>) {
     });
 }
 
-fn assert_has(cluster: &Cluster, keys: Range<usize>) {
+fn assert_has(cluster: &StorageCluster, keys: Range<usize>) {
     let mut client = cluster.client(cluster.primary()).unwrap();
     for_each_hundred(keys, |numbers| {
         let mut gets = redis::pipe();
@@ -46,17 +46,17 @@ fn assert_has(cluster: &Cluster, keys: Range<usize>) {
     });
 }
 
-fn count(cluster: &Cluster, node: usize, field: &str) -> u64 {
+fn count(cluster: &StorageCluster, node: usize, field: &str) -> u64 {
     cluster.info(node, field).parse().unwrap()
 }
 
-fn assert_is_tiered(cluster: &Cluster, node: usize) {
+fn assert_is_tiered(cluster: &StorageCluster, node: usize) {
     until("room in memory", || cluster.nodes[node].status().used_bytes <= MEMORY_BYTES);
     assert!(cluster.storage(node).tier.unwrap().used_bytes > MEMORY_BYTES);
 }
 
 /// The numbers of the keys whose values are cold (only on disk) at a member.
-fn cold_keys(cluster: &Cluster, node: usize) -> impl Iterator<Item = usize> {
+fn cold_keys(cluster: &StorageCluster, node: usize) -> impl Iterator<Item = usize> {
     let mut client = cluster.client(node).unwrap();
     (0..KEYS).filter(move |number| {
         redis::cmd("MEMORY").arg("USAGE").arg(key(*number)).query::<u64>(&mut client).unwrap() < 200
@@ -75,7 +75,7 @@ fn send_and_close(port: u16, request: &str) -> String {
 
 #[test]
 fn every_kind_of_request_gets_cold_values_and_the_replica_follows() {
-    let cluster = Cluster::new("tier-requests", &SMALL);
+    let cluster = StorageCluster::new("tier-requests", &SMALL);
     fill(&cluster, 0..KEYS);
     (0..2).for_each(|node| assert_is_tiered(&cluster, node));
     assert_has(&cluster, 0..KEYS);
@@ -111,7 +111,7 @@ fn every_kind_of_request_gets_cold_values_and_the_replica_follows() {
 
 #[test]
 fn memcached_and_http_get_cold_values() {
-    let mut cluster = Cluster::new("tier-protocols", &SMALL);
+    let mut cluster = StorageCluster::new("tier-protocols", &SMALL);
     let ports = [(); 2].map(|()| free_port());
     cluster.nodes[0]
         .arguments
@@ -133,7 +133,7 @@ fn memcached_and_http_get_cold_values() {
 
 #[test]
 fn cold_values_are_in_snapshots_and_full_syncs_and_come_back_after_a_power_cut() {
-    let mut cluster = Cluster::new("tier-restarts", &[&SMALL[..], &[super::ALWAYS]].concat());
+    let mut cluster = StorageCluster::new("tier-restarts", &[&SMALL[..], &[super::ALWAYS]].concat());
     // Make the log so long that the replica gets a full sync instead of the log.
     let megabyte = "v".repeat(1 << 20);
     (0..65).for_each(|_| cluster.ask::<()>(cluster.primary(), &["SET", "overwritten", &megabyte]));
@@ -161,7 +161,7 @@ fn cold_values_are_in_snapshots_and_full_syncs_and_come_back_after_a_power_cut()
 
 #[test]
 fn a_damaged_segment_is_reported_and_a_restart_recovers_its_values() {
-    let mut cluster = Cluster::new("tier-damage", &SMALL);
+    let mut cluster = StorageCluster::new("tier-damage", &SMALL);
     fill(&cluster, 0..KEYS);
     let primary = cluster.primary();
     assert_is_tiered(&cluster, primary);
@@ -186,7 +186,7 @@ fn a_damaged_segment_is_reported_and_a_restart_recovers_its_values() {
 
 #[test]
 fn an_unwritable_tier_is_reported_and_resumes_once_it_is_writable() {
-    let cluster = Cluster::new("tier-blocked", &SMALL);
+    let cluster = StorageCluster::new("tier-blocked", &SMALL);
     let primary = cluster.primary();
     let directory = cluster.directory(primary).join("tier");
     std::fs::write(&directory, "a file in the place of the directory").unwrap();

@@ -208,12 +208,12 @@ impl Drop for Member {
     }
 }
 
-pub struct Cluster {
+pub struct InProcessCluster {
     pub members: Vec<Member>,
     folder: TempDir,
 }
 
-impl Cluster {
+impl InProcessCluster {
     pub fn new(test: &'static str, shape: Shape) -> Self {
         let Shape { shards, members, copies, .. } = shape;
         let folder = TempDir::with_prefix(format!("ringmaster-{test}-")).unwrap();
