@@ -40,8 +40,7 @@ pub fn run(scenario: Scenario, program: Option<&Path>, directory: &Path) -> anyh
     let mut migration = Migration::start(&cluster, program)?;
     thread::scope(|scope| {
         if let Some(migration) = &mut migration {
-            scope
-                .spawn(|| round.check("migration", || migration.write_until(|| round.is_over.load(Ordering::Relaxed))));
+            scope.spawn(|| round.run_migration(migration));
         }
         let running: Vec<_> = clients.iter().map(|client| scope.spawn(|| round.run_client(client))).collect();
         scope.spawn(|| round.run_events(&cluster, &mut events));
@@ -97,6 +96,10 @@ impl Round {
             workload.check_data()
         };
         self.check(&client.name, || run().map_err(with_history));
+    }
+
+    fn run_migration(&self, migration: &mut Migration) {
+        self.check("migration", || migration.write_until(|| self.is_over.load(Ordering::Relaxed)));
     }
 
     fn run_events(&self, cluster: &Cluster, events: &mut EventRunner<'_>) {
