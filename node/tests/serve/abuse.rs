@@ -3,6 +3,7 @@
 
 use std::io::{ErrorKind, Write};
 
+use rand::{Rng, SeedableRng, rngs::StdRng};
 use ringmaster_engine::Eviction;
 use ringmaster_node::serve::{ClientLimits, DebugCommand};
 use ringmaster_testkit::wait::Wait;
@@ -217,13 +218,9 @@ fn malformed_input_does_not_affect_other_clients() {
         client.send_bytes(bytes);
         assert_eq!(other.ask("PING"), "PONG", "after {:?}", bytes.escape_ascii().to_string());
     }
-    let mut random: u64 = 1;
+    let mut rng = StdRng::seed_from_u64(1);
     for _ in 0..300 {
-        let mut noise = Vec::new();
-        for _ in 0..64 {
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            noise.extend_from_slice(&[b"*$3\r\n"[(random >> 33) as usize % 5], (random >> 40) as u8]);
-        }
+        let noise: Vec<u8> = (0..64).flat_map(|_| [b"*$3\r\n"[rng.gen_range(0..5)], rng.r#gen()]).collect();
         // The node may already have closed the connection because of the first bytes.
         let _ = node.connect().stream.write_all(&noise);
     }
