@@ -43,12 +43,12 @@ impl RelayedCluster {
     }
 
     fn start(&mut self, member: u32, shard: Option<u32>, has_certificate: bool) {
-        let mut more = vec![format!("--announce-host={}", HOST), "--cluster-mode=false".to_owned()];
+        let mut more = vec![format!("--announce-host={HOST}"), "--cluster-mode=false".to_owned()];
         if has_certificate {
             more.push(format!("--tls-certificate-file={}", self.folder.path().join("tls.crt").display()));
             more.push(format!("--tls-key-file={}", self.folder.path().join("tls.key").display()));
         }
-        let seed = self.nodes.first().map(|witness| format!("{}:{}", HOST, witness.ports[1]));
+        let seed = self.nodes.first().map(|witness| format!("{HOST}:{}", witness.ports[1]));
         let node = Node::start_with(&self.folder, member, shard, &seed.unwrap_or_default(), more);
         node.ports.iter().for_each(|port| self.relay.forward_port(*port));
         self.nodes.push(node);
