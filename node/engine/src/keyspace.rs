@@ -66,6 +66,7 @@ pub(crate) use tags::FLUSH_BYTES;
 pub(crate) use tokens::{TOKEN_KEY_BYTES, TokenCounts, Tokens};
 pub(crate) use undo::{LockedLanes, UndoLog};
 pub(crate) use usage::{Usage, UsageHint, UsageKind};
+pub use value::ScanPosition;
 pub(crate) use value::*;
 pub(crate) use waiting::{BlockedRequest, DbKey};
 

@@ -33,6 +33,8 @@
 mod cold;
 mod scan;
 
+use std::fmt;
+
 use ringmaster_ring::{Feature, Position, RingEpoch, SLOT_COUNT, Seq, Slot, SlotRange};
 use serde::{Deserialize, Serialize};
 
@@ -41,8 +43,7 @@ pub use self::cold::PendingChunk;
 pub use self::scan::{Scan, ScanScope, ScanStep};
 use crate::engine::{Engine, UnreadableValue};
 use crate::keyspace::{
-    DataType, Entry, Key, Lane, ScanPosition, Seed, StreamPosition, ValueRef, ValueScan, lane_of, prefetch_bytes,
-    with_value,
+    DataType, Entry, Key, Lane, ScanPosition, Seed, ValueRef, ValueScan, lane_of, prefetch_bytes, with_value,
 };
 use crate::log::{Batch, LONG_RECORD_BYTES, Trimmed};
 use crate::record::{self, BadRecord, CacheChange, Change, Effect, Import, RecordWriter};
@@ -62,21 +63,24 @@ const CHUNK_SLOTS: u16 = 64;
 /// The progress of a keyspace scan. Everything that sorts before the cursor, in the order of the cursor's fields, is
 /// *behind* it.
 ///
-/// `position` is a key hash: the hash order does not change when tables grow. `element` is the hash of an element of
-/// the collection at that key. Both are valid only for engines with the same hash seed. At most one of `element`,
-/// `index` and `stream` is set.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// `position` is a key hash: the hash order does not change when tables grow. Hashes are valid only for engines with
+/// the same hash seed.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Cursor {
     pub slot: Slot,
     pub position: u64,
-    pub element: u64,
-    /// How many elements of a list are behind the cursor, after the last record that was filtered. It is not
-    /// serialized, so a cursor from another member restarts such a list.
-    #[serde(skip)]
-    pub index: u64,
-    /// The next part of a partly sent stream. Like `index`, it is not sent to other members.
-    #[serde(skip)]
-    pub stream: Option<StreamPosition<'static>>,
+    /// The progress inside the collection at that key.
+    pub in_value: ScanPosition,
+}
+
+/// Lists the fields without nesting, as the golden files of the replication frames do.
+impl fmt::Debug for Cursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { slot, position, in_value: ScanPosition { element, index, stream } } = self;
+        let mut cursor = f.debug_struct("Cursor");
+        cursor.field("slot", slot).field("position", position);
+        cursor.field("element", element).field("index", index).field("stream", stream).finish()
+    }
 }
 
 /// The metadata of one chunk of a keyspace scan.
@@ -101,14 +105,14 @@ impl Cursor {
 
     /// The beginning of the key with this hash.
     pub(crate) fn at_key(slot: Slot, position: u64) -> Self {
-        Self { slot, position, element: 0, index: 0, stream: None }
+        Self { slot, position, in_value: ScanPosition::default() }
     }
 
     /// The end of the scan: everything is behind this cursor. Its hashes are `u64::MAX`, in the last slot.
     #[must_use]
     pub fn end() -> Self {
         let slot = Slot::new(SLOT_COUNT - 1).unwrap_or(Self::start().slot);
-        Self { element: u64::MAX, ..Self::at_key(slot, u64::MAX) }
+        Self { slot, position: u64::MAX, in_value: ScanPosition { element: u64::MAX, ..ScanPosition::default() } }
     }
 
     #[must_use]
@@ -136,10 +140,6 @@ impl Cursor {
         slot.map_or(Self::end(), |slot| Self::at_key(slot, 0))
     }
 
-    fn in_value(&self) -> ScanPosition {
-        ScanPosition { element: self.element, index: self.index, stream: self.stream.clone() }
-    }
-
     /// Returns the part of a change that is behind the cursor, which must be sent as a record; later chunks contain the
     /// rest. If the change inserts or removes elements of the list at the cursor, it also adjusts the cursor.
     fn filter_change<'a>(&mut self, seed: Seed, key: &Key<'_>, change: Change<'a>) -> Option<Change<'a>> {
@@ -149,12 +149,7 @@ impl Cursor {
         match (key.slot, key.hash).cmp(&(self.slot, self.position)) {
             std::cmp::Ordering::Less => Some(change),
             std::cmp::Ordering::Greater => None,
-            std::cmp::Ordering::Equal => {
-                let mut in_value = self.in_value();
-                let behind = in_value.filter_change(seed, change);
-                self.index = in_value.index;
-                behind
-            }
+            std::cmp::Ordering::Equal => self.in_value.filter_change(seed, change),
         }
     }
 }
@@ -270,7 +265,7 @@ impl Engine {
 
     /// If the cursor is inside a list, adjusts its index as filtering the records after `sent` would.
     fn adjust_list_index(&self, cursor: &mut Cursor, sent: &mut Seq, through: Seq) -> Result<(), ScanError> {
-        while cursor.index > 0
+        while cursor.in_value.index > 0
             && let Some(batch) = self.log().read_through(*sent, through, ADJUST_BYTES_MAX)?
         {
             let mut rest = &batch.bytes[..];
@@ -444,12 +439,12 @@ impl Chunk {
         self.entries += 1;
         let full_at = self.bytes_max.saturating_sub(self.cold_bytes);
         let mut scan = ValueScan { entry, seed: self.seed, writer: &mut self.writer, full_at };
-        let next = with_value!(entry.value(), value => value.scan_value(&from.in_value(), &mut scan), cold => {
+        let next = with_value!(entry.value(), value => value.scan_value(&from.in_value, &mut scan), cold => {
             // A cold value is sent whole, and replaces any parts of it that the receiver has.
             self.cold_bytes += cold.locator().len as usize;
             self.cold.push(ColdEntry::new(entry, cold.locator().clone()));
             None
         });
-        next.map(|ScanPosition { element, index, stream }| Cursor { element, index, stream, ..*from })
+        next.map(|in_value| Cursor { in_value, ..*from })
     }
 }

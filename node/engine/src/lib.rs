@@ -50,7 +50,7 @@ pub use engine::{ColdStore, Fetch, Fetches, OffloadBatch, ReadAhead, TierConfig,
 pub use engine::{Fingerprint, KeySize, SlotSize};
 pub use engine::{FollowError, FollowPiece, FollowSteps, SourcePosition, SourceProgress, SourceState};
 pub use keyspace::{
-    DefragPass, Eviction, HintCursor, KeyEvent, Locator, OutgoingValue, Page, Segment, SparsePages, Tag,
+    DefragPass, Eviction, HintCursor, KeyEvent, Locator, OutgoingValue, Page, ScanPosition, Segment, SparsePages, Tag,
     UnknownEviction, tag_of,
 };
 pub use keyspace_scan::{ChunkInfo, Cursor, PendingChunk, Scan, ScanError, ScanScope, ScanStep};

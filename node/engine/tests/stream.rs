@@ -112,7 +112,7 @@ impl FullSync {
         copy.apply_chunk(&chunk).unwrap();
         // A value of another type that replaced the key is sent from its start.
         let key_position = |cursor: &Cursor| (cursor.slot, cursor.position);
-        let kind = |cursor: &Cursor| (cursor.index > 0, cursor.stream.is_some());
+        let kind = |cursor: &Cursor| (cursor.in_value.index > 0, cursor.in_value.stream.is_some());
         let is_restarted =
             kind(&scanned.next) != kind(&self.cursor) && key_position(&scanned.next) == key_position(&self.cursor);
         assert!(scanned.next > self.cursor || is_restarted, "the scan advances");
@@ -190,7 +190,7 @@ proptest! {
             if !stream.cursor.is_end() {
                 stream.send_chunk(&primary, &copy, *bytes_max);
             }
-            if let Some(last) = stream.cursor.index.checked_sub(1)
+            if let Some(last) = stream.cursor.in_value.index.checked_sub(1)
                 && stream.cursor.position == list_position
             {
                 let sent_prefix = run(&primary, &format!("LRANGE l 0 {last}"));
@@ -251,7 +251,7 @@ fn a_large_hash_is_sent_in_chunks() {
     let (mut pieces, mut n) = (0, 0);
     while !stream.cursor.is_end() {
         stream.send_chunk(&primary, &copy, 1000);
-        if stream.cursor.element > 0 {
+        if stream.cursor.in_value.element > 0 {
             pieces += 1;
             run(&primary, &format!("HSET big field-{n} changed"));
             run(&primary, &format!("HDEL big field-{}", n + 500));
@@ -276,7 +276,7 @@ fn a_large_stream_is_sent_in_chunks_while_it_is_consumed() {
     let (mut pieces, mut ms) = (0, 1);
     while !stream.cursor.is_end() {
         stream.send_chunk(&primary, &copy, 1000);
-        if stream.cursor.stream.is_some() {
+        if stream.cursor.in_value.stream.is_some() {
             pieces += 1;
             run(&primary, &format!("XDEL big {ms}-1 {}-1", ms + 500));
             run(&primary, &format!("XACK big g {}-1", ms + 1));
@@ -337,7 +337,7 @@ fn a_large_list_is_sent_in_chunks_while_its_head_is_popped() {
     let mut pieces = 0;
     while !stream.cursor.is_end() {
         stream.send_chunk(&primary, &copy, 1000);
-        if stream.cursor.index > 0 {
+        if stream.cursor.in_value.index > 0 {
             pieces += 1;
             run(&primary, "LPOP big 3");
             run(&primary, "RPUSH big new");
@@ -377,7 +377,7 @@ fn a_queue_in_use_arrives_intact() {
         let (mut stream, mut pieces) = (FullSync::start(primary, &copy), 0);
         while !stream.cursor.is_end() {
             stream.send_chunk(primary, &copy, 4000);
-            if stream.cursor.index > 0 {
+            if stream.cursor.in_value.index > 0 {
                 pieces += 1;
                 ended_rounds.recv().unwrap();
                 ended_rounds.try_iter().take(16).for_each(drop);

@@ -326,7 +326,7 @@ fn a_partly_sent_collection_does_not_outlive_the_flushed_string_that_replaced_it
         }
         copy.apply_chunk(&chunk).unwrap();
         cursor = scanned.next;
-        if cursor.index > 0 && !std::mem::replace(&mut has_changed, true) {
+        if cursor.in_value.index > 0 && !std::mem::replace(&mut has_changed, true) {
             run(&primary, "SET k v TAGS 1 t");
             flush_tag(&primary, 0, &ALL_SLOTS, "t");
             sweep_tags(&primary);

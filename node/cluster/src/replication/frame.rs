@@ -176,7 +176,8 @@ mod tests {
         let from = Holder { member: MemberId(4), boot: BootId(5) };
         let mut history = History::new();
         history.begin(epoch, seq);
-        let next = Cursor { slot: Slot::new(300).unwrap(), position: 7, element: 8, ..Cursor::start() };
+        let mut next = Cursor { slot: Slot::new(300).unwrap(), position: 7, ..Cursor::start() };
+        next.in_value.element = 8;
         let replicas = [
             ReplicaFrame::Subscribe { stream: StreamId(9), from, epoch, last: position, may_discard: true },
             ReplicaFrame::Ack { epoch, seq },

@@ -1,17 +1,23 @@
 //! Writes one value into a chunk of a keyspace scan. A large collection is spread over several chunks.
 
+use serde::{Deserialize, Serialize};
+
 use super::StreamPosition;
 use crate::keyspace::{Entry, Seed};
 use crate::record::{Change, Effect, RecordWriter};
 
 /// The progress of a scan inside one collection. At most one field is set.
-#[derive(Debug, Default)]
-pub(crate) struct ScanPosition {
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ScanPosition {
     /// The hash of the next element of a hash, set or sorted set.
-    pub(crate) element: u64,
-    /// The index of the next element of a list.
-    pub(crate) index: u64,
-    pub(crate) stream: Option<StreamPosition<'static>>,
+    pub element: u64,
+    /// The index of the next element of a list, after the last record that was filtered. It is not serialized, so a
+    /// cursor from another member restarts such a list.
+    #[serde(skip)]
+    pub index: u64,
+    /// The next part of a partly sent stream. Like `index`, it is not sent to other members.
+    #[serde(skip)]
+    pub stream: Option<StreamPosition<'static>>,
 }
 
 /// The entry that is being scanned, and the chunk that receives it.
