@@ -33,8 +33,8 @@ impl RdbType for HashRef<'_> {
         kind::HASH_ZIPMAP,
         kind::HASH_ZIPLIST,
         kind::HASH_LISTPACK,
+        // Also `HASH_METADATA_PRE_GA`: Valkey and Redis each gave this number to a format of their own.
         kind::HASH_2,
-        kind::HASH_METADATA_PRE_GA,
         kind::HASH_LISTPACK_EX_PRE_GA,
         kind::HASH_METADATA,
         kind::HASH_LISTPACK_EX,
