@@ -74,7 +74,7 @@ async fn check_with_retries(mut cluster: impl Cluster, id: ShardId, timeout: Dur
 async fn check_shard(cluster: &mut impl Cluster, id: ShardId, timeout: Duration) -> anyhow::Result<ShardResult> {
     let ring = cluster.newest_ring().await?;
     let shard = ring.shards.get(&id).context("the shard was removed")?;
-    let (endpoint, members) = (cluster.connect(&ring, shard.primary.member).await?, Members::new());
+    let (endpoint, members) = (cluster.connect(&ring, shard.primary.member).await?, Members::default());
     members.record_level(cluster.token(), ring.feature_level);
     let response = members.send(&endpoint, Method::POST, "/v1/check", Some(cluster.token()), Bytes::new(), timeout);
     let results: BTreeMap<MemberId, bool> = match response.await? {

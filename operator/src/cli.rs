@@ -61,7 +61,7 @@ pub(crate) struct Recover {
 pub(crate) fn recover(options: Recover) -> anyhow::Result<()> {
     let Recover { target: Target { name, namespace }, consent } = options;
     blocking(async {
-        let (client, members) = (client().await?, Members::new());
+        let (client, members) = (client().await?, Members::default());
         let namespace = namespace.unwrap_or_else(|| client.default_namespace().to_owned());
         let mut site = reconcile::KubernetesSite::new(client, members.clone(), namespace, name);
         recovery::run(&mut site, &members, consent, |text| print!("{text}")).await
@@ -88,7 +88,7 @@ fn is_in_cluster() -> bool {
 }
 
 fn members(client: &Client) -> Members {
-    if is_in_cluster() { Members::new() } else { Members::through_api_server(client.clone()) }
+    if is_in_cluster() { Members::default() } else { Members::through_api_server(client.clone()) }
 }
 
 async fn client() -> anyhow::Result<Client> {

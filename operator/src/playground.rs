@@ -243,7 +243,7 @@ async fn play(Playground { file, import, tls, port, metrics, command: _ }: Playg
 }
 
 async fn serve_metrics(address: Option<SocketAddr>) -> anyhow::Result<Arc<Metrics>> {
-    let metrics = Arc::new(Metrics::new());
+    let metrics = Arc::new(Metrics::default());
     metrics.set_leader(true);
     if let Some(address) = address {
         let listener = TcpListener::bind(address).await.with_context(|| format!("--metrics {address}"))?;

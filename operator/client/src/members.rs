@@ -124,12 +124,6 @@ pub fn proposal_endpoint<'a>(
 
 impl Default for Members {
     fn default() -> Self {
-        Self::new()
-    }
-}
-
-impl Members {
-    pub fn new() -> Self {
         let mut connector = HttpConnector::new();
         connector.set_connect_timeout(Some(READ_TIMEOUT));
         connector.set_nodelay(true);
@@ -142,10 +136,12 @@ impl Members {
             .build(connector);
         Self { client, api: None, with_tls: RingsWithTls::default(), budget: BodyBudget::new() }
     }
+}
 
+impl Members {
     /// Queries members through the API server's proxy, which any user with the edit role in their namespace may use.
     pub fn through_api_server(api: kube::Client) -> Self {
-        Self { api: Some(api), ..Self::new() }
+        Self { api: Some(api), ..Self::default() }
     }
 
     /// Whether requests can carry a token.
@@ -458,7 +454,7 @@ mod tests {
             let endpoint = Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port(), false);
             let body = format!("{}{}", json!(status_of(1, None, 1).1), " ".repeat(padding));
             tokio::spawn(async move { axum::serve(listener, axum::Router::new().fallback(async move || body)).await });
-            assert_eq!(Members::new().status(MemberId(1), endpoint).await.is_some(), is_read);
+            assert_eq!(Members::default().status(MemberId(1), endpoint).await.is_some(), is_read);
         }
     }
 }

@@ -83,7 +83,7 @@ async fn query(
     member: MemberId,
     request: TopRequest,
 ) -> anyhow::Result<TopReport> {
-    let (endpoint, members) = (cluster.connect(ring, member).await?, Members::new());
+    let (endpoint, members) = (cluster.connect(ring, member).await?, Members::default());
     members.record_level(cluster.token(), ring.feature_level);
     let (body, timeout) = (serde_json::to_vec(&request)?, Duration::from_secs(request.seconds.into()) + GRACE);
     match members.send(&endpoint, Method::POST, "/v1/top", Some(cluster.token()), body.into(), timeout).await? {

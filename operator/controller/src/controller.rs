@@ -81,7 +81,7 @@ type Trigger = Metadata<CacheCluster>;
 
 /// Runs the operator until the process is told to terminate. Clusters are reconciled only while it holds the Lease.
 pub async fn run(client: Client, options: Options) -> anyhow::Result<()> {
-    let metrics = Arc::new(Metrics::new());
+    let metrics = Arc::new(Metrics::default());
     let listener = metrics::listen(options.listen).await?;
     let mut serve = tokio::spawn(metrics::serve(listener, metrics.clone()));
     let mut elector = Elector::new(client.clone(), &options.lease_namespace, &options.lease, options.identity.clone());
@@ -122,7 +122,7 @@ async fn lead(client: &Client, options: &Options, metrics: &Arc<Metrics>, tokens
     let context = Arc::new(Context {
         client: client.clone(),
         nodes,
-        members: Members::new(),
+        members: Members::default(),
         recorder: Recorder::new(
             client.clone(),
             Reporter { controller: names::MANAGER.to_owned(), instance: Some(options.identity.clone()) },

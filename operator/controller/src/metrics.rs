@@ -52,12 +52,6 @@ pub struct Metrics {
 
 impl Default for Metrics {
     fn default() -> Self {
-        Self::new()
-    }
-}
-
-impl Metrics {
-    pub fn new() -> Self {
         let mut registry = Registry::with_prefix("ringmaster");
         let clusters = Arc::<Clusters>::default();
         registry.register_collector(Box::new(Arc::clone(&clusters)));
@@ -73,7 +67,9 @@ impl Metrics {
         own.register("watches", help, watches.clone());
         Self { registry, clusters, reconciliations, steps, leads, watches, watch_failures: Mutex::default() }
     }
+}
 
+impl Metrics {
     pub(crate) fn text(&self) -> Result<String, std::fmt::Error> {
         for (scope, failed_at) in self.watch_failures.lock().unwrap_or_else(PoisonError::into_inner).iter() {
             if let Some(gauge) = self.watches.get(scope).filter(|_| failed_at.elapsed() > WATCH_RETRY_MAX) {

@@ -38,7 +38,7 @@ impl Cluster for Pods {
         let known = statuses.iter().filter_map(|(id, status)| Some((status.generation, status.ring_epoch?, *id)));
         let (.., member) = known.max().context("no member that has the ring responds: see `ringmaster status`")?;
         // The ring lists its buckets only for a request with the token.
-        let (endpoint, members) = (self.endpoint(member).await?, Members::new());
+        let (endpoint, members) = (self.endpoint(member).await?, Members::default());
         members.record_level(&self.token, Feature::Following.level());
         let ring = members.send(&endpoint, Method::GET, "/v1/ring", Some(&self.token), Bytes::new(), RING_TIMEOUT);
         let (status, ring) = ring.await?;
@@ -67,7 +67,7 @@ impl Pods {
                 .await?;
         // The API server's proxy would not forward the token.
         let (endpoint, forward) = if is_in_cluster() {
-            (Members::new().endpoint_of(&pod).with_context(|| format!("{name} has no address"))?, None)
+            (Members::default().endpoint_of(&pod).with_context(|| format!("{name} has no address"))?, None)
         } else {
             let forward = Forward::to(&namespace, &name, names::HTTP_PORT).await?;
             (Endpoint::new("127.0.0.1", forward.port, has_certificate(&pod)), Some(forward))

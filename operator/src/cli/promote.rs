@@ -57,7 +57,7 @@ pub(crate) fn promote(options: Promote) -> anyhow::Result<()> {
         } else {
             let forward = Forward::to(&namespace, &pod_name, names::HTTP_PORT).await?;
             let endpoint = Endpoint::new("127.0.0.1", forward.port, has_certificate(&pod));
-            Members::new().propose(&endpoint, &token, &command).await?;
+            Members::default().propose(&endpoint, &token, &command).await?;
         }
         let handed_over = async {
             while !read_ring().await.is_ok_and(|ring| is_handed_over(&ring, shard, id)) {

@@ -126,7 +126,7 @@ impl World {
             memcached,
             http_api,
             sentinel,
-            members: Members::new(),
+            members: Members::default(),
             passwords_of_users,
             statuses: BTreeMap::new(),
             ring: None,

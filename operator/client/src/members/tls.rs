@@ -91,7 +91,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_token_is_sent_over_tls_and_only_to_a_member_of_its_ring() {
-        let ((listener, endpoint), members) = (listen().await, Members::new());
+        let ((listener, endpoint), members) = (listen().await, Members::default());
         let keys = MemberKeys::new(&Secrets::parse("token").unwrap()).unwrap();
         let receive = async || {
             let mut stream = keys.handshake(listener.accept().await.unwrap().0, Side::Callee).await.ok()?;
@@ -115,7 +115,7 @@ mod tests {
 
     #[tokio::test]
     async fn plain_http_is_used_until_no_member_of_the_ring_is_too_old_for_tls() {
-        let ((listener, endpoint), members) = (listen().await, Members::new());
+        let ((listener, endpoint), members) = (listen().await, Members::default());
         let older = axum::Router::new().route("/v1/recover", post(|| async { StatusCode::NO_CONTENT }));
         tokio::spawn(axum::serve(listener, older).into_future());
         members.record_level("token", FeatureLevel(6));

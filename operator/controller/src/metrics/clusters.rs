@@ -291,7 +291,7 @@ mod tests {
 
     #[test]
     fn a_status_becomes_numbers_and_conditions_until_its_cluster_is_deleted() {
-        let metrics = Metrics::new();
+        let metrics = Metrics::default();
         let current = status(json!({
             "shards": {"wanted": 3, "serving": 2}, "copies": {"wanted": 2, "fewest": 1},
             "conditions": [condition("Ready", "False", "ShardsNotServing", ""), condition("Progressing", "False", "Paused", "")],
@@ -312,7 +312,7 @@ mod tests {
             let message = format!("every copy was lost of shard 0: {times} times");
             status(json!({"conditions": [condition("DataLost", "True", "NoCopyLeft", &message)]}))
         };
-        let metrics = Metrics::new();
+        let metrics = Metrics::default();
         let name = "cachecluster_data_lost_timestamp_seconds";
         metrics.clusters.record_status(&sessions(None), &status(json!({})), time(100));
         assert!(series(&metrics, name).is_empty());
@@ -357,7 +357,7 @@ mod tests {
             addresses: Default::default(),
             environment: Default::default(),
         };
-        let metrics = Metrics::new();
+        let metrics = Metrics::default();
         let count_between = |former: &CacheClusterStatus, now: &CacheClusterStatus| {
             metrics.clusters.count_replacements(&observed(former.clone()), now, time(130));
         };

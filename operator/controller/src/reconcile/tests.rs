@@ -53,9 +53,9 @@ async fn fixture() -> (FakeApi, Context) {
     let context = Context {
         client: client.clone(),
         nodes: list_nodes(&client).await.unwrap(),
-        members: Members::new(),
+        members: Members::default(),
         recorder: Recorder::new(client, Reporter { controller: "ringmaster".to_owned(), instance: None }),
-        metrics: Arc::new(Metrics::new()),
+        metrics: Arc::new(Metrics::default()),
         defaults: Defaults { image: "ringmaster-node:1".to_owned() },
         endpoints: TtlCache::default(),
         connection_secrets: TtlCache::default(),

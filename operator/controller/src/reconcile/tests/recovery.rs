@@ -14,7 +14,8 @@ use crate::reconcile::KubernetesSite;
 async fn a_generation_is_recorded_once_and_keeps_the_previous_token() {
     let (api, context) = fixture().await;
     reconcile_once(&context).await;
-    let mut site = KubernetesSite::new(api.client().await, Members::new(), "shop".to_owned(), "sessions".to_owned());
+    let mut site =
+        KubernetesSite::new(api.client().await, Members::default(), "shop".to_owned(), "sessions".to_owned());
     let before = site.survey().await.unwrap();
     assert_eq!((before.bootstraps.len(), before.token.len()), (0, 64));
     let bootstrap =
