@@ -30,9 +30,8 @@ const WAIT_SPANS_SHARDS: &str =
     "ERR with acks: primary, WAIT covers one shard: send it after each write, or use acks: inSync";
 const WATCH_CROSS_SLOT: &str = "CROSSSLOT Keys that are watched have to be in one slot: give them the same {tag}";
 
-/// How a request reaches the members that execute it.
+/// How a request reaches the other members that execute it.
 pub(super) enum Transport {
-    Local,
     Pooled(Vec<Part>, Join),
     /// A dedicated connection, because the request may take long or leaves state on the connection.
     Pinned(Slot),
@@ -98,11 +97,10 @@ pub(super) fn plan(call: Call<'_>, protocol: Protocol) -> Result<Option<PooledPl
     let topology = thread.rings.newest();
     let mode = ClientMode::Proxy { is_sharded: topology.as_deref().is_none_or(Topology::is_sharded) };
     let route = route(mode, session.db, spec, args);
-    let transport = transport(thread, session, route, TxnCommand { spec, args }, topology.as_deref());
-    if matches!(transport, Transport::Local) {
+    let Some(transport) = transport(thread, session, route, TxnCommand { spec, args }, topology.as_deref()) else {
         let must_wait = session.proxy.caller().is_some_and(|caller| !caller.is_idle()) && !may_overtake(spec, args);
         return if must_wait { Err(Diversion::Park) } else { Ok(None) };
-    }
+    };
     let topology = topology.ok_or(NO_RING)?;
     if !topology.ring.has(Feature::HandoverForwarding) || thread.shared.secrets.get().is_none() {
         return Err(Diversion::Refuse(NEEDS_UPGRADE));
@@ -110,7 +108,6 @@ pub(super) fn plan(call: Call<'_>, protocol: Protocol) -> Result<Option<PooledPl
     thread.shared.clock.record_use(now);
     session.proxy.has_waited |= matches!(spec.handler, Handler::Session(SessionCommand::Wait));
     match transport {
-        Transport::Local => Ok(None),
         Transport::Refused(error) => Err(Diversion::Refuse(error)),
         Transport::NoOp => Err(Diversion::NoOp),
         Transport::Pinned(_) if session.forwarding.take_refusal() => Err(Diversion::Refuse(REFUSED_BY_PRIMARY)),
@@ -204,19 +201,20 @@ pub(crate) fn client_settings(session: &mut Session, protocol: Protocol, is_admi
     Rc::clone(session.proxy.settings.insert(Rc::new(settings)))
 }
 
+/// `None` if this member executes the request.
 fn transport(
     thread: &Thread,
     session: &Session,
     route: Route,
     request @ TxnCommand { spec, args }: TxnCommand<'_>,
     topology: Option<&Topology>,
-) -> Transport {
+) -> Option<Transport> {
     let ring = topology.map(|topology| &topology.ring);
     let part = |target| Part::new(target, args, is_repeatable(request));
-    match route {
-        Route::Local => Transport::Local,
+    Some(match route {
+        Route::Local => return None,
         Route::Refused(error) => Transport::Refused(error),
-        Route::History => stateful_transport(thread, session, request, topology),
+        Route::History => stateful_transport(thread, session, request, topology)?,
         Route::Primary(slot) if spec.flags.has(Flags::SCRIPT) || is_blocking(spec, args) => Transport::Pinned(slot),
         Route::Primary(slot) => Transport::Pooled(vec![part(Target::Slot(slot))], Join::ONE),
         Route::Split => {
@@ -234,13 +232,13 @@ fn transport(
         }
         Route::AllMembers(merge) => {
             // Older members assign overlapping client IDs, so one ID would match a client on each member.
-            let Some(ring) = ring.filter(|ring| ring.has(Feature::OneServer)) else { return Transport::Local };
+            let ring = ring.filter(|ring| ring.has(Feature::OneServer))?;
             let me = thread.shared.holder;
             let all = ring.members.iter().filter_map(|(id, member)| Some(Holder { member: *id, boot: member.boot()? }));
             let members = std::iter::once(me).chain(all.filter(|other| other.member != me.member));
             Transport::Pooled(members.map(Target::Member).map(part).collect(), Join::of(merge, args))
         }
-    }
+    })
 }
 
 fn is_same_in_all_shards(section: &[u8]) -> bool {
@@ -253,10 +251,10 @@ fn stateful_transport(
     session: &Session,
     TxnCommand { spec, args }: TxnCommand<'_>,
     topology: Option<&Topology>,
-) -> Transport {
+) -> Option<Transport> {
     let db = session.db;
-    match spec.handler {
-        Handler::Session(SessionCommand::Exec) => session.exec_transport(thread),
+    Some(match spec.handler {
+        Handler::Session(SessionCommand::Exec) => session.exec_transport(thread)?,
         Handler::Session(SessionCommand::Wait)
             if session.proxy.has_spread_writes && topology.is_some_and(|it| it.ring.settings.acks == Acks::Primary) =>
         {
@@ -270,14 +268,14 @@ fn stateful_transport(
             let slot = db.slot().or(weakest.map(|(_, slot)| slot)).or(session.proxy.last_written);
             Transport::Pinned(slot.unwrap_or(Slot::FIRST))
         }
-        _ if session.is_queueing() => Transport::Local,
+        _ if session.is_queueing() => return None,
         // The state of an earlier WATCH was lost, so EXEC will fail anyway.
         _ if session.forwarding.has_lost_watch() => Transport::NoOp,
         _ => match (slot_of(db, spec, args, true), session.forwarding.watched()) {
             (Ok(Some(slot)), watched) if watched.is_none_or(|watched| watched == slot) => Transport::Pinned(slot),
             _ => Transport::Refused(WATCH_CROSS_SLOT),
         },
-    }
+    })
 }
 
 /// Whether a request can safely be executed twice.

@@ -39,28 +39,28 @@ pub(super) fn slot_to_queue(
 }
 
 impl Session {
-    /// How EXEC is sent to the primaries. `Local` if its reply is already known.
-    pub(in crate::commands) fn exec_transport(&self, thread: &Thread) -> Transport {
-        let Some(transaction) = &self.transaction else { return Transport::Local };
+    /// How EXEC is sent to the primaries. `None` if its reply is already known.
+    pub(in crate::commands) fn exec_transport(&self, thread: &Thread) -> Option<Transport> {
+        let transaction = self.transaction.as_ref()?;
         if transaction.refused || self.proxy_error(thread, transaction).is_some() || self.forwarding.has_lost_watch() {
-            return Transport::Local;
+            return None;
         }
         let args = transaction.args();
         let (commands, watched) = (transaction.queued(&args), self.forwarding.watched());
         if transaction.crosses_slots {
             let (parts, join) = split::transaction(&commands);
-            return Transport::Pooled(parts, join);
+            return Some(Transport::Pooled(parts, join));
         }
         let slot = transaction.slot.or(watched).or(self.db.slot()).unwrap_or(Slot::FIRST);
         let needs_pinning =
             |command: &TxnCommand<'_>| command.spec.flags.has(Flags::SCRIPT) || command.spec.name == "select";
         if watched.is_some() || commands.len() > UNSLICED_COMMANDS_MAX || commands.iter().any(needs_pinning) {
-            return Transport::Pinned(slot);
+            return Some(Transport::Pinned(slot));
         }
         let mut requests = transaction.as_requests();
         requests.add(&[b"EXEC"]);
         let is_read = commands.into_iter().all(is_repeatable);
-        Transport::Pooled(vec![Part::of_requests(Target::Slot(slot), requests, is_read)], Join::ONE)
+        Some(Transport::Pooled(vec![Part::of_requests(Target::Slot(slot), requests, is_read)], Join::ONE))
     }
 
     /// Whether the open transaction publishes a message.
