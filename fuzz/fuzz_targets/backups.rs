@@ -31,8 +31,8 @@ fuzz_target!(|data: &[u8]| {
     while let Some(batch) = primary.log().read_after(replica.log().end().seq, 1 << 20).unwrap() {
         replica.apply(&batch).unwrap();
     }
-    assert_eq!(primary.key_count(), replica.key_count());
-    if primary.key_count() > 0 {
-        assert!(Slot::all().all(|slot| primary.slot_digest(slot) == replica.slot_digest(slot)));
+    assert_eq!(primary.lanes.key_count(), replica.lanes.key_count());
+    if primary.lanes.key_count() > 0 {
+        assert!(Slot::all().all(|slot| primary.lanes.slot_digest(slot) == replica.lanes.slot_digest(slot)));
     }
 });

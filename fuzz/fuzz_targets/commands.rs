@@ -24,12 +24,12 @@ fuzz_target!(|input: &[u8]| {
         engine.execute(spec, &args, &ctx, &mut reply);
         expected.check(reply.as_bytes(), &args);
     }
-    assert_eq!(engine.key_count(), model.len() as u64);
+    assert_eq!(engine.lanes.key_count(), model.len() as u64);
     while let Some(batch) = engine.log().read_after(copy.log().end().seq, 100).expect("the log is long enough") {
         copy.apply(&batch).expect("records fit");
     }
     for slot in Slot::all() {
-        assert_eq!(engine.slot_digest(slot), copy.slot_digest(slot), "slot {slot}");
+        assert_eq!(engine.lanes.slot_digest(slot), copy.lanes.slot_digest(slot), "slot {slot}");
     }
     let mut reply = ReplyBuf::new(Protocol::Resp2);
     engine.debug_reload(&ctx, &mut reply);

@@ -105,6 +105,6 @@ fuzz_target!(|body: &[u8]| {
         }
     }
     call(engine, &[b"DEL", b"k", b"copy"]);
-    assert_eq!(engine.key_count(), 0);
-    drop(engine.take_garbage());
+    assert_eq!(engine.lanes.key_count(), 0);
+    drop(engine.lanes.take_garbage());
 });

@@ -27,7 +27,7 @@ static ENGINE: LazyLock<Engine> = LazyLock::new(|| {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         engine.execute(lookup(args[0]).expect("a command"), &args, &ctx, &mut ReplyBuf::new(Protocol::Resp2));
     }
-    assert_eq!(engine.key_count(), 6);
+    assert_eq!(engine.lanes.key_count(), 6);
     engine
 });
 

@@ -49,5 +49,5 @@ fuzz_target!(|file: &[u8]| {
     if ENGINE.used_bytes() > 16 << 20 {
         ENGINE.begin_restore(&|_| true).expect("an engine can be emptied");
     }
-    drop(ENGINE.take_garbage());
+    drop(ENGINE.lanes.take_garbage());
 });

@@ -605,7 +605,7 @@ fn start_housekeeper(
             serve::maintain_buckets(driver.engine(), &|| control.view().ring(), (now, HOUSEKEEPING_KEYS), &permit);
             // A flush or a slot migration can drop gigabytes. Free them in the background, so that expiry continues
             // meanwhile.
-            let dropped = driver.engine().take_garbage();
+            let dropped = driver.engine().lanes.take_garbage();
             if !dropped.is_empty() {
                 lazy_free.enqueue(dropped);
             }

@@ -110,8 +110,9 @@ impl World {
                 return Some(format!("member {member} still imports {}, which is not of its shard {id}", import.slots));
             }
             // Checking every slot is slow, so do it only if the engine has more keys than `dbsize` counts.
-            if engine.key_count() > DATABASES.into_iter().map(|db| engine.dbsize(Database::from_byte(db))).sum::<u64>()
-                && let Some(slot) = Slot::all().find(|slot| is_elsewhere(*slot) && engine.slot_digest(*slot) != 0)
+            if engine.lanes.key_count()
+                > DATABASES.into_iter().map(|db| engine.dbsize(Database::from_byte(db))).sum::<u64>()
+                && let Some(slot) = Slot::all().find(|slot| is_elsewhere(*slot) && engine.lanes.slot_digest(*slot) != 0)
             {
                 return Some(format!("member {member} keeps keys of slot {slot}, which is not of its shard {id}"));
             }
@@ -140,7 +141,7 @@ impl World {
                 let slots =
                     keys.iter().map(|(key, ..)| Slot::of_key(key.as_bytes())).chain(cache_slots.iter().copied());
                 for slot in slots.filter(|slot| ring.shard_of_slot(*slot).is_some_and(|(owner, _)| owner == *id)) {
-                    if primary.engine().slot_digest(slot) != copy.engine().slot_digest(slot) {
+                    if primary.engine().lanes.slot_digest(slot) != copy.engine().lanes.slot_digest(slot) {
                         return Some(format!("slot {slot} of copy {member} of shard {id} differs from its primary's"));
                     }
                 }

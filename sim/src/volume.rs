@@ -231,7 +231,7 @@ impl StoreWriter {
     /// record yet.
     fn end_at(&self, position: Position) -> Option<SnapshotEnd> {
         let (_, held) = self.driver.inspect(MemberCore::whole)??;
-        let (keys, wall_ms) = (self.driver.engine().key_count(), self.driver.env().wall_ms());
+        let (keys, wall_ms) = (self.driver.engine().lanes.key_count(), self.driver.env().wall_ms());
         let is_known = held.history.epoch_at(position.seq) == Some(position.epoch);
         is_known.then_some(SnapshotEnd { position, history: held.history, keys, wall_ms })
     }

@@ -75,7 +75,7 @@ pub use fetch::{ColdStore, Fetch, Fetches, UnreadableValue};
 pub use follow::{FollowError, FollowPiece, FollowSteps, SourcePosition, SourceProgress, SourceState};
 pub use inspect::Fingerprint;
 pub(crate) use lane_locks::LaneGuard;
-use lane_locks::LaneLocks;
+pub use lane_locks::LaneLocks;
 use lanes::Lanes;
 use memory_limits::MemoryLimits;
 pub(crate) use observe::ChangeNotifier;
@@ -183,13 +183,15 @@ impl GarbageBatch {
 }
 
 /// The data that one member holds for its shard. Shared by all serving threads as an `Arc`.
+///
+/// The engine's own methods need several of its parts. A caller that needs only one uses that part directly.
 pub struct Engine {
     pub(crate) seed: Seed,
     log: ShardLog,
     expiry_cycle: maintenance::ExpiryCycle,
     removals: count::RemovalCounts,
     limits: MemoryLimits,
-    pub(crate) lanes: LaneLocks,
+    pub lanes: LaneLocks,
     /// The latest time that a caller passed to the engine. Replicas use it: see [`Engine::set_now`].
     now_ms: AtomicU64,
     hit_curves: hit_curves::HitCurves,
@@ -284,23 +286,11 @@ impl Engine {
     /// The engine also checks arity and subcommand. It appends at most one record for the command. Each key that it
     /// must evict first gets a separate record.
     pub fn execute(&self, spec: &CommandSpec, args: &[&[u8]], ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> ExecOutcome {
-        self.execute_in_slot(None, spec, args, ctx, reply)
+        self.execute_at(None, None, spec, args, ctx, reply)
     }
 
-    /// Like [`execute`](Self::execute), for a caller that knows the slot of all keys.
-    pub fn execute_in_slot(
-        &self,
-        slot: Option<Slot>,
-        spec: &CommandSpec,
-        args: &[&[u8]],
-        ctx: &Ctx<'_>,
-        reply: &mut ReplyBuf,
-    ) -> ExecOutcome {
-        self.execute_at(slot, None, spec, args, ctx, reply)
-    }
-
-    /// Like [`execute_in_slot`](Self::execute_in_slot), for a caller that has also located the first argument, if that
-    /// is a key.
+    /// Like [`execute`](Self::execute), for a caller that knows the slot of all keys, or has located the first argument
+    /// if that is a key.
     pub fn execute_at(
         &self,
         slot: Option<Slot>,

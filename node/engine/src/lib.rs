@@ -40,6 +40,7 @@ pub use commands::{
     ClusterCursor, DATABASES, DataCommand, matches_glob, matches_glob_any_case, parse_database, slot_of_scan,
     sort_refusal_in_cluster,
 };
+pub use engine::LaneLocks;
 pub use engine::{
     BadPiece, BlockingOutcome, BucketLimits, CallOutcome, Cause, Ctx, Engine, EngineConfig, ExecOutcome, GarbageBatch,
     KeyChange, KeyLocation, LaneBusy, PREFETCH_MAX, PieceBuilder, QueuedScript, QueuedScriptFn, RefillCounts,

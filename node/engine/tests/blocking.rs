@@ -112,7 +112,7 @@ fn the_push_itself_serves_waiters_in_arrival_order() {
     assert_eq!(run(&engine, "RPUSH q b c"), "2");
     assert_eq!(two.reply().unwrap(), "[\"q\" \"c\"]");
     assert_eq!(run(&engine, "LRANGE q 0 -1"), "[\"b\"]");
-    assert_eq!(engine.waiter_count(), 0);
+    assert_eq!(engine.lanes.waiter_count(), 0);
 }
 
 #[test]
@@ -176,7 +176,7 @@ fn a_chain_of_moves_is_served_to_its_end() {
     assert_eq!(first.reply().unwrap(), "\"x\"");
     assert_eq!(second.reply().unwrap(), "\"x\"");
     assert_eq!(third.reply().unwrap(), "[\"{k}c\" \"x\"]");
-    assert_eq!(engine.key_count(), 0);
+    assert_eq!(engine.lanes.key_count(), 0);
 }
 
 #[test]
@@ -186,12 +186,12 @@ fn xread_waits_for_entries_added_after_it_blocked() {
     assert_eq!(immediate_reply(&engine, "XREAD STREAMS {k}a $"), "(nil)", "without BLOCK");
     assert_eq!(immediate_reply(&engine, "XREAD BLOCK 0 STREAMS {k}a 0"), "[[\"{k}a\" [[\"1-1\" [\"f\" \"old\"]]]]]");
     let all = [0, 1].map(|_| wait(&engine, "XREAD BLOCK 1500 COUNT 2 STREAMS {k}none {k}a $ $"));
-    assert_eq!((all[0].timeout, engine.waiter_count()), (Some(Duration::from_millis(1500)), 4));
+    assert_eq!((all[0].timeout, engine.lanes.waiter_count()), (Some(Duration::from_millis(1500)), 4));
     run(&engine, "XADD {k}a 2-1 f new");
     for waiting in all {
         assert_eq!(waiting.reply().unwrap(), "[[\"{k}a\" [[\"2-1\" [\"f\" \"new\"]]]]]");
     }
-    assert_eq!(engine.waiter_count(), 0);
+    assert_eq!(engine.lanes.waiter_count(), 0);
 }
 
 #[test]
@@ -231,22 +231,22 @@ fn keys_in_other_lanes_are_served_too_with_cluster_mode_off() {
     assert_eq!(moves.reply().unwrap(), "\"1\"");
     assert_eq!(pops.reply().unwrap(), "[\"from\" \"2\"]");
     assert_eq!(on_destination.reply().unwrap(), "[\"to\" \"1\"]");
-    assert_eq!((engine.key_count(), engine.waiter_count()), (0, 0));
+    assert_eq!((engine.lanes.key_count(), engine.lanes.waiter_count()), (0, 0));
 }
 
 #[test]
 fn a_withdrawn_waiter_is_not_served() {
     let engine = engine();
     let (one, two) = (wait(&engine, "BLPOP q r{q} 0"), wait(&engine, "BLPOP q 0"));
-    assert_eq!(engine.cancel_wait(&one.waiter), None);
+    assert_eq!(engine.lanes.cancel_wait(&one.waiter), None);
     run(&engine, "RPUSH q x");
     assert_eq!(one.reply(), None);
     assert_eq!(
-        engine.cancel_wait(&two.waiter).map(|served| show(&served.reply)).unwrap(),
+        engine.lanes.cancel_wait(&two.waiter).map(|served| show(&served.reply)).unwrap(),
         "[\"q\" \"x\"]",
         "it came first"
     );
-    assert_eq!(engine.waiter_count(), 0);
+    assert_eq!(engine.lanes.waiter_count(), 0);
 }
 
 #[test]
@@ -283,7 +283,10 @@ fn every_push_reaches_a_waiter_across_threads() {
         }
         scope.spawn(|| (0..2 * POPS_PER_THREAD).for_each(|_| drop(run(&engine, "RPUSH q x"))));
     });
-    assert_eq!((popped.into_inner(), engine.key_count(), engine.waiter_count()), (2 * POPS_PER_THREAD, 0, 0));
+    assert_eq!(
+        (popped.into_inner(), engine.lanes.key_count(), engine.lanes.waiter_count()),
+        (2 * POPS_PER_THREAD, 0, 0)
+    );
 }
 
 #[test]

@@ -52,7 +52,7 @@ fn script(engine: &Engine, ctx: &Ctx<'_>, mut body: impl FnMut(&mut ScriptTxn<'_
 }
 
 fn digests(engine: &Engine, db: Database) -> [u64; 4] {
-    ["t", "k0", "k1", "k2"].map(|key| engine.slot_digest(db.slot_of(key.as_bytes())))
+    ["t", "k0", "k1", "k2"].map(|key| engine.lanes.slot_digest(db.slot_of(key.as_bytes())))
 }
 
 fn write() -> impl Strategy<Value = String> {
@@ -239,14 +239,14 @@ fn a_transaction_with_a_script_evicts_before_its_first_command_and_not_later() {
         engine.set_buckets(&[(16, BucketLimits { bytes_max: 90_000, ..<_>::default() })].into());
         // A lowered quota takes effect only in the background eviction cycle.
         engine.evict_in_buckets(NOW, 0, &always);
-        assert_eq!(engine.key_count(), 100);
+        assert_eq!(engine.lanes.key_count(), 100);
         let mut run = |script: QueuedScript<'_, '_>, _: &TxnCommand<'_>, reply: &mut ReplyBuf| {
             script.run(&CALL, &mut |_, reply| reply.ok(), reply);
         };
         let mut parts =
             TransactionHooks { session: &mut |_, _| None, script: Some(&mut run), suspend: None, on_reply: None };
         engine.execute_transaction_with(&queued, &[], &ctx(db), &mut parts, &mut reply);
-        let keys = engine.key_count();
+        let keys = engine.lanes.key_count();
         assert!(keys < 100, "{db:?}");
         assert_eq!(String::from_utf8_lossy(reply.as_bytes()), format!("*3\r\n:{keys}\r\n+OK\r\n:{keys}\r\n"));
     }

@@ -29,7 +29,7 @@ fn fill(engine: &Engine, db: u8, keys: std::ops::Range<usize>) {
 
 /// Digests of the slots whose keys the `command` strategy uses.
 fn digests(engine: &Engine) -> [u64; 4] {
-    ["t", "k0", "k1", "k2"].map(|key| engine.slot_digest(Slot::of_key(key.as_bytes())))
+    ["t", "k0", "k1", "k2"].map(|key| engine.lanes.slot_digest(Slot::of_key(key.as_bytes())))
 }
 
 #[test]
@@ -59,9 +59,9 @@ fn each_database_answers_as_if_it_were_alone_and_reaches_replicas() {
         full_sync_into(&shared, &by_scan);
         for engine in [&by_log, &by_scan, &shared] {
             assert_eq!(digests(engine), digests(&shared));
-            assert_eq!([SHOP, BLOG].map(|db| engine.bucket_use(db).keys), [1, 2].map(|at| alone[at].key_count()));
+            assert_eq!([SHOP, BLOG].map(|db| engine.bucket_use(db).keys), [1, 2].map(|at| alone[at].lanes.key_count()));
             run_in(engine, 0, "FLUSHALL", now);
-            assert_eq!((engine.used_bytes(), engine.key_count(), engine.volatile_key_count()), (0, 0, 0));
+            assert_eq!((engine.used_bytes(), engine.lanes.key_count(), engine.volatile_key_count()), (0, 0, 0));
             assert_eq!([SHOP, BLOG].map(|db| engine.bucket_use(db)), [BucketUse::default(); 2]);
         }
         Ok(())
@@ -285,7 +285,7 @@ fn a_deleted_bucket_rejects_writes_and_is_emptied_by_one_record() {
     let before = engine.log().end().seq;
     (0..2).for_each(|_| engine.empty_bucket(SHOP, NOW, &always));
     assert_eq!(engine.log().end().seq, before.next());
-    assert!(engine.take_garbage().bytes() > 50_000, "another thread frees the keys");
+    assert!(engine.lanes.take_garbage().bytes() > 50_000, "another thread frees the keys");
     replicate(&engine, &replica);
     assert!([&engine, &replica].iter().all(|engine| engine.bucket_uses().into_keys().eq([BLOG])));
 }

@@ -94,9 +94,9 @@ proptest! {
             let expected = run_in(&servers[at / 2 - 1], USED[*at].number(), line, NOW);
             prop_assert_eq!(run_on(&shared, USED[*at], line), expected, "{}", line);
         }
-        prop_assert_eq!([16, 17].map(|bucket| shared.bucket_use(bucket).keys), servers.map(|it| it.key_count()));
+        prop_assert_eq!([16, 17].map(|bucket| shared.bucket_use(bucket).keys), servers.map(|it| it.lanes.key_count()));
         [16, 17].into_iter().for_each(|bucket| shared.empty_bucket(bucket, NOW, &always));
-        prop_assert_eq!((shared.key_count(), shared.used_bytes()), (0, 0));
+        prop_assert_eq!((shared.lanes.key_count(), shared.used_bytes()), (0, 0));
     }
 
     #[test]
@@ -112,7 +112,7 @@ proptest! {
         restore(&source, ALL_SLOTS.to_vec(), &[(16, 16), (17, 17)], &copies[3]);
         let state = |engine: &Engine| {
             let slots = ["t", "k0", "k1", "k2"].map(|key| [SHOP, JOBS].map(|db| db.slot_of(key.as_bytes())));
-            (slots.map(|slots| slots.map(|slot| engine.slot_digest(slot))), USED.map(|db| engine.dbsize(db)))
+            (slots.map(|slots| slots.map(|slot| engine.lanes.slot_digest(slot))), USED.map(|db| engine.dbsize(db)))
         };
         prop_assert_eq!(copies.each_ref().map(state), [state(&source); 4]);
     }
@@ -147,7 +147,7 @@ fn a_restored_bucket_moves_to_the_slot_of_its_new_number_and_no_other_snapshot_f
     ["SET a 1", "FLUSHALL"].iter().for_each(|line| drop(run(&other, line)));
     restore(&other, ALL_SLOTS.to_vec(), &[], &target);
     assert_eq!(target.keys_in_slot(renumbered, renumbered.slot().unwrap(), 9), Ok(vec![b"kept".to_vec()]));
-    assert_eq!(target.key_count(), 1);
+    assert_eq!(target.lanes.key_count(), 1);
 }
 
 #[test]

@@ -18,7 +18,7 @@ fn pass_over_everything() -> DefragPass {
 /// Runs `pass` to its end, and returns how many allocations moved in each step.
 fn complete(engine: &Engine, mut pass: DefragPass) -> Vec<u64> {
     let mut steps = Vec::new();
-    while !engine.defragment(&mut pass, 256).unwrap() {
+    while !engine.lanes.defragment(&mut pass, 256).unwrap() {
         steps.push(pass.take_moved());
     }
     steps
@@ -34,7 +34,7 @@ proptest! {
         for line in &lines {
             prop_assert_eq!(run(&moved, line), run(&plain, line), "{}", line);
             for _ in 0..100 {
-                if moved.defragment(&mut pass, 64).unwrap() {
+                if moved.lanes.defragment(&mut pass, 64).unwrap() {
                     pass = pass_over_everything();
                 }
             }

@@ -104,7 +104,7 @@ fn lru_misses_as_rarely_as_exact_lru_whatever_the_tags() {
                 cache.set(&name, 200, "");
             }
         }
-        let (mut exact, mut exact_misses, capacity) = (VecDeque::new(), 0, cache.engine.key_count() as usize);
+        let (mut exact, mut exact_misses, capacity) = (VecDeque::new(), 0, cache.engine.lanes.key_count() as usize);
         for key in skewed_keys(30_000, REQUESTS) {
             let found = exact.iter().position(|cached| *cached == key).and_then(|at| exact.remove(at));
             exact_misses += u64::from(found.is_none());

@@ -43,7 +43,7 @@ fn expiry_cycles_respect_their_budget_and_remove_every_field() {
         cycles += 1;
         assert!(cycles < 100, "{removed} after {cycles} cycles");
     }
-    assert_eq!(engine.key_count(), 1);
+    assert_eq!(engine.lanes.key_count(), 1);
 }
 
 #[test]

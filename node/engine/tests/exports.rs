@@ -61,7 +61,7 @@ fn export(from: &Engine, copy_bytes_max: usize, between_steps: impl FnMut()) -> 
     let (mut file, header) = RdbFile::begin(version, NOW, std::iter::empty());
     file.add(&host.entries);
     let loaded = load(&[header, host.entries, file.end()].concat());
-    assert_eq!(loaded.key_count(), summary.keys, "a key was written twice");
+    assert_eq!(loaded.lanes.key_count(), summary.keys, "a key was written twice");
     Ok((loaded, summary))
 }
 
@@ -92,13 +92,13 @@ fn filled(add: &str) -> Engine {
 fn a_large_key_that_keeps_changing_is_exported_as_of_one_instant() {
     for (add, change) in TYPES {
         let engine = filled(add);
-        let mut states = vec![engine.slot_digest(slot())];
+        let mut states = vec![engine.lanes.slot_digest(slot())];
         let exported = export(&engine, usize::MAX, || {
             write(&engine, add, ELEMENTS + states.len());
             write(&engine, change, states.len());
-            states.push(engine.slot_digest(slot()));
+            states.push(engine.lanes.slot_digest(slot()));
         });
-        assert!(states.len() > 5 && states.contains(&exported.unwrap().0.slot_digest(slot())), "{add}");
+        assert!(states.len() > 5 && states.contains(&exported.unwrap().0.lanes.slot_digest(slot())), "{add}");
     }
 }
 
@@ -109,7 +109,7 @@ fn a_large_key_may_be_replaced_while_it_is_copied() {
         let (engine, mut remaining) = (filled("SADD k @#"), lines.iter());
         let (loaded, _) =
             export(&engine, usize::MAX, || remaining.by_ref().for_each(|line| write(&engine, line, 0))).unwrap();
-        assert_eq!(loaded.slot_digest(slot()), engine.slot_digest(slot()), "{lines:?}");
+        assert_eq!(loaded.lanes.slot_digest(slot()), engine.lanes.slot_digest(slot()), "{lines:?}");
     }
 }
 
@@ -118,7 +118,7 @@ fn without_room_for_a_copy_a_large_key_is_read_in_place_and_must_not_change() {
     for (add, change) in TYPES {
         let (engine, mut steps) = (filled(add), 0..);
         let (loaded, _) = export(&engine, 0, || write(&engine, "INCR other", 0)).unwrap();
-        assert_eq!(loaded.slot_digest(slot()), engine.slot_digest(slot()), "{add}");
+        assert_eq!(loaded.lanes.slot_digest(slot()), engine.lanes.slot_digest(slot()), "{add}");
         let error = export(&engine, 0, || write(&engine, change, steps.next().unwrap())).unwrap_err();
         assert!(matches!(error, ExportError::KeyChanged { .. }), "{add}: {error}");
     }
@@ -142,7 +142,7 @@ fn cold_values_are_exported_and_stay_cold() {
     }
     make_all_cold(&engine);
     let (loaded, summary) = export(&engine, 0, || {}).unwrap();
-    assert_eq!(loaded.slot_digest(slot()), engine.slot_digest(slot()));
+    assert_eq!(loaded.lanes.slot_digest(slot()), engine.lanes.slot_digest(slot()));
     assert_eq!(engine.tier_counts().unwrap().values, summary.keys);
     assert_eq!(
         summary.losses(RdbVersion::Valkey80),
@@ -156,7 +156,7 @@ fn expired_and_tag_flushed_keys_are_not_exported() {
     for line in ["SET {k}a v PX 5", "HSETEX {k}b PX 5 FIELDS 1 f v", "SET {k}c v TAGS 1 t", "SET k stays"] {
         run_at(&engine, line, UnixMs(NOW.0 - 10));
     }
-    assert_eq!(engine.key_count(), 4);
+    assert_eq!(engine.lanes.key_count(), 4);
     flush_tag(&engine, 0, &ALL_SLOTS, "t");
     assert_eq!(export(&engine, 0, || {}).unwrap().1, Summary { keys: 1, ..Summary::default() });
 }

@@ -55,7 +55,7 @@ fn no_number_in_a_write_crashes_the_primary_or_a_replica() {
             accepted += usize::from(!run(&primary, request).starts_with("(error)"));
             replicate(&primary, &replica);
             let slot = Slot::of_key(b"k");
-            assert_eq!(replica.slot_digest(slot), primary.slot_digest(slot), "{request} after {value:?}");
+            assert_eq!(replica.lanes.slot_digest(slot), primary.lanes.slot_digest(slot), "{request} after {value:?}");
         }
     }
     assert!(accepted > 1_000, "only {accepted} requests were accepted");

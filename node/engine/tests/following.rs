@@ -169,7 +169,7 @@ fn a_damaged_piece_leaves_the_primary_equal_to_its_replica() {
         bytes[index] ^= 1_u8 << draw(runner, 0..8_u8);
         drop(FollowPiece::decode(&bytes).map(|piece| primary.follow(&piece, NOW, &always)));
         replicate(&primary, &replica);
-        assert_eq!((positions(&primary), primary.key_count()), (positions(&replica), replica.key_count()));
+        assert_eq!((positions(&primary), primary.lanes.key_count()), (positions(&replica), replica.lanes.key_count()));
     }
     assert!(digests(&primary) == digests(&replica));
 }

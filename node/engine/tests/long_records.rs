@@ -30,7 +30,7 @@ fn long_records_reach_a_replica_and_take_no_more_memory_than_a_member_has() {
         let held = replica.log().end().seq;
         primary.log().set_held(HeldThrough { in_sync: held, all: held });
         // Frees the dropped values, as background maintenance does.
-        drop((primary.take_garbage(), replica.take_garbage()));
+        drop((primary.lanes.take_garbage(), replica.lanes.take_garbage()));
     };
     for number in 0..ELEMENTS {
         let (name, value) = (format!("element-{number}"), [b'v'; 250]);

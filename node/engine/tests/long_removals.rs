@@ -44,7 +44,7 @@ fn most_of_a_sorted_set_must_be_removed_in_parts_but_all_of_it_need_not() {
     let record = primary.log().read_after(before, usize::MAX).unwrap().unwrap();
     assert!(record.bytes.len() < 2 * MEMBER_BYTES, "{} bytes", record.bytes.len());
     replicate(&primary, &replica);
-    assert_eq!([primary.key_count(), replica.key_count()], [0, 0]);
+    assert_eq!([primary.lanes.key_count(), replica.lanes.key_count()], [0, 0]);
 }
 
 #[test]

@@ -28,12 +28,12 @@ fn expired_keys_are_hidden_at_once_and_deleted_by_a_record() {
         assert_eq!(run_at(side, "GET a", after), "(nil)");
         assert_eq!(run_at(side, "HGET h f", after), "(nil)");
         assert_eq!(run_at(side, "EXISTS a h", after), "0");
-        assert_eq!(side.key_count(), 2, "reading deletes nothing");
+        assert_eq!(side.lanes.key_count(), 2, "reading deletes nothing");
     }
     assert_eq!(primary.log().end().seq, Seq(3));
     assert_eq!(primary.expire_cycle(after, 1000, &always), 2);
     replicate(&primary, &copy);
-    assert_eq!((primary.key_count(), copy.key_count()), (0, 0));
+    assert_eq!((primary.lanes.key_count(), copy.lanes.key_count()), (0, 0));
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn expiry_cycles_respect_their_budget_and_remove_every_expired_key() {
         cycles += 1;
         assert!(cycles < 200, "{removed} after {cycles} cycles");
     }
-    assert_eq!(engine.key_count(), 3000);
+    assert_eq!(engine.lanes.key_count(), 3000);
     assert_eq!(engine.expire_cycle(later(20_000), 100_000, &always), 0);
 }
 
@@ -182,8 +182,8 @@ proptest! {
                 _ => format!("SET {{r}}{key} 12345"),
             });
         }
-        prop_assert_eq!(engine.used_bytes() > 0, engine.key_count() > 0);
-        while engine.key_count() > 0 {
+        prop_assert_eq!(engine.used_bytes() > 0, engine.lanes.key_count() > 0);
+        while engine.lanes.key_count() > 0 {
             let key = run(&engine, "RANDOMKEY");
             prop_assert_eq!(run(&engine, &format!("DEL {key}")), "1");
         }
@@ -200,13 +200,13 @@ fn flushing_and_clearing_free_all_memory() {
     }
     let used_bytes = engine.used_bytes();
     run(&engine, "FLUSHALL ASYNC");
-    assert_eq!((engine.used_bytes(), engine.key_count()), (0, 0));
-    let dropped = engine.take_garbage();
+    assert_eq!((engine.used_bytes(), engine.lanes.key_count()), (0, 0));
+    let dropped = engine.lanes.take_garbage();
     assert_eq!((dropped.is_empty(), dropped.bytes()), (false, used_bytes));
-    assert!(engine.take_garbage().is_empty());
+    assert!(engine.lanes.take_garbage().is_empty());
     run(&engine, "SET a 1");
     assert!(!engine.clear().is_empty());
-    assert_eq!((engine.used_bytes(), engine.key_count(), engine.log().end().seq), (0, 0, Seq(0)));
+    assert_eq!((engine.used_bytes(), engine.lanes.key_count(), engine.log().end().seq), (0, 0, Seq(0)));
 }
 
 #[test]
@@ -215,14 +215,14 @@ fn large_values_are_freed_lazily() {
     let members: Vec<String> = (0..300).map(|n| format!("m{n}")).collect();
     for line in ["DEL large", "SET large 1"] {
         run(&engine, &format!("SADD large {}", members.join(" ")));
-        assert!(engine.take_garbage().is_empty());
+        assert!(engine.lanes.take_garbage().is_empty());
         run(&engine, line);
-        assert!(!engine.take_garbage().is_empty(), "{line}");
+        assert!(!engine.lanes.take_garbage().is_empty(), "{line}");
     }
     run(&engine, "DEL large");
     run(&engine, "SET small 1");
     run(&engine, "DEL small");
-    assert!(engine.take_garbage().is_empty());
+    assert!(engine.lanes.take_garbage().is_empty());
     assert_eq!(engine.used_bytes(), 0);
 }
 
@@ -242,7 +242,7 @@ fn dropped_values_are_freed_in_small_batches() {
     }
     run(&engine, "HPEXPIRE expiring 100000 FIELDS 2 1 2");
     run(&engine, "FLUSHALL");
-    let (mut dropped, mut count) = (engine.take_garbage(), 0);
+    let (mut dropped, mut count) = (engine.lanes.take_garbage(), 0);
     loop {
         match dropped.drop_some(BATCH) {
             0 => break,
@@ -329,7 +329,7 @@ fn fill(eviction: Eviction, keys: u64) -> Engine {
 fn every_allkeys_policy_accepts_all_writes() {
     for eviction in Eviction::ALL.into_iter().filter(|eviction| eviction.is_all_keys()) {
         let engine = fill(eviction, 5000);
-        assert!(engine.key_count() > 500, "{eviction}: {}", engine.key_count());
+        assert!(engine.lanes.key_count() > 500, "{eviction}: {}", engine.lanes.key_count());
         assert_eq!(run(&engine, "SET another 1"), "OK");
     }
 }

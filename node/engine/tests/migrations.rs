@@ -331,7 +331,7 @@ proptest! {
         prop_assert_eq!(target.volatile_key_count(), control.volatile_key_count());
         for slot in Slot::all() {
             let expected = if slots.contains(slot) { source } else { control };
-            prop_assert_eq!(target.slot_digest(slot), expected.slot_digest(slot), "slot {}", slot);
+            prop_assert_eq!(target.lanes.slot_digest(slot), expected.lanes.slot_digest(slot), "slot {}", slot);
         }
         prop_assert_eq!(digests(target_replica), digests(target));
         prop_assert_eq!(target_replica.imports(), target.imports());
@@ -341,10 +341,10 @@ proptest! {
         // The target shard takes over the slots, and the source shard empties them.
         target.slots().set(FINISHED, &[range(0, 16_383)], &[]);
         source.slots().set(FINISHED, &other_slots(&slots), &[]);
-        let (moved, held) = (target.dbsize(Database::ZERO) - control.dbsize(Database::ZERO), source.key_count());
+        let (moved, held) = (target.dbsize(Database::ZERO) - control.dbsize(Database::ZERO), source.lanes.key_count());
         let emptied = source.empty_slots(&[slots], FINISHED, &always);
         prop_assert_eq!(emptied.is_some(), moved > 0);
-        prop_assert_eq!(source.key_count(), held - moved);
+        prop_assert_eq!(source.lanes.key_count(), held - moved);
         prop_assert_eq!(source.dbsize(Database::ZERO), held - moved);
         replicate(source, source_replica);
         prop_assert_eq!(digests(source_replica), digests(source));
@@ -353,7 +353,7 @@ proptest! {
         // Once all slots are emptied, every counter is back at zero.
         for engine in [source, target] {
             engine.empty_slots(&[range(0, 99), range(100, 16_383)], FINISHED, &always);
-            prop_assert_eq!((engine.key_count(), engine.dbsize(Database::ZERO), engine.volatile_key_count()), (0, 0, 0));
+            prop_assert_eq!((engine.lanes.key_count(), engine.dbsize(Database::ZERO), engine.volatile_key_count()), (0, 0, 0));
             prop_assert_eq!((engine.used_bytes(), engine.imports()), (0, vec![]));
         }
         replicate(target, target_replica);
@@ -376,7 +376,7 @@ fn target_with_import() -> (Engine, Import) {
         Import { slots, started_in: STARTED, from: ShardId(0), position: scanned.at, slots_done: 1, ring: STARTED };
     target.begin_import(&Import { slots_done: 0, ..import }, &always).unwrap();
     target.import_chunk(&import, &chunk, &always).unwrap().unwrap();
-    assert_eq!((target.key_count(), target.imports()), (3, vec![import]));
+    assert_eq!((target.lanes.key_count(), target.imports()), (3, vec![import]));
     (target, import)
 }
 
@@ -393,7 +393,7 @@ fn an_import_record_that_the_log_does_not_retain_gets_a_sequence_and_cannot_be_r
     let before = target.log().end().seq;
     target.log().set_retaining(false);
     let unretained = import_write("SET {moved}c 3");
-    assert_eq!((unretained, target.log().end().seq, target.key_count()), (before.next(), unretained, 4));
+    assert_eq!((unretained, target.log().end().seq, target.lanes.key_count()), (before.next(), unretained, 4));
     target.log().set_retaining(true);
     assert!(target.log().read_after(before, 1000).is_err(), "a replica needs a full sync");
     let retained = import_write("SET {moved}d 4");
@@ -438,7 +438,7 @@ fn a_flush_spares_an_import_on_the_primary_and_its_replicas() {
         replicate(&target, &replica);
         assert_eq!(digests(&replica), digests(&target));
         assert_eq!(
-            (target.key_count(), target.dbsize(Database::ZERO), target.imports()),
+            (target.lanes.key_count(), target.dbsize(Database::ZERO), target.imports()),
             (2, 0, vec![import]),
             "{line}"
         );
@@ -533,7 +533,7 @@ fn an_invalid_import_record_is_refused_and_leaves_replicas_equal() {
     replicate(&target, &replica);
     assert_eq!(digests(&replica), digests(&target));
     assert_eq!(
-        (target.key_count(), target.imports(), replica.imports()),
+        (target.lanes.key_count(), target.imports(), replica.imports()),
         (1, vec![], vec![]),
         "the import has to start again"
     );
@@ -643,7 +643,7 @@ fn a_script_does_not_reach_keys_of_another_shard_that_it_did_not_declare() {
     target.execute_script(&call, &ctx, &mut script, &mut reply);
     let expected = "(error) ERR Script attempted to access a non local key in a cluster node";
     assert_eq!(crate::common::show(&reply.take()), expected);
-    assert_eq!(target.key_count(), 3);
+    assert_eq!(target.lanes.key_count(), 3);
 }
 
 #[test]

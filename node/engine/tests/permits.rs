@@ -37,11 +37,11 @@ fn assert_changes_nothing(mut work: impl FnMut(&Engine, &Ctx<'_>)) {
     }
     set_quota(100);
     engine.set_maxmemory(200, Eviction::AllKeysLru);
-    let (end, keys, data) = (engine.log().end(), engine.key_count(), digests(&engine));
+    let (end, keys, data) = (engine.log().end(), engine.lanes.key_count(), digests(&engine));
     for db in [0, BUCKET].map(Database::from_byte) {
         work(&engine, &Ctx { now: LATER, db, touches: true, permit: &only_reads, fetches: None });
     }
-    assert_eq!((engine.log().end(), engine.key_count()), (end, keys));
+    assert_eq!((engine.log().end(), engine.lanes.key_count()), (end, keys));
     assert!(digests(&engine) == data);
 }
 

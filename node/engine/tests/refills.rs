@@ -193,7 +193,7 @@ impl World {
             }
             Step::Evict => {
                 self.engine.set_memory_limit(1);
-                while self.engine.key_count() > 0 {
+                while self.engine.lanes.key_count() > 0 {
                     self.engine.evict_cycle(self.now(), KEYS, &always);
                 }
                 self.engine.set_memory_limit(0);

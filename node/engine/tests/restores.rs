@@ -48,7 +48,7 @@ proptest! {
             }
         }
         for (slots, target) in thirds.iter().zip(&targets) {
-            let own = Slot::all().map(|slot| if slots.contains(slot) { source.slot_digest(slot) } else { 0 });
+            let own = Slot::all().map(|slot| if slots.contains(slot) { source.lanes.slot_digest(slot) } else { 0 });
             let replica = engine_seeded(5);
             replicate(target, &replica);
             prop_assert!(digests(target) == own.collect::<Vec<_>>() && digests(&replica) == digests(target));
@@ -77,7 +77,7 @@ fn a_flush_affects_only_the_slots_of_its_shard_and_a_bucket_is_renumbered() {
         ["\"kept\"", "(nil)", "(nil)", "\"2\"", "(nil)", "(nil)"]
     );
     target.begin_restore(&always).unwrap();
-    assert_eq!(target.key_count(), 0);
+    assert_eq!(target.lanes.key_count(), 0);
 }
 
 #[test]
@@ -104,5 +104,5 @@ fn a_write_beyond_the_maximum_string_length_is_refused() {
     // A chunk that writes one byte at an offset of 2^54.
     builder.add_chunk(b"\x01\x03\x00\x01\xfe\xff\xff\xff\xff\xff\xff\x1f\x01e").unwrap();
     assert_eq!(target.restore(&builder.take_piece(), &always), Err(BadRecord::Diverged.into()));
-    assert_eq!(target.key_count(), 0);
+    assert_eq!(target.lanes.key_count(), 0);
 }

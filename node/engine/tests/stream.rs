@@ -169,7 +169,7 @@ proptest! {
         }
         replicate(&primary, &copy);
         prop_assert_eq!(digests(&copy), digests(&primary));
-        prop_assert_eq!(copy.key_count(), primary.key_count());
+        prop_assert_eq!(copy.lanes.key_count(), primary.lanes.key_count());
     }
 
     #[test]
@@ -224,7 +224,7 @@ proptest! {
             changes.iter().for_each(|line| drop(run(&primary, line)));
             stream.send_chunk(&primary, &copy, bytes_max);
         }
-        prop_assert_eq!(copy.slot_digest(slot), primary.slot_digest(slot));
+        prop_assert_eq!(copy.lanes.slot_digest(slot), primary.lanes.slot_digest(slot));
     }
 
     #[test]
@@ -322,7 +322,7 @@ fn an_empty_stream_that_replaces_a_partly_sent_one_arrives() {
             run(&primary, line);
         }
         stream.send_chunk(&primary, &copy, 1_000);
-        assert_eq!(copy.slot_digest(slot), primary.slot_digest(slot), "{expiry} after {chunks} chunks");
+        assert_eq!(copy.lanes.slot_digest(slot), primary.lanes.slot_digest(slot), "{expiry} after {chunks} chunks");
     }
 }
 
@@ -444,7 +444,7 @@ fn a_filtered_batch_is_not_replicated_further() {
     copy.apply(&primary.filter(&batch, &mut Cursor::start()).unwrap()).unwrap();
     assert_eq!(copy.log().end(), primary.log().end());
     assert!(copy.log().read_after(Seq(0), 1000).is_err());
-    assert_eq!(copy.key_count(), 0);
+    assert_eq!(copy.lanes.key_count(), 0);
 }
 
 #[test]

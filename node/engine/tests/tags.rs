@@ -206,7 +206,7 @@ impl World {
                 "key {key}"
             );
             let slot = Slot::of_key(NAMES[key % 3].as_bytes());
-            assert_eq!(self.primary.slot_digest(slot), self.replica.slot_digest(slot));
+            assert_eq!(self.primary.lanes.slot_digest(slot), self.replica.lanes.slot_digest(slot));
         }
     }
 }
@@ -224,7 +224,7 @@ fn a_tag_flush_invalidates_exactly_the_keys_and_refills_with_that_tag() {
         }
         for engine in [&world.primary, &world.replica] {
             sweep_tags(engine);
-            assert_eq!(engine.key_count(), world.keys.len() as u64);
+            assert_eq!(engine.lanes.key_count(), world.keys.len() as u64);
             run(engine, "FLUSHALL");
             sweep_tags(engine);
             assert_eq!((engine.used_bytes(), engine.flushed_tags()), (0, 0));
@@ -240,13 +240,13 @@ fn no_command_finds_a_flushed_key_before_it_is_freed() {
     run(&engine, &format!("SET long {} TAGS 1 t", "x".repeat(2_000)));
     run(&engine, &format!("SET {} v EX 100 TAGS 2 other t", "k".repeat(600)));
     assert!(flush_tag(&engine, 0, &ALL_SLOTS, "t"));
-    assert_eq!(engine.key_count(), 2);
+    assert_eq!(engine.lanes.key_count(), 2);
     let reads =
         ["KEYS *", "SCAN 0 COUNT 100", "RANDOMKEY", "EXISTS long", "TYPE long", "TTL long", "DUMP long", "STRLEN long"];
     assert_eq!(reads.map(|line| run(&engine, line)), ["[]", "[\"0\" []]", "(nil)", "0", "none", "-2", "(nil)", "0"]);
     assert!(engine.keys_in_slot(Database::ZERO, Slot::of_key(b"long"), 9).unwrap().is_empty());
     sweep_tags(&engine);
-    assert_eq!((engine.key_count(), engine.used_bytes(), engine.volatile_key_count()), (0, 0, 0));
+    assert_eq!((engine.lanes.key_count(), engine.used_bytes(), engine.volatile_key_count()), (0, 0, 0));
 }
 
 #[test]
@@ -256,13 +256,13 @@ fn a_flush_is_one_short_record_however_many_keys_it_invalidates() {
     let before = engine.log().end().seq;
     assert!(flush_tag(&engine, 0, &ALL_SLOTS, "all"));
     while engine.flushed_tags() > 0 {
-        let keys_before = engine.key_count();
+        let keys_before = engine.lanes.key_count();
         engine.tag_cycle(100);
-        assert!(keys_before - engine.key_count() <= 100);
+        assert!(keys_before - engine.lanes.key_count() <= 100);
     }
     let batch = engine.log().read_after(before, 1 << 20).unwrap().unwrap();
     assert!(batch.first == batch.last && batch.bytes.len() < 20, "{batch:?}");
-    assert_eq!(engine.key_count(), 0);
+    assert_eq!(engine.lanes.key_count(), 0);
 }
 
 #[test]
@@ -333,7 +333,7 @@ fn a_partly_sent_collection_does_not_outlive_the_flushed_string_that_replaced_it
         }
     }
     assert!(has_changed);
-    assert_eq!(copy.key_count(), 0);
+    assert_eq!(copy.lanes.key_count(), 0);
 }
 
 #[test]

@@ -210,7 +210,7 @@ fn every_removal_of_a_cold_key_updates_its_segment_and_the_counters() {
         assert!(engine.used_bytes() < 150, "{}", engine.used_bytes());
         remove(&engine);
         assert_eq!((counts(&engine).values, counts(&engine).saved_bytes), (0, 0));
-        drop(engine.take_garbage());
+        drop(engine.lanes.take_garbage());
         assert_eq!((segment.live_bytes(), Arc::strong_count(&segment)), (0, 1));
     }
 }
@@ -312,7 +312,7 @@ fn buckets_lists_streams_and_fields_that_expire_stay_in_memory() {
         .iter()
         .for_each(|line| drop(run(&engine, line)));
     make_all_cold(&engine);
-    assert_eq!((engine.key_count(), counts(&engine).values), (4, 0));
+    assert_eq!((engine.lanes.key_count(), counts(&engine).values), (4, 0));
 }
 
 /// An engine with 1 MiB of memory and a disk tier of 3 MiB.
@@ -347,7 +347,7 @@ fn without_eviction_writes_wait_for_the_tier_and_are_refused_once_both_are_full(
     let (engine, client) = small_engine(Eviction::NoEviction);
     let written = fill(&engine, &client, 0..10_000, set);
     assert!((4 * MIB..4 * MIB + 2_000).contains(&engine.data_bytes()), "{}", engine.data_bytes());
-    assert_eq!(engine.key_count(), written as u64);
+    assert_eq!(engine.lanes.key_count(), written as u64);
     (0..written)
         .for_each(|number| assert_eq!(run(&engine, &format!("GET k{number}")), format!("\"{}\"", text(number))));
     run(&engine, "DEL k0");

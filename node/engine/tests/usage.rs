@@ -132,7 +132,7 @@ fn damaged_hints_change_no_data() {
         replica.apply_primary_hints(hints, LATER);
         primary.apply_replica_hints(hints, LATER);
     }
-    assert_eq!([primary.key_count(), replica.key_count()], [4_000, 4_000]);
+    assert_eq!([primary.lanes.key_count(), replica.lanes.key_count()], [4_000, 4_000]);
 }
 
 #[test]

@@ -215,7 +215,7 @@ mod tests {
         let (engine, value) = (Engine::new(EngineConfig::default()), "v".repeat(100));
         (0..KEYS).for_each(|key| run(&engine, &format!("SET {key} {value}")));
         run(&engine, "FLUSHALL");
-        engine.take_garbage()
+        engine.lanes.take_garbage()
     }
 
     /// Queues all items before the first is dropped.
@@ -257,7 +257,7 @@ mod tests {
             .map(|_| {
                 run(&engine, &format!("SADD set{members}"));
                 run(&engine, "DEL set");
-                engine.take_garbage()
+                engine.lanes.take_garbage()
             })
             .collect();
         let bytes: u64 = churned.iter().map(GarbageBatch::bytes).sum();

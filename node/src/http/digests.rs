@@ -76,7 +76,7 @@ fn digests_of(engine: &Engine, query: &DigestsQuery, key: Option<&Secrets>, list
     };
     let digests = slots
         .filter(|slot| lists_all || Database::ZERO.siblings().any(|db| engine.count_keys_in_slot(db, *slot) != Ok(0)))
-        .map(|slot| (slot, engine.slot_digest(slot)))
+        .map(|slot| (slot, engine.lanes.slot_digest(slot)))
         .filter(|(_, plain)| *plain != 0)
         .map(|(slot, plain)| (slot.number(), format!("{:016x}", digest(plain))))
         .collect();

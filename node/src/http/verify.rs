@@ -134,7 +134,7 @@ fn summary(engine: &Engine, server: &Shared) -> Summary {
 fn page(engine: &Engine, KeyCursor { slots, mut hash }: KeyCursor) -> KeyPage {
     let (mut keys, mut bytes) = (Vec::new(), 0);
     let next = (slots.first.number()..=slots.last.number()).filter_map(Slot::new).find_map(|slot| {
-        let resume_at = engine.list_keys(slot, std::mem::take(&mut hash), |db, name| {
+        let resume_at = engine.lanes.list_keys(slot, std::mem::take(&mut hash), |db, name| {
             let has_room = keys.len() < PAGE_KEYS && bytes < PAGE_BYTES;
             if has_room && db.bucket().is_none() && name.len() <= LISTED_KEY_BYTES_MAX {
                 bytes += name.len();

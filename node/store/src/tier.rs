@@ -193,7 +193,11 @@ impl Segments {
         let stored =
             values.iter().map(|value| SegmentEntry { owner: Some((value.slot, value.hash)), payload: &value.payload });
         let locators = self.append(&stored.collect::<Vec<_>>())?;
-        Ok(values.iter().zip(locators).map(|(value, locator)| usize::from(engine.make_cold(value, locator))).sum())
+        Ok(values
+            .iter()
+            .zip(locators)
+            .map(|(value, locator)| usize::from(engine.lanes.make_cold(value, locator)))
+            .sum())
     }
 
     /// Removes the segments that no key or reader references any more.
@@ -341,7 +345,7 @@ impl Segments {
             let LiveValue { owner: (slot, hash), offset, len, retries } = found;
             let locator = Locator { segment: Arc::clone(segment), offset, len };
             // A value that has become dead since it was found does not count as lost.
-            match engine.is_cold_at(slot, hash, &locator) {
+            match engine.lanes.is_cold_at(slot, hash, &locator) {
                 Ok(true) => {}
                 Ok(false) => continue,
                 Err(_) => return Ok(false),
@@ -371,14 +375,14 @@ impl Segments {
         let (mut live, mut origins) = (Vec::new(), Vec::new());
         for (stored, locator) in values {
             let Some((slot, hash)) = stored.owner else { continue };
-            let Ok(is_live) = engine.is_cold_at(slot, hash, &locator) else { return Ok(false) };
+            let Ok(is_live) = engine.lanes.is_cold_at(slot, hash, &locator) else { return Ok(false) };
             if is_live {
                 live.push(stored);
                 origins.push((slot, hash, locator));
             }
         }
         let mut moves = origins.into_iter().zip(self.append(&live)?);
-        Ok(moves.try_for_each(|((slot, hash, from), to)| engine.relocate(slot, hash, &from, to)).is_ok())
+        Ok(moves.try_for_each(|((slot, hash, from), to)| engine.lanes.relocate(slot, hash, &from, to)).is_ok())
     }
 
     /// Appends values and syncs them. Returns the location of each.
@@ -423,7 +427,7 @@ impl Search {
             if self.waiting.len() >= STEP_READS {
                 break;
             }
-            let mut of_slot = engine.cold_in(slot, segment)?;
+            let mut of_slot = engine.lanes.cold_in(slot, segment)?;
             of_slot.sort_unstable_by_key(|(_, locator)| locator.offset);
             let found = |(hash, at): (u64, Locator)| LiveValue {
                 owner: (slot, hash),

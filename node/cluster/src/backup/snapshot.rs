@@ -83,7 +83,7 @@ impl Snapshot {
             }
             slept_at = Instant::now();
         };
-        let (keys, wall_ms) = (engine.key_count(), self.driver.env().wall_ms());
+        let (keys, wall_ms) = (engine.lanes.key_count(), self.driver.env().wall_ms());
         self.await_commit(position)?;
         // This takes the replica core's lock, so the check below sees any decision to discard the data that was made
         // before the scan ended.

@@ -634,7 +634,9 @@ mod tests {
         assert!(was_handled, "Raft and the leases would have waited for the command");
         command.join().unwrap();
         let dropped = async {
-            while engine.key_count() > 0 || driver.inspect(|replica| replica.position()) != Some(Position::default()) {
+            while engine.lanes.key_count() > 0
+                || driver.inspect(|replica| replica.position()) != Some(Position::default())
+            {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };

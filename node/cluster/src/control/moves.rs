@@ -451,18 +451,18 @@ mod tests {
         let emptied = source.log().read_after(Seq(1), 1 << 20).unwrap().unwrap();
         let emptied = Piece::Log(source.filter_slots(&moving(), &emptied, &mut Cursor::end()).unwrap());
         assert!(!driver.write_import(stream, (at(2), 100), &emptied).unwrap());
-        assert_eq!(driver.engine().key_count(), 1);
+        assert_eq!(driver.engine().lanes.key_count(), 1);
 
         // After `TakeSlots`, the slots are served shortly before their import is stopped.
         driver.engine().slots().set(ring.epoch, &[moving()], &[]);
         assert!(!driver.write_import(stream, (at(2), 100), &emptied).unwrap());
-        assert_eq!(driver.engine().key_count(), 1);
+        assert_eq!(driver.engine().lanes.key_count(), 1);
 
         // The source shard serves the slots again, which invalidates the `TakeSlots` proposal. Further records
         // therefore count as client changes.
         target.learn(ring.apply(&Command::MoveSlots { slots: moving(), from: SOURCE, to: TARGET }).unwrap());
         assert!(driver.write_import(stream, (at(2), 100), &emptied).unwrap());
-        assert_eq!(driver.engine().key_count(), 0);
+        assert_eq!(driver.engine().lanes.key_count(), 0);
     }
 
     #[tokio::test]

@@ -36,7 +36,7 @@ impl<E: Env> Control<E> {
             lag_records,
             sync: driver.sync_progress(),
             copies,
-            keys: driver.engine().key_count(),
+            keys: driver.engine().lanes.key_count(),
             used_bytes: driver.engine().used_bytes(),
             clients: clients.clients(),
             clients_over_tls: clients.recent_clients_over_tls(linger_ms),

@@ -48,7 +48,7 @@ pub(super) fn load(
     let is_prefix = *found.held() == held || held.history.is_prefix(position, held.end);
     let boots = found.boots().iter().filter(|_| is_prefix);
     let boots = boots.map(|&ListedBoot { boot, is_complete }| DiskBoot { boot, is_complete }).collect();
-    let (keys, took_ms) = (host.engine().key_count(), host.now().ms_since(began));
+    let (keys, took_ms) = (host.engine().lanes.key_count(), host.now().ms_since(began));
     if let dropped_bytes @ 1.. = found.torn_bytes() {
         tracing::warn!(dropped_bytes, %position, "the end of the log is incomplete or damaged, and was dropped");
     }

@@ -120,7 +120,7 @@ impl SnapshotThread {
                 throttle.sleep_if_due();
             }
         };
-        let (keys, wall_ms) = (engine.key_count(), self.host.wall_ms());
+        let (keys, wall_ms) = (engine.lanes.key_count(), self.host.wall_ms());
         let end = SnapshotEnd { position, history: self.history_through(position)?, keys, wall_ms };
         Ok(new.finish(end)?)
     }

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use ringmaster_ring::{Database, Seq};
 
-use super::{Ctx, Engine, ExecOutcome, Lanes, Txn, run};
+use super::{Ctx, Engine, ExecOutcome, LaneLocks, Lanes, Txn, run};
 use crate::keyspace::{BlockedRequest, DbKey, Key, Kind, lane_of};
 use crate::permit::{Access, Permit};
 use crate::resp::{Protocol, ReplyBuf};
@@ -193,7 +193,7 @@ impl fmt::Debug for Waiter {
 
 impl Engine {
     /// Like [`execute`](Self::execute), but if there is no data for the request yet, calls `new_waiter` with the
-    /// arguments to retry and queues the result. End the wait with [`cancel_wait`](Self::cancel_wait), whatever its
+    /// arguments to retry and queues the result. End the wait with [`cancel_wait`](LaneLocks::cancel_wait), whatever its
     /// outcome.
     pub fn execute_or_wait(
         &self,
@@ -227,29 +227,6 @@ impl Engine {
         // The execution may have deleted expired keys or evicted others, which still needs a record.
         let _nothing_replied = self.finish(&mut txn);
         BlockingOutcome::Waiting { timeout: wait.timeout }
-    }
-
-    /// Ends a wait, so that the waiter is never served afterwards. Returns its reply if it was already served and the
-    /// reply has not been taken.
-    pub fn cancel_wait(&self, waiter: &Waiter) -> Option<WaiterReply> {
-        let before = std::mem::replace(&mut *waiter.state(), State::Finished);
-        let served = match before {
-            State::Served(served) => Some(served),
-            State::New | State::Waiting(_) | State::Finished => None,
-        };
-        for key in &waiter.args {
-            // Removing is harmless for an argument that is not a key. If a suspended script holds the lane, a later
-            // execution removes the waiter from it.
-            if let Ok(mut lane) = self.lanes.lock_unless_busy(lane_of(waiter.db.slot_of(key))) {
-                lane.waiting.remove(waiter.db, key, waiter);
-            }
-        }
-        served
-    }
-
-    /// How many requests wait for data, for INFO. A request that waits for several keys counts for each.
-    pub fn waiter_count(&self) -> u64 {
-        self.sum_over_lanes(|lane, _| lane.waiting.len())
     }
 
     /// Serves the requests that are blocked on the written keys, while the lanes are held. Returns the keys whose first
@@ -422,6 +399,31 @@ impl Engine {
         drop(state);
         (waiter.wake)();
         true
+    }
+}
+
+impl LaneLocks {
+    /// Ends a wait, so that the waiter is never served afterwards. Returns its reply if it was already served and the
+    /// reply has not been taken.
+    pub fn cancel_wait(&self, waiter: &Waiter) -> Option<WaiterReply> {
+        let before = std::mem::replace(&mut *waiter.state(), State::Finished);
+        let served = match before {
+            State::Served(served) => Some(served),
+            State::New | State::Waiting(_) | State::Finished => None,
+        };
+        for key in &waiter.args {
+            // Removing is harmless for an argument that is not a key. If a suspended script holds the lane, a later
+            // execution removes the waiter from it.
+            if let Ok(mut lane) = self.lock_unless_busy(lane_of(waiter.db.slot_of(key))) {
+                lane.waiting.remove(waiter.db, key, waiter);
+            }
+        }
+        served
+    }
+
+    /// How many requests wait for data, for INFO. A request that waits for several keys counts for each.
+    pub fn waiter_count(&self) -> u64 {
+        self.each_unless_busy().map(|lane| lane.waiting.len() as u64).sum()
     }
 }
 

@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use ringmaster_ring::{Database, Slot, SlotRange};
 
-use super::{Engine, LaneBusy};
-use crate::keyspace::{LANE_COUNT, Lane, lane_of};
+use super::{Engine, LaneBusy, LaneLocks};
+use crate::keyspace::{Lane, lane_of};
 use crate::slots::LaneSlots;
 use crate::time::UnixMs;
 
@@ -20,16 +20,24 @@ pub(super) struct RemovalCounts {
     pub(super) evicted: AtomicU64,
 }
 
+impl LaneLocks {
+    /// How many keys this member holds, including those of incoming slots and stale data of migrated slots.
+    pub fn key_count(&self) -> u64 {
+        self.each_unless_busy().map(|lane| lane.len() as u64).sum()
+    }
+
+    /// An order-independent digest of every (database, key, value, expiry) of a slot: equal slots have equal digests on
+    /// all members. Blocks until the slot's lane is free, so do not call it on threads that serve clients.
+    pub fn slot_digest(&self, slot: Slot) -> u64 {
+        self.lock(lane_of(slot)).map_or(0, |lane| lane.digest(slot))
+    }
+}
+
 impl Engine {
     /// How many keys a database has in the slots that the shard owns. Keys that have expired but were not deleted yet
     /// count, too (as in DBSIZE).
     pub fn dbsize(&self, db: Database) -> u64 {
         self.sum_over_lanes(|lane, own| lane.len_of_db(db, own))
-    }
-
-    /// How many keys this member holds, including those of incoming slots and stale data of migrated slots.
-    pub fn key_count(&self) -> u64 {
-        self.sum_over_lanes(|lane, _| lane.len())
     }
 
     /// How many keys this process removed because they had expired.
@@ -66,7 +74,7 @@ impl Engine {
     /// An estimate of the mean TTL of a database's keys that have an expiry. 0 if the sample has no such key.
     pub fn mean_ttl_ms(&self, db: Database, now: UnixMs) -> u64 {
         let (mut sum_ms, mut count) = (0u128, 0);
-        for lane in (0..LANE_COUNT).filter_map(|number| self.lanes.lock_unless_busy(number).ok()) {
+        for lane in self.lanes.each_unless_busy() {
             for at in lane.some_expiries(db, self.slots.own_in(lane.number), SAMPLES_PER_LANE).filter(|at| *at > now) {
                 (sum_ms, count) = (sum_ms + u128::from(at.0 - now.0), count + 1);
             }
@@ -87,12 +95,6 @@ impl Engine {
         Ok(entries.take(count).map(|entry| entry.key().to_vec()).collect())
     }
 
-    /// An order-independent digest of every (database, key, value, expiry) of a slot: equal slots have equal digests on
-    /// all members. Blocks until the slot's lane is free, so do not call it on threads that serve clients.
-    pub fn slot_digest(&self, slot: Slot) -> u64 {
-        self.lanes.lock(lane_of(slot)).map_or(0, |lane| lane.digest(slot))
-    }
-
     /// An estimate of the memory that the data and the scripts take, in bytes.
     pub fn used_bytes(&self) -> u64 {
         self.lanes.used_bytes().saturating_add(self.script_caches.bytes()).saturating_add(self.libraries.bytes())
@@ -104,9 +106,7 @@ impl Engine {
     }
 
     /// Sums `count` over all lanes. It is called with each lane and the slots in it that the shard owns.
-    pub(super) fn sum_over_lanes(&self, count: impl Fn(&Lane, LaneSlots) -> usize) -> u64 {
-        // Lanes that a suspended script holds are skipped.
-        let lanes = (0..LANE_COUNT).filter_map(|number| self.lanes.lock_unless_busy(number).ok());
-        lanes.map(|lane| count(&lane, self.slots.own_in(lane.number)) as u64).sum()
+    fn sum_over_lanes(&self, count: impl Fn(&Lane, LaneSlots) -> usize) -> u64 {
+        self.lanes.each_unless_busy().map(|lane| count(&lane, self.slots.own_in(lane.number)) as u64).sum()
     }
 }

@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::LaneBusy;
 use super::script::Suspensions;
-use crate::keyspace::{Garbage, Lane};
+use super::{GarbageBatch, LaneBusy};
+use crate::keyspace::{DefragPass, Garbage, LANE_COUNT, Lane};
 
 /// While scripts run, a request polls for a contended lane. It yields this many times, and then sleeps for
 /// `POLL_INTERVAL` between polls.
@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_micros(50);
 const LOCK_ATTEMPTS: usize = 8;
 
 /// All lanes, each behind its lock.
-pub(crate) struct LaneLocks {
+pub struct LaneLocks {
     pub(super) mutexes: Vec<Mutex<Lane>>,
     /// The address of each lane's tables, for [`Engine::prefetch`](crate::Engine::prefetch).
     pub(super) table_addrs: Vec<usize>,
@@ -54,10 +54,6 @@ impl LaneLocks {
     #[inline]
     pub(super) fn used_bytes(&self) -> u64 {
         self.totals.used_bytes.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn take_garbage(&self) -> Garbage {
-        std::mem::take(&mut *self.totals.garbage.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Waits for a lane, unless a suspended script holds it.
@@ -130,6 +126,36 @@ impl LaneLocks {
             }
         }
         numbers.iter().filter_map(|number| self.lock(*number)).collect()
+    }
+
+    /// Locks the lanes one at a time. Skips those that a suspended script holds.
+    pub(super) fn each_unless_busy(&self) -> impl Iterator<Item = LaneGuard<'_>> {
+        (0..LANE_COUNT).filter_map(|number| self.lock_unless_busy(number).ok())
+    }
+
+    /// Whether a script or a long transaction is suspended. A caller that needs all lanes must wait until it ends.
+    pub fn is_any_suspended(&self) -> bool {
+        self.suspensions.has_suspended()
+    }
+
+    /// Takes one step of a defragmentation pass: checks about `budget` allocations of one lane, and moves those in
+    /// sparse pages to the calling thread's heap. It changes no data and writes no record, so replicas do it too.
+    /// Returns whether the pass is complete.
+    ///
+    /// # Errors
+    /// Another thread holds the lane. This function never waits.
+    pub fn defragment(&self, pass: &mut DefragPass, budget: usize) -> Result<bool, LaneBusy> {
+        if let Some(number) = pass.lane() {
+            self.try_lock(number).ok_or(LaneBusy)?.defragment(pass, budget);
+        }
+        Ok(pass.lane().is_none())
+    }
+
+    /// Takes the large values and flushed tables that commands have removed since the last call, to be freed lazily.
+    pub fn take_garbage(&self) -> GarbageBatch {
+        GarbageBatch {
+            garbage: std::mem::take(&mut *self.totals.garbage.lock().unwrap_or_else(PoisonError::into_inner)),
+        }
     }
 }
 

@@ -1,11 +1,11 @@
-//! The engine's background maintenance (expiry, lazy free and defragmentation), and its clock.
+//! The engine's background maintenance (the removal of expired and evicted keys), and its clock.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use ringmaster_ring::Position;
 
-use super::{Cause, Engine, GarbageBatch, KeyChange, LaneBusy, LaneGuard};
-use crate::keyspace::{DefragPass, Garbage, Key, KeyEvent, KeyNames, LANE_COUNT};
+use super::{Cause, Engine, GarbageBatch, KeyChange, LaneGuard};
+use crate::keyspace::{Garbage, Key, KeyEvent, KeyNames, LANE_COUNT};
 use crate::permit::{Permit, WritePermit};
 use crate::record::{Change, Effect, RecordWriter};
 use crate::slots::LaneSlots;
@@ -68,19 +68,6 @@ impl Engine {
         self.expiry_cycle.is_paused.store(!on, Ordering::Relaxed);
     }
 
-    /// Takes one step of a defragmentation pass: checks about `budget` allocations of one lane, and moves those in
-    /// sparse pages to the calling thread's heap. It changes no data and writes no record, so replicas do it too.
-    /// Returns whether the pass is complete.
-    ///
-    /// # Errors
-    /// The lane is locked. This function never waits.
-    pub fn defragment(&self, pass: &mut DefragPass, budget: usize) -> Result<bool, LaneBusy> {
-        if let Some(number) = pass.lane() {
-            self.lanes.try_lock(number).ok_or(LaneBusy)?.defragment(pass, budget);
-        }
-        Ok(pass.lane().is_none())
-    }
-
     /// Discards all data and the log, without a record. The log then ends at position 0:0: call
     /// [`ShardLog::reset`](crate::ShardLog::reset) to set another.
     pub fn clear(&self) -> GarbageBatch {
@@ -101,11 +88,6 @@ impl Engine {
         }
         self.log.reset(Position::default());
         GarbageBatch { garbage }
-    }
-
-    /// Takes the large values and flushed tables that commands have removed since the last call, to be freed lazily.
-    pub fn take_garbage(&self) -> GarbageBatch {
-        GarbageBatch { garbage: self.lanes.take_garbage() }
     }
 
     /// The latest time that a caller passed to the engine.

@@ -9,7 +9,7 @@ use ringmaster_ring::Database;
 
 use super::Engine;
 use super::savepoint::Savepoint;
-use crate::keyspace::{Key, KeyEvent, LANE_COUNT};
+use crate::keyspace::{Key, KeyEvent};
 use crate::listeners::Listeners;
 
 /// A change of a key that has just been made.
@@ -94,9 +94,7 @@ impl Engine {
         if self.notifier.is_on.swap(on, Ordering::SeqCst) != on {
             // Wait for running executions to leave their lanes. Suspended scripts are skipped: no client can read their
             // keys before they end.
-            for number in 0..LANE_COUNT {
-                drop(self.lanes.lock_unless_busy(number));
-            }
+            self.lanes.each_unless_busy().for_each(drop);
         }
     }
 }

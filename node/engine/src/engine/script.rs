@@ -329,11 +329,6 @@ impl ScriptTxn<'_, '_> {
 }
 
 impl Engine {
-    /// Whether a script or a long transaction is suspended. A caller that needs all lanes must wait until it ends.
-    pub fn is_any_suspended(&self) -> bool {
-        self.lanes.suspensions.has_suspended()
-    }
-
     /// Executes a script as one record.
     pub fn execute_script(
         &self,

@@ -3,7 +3,7 @@
 
 use ringmaster_ring::{Database, Slot};
 
-use super::{Engine, LaneBusy};
+use super::{Engine, LaneBusy, LaneLocks};
 use crate::keyspace::{DataType, Entry, Kind, lane_of, with_value};
 use crate::time::UnixMs;
 
@@ -34,7 +34,9 @@ impl Engine {
         let (keys, bytes) = self.lanes.lock_unless_busy(lane_of(slot))?.keys_and_bytes(slot);
         Ok(Some(SlotSize { keys, bytes }))
     }
+}
 
+impl LaneLocks {
     /// Visits the live keys among the next `count` keys of a slot, starting at the hash `from`, without counting a use.
     /// Returns the hash at which to continue.
     pub fn key_sizes(
@@ -44,7 +46,7 @@ impl Engine {
         now: UnixMs,
         visit: impl FnMut(KeySize<'_>),
     ) -> Result<Option<u64>, LaneBusy> {
-        let lane = self.lanes.lock_unless_busy(lane_of(slot))?;
+        let lane = self.lock_unless_busy(lane_of(slot))?;
         let mut entries = lane.in_hash_order(slot, from);
         let visited = entries.by_ref().take(count).map(|(_, entry)| entry);
         visited.filter(|entry| lane.is_live(entry, now)).map(size_of_key).for_each(visit);

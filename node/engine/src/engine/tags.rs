@@ -5,7 +5,7 @@ use std::sync::PoisonError;
 
 use ringmaster_ring::{Database, SlotRange};
 
-use super::{Cause, Ctx, Engine, ExecOutcome, KeyChange, LaneGuard};
+use super::{Cause, Ctx, Engine, ExecOutcome, KeyChange, LaneGuard, LaneLocks};
 use crate::keyspace::{LANE_COUNT, Tag, slot_at};
 use crate::record::Effect;
 use crate::slots::LaneSlots;
@@ -63,7 +63,7 @@ impl Engine {
         let through = flushed.newest();
         let due = (through > sweep.done).then_some(Pass { through, lane: 0, slot_index: 0, hash: 0 });
         if let Some(mut pass) = sweep.in_progress.take().or(due) {
-            self.continue_sweep(&mut pass, &mut budget);
+            self.lanes.continue_sweep(&mut pass, &mut budget);
             if pass.lane == LANE_COUNT {
                 sweep.done = pass.through;
             } else {
@@ -74,7 +74,7 @@ impl Engine {
         // Once a flush is forgotten, all tagged refills with older tokens are refused. So while there is room, keep
         // flushes that are newer than the oldest token.
         flushed.forget_through(
-            if is_filling_up { sweep.done } else { sweep.done.min(self.oldest_token()) },
+            if is_filling_up { sweep.done } else { sweep.done.min(self.lanes.oldest_token()) },
             forgotten_max,
         );
         is_filling_up
@@ -108,10 +108,12 @@ impl Engine {
             self.notifier.notify(&KeyChange::all_keys(Some(db), cause));
         }
     }
+}
 
+impl LaneLocks {
     fn continue_sweep(&self, pass: &mut Pass, budget: &mut usize) {
         while pass.lane < LANE_COUNT {
-            let Ok(mut lane) = self.lanes.lock_unless_busy(pass.lane) else { return };
+            let Ok(mut lane) = self.lock_unless_busy(pass.lane) else { return };
             while let Some(slot) = slot_at(pass.lane, pass.slot_index) {
                 if lane.tagged().contains(slot)
                     && let Some(hash) = lane.free_flushed(slot, pass.hash, budget)
@@ -127,8 +129,7 @@ impl Engine {
 
     /// The number of the oldest refill token in any lane; 0 if a lane is busy.
     fn oldest_token(&self) -> u64 {
-        let oldest_in =
-            |number| self.lanes.lock_unless_busy(number).map_or(Some(0), |lane| lane.tokens.oldest_number());
+        let oldest_in = |number| self.lock_unless_busy(number).map_or(Some(0), |lane| lane.tokens.oldest_number());
         (0..LANE_COUNT).filter_map(oldest_in).min().unwrap_or(u64::MAX)
     }
 }

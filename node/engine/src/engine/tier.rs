@@ -16,7 +16,7 @@ use std::task::Waker;
 use ringmaster_ring::{Database, Slot};
 
 use super::sampler::{SAMPLE_KEYS, Sampler};
-use super::{ColdStore, Engine, Fetches, LaneBusy};
+use super::{ColdStore, Engine, Fetches, LaneBusy, LaneLocks};
 use crate::keyspace::{LANE_COUNT, Locator, OutgoingValue, Pool, SampleTotals, Segment, TierCandidate, lane_of};
 use crate::slots::LaneSlots;
 use crate::time::UnixMs;
@@ -266,13 +266,6 @@ impl Engine {
         OffloadBatch { values, is_short }
     }
 
-    /// Frees the memory of a value whose copy is on disk, unless the value has changed meanwhile. Returns whether it
-    /// did.
-    pub fn make_cold(&self, outgoing: &OutgoingValue, locator: Locator) -> bool {
-        let lane = self.lanes.lock_unless_busy(lane_of(outgoing.slot)).ok();
-        lane.and_then(|mut lane| lane.make_cold(outgoing, locator)).is_some()
-    }
-
     /// Ends one round of moving values to disk, even an empty one, and wakes the clients that wait for memory.
     /// `is_short` means that the round found fewer bytes to move than requested.
     pub fn end_round(&self, is_short: bool) {
@@ -295,22 +288,6 @@ impl Engine {
         }
     }
 
-    /// Whether the key with this slot and hash still refers to the value at `locator`.
-    pub fn is_cold_at(&self, slot: Slot, hash: u64, locator: &Locator) -> Result<bool, LaneBusy> {
-        Ok(self.lanes.lock_unless_busy(lane_of(slot))?.refers_to(slot, hash, locator))
-    }
-
-    /// The hash and the locator of each value of a slot that is stored in `segment`. It visits every key of the slot.
-    pub fn cold_in(&self, slot: Slot, segment: &Segment) -> Result<Vec<(u64, Locator)>, LaneBusy> {
-        Ok(self.lanes.lock_unless_busy(lane_of(slot))?.cold_in(slot, segment))
-    }
-
-    /// Points a key at `to`, a copy of its value at `from`, so that the old segment can be deleted.
-    pub fn relocate(&self, slot: Slot, hash: u64, from: &Locator, to: Locator) -> Result<(), LaneBusy> {
-        self.lanes.lock_unless_busy(lane_of(slot))?.relocate(slot, hash, from, to);
-        Ok(())
-    }
-
     pub(super) fn is_over_maxmemory(&self) -> bool {
         (1..self.used_bytes()).contains(&self.maxmemory_bytes())
     }
@@ -324,5 +301,30 @@ impl Engine {
     pub(super) fn has_memory_to_spare(&self) -> bool {
         let limit = self.maxmemory_bytes();
         limit == 0 || self.used_bytes() <= limit - 2 * (limit / FREE_RESERVE_DIVISOR)
+    }
+}
+
+impl LaneLocks {
+    /// Frees the memory of a value whose copy is on disk, unless the value has changed meanwhile. Returns whether it
+    /// did.
+    pub fn make_cold(&self, outgoing: &OutgoingValue, locator: Locator) -> bool {
+        let lane = self.lock_unless_busy(lane_of(outgoing.slot)).ok();
+        lane.and_then(|mut lane| lane.make_cold(outgoing, locator)).is_some()
+    }
+
+    /// Whether the key with this slot and hash still refers to the value at `locator`.
+    pub fn is_cold_at(&self, slot: Slot, hash: u64, locator: &Locator) -> Result<bool, LaneBusy> {
+        Ok(self.lock_unless_busy(lane_of(slot))?.refers_to(slot, hash, locator))
+    }
+
+    /// The hash and the locator of each value of a slot that is stored in `segment`. It visits every key of the slot.
+    pub fn cold_in(&self, slot: Slot, segment: &Segment) -> Result<Vec<(u64, Locator)>, LaneBusy> {
+        Ok(self.lock_unless_busy(lane_of(slot))?.cold_in(slot, segment))
+    }
+
+    /// Points a key at `to`, a copy of its value at `from`, so that the old segment can be deleted.
+    pub fn relocate(&self, slot: Slot, hash: u64, from: &Locator, to: Locator) -> Result<(), LaneBusy> {
+        self.lock_unless_busy(lane_of(slot))?.relocate(slot, hash, from, to);
+        Ok(())
     }
 }

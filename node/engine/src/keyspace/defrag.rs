@@ -15,7 +15,7 @@ use super::{Entry, Key, LANE_COUNT, Lane, SLOTS_PER_LANE, slabs};
 /// A larger value is defragmented in separate steps.
 const AT_ONCE_BYTES_MAX: usize = 16 << 10;
 
-/// A pass over all data of an engine: see [`Engine::defragment`](crate::Engine::defragment).
+/// A pass over all data of an engine: see [`LaneLocks::defragment`](crate::LaneLocks::defragment).
 #[derive(Debug)]
 pub struct DefragPass {
     relocator: Relocator,

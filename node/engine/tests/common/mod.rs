@@ -149,7 +149,7 @@ fn show_one(bytes: &mut &[u8]) -> String {
 }
 
 pub fn digests(engine: &Engine) -> Vec<u64> {
-    Slot::all().map(|slot| engine.slot_digest(slot)).collect()
+    Slot::all().map(|slot| engine.lanes.slot_digest(slot)).collect()
 }
 
 /// Sends `copy` the records that it lacks.

@@ -74,7 +74,9 @@ pub fn make_cold(engine: &Engine, bytes: usize, meanwhile: impl FnOnce()) -> Arc
     meanwhile();
     for (offset, value) in (0..).zip(&choice.values) {
         VALUES.lock().unwrap().insert((segment.serial(), offset), value.payload.clone().into());
-        engine.make_cold(value, Locator { segment: Arc::clone(&segment), offset, len: value.payload.len() as u32 });
+        engine
+            .lanes
+            .make_cold(value, Locator { segment: Arc::clone(&segment), offset, len: value.payload.len() as u32 });
     }
     engine.end_round(choice.is_short);
     segment

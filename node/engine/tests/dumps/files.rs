@@ -129,13 +129,13 @@ fn auxiliary_module_data_and_empty_collections_are_skipped() {
     let (module_aux, empty_set) = (b"\xf7\x01\x02\x02\x03abcd\x04abcdefgh\0", b"\xfd\0\0\0\x70\x02\x01e\0");
     let file = without_checksum(&[&module_aux[..], empty_set, b"\xf3\x01meta\x05\x01x\0", b"\0\x01k\x01v"].concat());
     let loaded = load(&read(&file[..]).unwrap());
-    assert_eq!((loaded.key_count(), &*run(&loaded, "TTL k")), (1, "-1"));
+    assert_eq!((loaded.lanes.key_count(), &*run(&loaded, "TTL k")), (1, "-1"));
 }
 
 #[test]
 fn keys_of_an_unfinished_slot_import_are_left_to_their_owner() {
     let loaded = load(&read(IMPORTING).unwrap());
-    assert_eq!((loaded.key_count(), &*run(&loaded, "EXISTS a")), (1, "1"));
+    assert_eq!((loaded.lanes.key_count(), &*run(&loaded, "EXISTS a")), (1, "1"));
 }
 
 #[test]

@@ -41,7 +41,7 @@ fn slots_are_emptied_lane_by_lane_whatever_is_in_them() {
     replicate(&source, &replica);
     for engine in [&source, &replica] {
         assert_eq!([engine.dbsize(Database::ZERO), engine.dbsize(Database::from_byte(3))], remaining);
-        assert_eq!(engine.key_count(), remaining[0] + remaining[1]);
+        assert_eq!(engine.lanes.key_count(), remaining[0] + remaining[1]);
     }
     assert_eq!(digests(&replica), digests(&source));
 
@@ -57,8 +57,8 @@ fn slots_are_emptied_lane_by_lane_whatever_is_in_them() {
         let import = Import { slots_done, ..import };
         assert_eq!(source.begin_import(&import, &with_one_lane), Some(source.log().end().seq));
         replicate(&source, &replica);
-        assert_eq!((source.key_count(), source.imports()), (remaining[0] + remaining[1], vec![import]));
-        assert_eq!((replica.key_count(), replica.imports()), (remaining[0] + remaining[1], vec![import]));
+        assert_eq!((source.lanes.key_count(), source.imports()), (remaining[0] + remaining[1], vec![import]));
+        assert_eq!((replica.lanes.key_count(), replica.imports()), (remaining[0] + remaining[1], vec![import]));
     }
 }
 
@@ -74,12 +74,12 @@ fn an_import_whose_start_was_interrupted_starts_again() {
     };
     let wide = Import { slots, slots_done: 0, ..import };
     assert_eq!(target.begin_import(&wide, &permit_once), None);
-    assert!((1..3).contains(&target.key_count()), "one lane was emptied");
+    assert!((1..3).contains(&target.lanes.key_count()), "one lane was emptied");
     let replica = engine();
     replicate(&target, &replica);
     assert_eq!(digests(&replica), digests(&target));
     assert!(replica.begin_import(&wide, &always).is_some());
-    assert_eq!((replica.key_count(), replica.imports()), (0, vec![wide]));
+    assert_eq!((replica.lanes.key_count(), replica.imports()), (0, vec![wide]));
 }
 
 #[test]
@@ -105,6 +105,6 @@ fn emptying_logs_only_the_slots_that_have_keys() {
         let bytes = primary.log().appended_bytes() - before;
         assert!(bytes < 20 * 64, "{bytes} bytes for 20 keys");
         replicate(&primary, &replica);
-        assert_eq!((primary.key_count(), replica.key_count()), (0, 0));
+        assert_eq!((primary.lanes.key_count(), replica.lanes.key_count()), (0, 0));
     }
 }

@@ -190,7 +190,7 @@ impl Worker {
     /// Continues a pass over the keyspace for one step. Returns the pass unless it is complete.
     fn advance(&mut self, mut pass: DefragPass, engine: &Engine, began: Instant) -> Option<DefragPass> {
         let outcome = loop {
-            match engine.defragment(&mut pass, CHECKS_PER_HOLD) {
+            match engine.lanes.defragment(&mut pass, CHECKS_PER_HOLD) {
                 Ok(false) if began.elapsed() < STEP => self.busy_steps = 0,
                 outcome => break outcome,
             }

@@ -139,7 +139,7 @@ impl BlockedRequest {
             None => return WaitStatus::Waiting,
         };
         // Data may have arrived just before the waiter is withdrawn.
-        match self.shared.engine.cancel_wait(&self.waiter) {
+        match self.shared.engine.lanes.cancel_wait(&self.waiter) {
             Some(served) => WaitStatus::Served(served),
             None => status,
         }
@@ -175,6 +175,6 @@ impl Drop for BlockedRequest {
     fn drop(&mut self) {
         self.client.block.end();
         // Any result can be discarded: the connection has either taken it already or closed.
-        drop(self.shared.engine.cancel_wait(&self.waiter));
+        drop(self.shared.engine.lanes.cancel_wait(&self.waiter));
     }
 }

@@ -31,8 +31,9 @@ pub(super) fn measure(engine: &Engine, count: usize, is_over: impl Fn() -> bool)
     for &BigSlot { slot, keys, .. } in &big_slots {
         let (mut next, end) = (Some(0), searched + keys);
         while let Some(from) = next.filter(|_| searched < KEYS_MIN || !(pacer.is_over)()) {
-            let read =
-                || engine.key_sizes((slot, from), KEYS_PER_STEP, now, |key| keep_largest(&mut big_keys, count, key));
+            let read = || {
+                engine.lanes.key_sizes((slot, from), KEYS_PER_STEP, now, |key| keep_largest(&mut big_keys, count, key))
+            };
             let Some(rest) = pacer.step(read) else { break };
             (next, searched) = (rest, rest.map_or(end, |_| end.min(searched + KEYS_PER_STEP as u64)));
         }

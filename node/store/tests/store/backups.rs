@@ -93,7 +93,7 @@ fn a_snapshot_of_version_1_is_restored_into_three_shards_and_none_takes_the_piec
         assert_eq!(shard.restore(&piece_of_golden(*slots), &|_| false), Ok(None));
         assert_eq!(shard.restore(&piece_of_golden(*slots), &|_| true), Ok(Some(Seq(1))));
     }
-    assert_eq!(shards.iter().map(Engine::key_count).sum::<u64>(), 6);
+    assert_eq!(shards.iter().map(|shard| shard.lanes.key_count()).sum::<u64>(), 6);
     let owner = |key: &str| {
         thirds.iter().position(|slots| slots.contains(ringmaster_ring::Slot::of_key(key.as_bytes()))).unwrap()
     };

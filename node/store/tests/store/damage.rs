@@ -189,7 +189,7 @@ fn a_snapshot_of_a_replica_has_no_record_twice() {
                 std::thread::yield_now();
             }
         });
-        while replica.key_count() == 0 {
+        while replica.lanes.key_count() == 0 {
             std::thread::yield_now();
         }
         loop {

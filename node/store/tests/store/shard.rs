@@ -36,7 +36,7 @@ pub fn run(engine: &Engine, line: &str) -> String {
 }
 
 pub fn digest(engine: &Engine) -> Vec<u64> {
-    KEYS.iter().map(|key| engine.slot_digest(Slot::of_key(key.as_bytes()))).collect()
+    KEYS.iter().map(|key| engine.lanes.slot_digest(Slot::of_key(key.as_bytes()))).collect()
 }
 
 /// Loads the opened files into an engine, replacing the [`KEYS`] that it held.
@@ -46,7 +46,7 @@ pub fn load(found: &OpenedStore, engine: &Engine) -> Result<(), StoreError> {
         run(engine, &format!("DEL {key}"));
     }
     engine.finish_scan(Position::default());
-    drop(engine.take_garbage());
+    drop(engine.lanes.take_garbage());
     assert!(found.load_snapshot(engine, |_| ControlFlow::Continue(()))?.is_continue());
     assert!(found.load_log(engine, |_| ControlFlow::Continue(()))?.is_continue());
     assert_eq!(engine.log().end(), found.position());

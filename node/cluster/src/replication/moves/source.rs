@@ -206,7 +206,7 @@ async fn read_reports<E: Env>(
                 }
                 sent.is_responsive.store(true, Ordering::Relaxed);
                 let is_close = has_scan && sent.excessive_lag(driver.engine().log()).is_none();
-                set_close(is_close && !driver.engine().is_any_suspended());
+                set_close(is_close && !driver.engine().lanes.is_any_suspended());
             }
             Some(Ok(TargetFrame::Ask { .. })) => return StreamError::Closed,
             Some(Err(error)) => return error.into(),

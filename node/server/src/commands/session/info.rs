@@ -162,7 +162,7 @@ fn clients(call: &Call<'_>, lines: &mut Lines) {
     lines.add("paused_timeout_milliseconds", left_ms);
     // Counting these keys locks every lane, and a calling script holds some.
     if !call.session.request.holds_lanes {
-        lines.add("total_blocking_keys", shared.engine.waiter_count());
+        lines.add("total_blocking_keys", shared.engine.lanes.waiter_count());
     }
 }
 
