@@ -131,7 +131,7 @@ impl Monitor {
             held_bytes,
             client_bytes_left: shared.client_bytes_left(),
             data_bytes,
-            evicts: driver.engine().eviction().is_all_keys(),
+            evicts: driver.engine().limits.eviction().is_all_keys(),
             is_compact: self.awaited_round.is_some_and(|(round, began)| {
                 defrag::is_exhausted(round, began)
                     || self.decision.nearly_stops_writers() && began.elapsed() > DEFRAG_WAIT_MAX

@@ -578,15 +578,17 @@ fn start_housekeeper(
             let Some(control) = control.upgrade() else { return };
             let (driver, gate) = (control.driver(), control.driver().gate());
             let requested = control.view().ring().and_then(|ring| ring.settings.memory_bytes_max);
-            let evicts = driver.engine().eviction().is_all_keys();
+            let evicts = driver.engine().limits.eviction().is_all_keys();
             let demand = driver.memory_demand();
             let configured = size.limit(requested, evicts, || memory::room(overhead));
             let limit = match demand.bound(configured) {
                 target if target == configured => configured,
-                target => memory::step_down(driver.engine().maxmemory_bytes(), target, driver.engine().used_bytes()),
+                target => {
+                    memory::step_down(driver.engine().limits.maxmemory_bytes(), target, driver.engine().used_bytes())
+                }
             };
-            driver.engine().lower_memory_limit(configured, limit);
-            driver.engine().set_out_of_memory(demand.refuses_writes);
+            driver.engine().limits.lower_memory_limit(configured, limit);
+            driver.engine().limits.set_out_of_memory(demand.refuses_writes);
             let now = ringmaster_engine::UnixMs(wall_now_ms());
             // During a restore, do not remove keys: later pieces depend on the keys from earlier pieces.
             let is_restored = control.view().ring().is_some_and(|ring| ring.settings.restoring.is_none());

@@ -101,7 +101,11 @@ impl Reporter {
         let mut samples = vec![
             gauge("keys", "Keys held", status.keys as f64),
             gauge("used_bytes", "Memory that the data occupies", status.used_bytes as f64),
-            gauge("max_bytes", "What the data may occupy; 0 for no limit", self.engine().maxmemory_bytes() as f64),
+            gauge(
+                "max_bytes",
+                "What the data may occupy; 0 for no limit",
+                self.engine().limits.maxmemory_bytes() as f64,
+            ),
             gauge("in_sync", "1 if the ring has this process in sync", one_if(status.in_sync)),
             gauge("primary", "1 if it is the primary of its shard", one_if(status.role == Role::Primary)),
             gauge("serves", "1 if it is primary and would execute a write now", one_if(status.serves)),
@@ -126,7 +130,7 @@ impl Reporter {
         }
         let over_tls = self.clients.clients_over_tls();
         let labelled = LabelledMetrics {
-            policy: self.engine().eviction().name(),
+            policy: self.engine().limits.eviction().name(),
             commands: self.clients.commands(),
             storage_problem: status.storage.and_then(|storage| storage.problem).map(|problem| problem.cause),
             clients: ClientCounts { plain: status.clients.saturating_sub(over_tls.unwrap_or(0)), over_tls },

@@ -85,7 +85,7 @@ impl StorageConfig {
     /// # Errors
     /// A thread cannot be spawned.
     pub fn start_tier(&self, engine: &Arc<Engine>, identity: &Identity) -> io::Result<()> {
-        let Some(size_bytes) = self.tier_bytes.filter(|_| !engine.has_tier()) else { return Ok(()) };
+        let Some(size_bytes) = self.tier_bytes.filter(|_| !engine.tier.is_attached()) else { return Ok(()) };
         let files = Arc::new(self.files(&self.directory.join("tier")));
         let tier = Tier::start(engine, files, self.origin(identity), size_bytes)?;
         self.tier.get_or_init(|| tier);

@@ -48,7 +48,7 @@ mod victims;
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 
 use ringmaster_ring::{Database, Feature, FeatureLevel, Seq, Slot};
 
@@ -77,7 +77,7 @@ pub use inspect::Fingerprint;
 pub(crate) use lane_locks::LaneGuard;
 pub use lane_locks::LaneLocks;
 use lanes::Lanes;
-use memory_limits::MemoryLimits;
+pub use memory_limits::MemoryLimits;
 pub(crate) use observe::ChangeNotifier;
 pub use observe::{Cause, KeyChange};
 pub use prefetch::PREFETCH_MAX;
@@ -87,8 +87,7 @@ pub(crate) use refills::Token;
 pub use restore::{BadPiece, PieceBuilder};
 pub use script::{CallOutcome, ScriptCall, ScriptFn, ScriptTxn};
 pub use sizes::{KeySize, SlotSize};
-use tier::Tier;
-pub use tier::{OffloadBatch, TierConfig, TierCounts};
+pub use tier::{DiskTier, MemoryUse, OffloadBatch, TierConfig, TierCounts};
 pub use transaction::{QueuedScript, QueuedScriptFn, SessionFn, SuspendFn, TransactionHooks, TxnCommand, Watch};
 pub(crate) use txn::Txn;
 
@@ -190,7 +189,7 @@ pub struct Engine {
     log: ShardLog,
     expiry_cycle: maintenance::ExpiryCycle,
     removals: count::RemovalCounts,
-    limits: MemoryLimits,
+    pub limits: MemoryLimits,
     pub lanes: LaneLocks,
     /// The latest time that a caller passed to the engine. Replicas use it: see [`Engine::set_now`].
     now_ms: AtomicU64,
@@ -216,7 +215,7 @@ pub struct Engine {
     /// The ring's feature level, which determines the records that replicas can read.
     feature_level: AtomicU32,
     pub(crate) cluster_mode: bool,
-    tier: OnceLock<Tier>,
+    pub tier: DiskTier,
 }
 
 impl fmt::Debug for Engine {
@@ -262,7 +261,7 @@ impl Engine {
             apply_lock: Mutex::default(),
             feature_level: AtomicU32::new(FeatureLevel::FIRST.0),
             cluster_mode,
-            tier: OnceLock::new(),
+            tier: DiskTier::default(),
         }
     }
 
@@ -482,8 +481,9 @@ impl Engine {
             }
             Ok(())
         });
-        let load =
-            |()| if self.has_tier() { txn.load_for_transaction(queued, writes) } else { Ok(ColdStubs::default()) };
+        let load = |()| {
+            if self.tier.is_attached() { txn.load_for_transaction(queued, writes) } else { Ok(ColdStubs::default()) }
+        };
         let stubs = match room.and_then(load) {
             Ok(stubs) => stubs,
             Err(CommandError::NotPermitted) => return self.defer(txn),
@@ -596,5 +596,5 @@ fn run(spec: &CommandSpec, args: &[&[u8]], txn: &mut Txn<'_>, reply: &mut ReplyB
         reply.add_lookups(txn.lookups.end());
         result
     };
-    if txn.engine.has_tier() { txn.run_loaded(spec, args, counted) } else { counted(txn) }
+    if txn.engine.tier.is_attached() { txn.run_loaded(spec, args, counted) } else { counted(txn) }
 }

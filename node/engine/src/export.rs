@@ -214,7 +214,7 @@ impl<'a> Export<'a> {
         }
         keys.sort_unstable_by_key(|key| key.locator.id());
         let (fetches, mut lane) = (Fetches::default(), self.private_lane());
-        keys.iter().for_each(|key| self.engine.fetch_for_scan(&key.locator, &fetches));
+        keys.iter().for_each(|key| self.engine.tier.fetch_for_scan(&key.locator, &fetches));
         fetches.wait(Duration::MAX);
         for ColdKey { db, name, kind, expires_at, locator } in &keys {
             let (key, mut fits) = (Key::new(self.engine.seed, *db, name), true);

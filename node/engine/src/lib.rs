@@ -40,7 +40,6 @@ pub use commands::{
     ClusterCursor, DATABASES, DataCommand, matches_glob, matches_glob_any_case, parse_database, slot_of_scan,
     sort_refusal_in_cluster,
 };
-pub use engine::LaneLocks;
 pub use engine::{
     BadPiece, BlockingOutcome, BucketLimits, CallOutcome, Cause, Ctx, Engine, EngineConfig, ExecOutcome, GarbageBatch,
     KeyChange, KeyLocation, LaneBusy, PREFETCH_MAX, PieceBuilder, QueuedScript, QueuedScriptFn, RefillCounts,
@@ -48,6 +47,7 @@ pub use engine::{
 };
 pub use engine::{CheckCursor, Comparison, Probe};
 pub use engine::{ColdStore, Fetch, Fetches, OffloadBatch, ReadAhead, TierConfig, TierCounts, UnreadableValue};
+pub use engine::{DiskTier, LaneLocks, MemoryLimits, MemoryUse};
 pub use engine::{Fingerprint, KeySize, SlotSize};
 pub use engine::{FollowError, FollowPiece, FollowSteps, SourcePosition, SourceProgress, SourceState};
 pub use keyspace::{

@@ -84,7 +84,7 @@ fn a_filter_that_cannot_grow_any_more_keeps_its_items() {
         [("EXPANSION 2", 300, "memory limit"), ("EXPANSION 1 TIGHTENING 0.99", 1 << 20, "layers")]
     {
         let engine = engine();
-        engine.set_string_bytes_max(bytes_max);
+        engine.limits.set_string_bytes_max(bytes_max);
         run(&engine, &format!("BF.INSERT f CAPACITY 1 {options}"));
         let capacity_max = run(&engine, "BF.INFO f MAXSCALEDCAPACITY");
         let refused = (0..200).find(|id| run(&engine, &format!("BF.ADD f {id}")).contains(why)).unwrap();
@@ -96,7 +96,7 @@ fn a_filter_that_cannot_grow_any_more_keeps_its_items() {
 #[test]
 fn a_damaged_filter_either_works_or_is_refused_unchanged() {
     let (engine, golden) = (engine(), golden());
-    engine.set_string_bytes_max(1 << 16);
+    engine.limits.set_string_bytes_max(1 << 16);
     let patched = |at: usize, bytes: &[u8]| [&golden[..at], bytes, &golden[at + bytes.len()..]].concat();
     let mut strings = vec![[&golden[..], &[0]].concat(), [&golden[..48], &golden[48..].repeat(100)].concat()];
     for (at, byte) in golden.iter().enumerate() {

@@ -132,7 +132,7 @@ fn buckets_that_outgrow_the_member_evict_and_keep_accepting_writes() {
 fn a_bucket_evicts_only_as_much_as_a_full_container_needs() {
     let engine = with_buckets(BucketLimits { bytes_max: 400_000, ..LARGE_QUOTA });
     fill(&engine, SHOP, 0..4_000);
-    engine.lower_memory_limit(2 << 30, 380_000);
+    engine.limits.lower_memory_limit(2 << 30, 380_000);
     fill(&engine, SHOP, 4_000..5_000);
     assert!((330_000..350_000).contains(&engine.bucket_use(SHOP).bytes), "{:?}", engine.bucket_use(SHOP));
 }
@@ -229,7 +229,7 @@ fn token(engine: &Engine, db: u8, key: &str) -> String {
 fn a_bucket_with_many_tokens_evicts_only_its_own() {
     const KEYS_MAX: u64 = 2_048;
     let engine = with_buckets(LARGE_QUOTA);
-    engine.set_memory_limit(KEYS_MAX * 160 * 64);
+    engine.limits.set_memory_limit(KEYS_MAX * 160 * 64);
     let take_tokens = |db, keys: std::ops::Range<usize>| -> Vec<_> {
         keys.map(|n| format!("{{a}}{n}")).map(|key| (db, token(&engine, db, &key), key)).collect()
     };

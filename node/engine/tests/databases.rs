@@ -201,7 +201,7 @@ fn large_writes_and_transactions_do_not_overfill_a_rejecting_bucket() {
 #[test]
 fn a_bucket_on_another_shard_shrinks_no_quota_here() {
     let engine = shard();
-    engine.set_memory_limit(100_000);
+    engine.limits.set_memory_limit(100_000);
     let elsewhere = BucketLimits { placement: OneShard, is_on_other_shard: true, ..quota(80_000) };
     engine.set_buckets(&[(16, quota(80_000)), (17, elsewhere)].into());
     assert_eq!([SHOP, JOBS].map(|db| engine.bucket_bytes_max(db)), [80_000; 2]);

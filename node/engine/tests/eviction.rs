@@ -154,7 +154,7 @@ fn expired_keys_are_removed_before_live_ones_are_evicted() {
         let mut cache = Cache::new(eviction, 0, None);
         cache.set_all("live:", 5_000, "EX 9000");
         cache.set_all("brief:", 500, "EX 100");
-        cache.engine.set_memory_limit(cache.engine.used_bytes());
+        cache.engine.limits.set_memory_limit(cache.engine.used_bytes());
         cache.now.0 += 100_000;
         cache.set_all("later:", 450, "EX 9000");
         assert_eq!(cache.engine.evicted_keys(), 0, "{eviction}");
@@ -227,7 +227,7 @@ fn writes_evict_from_other_lanes_while_the_lane_with_most_keys_is_locked() {
     let mut cache = Cache::new(Eviction::AllKeysLru, 0, None);
     (0..30_000).for_each(|n| cache.set(&format!("{{app}}{n}"), 1, ""));
     cache.set("first", 30_000, "");
-    cache.engine.set_memory_limit(cache.engine.used_bytes() - 1);
+    cache.engine.limits.set_memory_limit(cache.engine.used_bytes() - 1);
     cache.set("second", 1, "");
     // The gate is called with the lane locked, so it can simulate a slow command.
     let write_meanwhile = |_| {

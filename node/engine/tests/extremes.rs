@@ -40,7 +40,7 @@ fn requests(name: &str, words_min: usize, words_max: usize) -> Vec<String> {
 #[test]
 fn no_number_in_a_write_crashes_the_primary_or_a_replica() {
     let (primary, replica, mut accepted) = (engine(), engine_seeded(2), 0);
-    primary.set_string_bytes_max(1 << 20);
+    primary.limits.set_string_bytes_max(1 << 20);
     let writes = commands().filter(|spec| spec.flags.has(Flags::WRITE) && spec.keys != Keys::None);
     for spec in writes.filter(|spec| matches!(spec.handler, Handler::Data(_))) {
         let (words_min, words_max) = match spec.arity {

@@ -68,7 +68,7 @@ fn a_dump_of_libraries_round_trips() {
 #[test]
 fn libraries_take_a_quarter_of_the_memory_at_most() {
     let engine = engine();
-    engine.set_memory_limit(1 << 20);
+    engine.limits.set_memory_limit(1 << 20);
     let large = |n: usize| Library { code: vec![b'x'; 100_000].into(), ..library(&format!("l{n}"), &format!("f{n}")) };
     assert_eq!([0, 1].map(|n| load(&engine, large(n))), ["", ""]);
     assert!(load(&engine, large(2)).starts_with("-OOM"));

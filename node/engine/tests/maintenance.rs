@@ -400,7 +400,7 @@ fn evictions_are_replicated() {
     }
     primary.set_maxmemory(primary.used_bytes() / 2, Eviction::AllKeysRandom);
     while primary.evict_cycle(NOW, 10, &always) > 0 {}
-    assert!(primary.used_bytes() <= primary.maxmemory_bytes());
+    assert!(primary.used_bytes() <= primary.limits.maxmemory_bytes());
     replicate(&primary, &copy);
     assert_eq!(digests(&copy), digests(&primary));
 }

@@ -192,11 +192,11 @@ impl World {
                 (0..KEYS).for_each(|key| self.change(key, before[key ^ 2]));
             }
             Step::Evict => {
-                self.engine.set_memory_limit(1);
+                self.engine.limits.set_memory_limit(1);
                 while self.engine.lanes.key_count() > 0 {
                     self.engine.evict_cycle(self.now(), KEYS, &always);
                 }
-                self.engine.set_memory_limit(0);
+                self.engine.limits.set_memory_limit(0);
                 self.keys.iter_mut().for_each(|key| key.value = None);
             }
             Step::AdvanceClock { seconds, runs_expiry } => {
@@ -286,7 +286,7 @@ fn the_first_tokens_of_two_primaries_in_equal_epochs_differ() {
 fn tokens_stay_within_their_memory_limit_and_the_oldest_are_evicted_first() {
     const KEYS_MAX: u64 = 2_048;
     let engine = engine();
-    engine.set_memory_limit(KEYS_MAX * 160 * 64);
+    engine.limits.set_memory_limit(KEYS_MAX * 160 * 64);
     let tagged: Vec<String> = (0..3_000).map(|number| token(&engine, &format!("{{a}}{number}"))).collect();
     let others = ["{b}1", "{b}2"].map(|key| (key, token(&engine, key)));
     assert!(others.iter().all(|(key, token)| try_refill(&engine, key, token)), "a full lane starves no other");

@@ -269,7 +269,7 @@ fn a_flush_is_one_short_record_however_many_keys_it_invalidates() {
 fn a_flush_is_remembered_for_older_tokens_until_memory_is_short_and_then_they_are_refused() {
     let engine = engine();
     // There is room for 8 flushes.
-    engine.set_memory_limit(64 << 10);
+    engine.limits.set_memory_limit(64 << 10);
     let tokens =
         ["a", "b"].map(|key| run(&engine, &format!("GETEX {key} FILL 9")).split('"').nth(1).unwrap().to_owned());
     assert!(flush_tag(&engine, 0, &ALL_SLOTS, "first"));

@@ -331,7 +331,7 @@ fn fill(engine: &Engine, client: &Client, keys: std::ops::Range<usize>, line: im
                 assert!(engine.used_bytes() < MIB + MIB / 8, "{}", engine.used_bytes());
                 return !reply.contains("OOM");
             }
-            None => drop(make_cold(engine, engine.bytes_to_offload(), || assert!(!client.was_woken()))),
+            None => drop(make_cold(engine, engine.memory_use().bytes_to_offload(), || assert!(!client.was_woken()))),
         }
         assert!(client.was_woken());
     };
@@ -360,8 +360,8 @@ fn keys_are_evicted_only_once_the_tier_is_full_too() {
     let (engine, client) = small_engine(Eviction::AllKeysLru);
     assert_eq!((fill(&engine, &client, 0..3_500, set), engine.evicted_keys()), (3_500, 0));
     let write = |number| {
-        while engine.bytes_to_offload() > 0 {
-            make_cold(&engine, engine.bytes_to_offload(), || {});
+        while engine.memory_use().bytes_to_offload() > 0 {
+            make_cold(&engine, engine.memory_use().bytes_to_offload(), || {});
         }
         assert_eq!(run(&engine, &set(number)), "OK");
     };
@@ -377,7 +377,7 @@ fn memory_is_the_limit_if_no_value_is_eligible_or_the_tier_is_stopped() {
 
     let (engine, client) = small_engine(Eviction::AllKeysLru);
     fill(&engine, &client, 0..2_000, set);
-    engine.set_tier_stopped(true);
+    engine.tier.set_stopped(true);
     let cold = counts(&engine).values;
     (2_000..3_000).for_each(|number| assert_eq!(client.attempt(&engine, &[&set(number)]).as_deref(), Some("OK")));
     assert!(
@@ -444,7 +444,7 @@ fn the_least_used_values_become_cold_and_a_single_read_does_not_promote_them() {
     let is_cold = |number: usize| run(&engine, &format!("MEMORY USAGE k{number}")).parse::<u32>().unwrap() < 200;
     (0..1_000).for_each(|number| drop(run_at(&engine, &set(number), UnixMs(NOW.0 - 60_000))));
     (0..500).for_each(|number| drop(run(&engine, &format!("GET k{number}"))));
-    make_cold(&engine, engine.bytes_to_offload(), || {});
+    make_cold(&engine, engine.memory_use().bytes_to_offload(), || {});
     let cold: Vec<usize> = (0..1_000).filter(|number| is_cold(*number)).collect();
     assert!(cold.len() > 50 && cold[0] >= 500, "{cold:?}");
     for (after_ms, stays_cold) in [(0, true), (10_000, true), (11_000, false)] {

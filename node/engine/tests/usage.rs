@@ -28,7 +28,7 @@ fn read_hot_keys(engine: &Engine) {
 
 /// Evicts half of the keys, and returns how many of the 100 hot keys survive.
 fn hot_keys_kept(engine: &Engine, now: UnixMs) -> usize {
-    engine.set_memory_limit(1);
+    engine.limits.set_memory_limit(1);
     assert_eq!(engine.evict_cycle(now, 2_000, &always), 2_000);
     (0..100).filter(|n| run_at(engine, &format!("EXISTS k{n}"), now) == "1").count()
 }

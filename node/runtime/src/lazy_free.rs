@@ -65,7 +65,7 @@ impl LazyFree {
 
 /// How many bytes may wait in the queue now. Without `maxmemory` the available memory is unknown, so the result is 0.
 fn room(engine: &Engine) -> u64 {
-    let limit = engine.maxmemory_bytes();
+    let limit = engine.limits.maxmemory_bytes();
     (limit + limit / EXCESS_DIVISOR).saturating_sub(engine.used_bytes())
 }
 

@@ -180,7 +180,7 @@ impl Shared {
         self.limits.change(|limits| {
             let result = change(limits);
             self.pubsub.limit(limits.messages.hard_bytes());
-            self.engine.set_string_bytes_max(limits.argument_bytes_max);
+            self.engine.limits.set_string_bytes_max(limits.argument_bytes_max);
             result
         })
     }

@@ -118,10 +118,11 @@ fn respond(engine: &Engine, server: &Shared, query: Query) -> Response {
 }
 
 fn summary(engine: &Engine, server: &Shared) -> Summary {
-    let (memory_bytes, tier_bytes) = (engine.maxmemory_bytes(), engine.tier_counts().map_or(0, |tier| tier.size_bytes));
+    let (memory_bytes, tier_bytes) =
+        (engine.limits.maxmemory_bytes(), engine.tier_counts().map_or(0, |tier| tier.size_bytes));
     Summary {
         capacity_bytes: (memory_bytes > 0).then_some(memory_bytes + tier_bytes),
-        eviction: engine.eviction().to_string(),
+        eviction: engine.limits.eviction().to_string(),
         libraries: engine.libraries().iter().map(|library| (library.name.clone(), library.id())).collect(),
         limits: Some(Limits {
             excess_bytes: if memory_bytes > 0 { engine.counted_bytes().saturating_sub(memory_bytes) } else { 0 },

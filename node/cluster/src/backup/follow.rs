@@ -23,7 +23,7 @@ pub fn follow(driver: &Driver<RealEnv>, fence: PieceFence, piece: &[u8]) -> Resu
             return Err(PieceError::NotPrimary);
         }
         if piece.may_grow() && is_full(engine) {
-            return Err(PieceError::NoRoom(engine.maxmemory_bytes()));
+            return Err(PieceError::NoRoom(engine.limits.maxmemory_bytes()));
         }
         engine.follow(&piece, UnixMs(wall_now_ms()), &permit)?.ok_or(PieceError::NotPrimary)
     })?;

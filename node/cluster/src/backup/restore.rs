@@ -76,7 +76,7 @@ fn write(driver: &Driver<RealEnv>, id: PieceId, piece: &[u8]) -> Result<Seq, Pie
     let engine = driver.engine();
     let written = match id.piece {
         0 => engine.begin_restore(&permit)?,
-        _ if is_full(engine) => return Err(PieceError::NoRoom(engine.maxmemory_bytes())),
+        _ if is_full(engine) => return Err(PieceError::NoRoom(engine.limits.maxmemory_bytes())),
         _ => engine.restore(piece, &permit)?,
     };
     written.ok_or(PieceError::NotPrimary)
@@ -84,9 +84,9 @@ fn write(driver: &Driver<RealEnv>, id: PieceId, piece: &[u8]) -> Result<Seq, Pie
 
 /// Whether there is no memory for another batch of data. This may be temporary, because a disk tier can free memory.
 pub(super) fn is_full(engine: &Engine) -> bool {
-    let limit = engine.maxmemory_bytes();
+    let limit = engine.limits.maxmemory_bytes();
     engine.is_tier_overloaded()
-        || engine.is_out_of_memory()
+        || engine.limits.is_out_of_memory()
         || limit > 0 && engine.counted_bytes() > limit.saturating_add(limit / OVERSHOOT_DIVISOR)
 }
 

@@ -221,11 +221,11 @@ impl<E: Env> Driver<E> {
     /// Whether more data may be imported now. Imports wait while client writes are throttled, while this shard's
     /// replicas lag, and while memory is short.
     pub(crate) fn has_room_for_import(&self) -> bool {
-        let (engine, limit) = (self.engine(), self.engine().maxmemory_bytes());
+        let (engine, limit) = (self.engine(), self.engine().limits.maxmemory_bytes());
         let margin = limit / OVERSHOOT_DIVISOR;
         // Imported data counts against the limit for clients too. Without eviction, leave a margin so that their writes
         // are not rejected.
-        let bytes_max = match engine.eviction() {
+        let bytes_max = match engine.limits.eviction() {
             Eviction::NoEviction if engine.is_tier_running_out() => return false,
             Eviction::NoEviction => limit - margin,
             policy if policy.is_all_keys() => limit.saturating_add(margin),
@@ -234,7 +234,7 @@ impl<E: Env> Driver<E> {
         };
         (limit == 0 || engine.counted_bytes() <= bytes_max)
             && !engine.must_wait_for_round()
-            && !engine.is_out_of_memory()
+            && !engine.limits.is_out_of_memory()
             && engine.log().lag_after(self.committed()).lacks_bytes <= AHEAD_BYTES_MAX
             && self.env().now() >= *self.moves().writers_wait_until.lock()
     }

@@ -111,7 +111,7 @@ impl Tier {
             .ok();
         let tier = Arc::new(Self { engine: Arc::downgrade(engine), reads, async_reads, mover, facts });
         let config = TierConfig { size_bytes, value_bytes_min: VALUE_BYTES_MIN };
-        engine.attach_tier(config, Box::new(Handle(Arc::clone(&tier))));
+        engine.tier.attach(config, Box::new(Handle(Arc::clone(&tier))));
         let own = Arc::clone(&tier);
         thread::Builder::new()
             .name("tier-ask".into())
@@ -151,7 +151,7 @@ impl Tier {
         if facts.writes_since.is_some_and(|since| since.elapsed() > SLOW_AFTER)
             && let Some(engine) = self.engine.upgrade()
         {
-            engine.set_tier_stopped(true);
+            engine.tier.set_stopped(true);
         }
     }
 
@@ -238,7 +238,7 @@ impl Mover {
             none => none.insert(timed(tier, || Segments::begin(self.reader.clone(), self.segment_bytes))?),
         };
         timed(tier, || segments.remove_unused())?;
-        let (bytes, began) = (engine.bytes_to_offload(), Instant::now());
+        let (bytes, began) = (engine.memory_use().bytes_to_offload(), Instant::now());
         let is_backing_off = backoff_until.is_some_and(|until| began < until) && !engine.must_wait_for_round();
         let mut cooled = Ok(0);
         if bytes == 0 {
@@ -248,7 +248,7 @@ impl Mover {
             cooled = check_space(&**files, 4, "the tier").and_then(|()| {
                 let mut throttle = Throttle::begin();
                 let choice = engine.choose_outgoing(bytes, UnixMs(wall_now_ms()), || {
-                    if !engine.needs_round_soon() {
+                    if !engine.memory_use().needs_round_soon() {
                         throttle.sleep_if_due();
                     }
                 });
@@ -287,7 +287,7 @@ impl Mover {
         let was_stopped = std::mem::replace(&mut facts.stopped, error.map(problem)).is_some();
         facts.errors += u64::from(error.is_some());
         facts.file_bytes = self.segments.as_ref().map_or(0, Segments::file_bytes);
-        engine.set_tier_stopped(error.is_some());
+        engine.tier.set_stopped(error.is_some());
         drop(facts);
         match error {
             Some(error) if !was_stopped => tracing::error!(%error, "no more values move to the tier"),
@@ -324,7 +324,8 @@ mod tests {
         let (reads, mover, facts) = Default::default();
         let tier = Arc::new(Tier { engine: Arc::downgrade(&engine), reads, async_reads: None, mover, facts });
         engine
-            .attach_tier(TierConfig { size_bytes: u64::MAX, value_bytes_min: 0 }, Box::new(Handle(Arc::clone(&tier))));
+            .tier
+            .attach(TierConfig { size_bytes: u64::MAX, value_bytes_min: 0 }, Box::new(Handle(Arc::clone(&tier))));
         let (cluster, generation, files) = (ClusterUuid(1), Generation(1), disk.volumes().main);
         let origin = Origin { cluster, generation, shard: ShardId(0), member: MemberId(1), boot: BootId(1) };
         let (reader, segment_bytes) = (SegmentReader::new(Arc::clone(&files), origin), 64 << 10);

@@ -99,7 +99,7 @@ fn stats(txn: &mut Txn<'_>, reply: &mut ReplyBuf) -> CommandResult {
         ("keys.count", keys),
         ("keys.bytes-per-key", bytes.checked_div(keys).unwrap_or(0)),
         ("dataset.bytes", bytes),
-        ("maxmemory", txn.engine.maxmemory_bytes()),
+        ("maxmemory", txn.engine.limits.maxmemory_bytes()),
     ];
     reply.map(fields.len());
     for (name, value) in fields {

@@ -42,7 +42,7 @@ impl<'a> Pattern<'a> {
     /// Loads the values that the pattern selects for `elements` from the disk tier. The request does not name these
     /// keys.
     fn load_cold(self, txn: &mut Txn<'_>, home: Option<Slot>, elements: &[Vec<u8>]) -> CommandResult {
-        let (Self::Key { prefix, suffix, .. }, true) = (self, txn.engine.has_tier()) else { return Ok(()) };
+        let (Self::Key { prefix, suffix, .. }, true) = (self, txn.engine.tier.is_attached()) else { return Ok(()) };
         let is_cold = |name: &Vec<u8>| {
             home.is_none_or(|home| home == Slot::of_key(name)) && !txn.cold_keys([txn.key(name)].into_iter()).is_empty()
         };
@@ -202,7 +202,7 @@ fn sort_elements(txn: &mut Txn<'_>, args: &[&[u8]], may_store: bool, reply: &mut
     };
     let mut elements = elements?;
     let names_keys = |pattern: &Pattern<'_>| matches!(pattern, Pattern::Key { .. });
-    if txn.engine.has_tier() && options.by.iter().chain(&options.get).any(names_keys) {
+    if txn.engine.tier.is_attached() && options.by.iter().chain(&options.get).any(names_keys) {
         txn.admit_load()?;
     }
     options.by.iter().try_for_each(|by| by.load_cold(txn, options.home, &elements))?;

@@ -215,7 +215,7 @@ impl Engine {
 
     /// The eviction policy that applies in a bucket.
     pub fn bucket_eviction(&self, db: Database) -> Eviction {
-        if self.buckets.rejects_when_full(db) { Eviction::NoEviction } else { self.eviction().for_buckets() }
+        if self.buckets.rejects_when_full(db) { Eviction::NoEviction } else { self.limits.eviction().for_buckets() }
     }
 
     /// How many bytes a bucket may hold before it evicts: its share, or its former larger share while that still
@@ -254,7 +254,7 @@ impl Engine {
             room if limit > 0 && reserved > room => scaled(bytes_max, room, reserved),
             _ => u128::from(bytes_max),
         };
-        let (limit, configured) = (self.maxmemory_bytes(), self.limits.configured_bytes.load(Ordering::Relaxed));
+        let (limit, configured) = (self.limits.maxmemory_bytes(), self.limits.configured_bytes.load(Ordering::Relaxed));
         let mut share = share_of(limit);
         if limit != configured {
             // The container is short of memory. Buckets give up only the missing amount, and may keep using memory that

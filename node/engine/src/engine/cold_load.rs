@@ -17,7 +17,7 @@ use ringmaster_ring::{Database, Slot};
 
 use super::{Engine, Fetches, KeyLocation, Txn, TxnCommand, UnreadableValue};
 use crate::commands::{CommandError, CommandResult};
-use crate::keyspace::{Entry, Key, Lane, Locator, lane_of};
+use crate::keyspace::{Entry, Key, Lane, lane_of};
 use crate::log::Batch;
 use crate::record::{self, Effect};
 use crate::table::{CommandSpec, Flags};
@@ -148,7 +148,8 @@ impl Txn<'_> {
         if stubs.entries.is_empty() || stubs.record_bytes != self.record_bytes() {
             return;
         }
-        let (now, has_spare, is_full) = (self.now, self.engine.has_memory_to_spare(), self.engine.is_over_maxmemory());
+        let (now, has_spare, is_full) =
+            (self.now, self.engine.memory_use().has_memory_to_spare(), self.engine.memory_use().is_over_maxmemory());
         for (slot, hash, mut stub) in stubs.entries {
             let since_s = stub.cold_mut().and_then(|cold| cold.record_read(now));
             let stays = has_spare || !is_full && since_s.is_some_and(|since_s| since_s <= REREAD_WINDOW_S);
@@ -161,8 +162,10 @@ impl Txn<'_> {
     /// Defers the request while memory is full and the disk tier is about to free some.
     pub(super) fn defer_if_full(&self) -> CommandResult {
         let (engine, fetches) = (self.engine, self.fetches_if_deferrable());
-        let tier =
-            engine.tier.get().filter(|tier| engine.is_over_maxmemory() && tier.can_free_memory(engine.used_bytes()));
+        let tier = engine
+            .tier
+            .get()
+            .filter(|tier| engine.memory_use().is_over_maxmemory() && tier.can_free_memory(engine.used_bytes()));
         let Some((tier, fetches)) = tier.zip(fetches) else { return Ok(()) };
         let Some(waker) = fetches.waker() else { return Ok(()) };
         fetches.record_wait();
@@ -174,7 +177,11 @@ impl Txn<'_> {
     pub(crate) fn admit_load(&self) -> CommandResult {
         self.defer_if_full()?;
         let is_stuck = self.engine.tier.get().is_some_and(|tier| !tier.can_free_memory(self.engine.used_bytes()));
-        if is_stuck && self.engine.is_far_over_maxmemory() { Err(CommandError::OutOfMemory) } else { Ok(()) }
+        if is_stuck && self.engine.memory_use().is_far_over_maxmemory() {
+            Err(CommandError::OutOfMemory)
+        } else {
+            Ok(())
+        }
     }
 
     /// The client's set of disk reads, if the request can still be deferred until its values arrive.
@@ -235,7 +242,7 @@ impl Engine {
     #[inline(never)]
     pub(super) fn load_for_record(&self, lane: &mut Lane, key: &Key<'_>, now: UnixMs) -> Result<(), UnreadableValue> {
         if let Some(cold) = lane.cold(key) {
-            let fetches = self.read_blocking(cold.locator(), Duration::MAX);
+            let fetches = self.tier.read_blocking(cold.locator(), Duration::MAX);
             install_value(lane, key, &fetches)?;
             // Mark the key as recently used. Applying a record does not, so the value could move to disk again before
             // the next record.
@@ -248,18 +255,8 @@ impl Engine {
     /// unchanged.
     pub(super) fn with_value<R>(&self, entry: &Entry, visit: impl FnOnce(&Entry) -> R) -> Result<R, UnreadableValue> {
         let Some(cold) = entry.cold() else { return Ok(visit(entry)) };
-        let payload = self.read_blocking(cold.locator(), BLOCKING_READ_TIMEOUT).payload(cold.locator())?;
+        let payload = self.tier.read_blocking(cold.locator(), BLOCKING_READ_TIMEOUT).payload(cold.locator())?;
         Ok(visit(&entry.warmed(self.seed, &payload).ok_or(UnreadableValue)?))
-    }
-
-    fn read_blocking(&self, locator: &Locator, timeout: Duration) -> Fetches {
-        let fetches = Fetches::default();
-        if let Some(tier) = self.tier.get() {
-            tier.blocking_reads.fetch_add(1, Ordering::Relaxed);
-            fetches.request(&*tier.store, locator, true);
-            fetches.wait(timeout);
-        }
-        fetches
     }
 }
 

@@ -39,7 +39,7 @@ impl Txn<'_> {
     /// sync has only a part of each database.
     pub(crate) fn swap(&mut self, a: Database, b: Database) -> Result<(), CommandError> {
         let (now, clock, seed) = (self.now, self.clock, self.engine.seed);
-        if self.engine.has_tier() {
+        if self.engine.tier.is_attached() {
             self.load_databases([a, b])?;
         }
         let bytes = self.held().flat_map(|lane| entries_of(lane, [a, b])).map(Entry::bytes).sum();

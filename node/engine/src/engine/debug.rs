@@ -110,7 +110,7 @@ impl Engine {
                 false => format!(" serializedlength:{}", rdb::dump(value).len().saturating_sub(FOOTER_BYTES)),
             };
             let encoding = value.encoding();
-            let idle_s = entry.usage().idle_ms(self.eviction().usage_kind(), ctx.now) / 1_000;
+            let idle_s = entry.usage().idle_ms(self.limits.eviction().usage_kind(), ctx.now) / 1_000;
             // The value's address is useless to clients, so it is reported as 0.
             format!("Value at:0x0 refcount:1 encoding:{encoding}{length} lru:0 lru_seconds_idle:{idle_s}")
         };

@@ -66,7 +66,7 @@ impl Engine {
         if is_bucket(txn.db) {
             self.make_room_in_bucket(txn, args, written_key())?;
         }
-        if self.has_tier() {
+        if self.tier.is_attached() {
             txn.defer_if_full()?;
         }
         txn.reserve_record(bytes)?;
@@ -122,7 +122,7 @@ impl Engine {
     }
 
     fn is_over_limit(&self) -> bool {
-        let limit = self.maxmemory_bytes();
+        let limit = self.limits.maxmemory_bytes();
         limit > 0 && self.counted_bytes() > limit
     }
 }

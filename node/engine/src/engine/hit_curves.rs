@@ -107,12 +107,12 @@ impl Engine {
             self.hit_curves.update(db, pool, now, || totals(db.bucket()));
         }
         let tier_bytes = self.tier.get().map_or(0, |tier| tier.config.size_bytes);
-        let capacity_bytes = match self.maxmemory_bytes() {
+        let capacity_bytes = match self.limits.maxmemory_bytes() {
             0 => u64::MAX,
             limit => limit.saturating_add(tier_bytes).saturating_sub(in_buckets).max(1),
         };
         let used_bytes = self.data_bytes().saturating_sub(in_buckets);
-        let pool = PoolState { capacity_bytes, used_bytes, policy: self.eviction(), keys_max: KEYS_MAX };
+        let pool = PoolState { capacity_bytes, used_bytes, policy: self.limits.eviction(), keys_max: KEYS_MAX };
         self.hit_curves.update(Database::ZERO, pool, now, || totals(None));
     }
 

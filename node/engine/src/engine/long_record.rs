@@ -142,7 +142,7 @@ impl Engine {
     }
 
     fn available_bytes(&self, over_budget: usize) -> u64 {
-        let limit = self.maxmemory_bytes();
+        let limit = self.limits.maxmemory_bytes();
         let headroom = (limit / HEADROOM_DIVISOR).max(HEADROOM_BYTES_MIN);
         let used = self.used_bytes().saturating_add(over_budget as u64);
         if limit == 0 { u64::MAX } else { limit.saturating_sub(used).saturating_add(2 * headroom) }

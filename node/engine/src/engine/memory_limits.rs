@@ -13,14 +13,15 @@ const METADATA_DIVISOR: u64 = 64;
 /// The memory that refill tokens may take if there is no memory limit.
 const METADATA_BYTES_DEFAULT: u64 = 64 << 20;
 
-pub(super) struct MemoryLimits {
+/// The limits on the memory of the data.
+pub struct MemoryLimits {
     /// 0 for no limit.
     maxmemory_bytes: AtomicU64,
     /// The configured memory limit. `maxmemory_bytes` is lower while the container is short of memory.
     pub(super) configured_bytes: AtomicU64,
-    /// See [`Engine::set_out_of_memory`].
+    /// See [`Self::set_out_of_memory`].
     is_out_of_memory: AtomicBool,
-    /// The maximum length of a string: see [`Engine::set_string_bytes_max`].
+    /// The maximum length of a string: see [`Self::set_string_bytes_max`].
     pub(super) string_bytes_max: AtomicUsize,
     /// The eviction policy of all lanes, as its index in [`Eviction::ALL`].
     eviction: AtomicUsize,
@@ -37,11 +38,39 @@ impl MemoryLimits {
         }
     }
 
-    fn maxmemory_bytes(&self) -> u64 {
+    /// Changes only the memory limit. Waits for no lane.
+    pub fn set_memory_limit(&self, maxmemory_bytes: u64) {
+        self.lower_memory_limit(maxmemory_bytes, maxmemory_bytes);
+    }
+
+    /// Sets a memory limit below the configured one, for a container that is short of memory.
+    pub fn lower_memory_limit(&self, configured_bytes: u64, maxmemory_bytes: u64) {
+        self.configured_bytes.store(configured_bytes, Ordering::Relaxed);
+        self.maxmemory_bytes.store(maxmemory_bytes, Ordering::Relaxed);
+    }
+
+    /// While this is set, writes that need memory get `OOM` whatever the policy: the container is full, and eviction
+    /// does not help.
+    pub fn set_out_of_memory(&self, is_out: bool) {
+        self.is_out_of_memory.store(is_out, Ordering::Relaxed);
+    }
+
+    pub fn is_out_of_memory(&self) -> bool {
+        self.is_out_of_memory.load(Ordering::Relaxed)
+    }
+
+    /// Limits the length of strings, within the fixed maximum of 512 MiB. A single SETRANGE can allocate that much at
+    /// once.
+    pub fn set_string_bytes_max(&self, bytes_max: usize) {
+        self.string_bytes_max.store(bytes_max, Ordering::Relaxed);
+    }
+
+    /// 0 for no limit.
+    pub fn maxmemory_bytes(&self) -> u64 {
         self.maxmemory_bytes.load(Ordering::Relaxed)
     }
 
-    fn eviction(&self) -> Eviction {
+    pub fn eviction(&self) -> Eviction {
         Eviction::ALL.get(self.eviction.load(Ordering::Relaxed)).copied().unwrap_or_default()
     }
 
@@ -77,46 +106,10 @@ impl Engine {
     /// Changes the memory limit (0 for none) and the eviction policy. Waits for every lane, so do not call it on
     /// threads that serve clients.
     pub fn set_maxmemory(&self, maxmemory_bytes: u64, eviction: Eviction) {
-        self.set_memory_limit(maxmemory_bytes);
+        self.limits.set_memory_limit(maxmemory_bytes);
         self.limits.eviction.store(eviction as usize, Ordering::Relaxed);
         for mut lane in (0..LANE_COUNT).filter_map(|number| self.lanes.lock(number)) {
             lane.eviction = eviction;
         }
-    }
-
-    /// Changes only the memory limit. Waits for no lane.
-    pub fn set_memory_limit(&self, maxmemory_bytes: u64) {
-        self.lower_memory_limit(maxmemory_bytes, maxmemory_bytes);
-    }
-
-    /// Sets a memory limit below the configured one, for a container that is short of memory.
-    pub fn lower_memory_limit(&self, configured_bytes: u64, maxmemory_bytes: u64) {
-        self.limits.configured_bytes.store(configured_bytes, Ordering::Relaxed);
-        self.limits.maxmemory_bytes.store(maxmemory_bytes, Ordering::Relaxed);
-    }
-
-    /// While this is set, writes that need memory get `OOM` whatever the policy: the container is full, and eviction
-    /// does not help.
-    pub fn set_out_of_memory(&self, is_out: bool) {
-        self.limits.is_out_of_memory.store(is_out, Ordering::Relaxed);
-    }
-
-    pub fn is_out_of_memory(&self) -> bool {
-        self.limits.is_out_of_memory.load(Ordering::Relaxed)
-    }
-
-    /// Limits the length of strings, within the fixed maximum of 512 MiB. A single SETRANGE can allocate that much at
-    /// once.
-    pub fn set_string_bytes_max(&self, bytes_max: usize) {
-        self.limits.string_bytes_max.store(bytes_max, Ordering::Relaxed);
-    }
-
-    /// 0 for no limit.
-    pub fn maxmemory_bytes(&self) -> u64 {
-        self.limits.maxmemory_bytes()
-    }
-
-    pub fn eviction(&self) -> Eviction {
-        self.limits.eviction()
     }
 }

@@ -170,7 +170,7 @@ impl Engine {
                 Effect::Keyed { db, key, change } => {
                     let key = locate(db, key);
                     let lane = lane_for_key(lanes, &key)?;
-                    if self.has_tier() && change.needs_value() {
+                    if self.tier.is_attached() && change.needs_value() {
                         self.load_for_record(lane, &key, now).map_err(|UnreadableValue| BadRecord::Unreadable)?;
                     }
                     lane.apply(&key, &change, now)?;

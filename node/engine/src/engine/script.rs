@@ -351,15 +351,18 @@ impl Engine {
                 return ExecOutcome::NotPermitted;
             }
             let writes = call.access == Access::Write;
-            let stubs =
-                match if self.has_tier() { txn.load_for_script(call.keys, writes) } else { Ok(ColdStubs::default()) } {
-                    Ok(stubs) => stubs,
-                    Err(CommandError::NotPermitted) => return ExecOutcome::NotPermitted,
-                    Err(error) => {
-                        reply.error(&error.to_string());
-                        return self.finish(&mut txn);
-                    }
-                };
+            let stubs = match if self.tier.is_attached() {
+                txn.load_for_script(call.keys, writes)
+            } else {
+                Ok(ColdStubs::default())
+            } {
+                Ok(stubs) => stubs,
+                Err(CommandError::NotPermitted) => return ExecOutcome::NotPermitted,
+                Err(error) => {
+                    reply.error(&error.to_string());
+                    return self.finish(&mut txn);
+                }
+            };
             let memory_check = match txn.write_permit().filter(|_| writes) {
                 Some(_) => self.make_room_for_script(&mut txn, call.keys.first().copied()),
                 // The script only reads, or it holds no lane and is restarted with lanes when it accesses a key.

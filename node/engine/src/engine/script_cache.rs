@@ -287,7 +287,7 @@ impl Engine {
 
     pub(super) fn check_room_for_code(&self, more_bytes: usize) -> Result<(), &'static str> {
         let loaded = self.script_caches.cluster.loaded_bytes() as u64 + self.libraries.bytes();
-        let limit = self.maxmemory_bytes();
+        let limit = self.limits.maxmemory_bytes();
         if more_bytes > 0 && limit > 0 && loaded + more_bytes as u64 > limit / CODE_DIVISOR {
             return Err(
                 "OOM scripts and functions may take a quarter of 'maxmemory': use SCRIPT FLUSH or FUNCTION DELETE",
@@ -321,7 +321,7 @@ impl Engine {
     /// Whether a body fits into the budget that all buckets share: the full caches of many buckets would not fit into a
     /// small member.
     fn can_cache(&self, bucket: Option<BucketId>, body: &[u8]) -> bool {
-        let (limit, used) = (self.maxmemory_bytes(), self.script_caches.bucket_bytes.load(Ordering::Relaxed));
+        let (limit, used) = (self.limits.maxmemory_bytes(), self.script_caches.bucket_bytes.load(Ordering::Relaxed));
         bucket.is_none() || limit == 0 || used + body.len() as u64 <= limit / CODE_DIVISOR
     }
 }

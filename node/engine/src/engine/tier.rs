@@ -10,8 +10,9 @@
 //! every copy of a shard has room for its primary's data, although each copy chooses its own cold values.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::task::Waker;
+use std::time::Duration;
 
 use ringmaster_ring::{Database, Slot};
 
@@ -118,10 +119,14 @@ impl Tier {
     }
 }
 
-impl Engine {
+/// An engine's disk tier, if one is attached.
+#[derive(Default)]
+pub struct DiskTier(OnceLock<Tier>);
+
+impl DiskTier {
     /// Attaches a disk tier permanently. A second call does nothing.
-    pub fn attach_tier(&self, config: TierConfig, store: Box<dyn ColdStore>) {
-        self.tier.get_or_init(|| Tier {
+    pub fn attach(&self, config: TierConfig, store: Box<dyn ColdStore>) {
+        self.0.get_or_init(|| Tier {
             config,
             store,
             is_stopped: AtomicBool::new(false),
@@ -135,15 +140,86 @@ impl Engine {
     }
 
     #[inline]
-    pub fn has_tier(&self) -> bool {
-        self.tier.get().is_some()
+    pub fn is_attached(&self) -> bool {
+        self.get().is_some()
     }
 
     /// Requests a low-priority read of a value for a keyspace scan.
     pub(crate) fn fetch_for_scan(&self, locator: &Locator, fetches: &Fetches) {
-        if let Some(tier) = self.tier.get() {
+        if let Some(tier) = self.get() {
             fetches.request(&*tier.store, locator, false);
         }
+    }
+
+    /// Sets whether the disk has stopped accepting values. While it has, only eviction frees memory, as without a tier.
+    pub fn set_stopped(&self, is_stopped: bool) {
+        if let Some(tier) = self.get() {
+            tier.is_stopped.store(is_stopped, Ordering::Relaxed);
+            tier.wake_all();
+        }
+    }
+
+    #[inline]
+    pub(super) fn get(&self) -> Option<&Tier> {
+        self.0.get()
+    }
+
+    pub(super) fn read_blocking(&self, locator: &Locator, timeout: Duration) -> Fetches {
+        let fetches = Fetches::default();
+        if let Some(tier) = self.get() {
+            tier.blocking_reads.fetch_add(1, Ordering::Relaxed);
+            fetches.request(&*tier.store, locator, true);
+            fetches.wait(timeout);
+        }
+        fetches
+    }
+}
+
+/// The bytes in memory and their limit (0 for none) at one moment. They decide when values move to disk.
+#[derive(Clone, Copy, Debug)]
+pub struct MemoryUse {
+    used: u64,
+    limit: u64,
+}
+
+impl MemoryUse {
+    /// How many bytes should move to disk next; 0 if enough memory is free.
+    #[must_use]
+    pub fn bytes_to_offload(self) -> usize {
+        let Self { used, limit } = self;
+        if limit == 0 || used <= limit - limit / FREE_RESERVE_DIVISOR {
+            return 0;
+        }
+        (limit / ROUND_DIVISOR).clamp(ROUND_BYTES_MIN, ROUND_BYTES_MAX) as usize
+    }
+
+    /// Whether half of the memory that is normally kept free is used up. Writes then arrive faster than values move to
+    /// disk at the normal pace.
+    #[must_use]
+    pub fn needs_round_soon(self) -> bool {
+        let Self { used, limit } = self;
+        used > limit - limit / FREE_RESERVE_DIVISOR / 2
+    }
+
+    pub(super) fn is_over_maxmemory(self) -> bool {
+        (1..self.used).contains(&self.limit)
+    }
+
+    pub(super) fn is_far_over_maxmemory(self) -> bool {
+        let Self { used, limit } = self;
+        limit > 0 && used > limit.saturating_add(limit / OVERRUN_DIVISOR)
+    }
+
+    /// Whether a value can be loaded into memory without soon forcing another one to disk.
+    pub(super) fn has_memory_to_spare(self) -> bool {
+        let Self { used, limit } = self;
+        limit == 0 || used <= limit - 2 * (limit / FREE_RESERVE_DIVISOR)
+    }
+}
+
+impl Engine {
+    pub fn memory_use(&self) -> MemoryUse {
+        MemoryUse { used: self.used_bytes(), limit: self.limits.maxmemory_bytes() }
     }
 
     pub fn tier_counts(&self) -> Option<TierCounts> {
@@ -175,38 +251,23 @@ impl Engine {
     /// because their writes are never refused.
     pub fn is_tier_overloaded(&self) -> bool {
         let Some(tier) = self.tier.get() else { return false };
-        let is_overloaded = self.is_far_over_maxmemory() && !tier.is_exhausted(self.used_bytes());
+        let is_overloaded = self.memory_use().is_far_over_maxmemory() && !tier.is_exhausted(self.used_bytes());
         if is_overloaded {
             tier.store.request_offload();
         }
         is_overloaded
     }
 
-    /// How many bytes should move to disk next; 0 if enough memory is free.
-    pub fn bytes_to_offload(&self) -> usize {
-        let limit = self.maxmemory_bytes();
-        if limit == 0 || self.used_bytes() <= limit - limit / FREE_RESERVE_DIVISOR {
-            return 0;
-        }
-        (limit / ROUND_DIVISOR).clamp(ROUND_BYTES_MIN, ROUND_BYTES_MAX) as usize
-    }
-
-    /// Whether half of the memory that is normally kept free is used up. Writes then arrive faster than values move to
-    /// disk at the normal pace.
-    pub fn needs_round_soon(&self) -> bool {
-        let limit = self.maxmemory_bytes();
-        self.used_bytes() > limit - limit / FREE_RESERVE_DIVISOR / 2
-    }
-
     /// Whether memory is almost full of data that cannot move to the tier. Writes still fit.
     pub fn is_tier_running_out(&self) -> bool {
-        self.tier.get().is_some_and(|tier| tier.was_short.load(Ordering::Relaxed)) && self.needs_round_soon()
+        self.tier.get().is_some_and(|tier| tier.was_short.load(Ordering::Relaxed))
+            && self.memory_use().needs_round_soon()
     }
 
     /// Whether writes must wait until more values have moved to disk.
     pub fn must_wait_for_round(&self) -> bool {
         let used = self.used_bytes();
-        self.is_over_maxmemory() && self.tier.get().is_some_and(|tier| !tier.is_exhausted(used))
+        self.memory_use().is_over_maxmemory() && self.tier.get().is_some_and(|tier| !tier.is_exhausted(used))
     }
 
     /// Copies about `bytes` bytes of values: the least used ones in a sample from all lanes. This takes milliseconds,
@@ -273,34 +334,11 @@ impl Engine {
         tier.was_short.store(is_short, Ordering::Relaxed);
         if !is_short {
             tier.exhausted_through.store(0, Ordering::Relaxed);
-        } else if self.is_over_maxmemory() {
-            let through = self.used_bytes().saturating_add(self.maxmemory_bytes() / RETRY_GROWTH_DIVISOR);
+        } else if self.memory_use().is_over_maxmemory() {
+            let through = self.used_bytes().saturating_add(self.limits.maxmemory_bytes() / RETRY_GROWTH_DIVISOR);
             tier.exhausted_through.store(through, Ordering::Relaxed);
         }
         tier.wake_all();
-    }
-
-    /// Sets whether the disk has stopped accepting values. While it has, only eviction frees memory, as without a tier.
-    pub fn set_tier_stopped(&self, is_stopped: bool) {
-        if let Some(tier) = self.tier.get() {
-            tier.is_stopped.store(is_stopped, Ordering::Relaxed);
-            tier.wake_all();
-        }
-    }
-
-    pub(super) fn is_over_maxmemory(&self) -> bool {
-        (1..self.used_bytes()).contains(&self.maxmemory_bytes())
-    }
-
-    pub(super) fn is_far_over_maxmemory(&self) -> bool {
-        let limit = self.maxmemory_bytes();
-        limit > 0 && self.used_bytes() > limit.saturating_add(limit / OVERRUN_DIVISOR)
-    }
-
-    /// Whether a value can be loaded into memory without soon forcing another one to disk.
-    pub(super) fn has_memory_to_spare(&self) -> bool {
-        let limit = self.maxmemory_bytes();
-        limit == 0 || self.used_bytes() <= limit - 2 * (limit / FREE_RESERVE_DIVISOR)
     }
 }
 

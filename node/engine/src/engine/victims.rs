@@ -183,10 +183,13 @@ impl Engine {
 
     fn eviction_rules(&self, db: Database) -> EvictionRules {
         if is_bucket(db) {
-            return EvictionRules { policy: self.eviction().for_buckets(), protects_cold: false };
+            return EvictionRules { policy: self.limits.eviction().for_buckets(), protects_cold: false };
         }
         let protects_cold = self.tier.get().is_some_and(|tier| tier.protects_cold(self.used_bytes()));
-        EvictionRules { policy: self.eviction(), protects_cold: protects_cold && self.is_over_maxmemory() }
+        EvictionRules {
+            policy: self.limits.eviction(),
+            protects_cold: protects_cold && self.memory_use().is_over_maxmemory(),
+        }
     }
 
     /// Replaces the queue's victims with those of a new sample.

@@ -48,7 +48,7 @@ impl PendingChunk {
         // Values that moved to disk together are adjacent there, and can be fetched in one read.
         cold.sort_unstable_by_key(|entry| entry.locator.id());
         let fetches = Fetches::default();
-        cold.iter().for_each(|entry| engine.fetch_for_scan(&entry.locator, &fetches));
+        cold.iter().for_each(|entry| engine.tier.fetch_for_scan(&entry.locator, &fetches));
         Self { info, writer, cold, fetches }
     }
 

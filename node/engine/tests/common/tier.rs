@@ -31,7 +31,7 @@ impl ColdStore for Disk {
 impl Disk {
     pub fn attach(engine: &Engine, size_bytes: u64) -> Self {
         let disk = Self::default();
-        engine.attach_tier(TierConfig { size_bytes, value_bytes_min: 0 }, Box::new(disk.clone()));
+        engine.tier.attach(TierConfig { size_bytes, value_bytes_min: 0 }, Box::new(disk.clone()));
         disk
     }
 

@@ -85,7 +85,7 @@ pub(crate) fn run_gated_with_session(
         decision == Admission::Yes
     };
     let mark = reply.len();
-    let fetches = thread.shared.engine.has_tier().then(|| session.fetches());
+    let fetches = thread.shared.engine.tier.is_attached().then(|| session.fetches());
     let ctx =
         Ctx { now: moment.wall, db: session.db, touches: session.touches, permit: &permit, fetches: fetches.as_ref() };
     match execute(&ctx, session, reply) {

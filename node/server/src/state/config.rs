@@ -253,8 +253,8 @@ fn member_value(name: &str, shared: &Shared, config: &ServeConfig) -> Option<Str
         "dir" => std::env::current_dir().map(|dir| dir.display().to_string()).unwrap_or_default(),
         "enable-debug-command" => config.debug_command.name().to_owned(),
         "io-threads" => config.threads.to_string(),
-        "maxmemory" => shared.engine.maxmemory_bytes().to_string(),
-        "maxmemory-policy" => shared.engine.eviction().name().to_owned(),
+        "maxmemory" => shared.engine.limits.maxmemory_bytes().to_string(),
+        "maxmemory-policy" => shared.engine.limits.eviction().name().to_owned(),
         FENCE if shared.pause.is_fenced.load(Relaxed) => FENCED.to_owned(),
         "port" => config.client_port.to_string(),
         _ => return None,
@@ -299,7 +299,8 @@ impl Change {
             let mut limits = shared.limits.current();
             // Valkey's own example for this setting is a percentage of `maxmemory`.
             let percent = value.strip_suffix('%').filter(|_| name == "maxmemory-clients").and_then(|n| n.parse().ok());
-            let bytes = percent.map(|percent: u64| shared.engine.maxmemory_bytes().saturating_mul(percent) / 100);
+            let bytes =
+                percent.map(|percent: u64| shared.engine.limits.maxmemory_bytes().saturating_mul(percent) / 100);
             let value = bytes.map_or_else(|| value.to_owned(), |bytes| bytes.to_string());
             return match (setting.set)(&mut limits, &value) {
                 Some(()) => Ok(Self { name: setting.name, value: (setting.show)(&limits) }),

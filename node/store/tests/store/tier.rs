@@ -79,12 +79,11 @@ impl Tiered {
     fn new(disk: &MemoryDisk) -> Self {
         let faulty = Arc::new(BadSectorDisk { files: disk.volumes().main, bad_byte: Mutex::default() });
         let (engine, reader) = (engine(), SegmentReader::new(Arc::<BadSectorDisk>::clone(&faulty), origin(1)));
-        engine.attach_tier(
-            TierConfig { size_bytes: u64::MAX, value_bytes_min: 0 },
-            Box::new(BlockingReader(reader.clone())),
-        );
+        engine
+            .tier
+            .attach(TierConfig { size_bytes: u64::MAX, value_bytes_min: 0 }, Box::new(BlockingReader(reader.clone())));
         // With no memory to spare, a value that is read stays on disk.
-        engine.set_memory_limit(1);
+        engine.limits.set_memory_limit(1);
         Self { disk: disk.clone(), faulty, engine, segments: Segments::begin(reader, SEGMENT_BYTES).unwrap() }
     }
 

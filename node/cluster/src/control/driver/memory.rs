@@ -44,7 +44,7 @@ impl<E: Env> Driver<E> {
     pub fn memory_demand(&self) -> Demand {
         let (own, ring) = (*self.memory.demand.lock(), self.view.ring());
         let shard = ring.as_ref().and_then(|ring| ring.shard_of_member(self.holder.member));
-        let evicts = self.engine.eviction().is_all_keys();
+        let evicts = self.engine.limits.eviction().is_all_keys();
         self.streams.lock().iter().fold(own, |all, ((replica, _), stream)| {
             let demand = *stream.progress.memory_demand.lock();
             if shard.is_some_and(|(_, shard)| shard.has_in_sync(*replica)) {

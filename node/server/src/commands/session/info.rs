@@ -180,7 +180,7 @@ fn largest(
 
 fn memory(call: &Call<'_>, lines: &mut Lines) {
     let (shared, engine) = (call.shared(), &call.shared().engine);
-    let (used, limit) = (engine.used_bytes(), engine.maxmemory_bytes());
+    let (used, limit) = (engine.used_bytes(), engine.limits.maxmemory_bytes());
     let peak = shared.memory.sample_peak(shared.engine.used_bytes());
     let resident = resident_bytes().unwrap_or(used);
     let (scripts, script_bytes) = engine.script_cache_size();
@@ -207,7 +207,7 @@ fn memory(call: &Call<'_>, lines: &mut Lines) {
     lines.add_bytes("used_memory_scripts", script_bytes as u64);
     lines.add("number_of_cached_scripts", scripts);
     lines.add_bytes("maxmemory", limit);
-    lines.add("maxmemory_policy", engine.eviction());
+    lines.add("maxmemory_policy", engine.limits.eviction());
     let unaccounted = resident.saturating_sub(accounted);
     let fragmentation = percent(used.saturating_add(defrag.fragmented_bytes), used) / 100.0;
     lines.add("allocator_frag_ratio", format_args!("{fragmentation:.2}"));
