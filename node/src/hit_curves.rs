@@ -20,5 +20,5 @@ pub(crate) fn update(engine: &Engine, server: &Shared, updated_at: &mut UnixMs, 
 pub(crate) fn by_name(engine: &Engine, ring: Option<&Ring>) -> BTreeMap<String, HitCurve> {
     let buckets = ring.into_iter().flat_map(|ring| &ring.buckets.buckets);
     let pools = buckets.map(|(name, bucket)| (name.as_str(), Some(bucket.db))).chain([("", None)]);
-    pools.filter_map(|(name, bucket)| Some((name.to_owned(), engine.hit_curve(bucket)?))).collect()
+    pools.filter_map(|(name, bucket)| Some((name.to_owned(), engine.hit_curves.curve(bucket)?))).collect()
 }

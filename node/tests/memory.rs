@@ -23,7 +23,7 @@ fn used_memory_matches_process_growth_and_is_released_when_another_thread_drops_
     // Warm up: allocate the tables of all slots, and this thread's buffers.
     fill(&engine, 1_000);
     run(&engine, &[b"FLUSHALL"]);
-    drop(engine.take_garbage());
+    drop(engine.lanes.take_garbage());
 
     let (resident, used) = (resident_bytes(), engine.used_bytes());
     fill(&engine, 200_000);
@@ -40,7 +40,7 @@ fn used_memory_matches_process_growth_and_is_released_when_another_thread_drops_
     purger.poll(engine.used_bytes());
     run(&engine, &[b"FLUSHALL"]);
     let shared_engine = Arc::clone(&engine);
-    thread::spawn(move || drop(shared_engine.take_garbage())).join().unwrap();
+    thread::spawn(move || drop(shared_engine.lanes.take_garbage())).join().unwrap();
     // The allocator purges freed pages after a short delay.
     for _ in 0..3 {
         purger.poll(engine.used_bytes());

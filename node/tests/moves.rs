@@ -92,7 +92,7 @@ fn slow_cluster(test: &'static str) -> InProcessCluster {
 fn until_half_way(cluster: &InProcessCluster) {
     cluster.until("some slots have arrived", |ring| {
         assert!(!ring.moves.is_empty(), "the move is over already");
-        cluster.primary_of(TARGET).engine.imports().iter().any(|import| import.slots_done > 500)
+        cluster.primary_of(TARGET).engine.imports.all().iter().any(|import| import.slots_done > 500)
     });
     let imports = cluster.primary_of(TARGET).control.driver().import_progress();
     let Some(ImportProgress { from: SOURCE, progress, .. }) = imports.first() else { panic!("{imports:?}") };
@@ -102,7 +102,7 @@ fn until_half_way(cluster: &InProcessCluster) {
 /// The number of fully imported slots at each live member of the target shard.
 fn imported_slots(cluster: &InProcessCluster) -> impl Iterator<Item = u16> {
     let members = cluster.members.iter().filter(|member| !member.is_killed() && member.shard() == TARGET);
-    members.map(|member| member.engine.imports().iter().map(|import| import.slots_done).max().unwrap_or(0))
+    members.map(|member| member.engine.imports.all().iter().map(|import| import.slots_done).max().unwrap_or(0))
 }
 
 fn fail_over_during_migration(test: &'static str, shard: ShardId) {
@@ -144,7 +144,7 @@ fn a_migration_continues_through_handovers_on_both_sides() {
     cluster.begin_move(moving, SOURCE, TARGET);
     until_half_way(&cluster);
     let whole =
-        || cluster.primary_of(TARGET).engine.imports().iter().map(|import| import.slots_done).max().unwrap_or(0);
+        || cluster.primary_of(TARGET).engine.imports.all().iter().map(|import| import.slots_done).max().unwrap_or(0);
     for shard in [SOURCE, TARGET] {
         let before = whole();
         cluster.hand_over(shard);
@@ -179,7 +179,7 @@ fn a_stalled_import_stays_within_the_backlog_while_other_slots_are_written() {
     }
     cluster.until("another stream could go on from the log", |ring| {
         assert!(!ring.moves.is_empty(), "the move is over already");
-        target.engine.imports().iter().any(|import| import.position.seq >= log.kept_after())
+        target.engine.imports.all().iter().any(|import| import.position.seq >= log.kept_after())
     });
 }
 
@@ -205,7 +205,8 @@ fn slots_are_not_frozen_until_the_targets_replicas_have_the_scanned_data() {
         cluster.begin_move(moving, SOURCE, TARGET);
         cluster.until("the move has begun", |ring| !ring.moves.is_empty());
         let version = cluster.ring().shards[&SOURCE].version;
-        cluster.until("the slot has arrived", |_| target.engine.imports().iter().any(|import| import.slots_done == 1));
+        cluster
+            .until("the slot has arrived", |_| target.engine.imports.all().iter().any(|import| import.slots_done == 1));
         std::thread::sleep(Duration::from_millis(300));
         assert_eq!(source.engine.slots().of(slot), SlotState::Served);
         assert_eq!(cluster.ring().shards[&SOURCE].version, version, "a freeze in vain raises it");
@@ -286,7 +287,8 @@ fn an_aborted_migration_leaves_nothing_at_the_target_and_can_be_restarted() {
     assert!(matches!(aborted, ProposalOutcome::Applied(_)), "{aborted:?}");
     cluster.until("the target has emptied the slots", |_| {
         cluster.members.iter().filter(|member| member.shard() == TARGET).all(|member| {
-            member.engine.imports().is_empty() && member.engine.key_count() == member.engine.dbsize(Database::ZERO)
+            member.engine.imports.all().is_empty()
+                && member.engine.lanes.key_count() == member.engine.dbsize(Database::ZERO)
         })
     });
     assert!(owns(&cluster.ring(), SOURCE, moving));

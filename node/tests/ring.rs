@@ -293,7 +293,7 @@ async fn a_full_sync_finishes_although_writes_exceed_the_links_bandwidth() {
     let stop = Arc::new(AtomicBool::new(false));
     let (stopped, engine, held) = (Arc::clone(&stop), Arc::clone(&primary.engine), Arc::clone(&primary.held_until));
     let writer = std::thread::spawn(move || write_until(&stopped, &engine, &held));
-    until("there is much to send", || primary.engine.key_count() == u64::from(KEYS)).await;
+    until("there is much to send", || primary.engine.lanes.key_count() == u64::from(KEYS)).await;
     let spare = ReserveMember {
         if_next_serial: MemberId(10),
         shard: Some(ShardId(0)),
@@ -325,7 +325,7 @@ async fn a_replica_that_gets_long_records_stays_in_sync() {
     tokio::spawn(slow_link(primary.control.config().address.peer_port, LINK_BYTES_PER_SECOND));
     let members = [primary, start("long", MemberId(2), ShardId(0), Vec::new(), "secret").await];
     let [primary, replica] = &members;
-    members.iter().for_each(|member| member.engine.set_memory_limit(MEMORY_MAX));
+    members.iter().for_each(|member| member.engine.limits.set_memory_limit(MEMORY_MAX));
     primary.control.form(formation(&members)).await.unwrap();
     let gate = primary.control.driver().gate();
     until("the first member serves", || gate.may_execute(Access::Write, boot_now()) == Admission::Yes).await;
@@ -347,7 +347,7 @@ async fn a_replica_that_gets_long_records_stays_in_sync() {
         );
         let end = primary.engine.log().end().seq;
         until("the replica holds it", || gate.committed() >= end).await;
-        drop((primary.engine.take_garbage(), replica.engine.take_garbage()));
+        drop((primary.engine.lanes.take_garbage(), replica.engine.lanes.take_garbage()));
     };
     run(&[b"SET", b"short", b"value"]).await;
     let in_sync = || primary.control.view().ring().unwrap().shards[&ShardId(0)].version;
@@ -358,9 +358,9 @@ async fn a_replica_that_gets_long_records_stays_in_sync() {
     assert_eq!(in_sync(), before, "nobody had to leave");
     for member in &members {
         assert!(member.engine.used_bytes() < MEMORY_MAX);
-        assert_eq!(member.engine.key_count(), 3);
+        assert_eq!(member.engine.lanes.key_count(), 3);
     }
-    let digests = |engine: &Engine| Slot::all().map(|slot| engine.slot_digest(slot)).collect::<Vec<_>>();
+    let digests = |engine: &Engine| Slot::all().map(|slot| engine.lanes.slot_digest(slot)).collect::<Vec<_>>();
     assert_eq!(digests(&replica.engine), digests(&primary.engine));
     remove_directories("long");
 }

@@ -103,7 +103,7 @@ impl World {
                 destination(range).is_some_and(|(engine, slots)| engine.slots().of(slots.first) == SlotState::Parked)
             }
             Milestone::Emptied { range } => destination(range).is_some_and(|(engine, slots)| {
-                engine.imports().iter().any(|import| import.slots == slots && import.slots_done == 0)
+                engine.imports.all().iter().any(|import| import.slots == slots && import.slots_done == 0)
             }),
             Milestone::OwnerChanged { range } => {
                 owner(ring, range).map(|(id, _)| id) != owner(before, range).map(|(id, _)| id)

@@ -106,7 +106,7 @@ impl World {
             let is_incoming = |slot: Slot| ring.moves.iter().any(|moved| moved.to == id && moved.slots.contains(slot));
             let is_elsewhere =
                 |slot: Slot| ring.shard_of_slot(slot).is_some_and(|(owner, _)| owner != id) && !is_incoming(slot);
-            if let Some(import) = engine.imports().iter().find(|import| is_elsewhere(import.slots.first)) {
+            if let Some(import) = engine.imports.all().iter().find(|import| is_elsewhere(import.slots.first)) {
                 return Some(format!("member {member} still imports {}, which is not of its shard {id}", import.slots));
             }
             // Checking every slot is slow, so do it only if the engine has more keys than `dbsize` counts.

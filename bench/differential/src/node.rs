@@ -72,7 +72,8 @@ impl Node {
         while let Some(batch) = self.engine.log().read_after(self.copy.log().end().seq, 1 << 20)? {
             self.copy.apply(&batch)?;
         }
-        let diverged = Slot::all().filter(|slot| self.engine.slot_digest(*slot) != self.copy.slot_digest(*slot));
+        let diverged =
+            Slot::all().filter(|slot| self.engine.lanes.slot_digest(*slot) != self.copy.lanes.slot_digest(*slot));
         Ok(diverged
             .map(|slot| {
                 let keys = self.engine.keys_in_slot(Database::ZERO, slot, 3).unwrap_or_default();

@@ -113,7 +113,7 @@ impl Replay {
         for &key in requests {
             if self.now.0.is_multiple_of(1_000) {
                 self.engine.update_hit_curves(self.now, |_| totals);
-                drop(self.engine.take_garbage());
+                drop(self.engine.lanes.take_garbage());
             }
             self.now.0 += 1;
             let name = self.layout.key_name(key);
@@ -128,11 +128,11 @@ impl Replay {
     }
 
     pub(super) fn key_count(&self) -> u64 {
-        self.engine.key_count()
+        self.engine.lanes.key_count()
     }
 
     pub(super) fn curve(&self) -> Option<HitCurve> {
-        self.engine.hit_curve(self.layout.db().bucket())
+        self.engine.hit_curves.curve(self.layout.db().bucket())
     }
 
     fn set(&mut self, name: &[u8], value: &[u8]) -> anyhow::Result<()> {

@@ -47,7 +47,7 @@ pub(crate) fn file(driver: Arc<Driver<RealEnv>>, functions_only: bool) -> Receiv
         check_serving(&*export.driver.ring().ok_or(ExportError::NotInSync)?)?;
         let slots = if functions_only { Vec::new() } else { export.own_slots()? };
         let version = export.scan(&slots, None)?.default_version();
-        let libraries = export.driver.engine().libraries();
+        let libraries = export.driver.engine().libraries.all();
         let (file, header) = RdbFile::begin(version, export.now(), libraries.iter().map(|library| &*library.code));
         (export.file, export.chunk) = (Some(file), header);
         let summary = export.scan(&slots, Some(version))?;

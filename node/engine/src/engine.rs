@@ -64,28 +64,31 @@ use crate::time::UnixMs;
 
 pub(crate) use blocking::WaitSpec;
 pub use blocking::{BlockingOutcome, Waiter, WaiterReply};
-pub use buckets::BucketLimits;
+pub use buckets::{BucketLimits, BucketStates};
 pub(crate) use cas::ItemKind;
 pub use check::{CheckCursor, Comparison, Probe};
 use cold_load::ColdStubs;
 pub use cold_load::ReadAhead;
 pub use config::EngineConfig;
 pub(crate) use copy_budget::CopyBudget;
+pub use count::RemovalCounts;
 pub use fetch::{ColdStore, Fetch, Fetches, UnreadableValue};
 pub use follow::{FollowError, FollowPiece, FollowSteps, SourcePosition, SourceProgress, SourceState};
+pub use hit_curves::HitCurves;
+pub use import::Imports;
 pub use inspect::Fingerprint;
 pub(crate) use lane_locks::LaneGuard;
 pub use lane_locks::LaneLocks;
 use lanes::Lanes;
+pub use maintenance::ExpiryCycle;
 pub use memory_limits::MemoryLimits;
-pub(crate) use observe::ChangeNotifier;
-pub use observe::{Cause, KeyChange};
+pub use observe::{Cause, ChangeNotifier, KeyChange};
 pub use prefetch::PREFETCH_MAX;
-pub use refills::RefillCounts;
-use refills::Refills;
 pub(crate) use refills::Token;
+pub use refills::{RefillCounts, Refills};
 pub use restore::{BadPiece, PieceBuilder};
 pub use script::{CallOutcome, ScriptCall, ScriptFn, ScriptTxn};
+pub use script_cache::ScriptCaches;
 pub use sizes::{KeySize, SlotSize};
 pub use tier::{DiskTier, MemoryUse, OffloadBatch, TierConfig, TierCounts};
 pub use transaction::{QueuedScript, QueuedScriptFn, SessionFn, SuspendFn, TransactionHooks, TxnCommand, Watch};
@@ -187,27 +190,27 @@ impl GarbageBatch {
 pub struct Engine {
     pub(crate) seed: Seed,
     log: ShardLog,
-    expiry_cycle: maintenance::ExpiryCycle,
-    removals: count::RemovalCounts,
+    pub expiry_cycle: ExpiryCycle,
+    pub removals: RemovalCounts,
     pub limits: MemoryLimits,
     pub lanes: LaneLocks,
     /// The latest time that a caller passed to the engine. Replicas use it: see [`Engine::set_now`].
     now_ms: AtomicU64,
-    hit_curves: hit_curves::HitCurves,
-    pub(crate) script_caches: script_cache::ScriptCaches,
-    pub(crate) libraries: Libraries,
+    pub hit_curves: HitCurves,
+    pub script_caches: ScriptCaches,
+    pub libraries: Libraries,
     /// Keys with blocked requests that could not be served yet and must be retried.
     waiter_retries: blocking::Retries,
-    refills: Refills,
+    pub refills: Refills,
     shared: LaneShared,
     tag_sweep: Mutex<tags::Sweep>,
-    pub(crate) buckets: buckets::BucketStates,
+    pub buckets: BucketStates,
     pub(crate) slots: SlotStates,
-    imports: import::Imports,
+    pub imports: Imports,
     pub(crate) sources: follow::Sources,
     /// Counts the random numbers generated so far. Each number is the hash of this counter.
     random_counter: AtomicU64,
-    pub(crate) notifier: ChangeNotifier,
+    pub notifier: ChangeNotifier,
     /// Incremented repeatedly while a long record is applied, to show progress.
     steps_applied: AtomicU64,
     /// Held while a batch is applied, and taken before any lane: see [`Engine::between_batches`].
@@ -239,21 +242,21 @@ impl Engine {
         Self {
             seed,
             log: ShardLog::new(log_bytes_max),
-            expiry_cycle: maintenance::ExpiryCycle::default(),
-            removals: count::RemovalCounts::default(),
+            expiry_cycle: ExpiryCycle::default(),
+            removals: RemovalCounts::default(),
             limits: MemoryLimits::new(maxmemory_bytes, eviction),
             lanes: LaneLocks::new(lanes),
             now_ms: AtomicU64::new(0),
-            hit_curves: hit_curves::HitCurves::default(),
-            script_caches: script_cache::ScriptCaches::default(),
+            hit_curves: HitCurves::default(),
+            script_caches: ScriptCaches::default(),
             libraries: Libraries::default(),
             waiter_retries: blocking::Retries::default(),
             refills,
             shared,
             tag_sweep: Mutex::default(),
-            buckets: buckets::BucketStates::default(),
+            buckets: BucketStates::default(),
             slots: SlotStates::default(),
-            imports: import::Imports::default(),
+            imports: Imports::default(),
             sources: follow::Sources::default(),
             random_counter: AtomicU64::new(0),
             notifier: ChangeNotifier::default(),

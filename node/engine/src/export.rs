@@ -86,7 +86,7 @@ impl Engine {
             summary: Summary::default(),
         };
         if request.version.is_none() && request.bucket.is_none() {
-            export.summary.libraries = self.libraries().iter().map(|library| library.as_ref().into()).collect();
+            export.summary.libraries = self.libraries.all().iter().map(|library| library.as_ref().into()).collect();
         }
         for slot in Slot::all().filter(|slot| request.slots.contains(*slot)) {
             let mut next = Some(0);

@@ -232,7 +232,8 @@ impl Engine {
         }
         let stopped = chunk.add_slot(&lane, &cursor);
         let is_first = cursor == Cursor::start() && only.is_none();
-        let shard_state = is_first.then(|| (self.imports(), self.slots().required_ring(), self.sources.lock().clone()));
+        let shard_state =
+            is_first.then(|| (self.imports.all(), self.slots().required_ring(), self.sources.lock().clone()));
         drop(lane);
         let last = only.map_or(Slot::LAST, |slots| slots.last);
         let next = stopped.unwrap_or_else(|| self.extend_chunk(&mut chunk, cursor.slot, last, at.seq));

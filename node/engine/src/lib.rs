@@ -45,9 +45,12 @@ pub use engine::{
     KeyChange, KeyLocation, LaneBusy, PREFETCH_MAX, PieceBuilder, QueuedScript, QueuedScriptFn, RefillCounts,
     ScriptCall, ScriptFn, ScriptTxn, SessionFn, SuspendFn, TransactionHooks, TxnCommand, Waiter, WaiterReply, Watch,
 };
+pub use engine::{
+    BucketStates, ChangeNotifier, DiskTier, ExpiryCycle, HitCurves, Imports, LaneLocks, MemoryLimits, MemoryUse,
+    Refills, RemovalCounts, ScriptCaches,
+};
 pub use engine::{CheckCursor, Comparison, Probe};
 pub use engine::{ColdStore, Fetch, Fetches, OffloadBatch, ReadAhead, TierConfig, TierCounts, UnreadableValue};
-pub use engine::{DiskTier, LaneLocks, MemoryLimits, MemoryUse};
 pub use engine::{Fingerprint, KeySize, SlotSize};
 pub use engine::{FollowError, FollowPiece, FollowSteps, SourcePosition, SourceProgress, SourceState};
 pub use keyspace::{
@@ -55,7 +58,7 @@ pub use keyspace::{
     UnknownEviction, tag_of,
 };
 pub use keyspace_scan::{ChunkInfo, Cursor, PendingChunk, Scan, ScanError, ScanScope, ScanStep};
-pub use libraries::{Function, Library, LibraryChange};
+pub use libraries::{Function, Libraries, Library, LibraryChange};
 pub use log::{Batch, HeldThrough, Lag, ShardLog, Trimmed};
 pub use permit::{Access, Permit};
 pub use rdb::{BadRdb, Pieces, RdbKey, RdbReader, dump_libraries, read_libraries};

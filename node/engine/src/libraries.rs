@@ -68,8 +68,9 @@ impl LibraryChange {
     }
 }
 
+/// The loaded libraries.
 #[derive(Debug, Default)]
-pub(crate) struct Libraries {
+pub struct Libraries {
     by_name: RwLock<BTreeMap<String, Arc<Library>>>,
     bytes: AtomicU64,
 }
@@ -89,11 +90,12 @@ impl Libraries {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn all(&self) -> Vec<Arc<Library>> {
+    pub fn all(&self) -> Vec<Arc<Library>> {
         self.by_name.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
     }
 
-    pub(crate) fn defining(&self, function: &[u8]) -> Option<Arc<Library>> {
+    /// The library that defines a function. The name is case-insensitive.
+    pub fn defining(&self, function: &[u8]) -> Option<Arc<Library>> {
         let libraries = self.by_name.read().unwrap_or_else(PoisonError::into_inner);
         let has = |library: &&Arc<Library>| {
             library.functions.iter().any(|known| known.name.as_bytes().eq_ignore_ascii_case(function))

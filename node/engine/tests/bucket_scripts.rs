@@ -113,7 +113,7 @@ fn consumer_groups_long_strings_and_emptied_collections_roll_back() {
 fn observers_are_not_notified_of_rolled_back_changes() {
     let (engine, notified) = (with_buckets(1 << 30), Arc::new(AtomicUsize::new(0)));
     let counter = Arc::clone(&notified);
-    engine.on_change(move |_| _ = counter.fetch_add(1, Ordering::Relaxed));
+    engine.notifier.on_change(move |_| _ = counter.fetch_add(1, Ordering::Relaxed));
     engine.set_observing(true);
     script(&engine, &ctx(SPREAD), |txn| {
         ["SET a 1", "RENAME a b", "COPY b c", "FLUSHDB"].iter().for_each(|line| _ = call(txn, line));
@@ -205,12 +205,15 @@ fn each_bucket_has_its_own_bounded_replicated_script_cache() {
     full_sync_into(&primary, &by_scan);
     let id = script_id(&loaded);
     for engine in [&primary, &by_log, &by_scan] {
-        assert_eq!([shop, blog, None].map(|bucket| engine.script(bucket, &id).is_some()), [true, false, false]);
+        assert_eq!(
+            [shop, blog, None].map(|bucket| engine.script_caches.body(bucket, &id).is_some()),
+            [true, false, false]
+        );
         assert_eq!(engine.used_bytes() / 500_000, 3 + 4);
     }
     primary.change_script_cache(shop, CacheChange::Flush, &ctx(SPREAD));
     replicate(&primary, &by_log);
-    assert_eq!((by_log.used_bytes(), by_log.buckets_with_scripts()), (0, Vec::new()));
+    assert_eq!((by_log.used_bytes(), by_log.script_caches.buckets()), (0, Vec::new()));
 }
 
 #[test]

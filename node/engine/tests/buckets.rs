@@ -237,7 +237,7 @@ fn a_bucket_with_many_tokens_evicts_only_its_own() {
     (0..3_000).for_each(|n| _ = token(&engine, SHOP, &format!("{{b}}{n}")));
     take_tokens(SHOP, 0..3_000);
     let late = take_tokens(BLOG, 10..11);
-    assert!(engine.refill_counts().keys <= KEYS_MAX);
+    assert!(engine.refills.counts().keys <= KEYS_MAX);
     for (db, token, key) in early.iter().chain(&late) {
         assert_eq!(run_in(&engine, *db, &format!("SET {key} v IFTOKEN {token}"), NOW), "OK", "{key} in {db}");
     }

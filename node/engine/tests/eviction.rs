@@ -157,8 +157,8 @@ fn expired_keys_are_removed_before_live_ones_are_evicted() {
         cache.engine.limits.set_memory_limit(cache.engine.used_bytes());
         cache.now.0 += 100_000;
         cache.set_all("later:", 450, "EX 9000");
-        assert_eq!(cache.engine.evicted_keys(), 0, "{eviction}");
-        assert!(cache.engine.expired_keys() >= 440, "{eviction}");
+        assert_eq!(cache.engine.removals.evicted_keys(), 0, "{eviction}");
+        assert!(cache.engine.removals.expired_keys() >= 440, "{eviction}");
         let replica = engine_seeded(2);
         replicate(&cache.engine, &replica);
         assert_eq!(digests(&replica), digests(&cache.engine));
@@ -201,14 +201,14 @@ fn density_keeps_a_huge_value_that_is_in_use() {
         cache.now.0 += 20;
         assert_eq!(cache.run("TOUCH ranking"), "1", "after {n} pages");
     }
-    assert!(cache.engine.evicted_keys() > 5_000);
+    assert!(cache.engine.removals.evicted_keys() > 5_000);
 }
 
 #[test]
 fn a_bucket_does_not_inherit_the_sample_of_a_deleted_one() {
     let mut cache = Cache::new(Eviction::AllKeysLru, 8 << 20, Some(BucketPlacement::Spread));
     cache.set_all("old:", 30_000, "");
-    assert!(cache.engine.evicted_keys() > 0);
+    assert!(cache.engine.removals.evicted_keys() > 0);
     cache.engine.set_buckets(&Default::default());
     cache.engine.empty_bucket(BUCKET, cache.now, &always);
     let limits = BucketLimits { bytes_max: 10_000, placement: BucketPlacement::OneShard, ..BucketLimits::default() };
@@ -238,5 +238,5 @@ fn writes_evict_from_other_lanes_while_the_lane_with_most_keys_is_locked() {
     };
     let ctx = Ctx { now: cache.now, db: cache.db, touches: true, permit: &write_meanwhile, fetches: None };
     cache.engine.execute(lookup(b"GET").unwrap(), &[b"GET", b"{app}0"], &ctx, &mut ReplyBuf::default());
-    assert!(cache.engine.evicted_keys() > 10);
+    assert!(cache.engine.removals.evicted_keys() > 10);
 }

@@ -36,24 +36,24 @@ fn libraries_are_replicated_by_records_and_by_full_syncs() {
         synced.apply_chunk(&chunk).unwrap();
     }
     for side in [&primary, &copy, &synced] {
-        assert_eq!(side.libraries().len(), 2);
-        assert_eq!(side.library_of(b"g").as_deref(), Some(&library("b", "g")));
-        assert!(side.library_of(b"h").is_none());
+        assert_eq!(side.libraries.all().len(), 2);
+        assert_eq!(side.libraries.defining(b"g").as_deref(), Some(&library("b", "g")));
+        assert!(side.libraries.defining(b"h").is_none());
     }
     assert_eq!(change(&primary, &LibraryChange::Delete { name: "a".into() }), "");
     assert_eq!(change(&primary, &LibraryChange::Delete { name: "a".into() }), "-ERR Library not found\r\n");
     replicate(&primary, &copy);
-    assert!(copy.library_of(b"f").is_none());
+    assert!(copy.libraries.defining(b"f").is_none());
     change(&primary, &LibraryChange::Flush);
     replicate(&primary, &copy);
-    assert!(copy.libraries().is_empty());
+    assert!(copy.libraries.all().is_empty());
 }
 
 #[test]
 fn members_of_an_older_version_are_sent_no_library() {
     let engine = Engine::new(EngineConfig::default());
     assert!(load(&engine, library("a", "f")).contains("an upgrade is under way"));
-    assert!(engine.libraries().is_empty() && engine.log().end().seq == Seq(0));
+    assert!(engine.libraries.all().is_empty() && engine.log().end().seq == Seq(0));
 }
 
 #[test]

@@ -23,7 +23,7 @@ fn replay(cache: &mut Cache, requests: u64, options: &str, between: fn(&mut Cach
             cache.set(&format!("k{key}"), 200, options);
         }
     }
-    cache.engine.hit_curve(cache.db.bucket()).unwrap()
+    cache.engine.hit_curves.curve(cache.db.bucket()).unwrap()
 }
 
 /// Checks the estimates against real replays. Returns how much the hit ratio rises with four times the memory.
@@ -65,7 +65,7 @@ fn more_memory_does_not_help_keys_that_are_deleted() {
 #[test]
 fn little_traffic_gives_no_estimate() {
     let mut cache = Cache::new(Eviction::AllKeysLru, BYTES, None);
-    assert_eq!(cache.engine.hit_curve(None), None);
+    assert_eq!(cache.engine.hit_curves.curve(None), None);
     let curve = replay(&mut cache, 900, "", |_, _, _| {});
     assert!(curve.hit_ratio > 0.0 && curve.estimates.is_none(), "{curve:?}");
 }
@@ -98,5 +98,5 @@ fn the_rate_of_lookups_leaves_out_the_time_before_the_first_one() {
         let totals = Lookups { hits: second.saturating_sub(299) * 1_000, misses: 0 };
         cache.engine.update_hit_curves(UnixMs(cache.now.0 + second * 1_000), |_| totals);
     }
-    assert_eq!(cache.engine.hit_curve(None).unwrap().lookups_per_second.round(), 1_000.0);
+    assert_eq!(cache.engine.hit_curves.curve(None).unwrap().lookups_per_second.round(), 1_000.0);
 }

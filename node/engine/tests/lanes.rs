@@ -130,5 +130,9 @@ fn a_bucket_keeps_its_new_keys_where_lanes_have_unequal_shares() {
     }
     let kept =
         keys[19_000..].iter().filter(|key| run_in(&engine, BUCKET, &format!("EXISTS {key}"), NOW) == "1").count();
-    assert!(engine.evicted_keys() > 12_000 && kept > 900, "{kept} kept, {} evicted", engine.evicted_keys());
+    assert!(
+        engine.removals.evicted_keys() > 12_000 && kept > 900,
+        "{kept} kept, {} evicted",
+        engine.removals.evicted_keys()
+    );
 }

@@ -454,7 +454,7 @@ fn a_transaction_fails_if_it_evicts_a_watched_key() {
     engine.set_maxmemory(engine.used_bytes() / 2, Eviction::AllKeysLru);
     assert!(!watches.iter().any(|watch| watch.has_changed(NOW)));
     assert_eq!(transact(&engine, &["SET {a}new 1"], &watches).1, "(nil)");
-    assert!(engine.evicted_keys() > 0);
+    assert!(engine.removals.evicted_keys() > 0);
     assert_eq!(run(&engine, "EXISTS {a}new"), "0");
 }
 

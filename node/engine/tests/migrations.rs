@@ -154,7 +154,7 @@ impl Migration {
 
     /// Resumes the import from the progress that is recorded in the target's log.
     fn resume(&mut self) {
-        let imports = self.target.imports();
+        let imports = self.target.imports.all();
         let [import] = imports[..] else { panic!("{imports:?}") };
         (self.cursor, self.sent) = (Cursor::after_slots(import.slots_done, &self.slots), import.position.seq);
         self.target.begin_import(&import, &always).unwrap();
@@ -241,7 +241,7 @@ impl Migration {
             }
             Step::TargetFails => {
                 replicate(&self.target, &self.target_replica);
-                assert_eq!(self.target_replica.imports(), self.target.imports());
+                assert_eq!(self.target_replica.imports.all(), self.target.imports.all());
                 std::mem::swap(&mut self.target, &mut self.target_replica);
                 self.joining = None;
                 self.resume();
@@ -334,9 +334,9 @@ proptest! {
             prop_assert_eq!(target.lanes.slot_digest(slot), expected.lanes.slot_digest(slot), "slot {}", slot);
         }
         prop_assert_eq!(digests(target_replica), digests(target));
-        prop_assert_eq!(target_replica.imports(), target.imports());
-        prop_assert_eq!(target.imports()[0].position, source.log().end());
-        prop_assert!(target.imports()[0].missing().is_none());
+        prop_assert_eq!(target_replica.imports.all(), target.imports.all());
+        prop_assert_eq!(target.imports.all()[0].position, source.log().end());
+        prop_assert!(target.imports.all()[0].missing().is_none());
 
         // The target shard takes over the slots, and the source shard empties them.
         target.slots().set(FINISHED, &[range(0, 16_383)], &[]);
@@ -353,12 +353,13 @@ proptest! {
         // Once all slots are emptied, every counter is back at zero.
         for engine in [source, target] {
             engine.empty_slots(&[range(0, 99), range(100, 16_383)], FINISHED, &always);
-            prop_assert_eq!((engine.lanes.key_count(), engine.dbsize(Database::ZERO), engine.volatile_key_count()), (0, 0, 0));
-            prop_assert_eq!((engine.used_bytes(), engine.imports()), (0, vec![]));
+            let counts = (engine.lanes.key_count(), engine.dbsize(Database::ZERO), engine.volatile_key_count());
+            prop_assert_eq!(counts, (0, 0, 0));
+            prop_assert_eq!((engine.used_bytes(), engine.imports.all()), (0, vec![]));
         }
         replicate(target, target_replica);
         crate::common::sweep_tags(target_replica);
-        prop_assert_eq!((target_replica.used_bytes(), target_replica.imports()), (0, vec![]));
+        prop_assert_eq!((target_replica.used_bytes(), target_replica.imports.all()), (0, vec![]));
     }
 }
 
@@ -376,7 +377,7 @@ fn target_with_import() -> (Engine, Import) {
         Import { slots, started_in: STARTED, from: ShardId(0), position: scanned.at, slots_done: 1, ring: STARTED };
     target.begin_import(&Import { slots_done: 0, ..import }, &always).unwrap();
     target.import_chunk(&import, &chunk, &always).unwrap().unwrap();
-    assert_eq!((target.lanes.key_count(), target.imports()), (3, vec![import]));
+    assert_eq!((target.lanes.key_count(), target.imports.all()), (3, vec![import]));
     (target, import)
 }
 
@@ -438,7 +439,7 @@ fn a_flush_spares_an_import_on_the_primary_and_its_replicas() {
         replicate(&target, &replica);
         assert_eq!(digests(&replica), digests(&target));
         assert_eq!(
-            (target.lanes.key_count(), target.dbsize(Database::ZERO), target.imports()),
+            (target.lanes.key_count(), target.dbsize(Database::ZERO), target.imports.all()),
             (2, 0, vec![import]),
             "{line}"
         );
@@ -506,7 +507,7 @@ fn an_import_that_is_not_permitted_does_nothing() {
     assert_eq!(target.begin_import(&Import { slots_done: 0, ..import }, &never), None);
     assert_eq!(target.import_chunk(&import, &[], &never), Ok(None));
     assert_eq!(target.empty_slots(&[import.slots], FINISHED, &never), None);
-    assert_eq!((digests(&target), target.log().end(), target.imports()), (before, end, vec![import]));
+    assert_eq!((digests(&target), target.log().end(), target.imports.all()), (before, end, vec![import]));
 }
 
 /// Runs `line` on a new engine, and returns its only record as a batch.
@@ -522,7 +523,7 @@ fn an_invalid_import_record_is_refused_and_leaves_replicas_equal() {
         let (target, import) = target_with_import();
         let (before, end) = (digests(&target), target.log().end());
         target.import_log(&import, &record(line), &always).unwrap_err();
-        assert_eq!((digests(&target), target.log().end(), target.imports()), (before, end, vec![import]), "{line}");
+        assert_eq!((digests(&target), target.log().end(), target.imports.all()), (before, end, vec![import]), "{line}");
     }
     // This record fails only while it is being applied, because it pushes to a string.
     let (target, import) = target_with_import();
@@ -533,7 +534,7 @@ fn an_invalid_import_record_is_refused_and_leaves_replicas_equal() {
     replicate(&target, &replica);
     assert_eq!(digests(&replica), digests(&target));
     assert_eq!(
-        (target.lanes.key_count(), target.imports(), replica.imports()),
+        (target.lanes.key_count(), target.imports.all(), replica.imports.all()),
         (1, vec![], vec![]),
         "the import has to start again"
     );
@@ -554,7 +555,7 @@ fn a_shard_without_slots_gets_only_the_functions_of_the_source() {
 /// its libraries and loads `c`.
 fn libraries_after_migration(target_slots: &[SlotRange]) -> Vec<String> {
     let (source, target, slots) = (engine(), engine(), slot_of("moved"));
-    let names = |engine: &Engine| engine.libraries().iter().map(|library| library.name.clone()).collect::<Vec<_>>();
+    let names = |engine: &Engine| engine.libraries.all().iter().map(|library| library.name.clone()).collect::<Vec<_>>();
     let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
     source.change_script_cache(None, CacheChange::Insert { body: b"return 1", is_pinned: true }, &ctx);
     target.change_script_cache(None, CacheChange::Insert { body: b"return 2", is_pinned: true }, &ctx);
@@ -586,7 +587,7 @@ fn libraries_after_migration(target_slots: &[SlotRange]) -> Vec<String> {
     let replica = engine();
     replicate(&target, &replica);
     for body in [&b"return 1"[..], b"return 2", b"return 3"] {
-        assert!([&target, &replica].iter().all(|engine| engine.script(None, &script_id(body)).is_some()));
+        assert!([&target, &replica].iter().all(|engine| engine.script_caches.body(None, &script_id(body)).is_some()));
     }
     assert_eq!(names(&replica), names(&target));
     names(&target)
@@ -653,6 +654,6 @@ fn a_position_carries_the_epoch_of_the_source() {
     target.import_chunk(&Import { position, ..import }, &[], &always).unwrap().unwrap();
     let replica = engine();
     replicate(&target, &replica);
-    assert_eq!(replica.imports(), [Import { position, ..import }]);
+    assert_eq!(replica.imports.all(), [Import { position, ..import }]);
     assert!(!replica.slots().is_current(), "it has to learn of the ring that its primary knew");
 }

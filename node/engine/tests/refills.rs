@@ -205,7 +205,7 @@ impl World {
                 self.keys.iter_mut().for_each(|key| key.value = key.value.filter(|(_, end_s)| *end_s > self.now_s));
             }
             Step::NewTenure => {
-                self.engine.begin_tenure(BootId(1), ShardEpoch(number as u64));
+                self.engine.refills.begin_tenure(BootId(1), ShardEpoch(number as u64));
                 (0..KEYS).for_each(|key| self.change(key, before[key]));
             }
             Step::SlotLeaves | Step::SlotReturns => {
@@ -243,7 +243,7 @@ impl World {
             }
         }
         assert_eq!(
-            self.engine.refill_counts().keys,
+            self.engine.refills.counts().keys,
             self.keys.iter().filter(|key| !key.valid_tokens.is_empty()).count() as u64
         );
     }
@@ -274,7 +274,7 @@ fn try_refill(engine: &Engine, key: &str, token: &str) -> bool {
 fn the_first_tokens_of_two_primaries_in_equal_epochs_differ() {
     let [(_, foreign), (second, own)] = [1, 2].map(|boot| {
         let engine = engine();
-        engine.begin_tenure(BootId(boot), ShardEpoch(1));
+        engine.refills.begin_tenure(BootId(boot), ShardEpoch(1));
         let token = token(&engine, "k");
         (engine, token)
     });
@@ -294,12 +294,12 @@ fn tokens_stay_within_their_memory_limit_and_the_oldest_are_evicted_first() {
     assert!(try_refill(&engine, "{a}2000", &tagged[2_000]), "one lane may take half of the room");
     for number in 0..10_000 {
         token(&engine, &format!("k{number}"));
-        assert!(engine.refill_counts().keys <= KEYS_MAX);
+        assert!(engine.refills.counts().keys <= KEYS_MAX);
     }
     engine.refill_cycle(UnixMs(NOW.0 + 610_000), &always);
-    assert!(engine.refill_counts().keys > KEYS_MAX / 2);
+    assert!(engine.refills.counts().keys > KEYS_MAX / 2);
     engine.refill_cycle(UnixMs(NOW.0 + 610_001), &always);
-    assert_eq!(engine.refill_counts().keys, 0, "abandoned tokens go");
+    assert_eq!(engine.refills.counts().keys, 0, "abandoned tokens go");
 }
 
 #[test]
@@ -326,6 +326,6 @@ fn invalid_requests_neither_issue_nor_invalidate_a_token() {
         let reply = run(&engine, &line.replace('$', &token));
         assert!(reply.starts_with("(error)") && reply.contains(error), "{line}: {reply}");
     }
-    assert_eq!(engine.refill_counts().issued, 1);
+    assert_eq!(engine.refills.counts().issued, 1);
     assert!(try_refill(&engine, "k", &token));
 }

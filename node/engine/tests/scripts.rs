@@ -30,17 +30,17 @@ fn bodies_are_replicated_by_records_and_by_full_syncs() {
         ExecOutcome::Replied { after: Seq(1), wrote: true }
     );
     replicate(&primary, &copy);
-    assert_eq!(copy.script(None, &script_id(BODY)).as_deref(), Some(BODY));
+    assert_eq!(copy.script_caches.body(None, &script_id(BODY)).as_deref(), Some(BODY));
     let (mut cursor, mut chunk) = (Cursor::start(), Vec::new());
     while !cursor.is_end() {
         chunk.clear();
         cursor = primary.scan_chunk(&cursor, Seq(0), 1000, &mut chunk).unwrap().next;
         synced.apply_chunk(&chunk).unwrap();
     }
-    assert_eq!(synced.script(None, &script_id(BODY)).as_deref(), Some(BODY));
+    assert_eq!(synced.script_caches.body(None, &script_id(BODY)).as_deref(), Some(BODY));
     primary.change_script_cache(None, CacheChange::Flush, &ctx());
     replicate(&primary, &copy);
-    assert_eq!((copy.script(None, &script_id(BODY)), copy.script_cache_size()), (None, (0, 0)));
+    assert_eq!((copy.script_caches.body(None, &script_id(BODY)), copy.script_caches.size()), (None, (0, 0)));
 }
 
 #[test]
@@ -59,11 +59,12 @@ fn a_new_body_is_logged_with_its_first_execution_and_evicts_old_ones() {
         assert_eq!(evaluate(&primary, body.as_bytes()), ExecOutcome::Replied { after: Seq(number + 2), wrote: true });
     }
     replicate(&primary, &copy);
-    assert_eq!(primary.script_cache_size(), copy.script_cache_size());
-    assert_eq!(copy.script_cache_size().0, 501, "the 500 newest and the one that was loaded");
-    assert!(copy.script(None, &script_id(BODY)).is_some());
+    assert_eq!(primary.script_caches.size(), copy.script_caches.size());
+    assert_eq!(copy.script_caches.size().0, 501, "the 500 newest and the one that was loaded");
+    assert!(copy.script_caches.body(None, &script_id(BODY)).is_some());
     assert!(
-        copy.script(None, &script_id(b"return 0")).is_none() && copy.script(None, &script_id(b"return 599")).is_some()
+        copy.script_caches.body(None, &script_id(b"return 0")).is_none()
+            && copy.script_caches.body(None, &script_id(b"return 599")).is_some()
     );
 }
 
@@ -76,7 +77,7 @@ fn bodies_count_as_used_memory_and_eval_bodies_share_a_limit() {
         let call = ScriptCall { keys: &[b"k"], new_body: Some(&body), access: Access::Read, ..CALL };
         engine.execute_script(&call, &ctx(), &mut |_, _| {}, &mut ReplyBuf::default());
     }
-    let (count, _) = engine.script_cache_size();
+    let (count, _) = engine.script_caches.size();
     assert_eq!(count, 15, "as many as fit into 16 MiB");
     assert!((15 << 20..16 << 20).contains(&(engine.used_bytes() - empty_bytes)));
     engine.change_script_cache(None, CacheChange::Flush, &ctx());
@@ -95,17 +96,20 @@ fn scripts_in_use_survive_eviction_on_the_primary_and_its_replicas() {
     (0..500).for_each(evaluate);
     let used = script_id(b"return 1");
     for number in 500..1_700 {
-        primary.record_script_use(None, &used);
-        let before = primary.scripts_generation();
+        primary.script_caches.record_use(None, &used);
+        let before = primary.script_caches.generation();
         evaluate(number);
-        let evicted = primary.scripts_removed_since(before).unwrap();
+        let evicted = primary.script_caches.removed_since(before).unwrap();
         assert!(evicted.len() == 1 && !evicted.contains(&used), "{number}");
     }
-    assert_eq!(primary.scripts_removed_since(0), None, "too many to be known by name");
+    assert_eq!(primary.script_caches.removed_since(0), None, "too many to be known by name");
     replicate(&primary, &copy);
     for engine in [&primary, &copy] {
-        assert_eq!(engine.script_cache_size().0, 500);
-        assert!(engine.script(None, &used).is_some() && engine.script(None, &script_id(b"return 2")).is_none());
+        assert_eq!(engine.script_caches.size().0, 500);
+        assert!(
+            engine.script_caches.body(None, &used).is_some()
+                && engine.script_caches.body(None, &script_id(b"return 2")).is_none()
+        );
     }
 }
 

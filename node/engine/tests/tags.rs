@@ -168,7 +168,7 @@ impl World {
             Step::Failover => {
                 std::mem::swap(&mut self.primary, &mut self.replica);
                 self.epoch += 1;
-                self.primary.begin_tenure(BootId(1), ShardEpoch(self.epoch));
+                self.primary.refills.begin_tenure(BootId(1), ShardEpoch(self.epoch));
                 (0..KEYS).for_each(|key| self.invalidate(key));
             }
             Step::NewReplica => {

@@ -358,7 +358,7 @@ fn without_eviction_writes_wait_for_the_tier_and_are_refused_once_both_are_full(
 #[test]
 fn keys_are_evicted_only_once_the_tier_is_full_too() {
     let (engine, client) = small_engine(Eviction::AllKeysLru);
-    assert_eq!((fill(&engine, &client, 0..3_500, set), engine.evicted_keys()), (3_500, 0));
+    assert_eq!((fill(&engine, &client, 0..3_500, set), engine.removals.evicted_keys()), (3_500, 0));
     let write = |number| {
         while engine.memory_use().bytes_to_offload() > 0 {
             make_cold(&engine, engine.memory_use().bytes_to_offload(), || {});
@@ -420,7 +420,7 @@ fn if_cold_keys_fill_the_memory_the_oldest_are_evicted_for_new_keys() {
             make_cold(&engine, usize::MAX, || {});
         }
         let kept = (2_800..3_000).filter(|number| run(&engine, &format!("EXISTS {}", key(*number))) == "1").count();
-        let evicted = engine.evicted_keys();
+        let evicted = engine.removals.evicted_keys();
         assert!(evicted > 500 && kept >= 190, "{eviction:?}: {kept} of the newest 200, {evicted} evicted");
     }
 }

@@ -167,7 +167,7 @@ impl Shared {
             following: following::Following::new(source_secret_dir),
         });
         let observer = Arc::downgrade(&shared);
-        shared.engine.on_change(move |changed| {
+        shared.engine.notifier.on_change(move |changed| {
             if let Some(shared) = observer.upgrade() {
                 shared.on_key_change(changed);
             }

@@ -123,7 +123,7 @@ fn summary(engine: &Engine, server: &Shared) -> Summary {
     Summary {
         capacity_bytes: (memory_bytes > 0).then_some(memory_bytes + tier_bytes),
         eviction: engine.limits.eviction().to_string(),
-        libraries: engine.libraries().iter().map(|library| (library.name.clone(), library.id())).collect(),
+        libraries: engine.libraries.all().iter().map(|library| (library.name.clone(), library.id())).collect(),
         limits: Some(Limits {
             excess_bytes: if memory_bytes > 0 { engine.counted_bytes().saturating_sub(memory_bytes) } else { 0 },
             string_bytes_max: server.string_bytes_max() as u64,

@@ -79,7 +79,7 @@ fn a_primary_hands_over_within_a_short_grace_period_without_an_operator() {
     let Shard { epoch, primary, losses, .. } = shard();
     assert_eq!((epoch, primary, losses), (ShardEpoch(2), successor, 0), "one handover, and no failover");
     let serving = members.iter().find(|member| member.control.driver().holder() == successor).unwrap();
-    assert_eq!(serving.engine.key_count(), u64::from(written.load(Ordering::Relaxed)));
+    assert_eq!(serving.engine.lanes.key_count(), u64::from(written.load(Ordering::Relaxed)));
     second_rt.shutdown_background();
     third_rt.shutdown_background();
     remove_directories("leaves");

@@ -148,7 +148,7 @@ fn a_pipeline_of_slow_commands_yields_to_other_clients() {
     for _ in 0..5 {
         assert_eq!(other.ask("PING"), "PONG");
     }
-    let node_has_executed = node.shared.stats().commands;
+    let node_has_executed = node.shared.stats.totals().commands;
     assert!(node_has_executed < COMMANDS as u64, "{node_has_executed} commands were executed first");
     (1..COMMANDS).for_each(|_| assert_eq!(slow.reply(), "OK"));
 }

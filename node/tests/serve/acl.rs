@@ -192,7 +192,7 @@ fn users_are_loaded_from_a_file_and_saved_to_it() {
     std::fs::write(&path, "user ann on nopass ~* +@all\n").unwrap();
     let node = Node::primary();
     let mut files = ringmaster_node::serve::UserFiles::new(Some(path.clone()), None);
-    files.read_into(node.shared.acl()).unwrap();
+    files.read_into(&node.shared.acl).unwrap();
     files.watch(std::sync::Arc::clone(&node.shared)).unwrap();
     let mut admin = node.connect();
     assert_eq!(admin.ask("ACL USERS"), "[ann default]");
@@ -221,14 +221,14 @@ fn a_blocked_client_gets_nothing_after_its_rights_were_revoked() {
     ] {
         let (node, mut admin, mut client) = with_user("on >pw ~* +@all");
         client.send(request);
-        until("it waits", || node.engine.waiter_count() == 1);
+        until("it waits", || node.engine.lanes.waiter_count() == 1);
         admin.send(&format!("ACL SETUSER ann {rule}")).send(write);
         assert!(client.reply().starts_with("-NOPERM"), "{request}");
         assert_eq!([admin.reply(), admin.reply(), admin.ask(left)].map(|reply| reply[..1].to_owned()), ["O", "1", "1"]);
     }
     let (node, mut admin, mut client) = with_user("on >pw ~* +@all");
     client.send("BLPOP q 0");
-    until("it waits", || node.engine.waiter_count() == 1);
+    until("it waits", || node.engine.lanes.waiter_count() == 1);
     admin.send("ACL SETUSER ann -get").send("RPUSH q job");
     assert_eq!(client.reply(), "[q job]", "other changes do not matter");
 }

@@ -42,7 +42,7 @@ fn client_list_and_client_kill_apply_their_filters() {
     subscriber.ask("SUBSCRIBE a");
     worker.ask("CLIENT SETNAME worker");
     worker.send("BLPOP b 0").expect_silence();
-    until("it waits", || node.engine.waiter_count() == 1);
+    until("it waits", || node.engine.lanes.waiter_count() == 1);
     let count = |list: String| list.lines().count();
     assert_eq!(count(admin.ask("CLIENT LIST")), 3);
     assert_eq!(count(admin.ask("CLIENT LIST TYPE pubsub")), 1);
@@ -57,7 +57,7 @@ fn client_list_and_client_kill_apply_their_filters() {
     assert_eq!(admin.ask("CLIENT KILL NAME worker"), "1");
     worker.expect_closed();
     // The worker's connection closes before its BLPOP is removed from the engine.
-    Wait::up_to(Duration::from_secs(5)).until("the wait ends", || node.engine.waiter_count() == 0);
+    Wait::up_to(Duration::from_secs(5)).until("the wait ends", || node.engine.lanes.waiter_count() == 0);
 }
 
 #[test]
@@ -265,7 +265,7 @@ fn the_watchdog_detects_a_stuck_serving_thread() {
     let is_stuck_within = |limit: Duration| {
         let (began, mut watchdog) = (Instant::now(), Watchdog::new(25));
         while began.elapsed() < limit {
-            if watchdog.is_any_stuck(&node.shared) {
+            if watchdog.is_any_stuck(&node.shared.stats) {
                 return true;
             }
             std::thread::sleep(Duration::from_millis(100));

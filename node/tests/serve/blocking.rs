@@ -10,10 +10,10 @@ use super::harness::{Client, Node, until};
 /// Sends `request` on a new connection, and returns once it blocks. The member under test owns the slot of `b` and
 /// `{b}…`.
 fn blocked_client(node: &Node, request: &str) -> Client {
-    let before = node.engine.waiter_count();
+    let before = node.engine.lanes.waiter_count();
     let mut client = node.connect();
     client.send(request);
-    until(&format!("{request} waits"), || node.engine.waiter_count() > before);
+    until(&format!("{request} waits"), || node.engine.lanes.waiter_count() > before);
     client
 }
 
@@ -45,7 +45,7 @@ fn a_blocking_command_returns_null_at_its_timeout() {
     assert_eq!(client.ask("BLMOVE b {b}2 LEFT RIGHT 0.01"), "nil");
     assert_eq!(client.ask("BZPOPMIN b 0.01"), "nil");
     assert_eq!(client.ask("PING"), "PONG");
-    assert_eq!(node.engine.waiter_count(), 0);
+    assert_eq!(node.engine.lanes.waiter_count(), 0);
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn a_blocked_client_is_redirected_to_the_new_primary_after_a_handover() {
     client.expect_silence();
     node.hand_over();
     assert_eq!(client.reply(), "-MOVED 3300 127.0.0.1:7002");
-    assert_eq!(node.engine.waiter_count(), 0);
+    assert_eq!(node.engine.lanes.waiter_count(), 0);
 }
 
 #[test]

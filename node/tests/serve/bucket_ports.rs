@@ -46,7 +46,7 @@ fn ports_are_open_while_a_bucket_needs_them() {
     assert_eq!(HttpClient::connect(http).ask("GET /keys/k", ""), "200 unrelated");
     let mut common = Memcached::connect(open - 16);
     assert_eq!(common.ask("get k"), "VALUE k 0 9|unrelated|END");
-    node.shared.acl().set_passwords(["other"]);
+    node.shared.acl.set_passwords(["other"]);
     let logged_in = Memcached::connect(open - 16).ask(&format!("set x 0 0 16|shop {PASSWORD}|get k"));
     assert_eq!(logged_in, "STORED|VALUE k 0 4|shop|END");
     node.publish_ring(|ring| list(ring, false));
@@ -106,7 +106,7 @@ fn above_its_rate_limit_a_buckets_pipelines_wait_and_keep_their_order() {
     );
     for member in &cluster.members {
         until("the member knows it", || Client::connect(member.port()).ask(&format!("AUTH shop {PASSWORD}")) == "OK");
-        member.shared().acl().set_passwords(["other"]);
+        member.shared().acl.set_passwords(["other"]);
     }
     let member = cluster.primary_of(ShardId(0));
     let mut client = Memcached::connect(member.serving().memcached_port().unwrap());
@@ -135,7 +135,7 @@ fn every_protocol_finds_the_keys_of_a_bucket_on_one_shard_through_any_member() {
     );
     for member in &cluster.members {
         until("the member knows it", || Client::connect(member.port()).ask(&format!("AUTH shop {PASSWORD}")) == "OK");
-        member.shared().acl().set_passwords(["other"]);
+        member.shared().acl.set_passwords(["other"]);
     }
     for serving in [0, 1].map(|shard| cluster.primary_of(ShardId(shard)).serving()) {
         let mut web = HttpClient::connect(serving.http_api_port().unwrap());
@@ -143,7 +143,7 @@ fn every_protocol_finds_the_keys_of_a_bucket_on_one_shard_through_any_member() {
         assert_eq!(client.ask(&format!("set x 0 0 16|shop {PASSWORD}|set b 0 0 1|2")), "STORED|STORED");
         assert_eq!(web.ask(&format!("PUT /keys/a{SHOP}"), "1"), "204");
         assert_eq!(client.ask("get a b"), "VALUE a 0 1|1|VALUE b 0 1|2|END");
-        assert_eq!([0, 1].map(|shard| cluster.primary_of(ShardId(shard)).engine.key_count()), [2, 0]);
+        assert_eq!([0, 1].map(|shard| cluster.primary_of(ShardId(shard)).engine.lanes.key_count()), [2, 0]);
         assert_eq!(client.ask("flush_all|get a b"), "OK|END");
     }
 }

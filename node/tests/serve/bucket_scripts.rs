@@ -103,7 +103,7 @@ fn neighbours_are_served_while_a_bucket_keeps_sending_endless_scripts() {
     for (shop, writes) in shops.iter_mut().zip([WRITES, ""].into_iter().cycle()) {
         (0..300).for_each(|_| _ = send_eval(shop, &format!("{writes} {SPIN}"), &[]));
     }
-    until("a script has run", || !node.engine.buckets_with_scripts().is_empty());
+    until("a script has run", || !node.engine.script_caches.buckets().is_empty());
     for round in 1..=5 {
         assert_eq!(neighbour.ask("INCR n"), round.to_string());
         assert_eq!(eval(&mut neighbour, "return redis.call('GET', 'n')", &[]), round.to_string());
@@ -128,7 +128,7 @@ fn the_scripts_of_a_transaction_share_one_limit_and_roll_back_alone() {
 #[test]
 fn time_in_which_the_thread_does_not_run_is_not_counted() {
     let node = node(200);
-    node.engine.on_change(|_| std::thread::sleep(Duration::from_millis(250)));
+    node.engine.notifier.on_change(|_| std::thread::sleep(Duration::from_millis(250)));
     node.engine.set_observing(true);
     let mut shop = log_in(node.port(), "shop");
     shop.ask("MULTI");
@@ -245,7 +245,7 @@ fn deleting_a_bucket_deletes_its_cached_scripts() {
     shop.expect_closed();
     assert!(log_in(node.port(), "shop").ask(&format!("EVALSHA {id} 0")).starts_with("-NOSCRIPT"));
     maintain_buckets(&node.engine, &|| Some(Arc::new(node.ring.clone())), (UnixMs(1), 1), &|_| true);
-    assert_eq!(node.engine.buckets_with_scripts().len(), 1);
+    assert_eq!(node.engine.script_caches.buckets().len(), 1);
     assert_eq!(jobs.ask(&format!("EVALSHA {id} 0")), "secret");
 }
 

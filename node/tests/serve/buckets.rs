@@ -117,7 +117,8 @@ fn no_reply_depends_on_neighbours_and_no_request_changes_them() {
         }
         neighbour.ask("SUBSCRIBE blog:secret");
     }
-    let digests = || ["k", "0", "1", "17", "*"].map(|key| crowded.engine.slot_digest(Slot::of_key(key.as_bytes())));
+    let digests =
+        || ["k", "0", "1", "17", "*"].map(|key| crowded.engine.lanes.slot_digest(Slot::of_key(key.as_bytes())));
     let before = digests();
     let mut clients = [&crowded, &alone].map(|node| client_of(node, "shop"));
     for (spec, name) in all_commands() {
@@ -348,5 +349,5 @@ fn keyless_requests_of_a_bucket_on_one_shard_wait_for_its_frozen_slot_and_follow
     }
     node.move_slots(slot);
     assert_eq!(clients.each_mut().map(Client::reply), ["-MOVED 544 127.0.0.1:7003"; 3]);
-    assert_eq!(node.engine.key_count(), 0);
+    assert_eq!(node.engine.lanes.key_count(), 0);
 }

@@ -15,7 +15,7 @@ fn keys_of_other_shards_are_moved_and_keys_of_two_slots_refused() {
     assert_eq!(client.ask("MGET b foo"), "-CROSSSLOT Keys in request don't hash to the same slot");
     assert_eq!(client.ask("MSET {b}1 1 {b}2 2"), "OK");
     assert_eq!(client.ask("ASKING"), "OK");
-    assert_eq!(node.shared.stats().moved, 2);
+    assert_eq!(node.shared.stats.totals().moved, 2);
 }
 
 #[test]

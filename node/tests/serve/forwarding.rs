@@ -88,7 +88,7 @@ impl Pair {
 }
 
 pub fn until_blocked(node: &Node) {
-    until("the request waits for data", || node.engine.waiter_count() == 1);
+    until("the request waits for data", || node.engine.lanes.waiter_count() == 1);
 }
 
 #[test]
@@ -103,14 +103,14 @@ fn requests_at_a_replica_are_executed_by_the_primary() {
     assert_eq!(client.ask("EVAL return{KEYS[1],redis.call('GET',KEYS[1])} 1 a"), "[a 2]");
     assert_eq!(client.ask("DBSIZE"), "1");
     assert_eq!(pair.second.engine.log().end().seq, Seq(0), "nothing was executed at the copy");
-    assert_eq!(pair.second.shared.stats().forwarded, 1);
+    assert_eq!(pair.second.shared.stats.totals().forwarded, 1);
 }
 
 #[test]
 fn auth_hello_and_select_apply_at_the_primary() {
     let pair = Pair::new();
     for node in [&pair.first, &pair.second] {
-        node.shared.acl().set_passwords(["secret"]);
+        node.shared.acl.set_passwords(["secret"]);
     }
     let mut client = pair.second.connect();
     assert_eq!(client.ask("GET a"), "-NOAUTH Authentication required.");
@@ -138,7 +138,7 @@ fn a_user_has_the_same_rights_at_the_primary() {
     assert_eq!(client.ask("AUTH ann pw"), "OK");
     assert_eq!(client.ask("GET other"), "-NOPERM No permissions to access a key", "refused by the replica");
     assert_eq!(client.ask("SET k v"), "OK");
-    assert_eq!(pair.second.shared.stats().forwarded, 1);
+    assert_eq!(pair.second.shared.stats.totals().forwarded, 1);
     assert_eq!(client.ask("GET k"), "v");
     assert_eq!(client.ask("GET other"), "-NOPERM No permissions to access a key", "refused by the primary");
     assert_eq!(direct.ask("ACL SETUSER ann -set"), "OK");
@@ -270,7 +270,7 @@ fn a_blocked_client_stays_blocked_at_the_successor() {
     until_blocked(&pair.first);
     pair.hand_over();
     until_blocked(&pair.second);
-    assert_eq!(pair.first.engine.waiter_count(), 0);
+    assert_eq!(pair.first.engine.lanes.waiter_count(), 0);
     assert_eq!(pair.second.connect().ask("RPUSH b x"), "1");
     assert_eq!(there.reply(), "[b x]");
 }
@@ -460,7 +460,7 @@ fn scripts_that_a_retired_member_has_dropped_are_found_by_the_primary() {
     }
     assert_eq!(queued.ask("EXEC"), "[found found]");
     assert_eq!(unknown.ask("FCALL other 0"), "-ERR Function not found", "the reply comes from the primary");
-    assert_eq!(pair.first.shared.stats().forwarded, 5);
+    assert_eq!(pair.first.shared.stats.totals().forwarded, 5);
 }
 
 #[test]
@@ -511,7 +511,7 @@ fn a_subscriber_is_served_locally() {
     let message = Message::new(Scope::Ring, b"news", b"hello");
     pair.second.shared.deliver(&message);
     assert_eq!(subscriber.reply(), "[message news hello]");
-    assert_eq!(pair.second.shared.stats().forwarded, 0);
+    assert_eq!(pair.second.shared.stats.totals().forwarded, 0);
 }
 
 #[test]
@@ -584,7 +584,7 @@ fn a_half_closed_client_gets_its_forwarded_replies() {
     waiting.send("BLPOP list 0");
     until_blocked(&pair.first);
     drop(waiting);
-    until("no client is blocked", || pair.first.engine.waiter_count() == 0);
+    until("no client is blocked", || pair.first.engine.lanes.waiter_count() == 0);
     assert_eq!(pair.first.connect().ask("RPUSH list x"), "1");
     assert_eq!(pair.first.connect().ask("LLEN list"), "1");
 }

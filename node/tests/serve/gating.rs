@@ -81,7 +81,7 @@ fn a_request_at_a_frozen_primary_that_resumes_is_executed_once() {
     });
     assert_eq!(client.reply(), "1");
     assert_eq!(client.reply(), "2");
-    assert!(node.shared.stats().parked >= 1);
+    assert!(node.shared.stats.totals().parked >= 1);
 }
 
 #[test]
@@ -174,7 +174,7 @@ fn when_data_is_discarded_a_pending_write_is_disconnected_and_a_read_is_retried(
     });
     writer.expect_closed();
     assert_eq!(reader.reply(), moved());
-    assert_eq!(node.shared.stats().unanswerable, 1);
+    assert_eq!(node.shared.stats.totals().unanswerable, 1);
 }
 
 #[test]
@@ -322,7 +322,7 @@ fn increments_count_once_through_many_changes_of_role() {
     publisher.join().unwrap();
     let node = node.lock().unwrap();
     assert_eq!(node.engine.log().end().seq, Seq(total));
-    assert!(node.shared.stats().parked > 0, "some requests were caught by a freeze");
+    assert!(node.shared.stats.totals().parked > 0, "some requests were caught by a freeze");
     assert!(total > 100, "{total}");
 }
 

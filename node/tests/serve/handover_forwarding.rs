@@ -58,7 +58,7 @@ fn a_client_is_forwarded_after_a_handover_and_can_read_the_new_topology() {
     assert_eq!(other.ask("EVAL return{redis.call('INCR',KEYS[1])} 1 b"), "[50]");
     assert_eq!(other.ask("GET a"), "-MOVED 15495 127.0.0.1:7003", "it never served that slot");
     assert_eq!(pair.first.engine.log().end().seq, Seq(1));
-    let stats = pair.first.shared.stats();
+    let stats = pair.first.shared.stats.totals();
     assert_eq!((stats.forwarded, stats.moved), (2, 1));
 }
 
@@ -112,7 +112,7 @@ fn local_and_forwarded_replies_keep_their_order() {
     replies.extend(late.iter().map(|_| client.reply()));
     expected.extend(late);
     assert_eq!(replies, expected);
-    assert_eq!(pair.first.shared.stats().forwarded, 1);
+    assert_eq!(pair.first.shared.stats.totals().forwarded, 1);
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn blocking_commands_and_wait_are_answered_by_the_successor() {
     gone.send("BLPOP {b}list 0").send("CLUSTER MYID");
     until_blocked(&pair.second);
     drop(gone);
-    until("no client is blocked", || pair.second.engine.waiter_count() == 0);
+    until("no client is blocked", || pair.second.engine.lanes.waiter_count() == 0);
     assert_eq!(after.ask("RPUSH {b}list y"), "1");
     assert_eq!(after.ask("LLEN {b}list"), "1");
 }
@@ -195,10 +195,10 @@ fn handovers_do_not_extend_the_timeout_of_a_blocking_command() {
     for (client, request) in clients.iter_mut().zip(requests) {
         client.send(request);
     }
-    until("all wait", || pair.first.engine.waiter_count() == 3);
+    until("all wait", || pair.first.engine.lanes.waiter_count() == 3);
     std::thread::sleep(Duration::from_secs(1));
     pair.hand_over();
-    until("all wait at the successor", || pair.second.engine.waiter_count() == 3);
+    until("all wait at the successor", || pair.second.engine.lanes.waiter_count() == 3);
     std::thread::sleep(Duration::from_secs(1));
     hand_back(&mut pair);
     for (client, request) in clients.iter_mut().zip(requests) {

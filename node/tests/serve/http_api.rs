@@ -135,7 +135,7 @@ fn each_request_has_its_own_user() {
     let node = node();
     let (mut client, mut resp) = (HttpClient::of(&node), node.connect());
     assert_eq!(resp.ask("ACL SETUSER reader on >secret ~* +@read"), "OK");
-    node.shared.acl().set_passwords(["other"]);
+    node.shared.acl.set_passwords(["other"]);
     let [reader, wrong, default] =
         ["cmVhZGVyOnNlY3JldA==", "cmVhZGVyOnN0aWxs", "Om90aGVy"].map(|basic| format!("|Authorization: Basic {basic}"));
     for (request, user, status) in [

@@ -17,7 +17,7 @@ fn connections_above_the_limit_are_refused_until_one_closes() {
     let mut third = node.connect();
     assert_eq!(third.reply(), "-ERR max number of clients reached");
     third.expect_closed();
-    assert_eq!(node.shared.stats().connections_refused, 1);
+    assert_eq!(node.shared.stats.totals().connections_refused, 1);
     drop(two);
     node.wait_for_clients(1);
     assert_eq!(node.connect().ask("PING"), "PONG");
@@ -53,7 +53,7 @@ fn a_reply_beyond_the_output_limit_ends_the_connection() {
     let mut client = node.connect();
     assert_eq!(client.send_args(&[b"SET", b"b", &vec![b'v'; 100 << 10]]).reply(), "OK");
     client.send("GET b").expect_closed();
-    assert_eq!(node.shared.stats().slow_readers, 1);
+    assert_eq!(node.shared.stats.totals().slow_readers, 1);
     assert_eq!(node.connect().ask("PING"), "PONG");
 }
 
@@ -77,7 +77,7 @@ fn a_client_that_reads_nothing_for_too_long_is_closed() {
     for _ in 0..4 {
         client.send("GET b");
     }
-    until("it is disconnected", || node.shared.stats().slow_readers > 0);
+    until("it is disconnected", || node.shared.stats.totals().slow_readers > 0);
     client.expect_closed();
 }
 
@@ -202,7 +202,7 @@ fn a_request_may_have_more_than_a_million_arguments() {
 #[test]
 fn unauthenticated_clients_may_only_send_small_requests() {
     let node = Node::primary();
-    node.shared.acl().set_passwords(["secret"]);
+    node.shared.acl.set_passwords(["secret"]);
     let mut client = node.connect();
     client.send_bytes(b"*2\r\n$4\r\nAUTH\r\n$100000\r\n");
     assert_eq!(client.reply(), "-ERR Protocol error: unauthenticated bulk length");

@@ -236,7 +236,7 @@ fn memcached_clients_log_in_as_acl_users_and_get_their_permissions() {
     let mut resp = node.connect();
     assert_eq!(resp.ask("ACL SETUSER reader on >secret ~k* +@read"), "OK");
     assert_eq!(resp.ask("SET k v"), "OK");
-    node.shared.acl().set_passwords(["other"]);
+    node.shared.acl.set_passwords(["other"]);
     let mut client = Memcached::of(&node);
     for (request, reply) in [
         ("get k", "CLIENT_ERROR unauthenticated"),

@@ -128,7 +128,7 @@ fn sasl_gives_a_client_the_rights_of_its_user() {
     let node = node();
     let mut resp = node.connect();
     assert_eq!([resp.ask("ACL SETUSER reader on >secret ~k +@read"), resp.ask("SET k v")], ["OK", "OK"]);
-    node.shared.acl().set_passwords(["other"]);
+    node.shared.acl.set_passwords(["other"]);
     let mut client = BinaryClient::connect(port_of(&node));
     assert_eq!(client.ask(SASL_LIST, &[], "", ""), "PLAIN");
     assert_eq!(client.ask(SASL_AUTH, &[], "CRAM-MD5", "\0reader\0secret"), "0x20");

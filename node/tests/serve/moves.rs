@@ -77,7 +77,7 @@ fn a_blocked_client_is_redirected_when_its_slot_migrates() {
     let mut node = Node::primary();
     let mut waiting = node.connect();
     waiting.send("BLPOP b 0");
-    until("it waits", || node.engine.waiter_count() > 0);
+    until("it waits", || node.engine.lanes.waiter_count() > 0);
     node.park_slots(&[leaving()]);
     waiting.expect_silence();
     node.move_slots(leaving());

@@ -47,13 +47,13 @@ fn every_member_calls_itself_the_master_and_describes_the_primary() {
         assert_eq!(client.ask("SLOWLOG LEN"), "0");
     }
     // Commands that only set connection state are not forwarded to the primary.
-    let before = pair.second.shared.stats().forwarded;
+    let before = pair.second.shared.stats.totals().forwarded;
     let mut client = pair.second.connect();
     for line in ["CLIENT SETNAME shop", "CLIENT SETINFO lib-name x", "SELECT 3"] {
         assert_eq!(client.ask(line), "OK");
     }
     assert_eq!(client.ask("PING"), "PONG");
-    assert_eq!(pair.second.shared.stats().forwarded, before);
+    assert_eq!(pair.second.shared.stats.totals().forwarded, before);
     assert!(client.ask("CLIENT INFO").contains("name=shop") && client.ask("CLIENT INFO").contains("db=3"));
 }
 
@@ -61,13 +61,13 @@ fn every_member_calls_itself_the_master_and_describes_the_primary() {
 fn a_failing_hello_is_answered_without_forwarding() {
     let pair = pair();
     for node in [&pair.first, &pair.second] {
-        node.shared.acl().set_passwords(["secret"]);
+        node.shared.acl.set_passwords(["secret"]);
     }
     let mut client = pair.second.connect();
     assert!(client.ask("HELLO 3").starts_with("-NOAUTH"));
     assert!(client.ask("HELLO 3 AUTH default wrong").starts_with("-WRONGPASS"));
     assert!(client.ask("INFO").starts_with("-NOAUTH"));
-    assert_eq!(pair.second.shared.stats().forwarded, 0, "no client has logged in");
+    assert_eq!(pair.second.shared.stats.totals().forwarded, 0, "no client has logged in");
     assert!(client.ask("HELLO 3 AUTH default secret").contains("role master"));
     assert_eq!(client.ask("GET a"), "nil");
 }
@@ -227,7 +227,7 @@ fn logged_in_clients_survive_a_handover_after_a_password_change() {
     let mut pair = pair();
     let passwords = |pair: &Pair, password: &str| {
         for node in [&pair.first, &pair.second] {
-            node.shared.acl().set_passwords([password]);
+            node.shared.acl.set_passwords([password]);
         }
     };
     passwords(&pair, "old");

@@ -335,7 +335,7 @@ fn requests_wait_while_the_ring_has_an_earlier_boot_of_the_primary() {
     let mut pair = Pair::with(|config| (config.cluster_mode, config.proxy_port) = (true, ProxyPort::At(0)));
     for node in [&pair.first, &pair.second] {
         node.shared.set_secrets(Secrets::parse("ring").unwrap());
-        node.shared.acl().set_passwords(["pw"]);
+        node.shared.acl.set_passwords(["pw"]);
     }
     let set_boot = |pair: &mut Pair, boot| {
         pair.publish_ring(|ring| {

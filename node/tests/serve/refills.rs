@@ -28,7 +28,7 @@ fn a_refill_wait_ends_with_a_timeout_the_next_token_or_the_value() {
     assert_eq!(second.ask("GETEX b FILL 600 WAIT 0.01"), "[nil nil]");
     for (client, count) in [(&mut second, 1), (&mut third, 2)] {
         client.send(GET_TOKEN);
-        until("it waits", || node.engine.waiter_count() == count);
+        until("it waits", || node.engine.lanes.waiter_count() == count);
     }
     assert_eq!(first.ask("DEL b"), "0");
     let new = token_in(&second.reply());
@@ -73,11 +73,11 @@ fn with_cluster_mode_off_a_forwarded_wait_continues_at_the_next_primary() {
     assert_eq!([holder.ask("SELECT 3"), waiter.ask("SELECT 3")], ["OK"; 2]);
     token_in(&holder.ask(GET_TOKEN));
     waiter.send(GET_TOKEN);
-    until("it waits", || pair.first.engine.waiter_count() == 1);
+    until("it waits", || pair.first.engine.lanes.waiter_count() == 1);
     pair.hand_over();
     let token = token_in(&waiter.reply());
     holder.send(GET_TOKEN);
-    until("it waits", || pair.second.engine.waiter_count() == 1);
+    until("it waits", || pair.second.engine.lanes.waiter_count() == 1);
     assert_eq!(refill(&mut pair.first.connect(), &token), "nil", "in another database");
     assert_eq!(refill(&mut waiter, &token), "OK");
     assert_eq!(holder.reply(), "[row nil]");
@@ -89,7 +89,7 @@ fn check_round_trip(cluster: &InProcessCluster, port: u16, there: impl Fn(), bac
     let (mut holder, mut waiter, home) = (Client::connect(port), Client::connect(port), cluster.primary_of(FIRST));
     let before = token_in(&holder.ask(GET_TOKEN));
     waiter.send(GET_TOKEN);
-    until("it waits", || home.engine.waiter_count() == 1);
+    until("it waits", || home.engine.lanes.waiter_count() == 1);
     assert_eq!(holder.ask("GET b"), "nil", "the wait does not block other clients");
     there();
     let between = token_in(&waiter.reply());

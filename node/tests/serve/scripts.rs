@@ -431,7 +431,7 @@ fn script_show_returns_a_script_by_its_id() {
 #[test]
 fn loaded_scripts_take_a_quarter_of_the_memory_at_most() {
     let node = Node::primary();
-    node.engine.set_memory_limit(1 << 20);
+    node.engine.limits.set_memory_limit(1 << 20);
     let mut client = node.connect();
     let mut load = |n: usize| client.ask(&format!("SCRIPT LOAD return({n})--{}", "x".repeat(100_000)));
     let ids = [0, 1].map(&mut load);
@@ -460,7 +460,7 @@ fn watch_waits_for_a_script_and_only_a_later_write_aborts_the_transaction() {
     let (mut looping, mut other, mut watching) = (node.connect(), node.connect(), node.connect());
     for (meanwhile, outcome) in [("GET {b}mine", "[1]"), ("DEL {b}mine", "nil")] {
         looping.send_args(&[b"EVAL", b"while true do end", b"1", b"b"]);
-        until("the script holds the lane", || node.engine.is_any_suspended());
+        until("the script holds the lane", || node.engine.lanes.is_any_suspended());
         watching.send("WATCH {b}mine").expect_silence();
         assert_eq!(other.ask("SCRIPT KILL"), "OK");
         looping.reply();
@@ -486,6 +486,6 @@ fn allow_oom_lets_scripts_and_functions_write_until_the_container_is_full() {
     assert!(eval(&mut client, &format!("#!lua\n{set}"), &["1", "k"]).starts_with("-OOM"));
     assert_eq!(eval(&mut client, &format!("#!lua flags=allow-oom\n{set}"), &["1", "k"]), "OK");
     assert_eq!(client.ask("FCALL f 1 k"), "OK");
-    node.engine.set_out_of_memory(true);
+    node.engine.limits.set_out_of_memory(true);
     assert!(client.ask("FCALL f 1 k").starts_with("-OOM"));
 }

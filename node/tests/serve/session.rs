@@ -25,7 +25,7 @@ fn an_ordinary_client_reads_and_writes() {
 #[test]
 fn nothing_is_served_without_a_password_and_either_of_two_is_accepted() {
     let node = Node::primary();
-    node.shared.acl().set_passwords(["old", "new"]);
+    node.shared.acl.set_passwords(["old", "new"]);
     let mut client = node.connect();
     assert_eq!(client.ask("GET b"), "-NOAUTH Authentication required.");
     assert!(client.ask("HELLO 3").starts_with("-NOAUTH HELLO must be called with the client already authenticated"));
@@ -37,7 +37,7 @@ fn nothing_is_served_without_a_password_and_either_of_two_is_accepted() {
     assert_eq!(client.ask("GET b"), "-NOAUTH Authentication required.");
     assert!(client.ask("HELLO 2 AUTH default new SETNAME me").contains("proto 2"));
     assert_eq!(client.ask("CLIENT GETNAME"), "me");
-    assert_eq!(node.shared.stats().auth_failures, 2);
+    assert_eq!(node.shared.stats.totals().auth_failures, 2);
 }
 
 #[test]

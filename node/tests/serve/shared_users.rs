@@ -156,7 +156,7 @@ fn a_password_from_a_file_can_only_be_changed_in_the_file() {
     std::fs::write(folder.join("password"), "of-file\n").unwrap();
     let mut cluster = PairWithFakeLeader::new();
     for node in [&cluster.pair.first, &cluster.pair.second] {
-        UserFiles::new(None, Some(folder.join("password"))).read_into(node.shared.acl()).unwrap();
+        UserFiles::new(None, Some(folder.join("password"))).read_into(&node.shared.acl).unwrap();
     }
     std::fs::remove_dir_all(folder).unwrap();
     let (mut client, mut other) = (cluster.pair.first.connect(), cluster.pair.second.connect());
@@ -187,7 +187,7 @@ fn users_are_local_below_the_feature_level_and_with_an_acl_file() {
 
     let path = std::env::temp_dir().join(format!("ringmaster-shared-users-acl-{}", std::process::id()));
     std::fs::write(&path, "user cy on nopass ~* +@all\n").unwrap();
-    UserFiles::new(Some(path.clone()), None).read_into(cluster.pair.first.shared.acl()).unwrap();
+    UserFiles::new(Some(path.clone()), None).read_into(&cluster.pair.first.shared.acl).unwrap();
     std::fs::remove_file(path).unwrap();
     assert_eq!(client.ask("ACL SETUSER dan on"), "OK");
     assert_eq!(client.ask("ACL USERS"), "[cy dan default]");

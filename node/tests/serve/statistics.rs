@@ -127,7 +127,7 @@ fn a_request_through_a_replica_counts_only_at_the_primary() {
     let pair = Pair::new();
     run(&mut pair.second.connect(), "GET a; GET a");
     assert_eq!([&pair.first, &pair.second].map(|node| calls(&*node.shared, "get")), [2, 0]);
-    assert_eq!([&pair.first, &pair.second].map(|node| node.shared.stats().commands), [2, 0]);
+    assert_eq!([&pair.first, &pair.second].map(|node| node.shared.stats.totals().commands), [2, 0]);
 }
 
 #[test]

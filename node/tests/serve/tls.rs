@@ -187,7 +187,10 @@ fn when_tls_is_required_new_plain_connections_get_an_error() {
         assert_eq!(plain.ask(request), "-ERR this cluster needs TLS: use rediss://");
     }
     let refusals = node.shared.samples().into_iter().find(|sample| sample.name == "tls_refusals").unwrap();
-    assert_eq!((format!("{:?}", refusals.value).as_str(), node.shared.stats().connections_refused), ("Counter(1)", 0));
+    assert_eq!(
+        (format!("{:?}", refusals.value).as_str(), node.shared.stats.totals().connections_refused),
+        ("Counter(1)", 0)
+    );
     assert_eq!(before.ask("GET k"), "nil", "existing connections stay open");
     assert_eq!(files.connect(node.port(), "cache-1.members.test").ask("SET k v"), "OK");
 }
@@ -217,7 +220,7 @@ fn clients_of_memcached_and_of_http_use_tls_as_others_do() {
         let plain = talk(&mut Client::connect(port.unwrap()).stream);
         assert!(plain.starts_with(refusal) && plain.contains("needs TLS"), "{plain}");
     }
-    assert_eq!(node.shared.stats().connections_refused, 0, "there are not too many");
+    assert_eq!(node.shared.stats.totals().connections_refused, 0, "there are not too many");
 
     trait Stream: Read + Write {}
     impl<T: Read + Write> Stream for T {}
@@ -304,7 +307,11 @@ fn with_cluster_mode_off_requests_are_forwarded_over_tls_too() {
     let value = "v".repeat(300_000);
     assert_eq!(client.ask(&format!("SET k {value}")), "OK");
     assert_eq!(client.ask("GET k"), value);
-    assert_eq!((pair.first.engine.key_count(), pair.second.engine.key_count()), (1, 0), "the primary has executed it");
+    assert_eq!(
+        (pair.first.engine.lanes.key_count(), pair.second.engine.lanes.key_count()),
+        (1, 0),
+        "the primary has executed it"
+    );
     assert_eq!(pair.first.shared.clients_over_tls(), Some(1), "the upstream connection uses TLS");
     pair.hand_over();
     assert_eq!(client.ask("SET k w"), "OK", "here from now on");
@@ -327,7 +334,7 @@ fn clients_of_the_proxy_port_use_tls_as_well() {
     let value = "v".repeat(300_000);
     assert_eq!(client.ask(&format!("SET b {value}")), "OK");
     assert_eq!(client.ask("GET b"), value);
-    assert_eq!((pair.first.engine.key_count(), pair.first.shared.clients_over_tls()), (1, Some(1)));
+    assert_eq!((pair.first.engine.lanes.key_count(), pair.first.shared.clients_over_tls()), (1, Some(1)));
     assert_eq!(Client::connect(port).ask("GET b"), "-ERR this cluster needs TLS: use rediss://");
 }
 

@@ -36,7 +36,7 @@ fn a_protocol_error_is_reported_after_earlier_replies_and_closes_the_connection(
     assert_eq!(client.reply(), "PONG");
     assert_eq!(client.reply(), "-ERR Protocol error: expected '$', got '+'");
     client.expect_closed();
-    assert_eq!(node.shared.stats().protocol_errors, 1);
+    assert_eq!(node.shared.stats.totals().protocol_errors, 1);
 }
 
 #[test]

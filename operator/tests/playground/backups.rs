@@ -176,7 +176,7 @@ fn digests_at(requests: &[Request], seq: u64) -> BTreeMap<String, Value> {
     }
     assert_eq!(model.log().end().seq.0, seq);
     let with_keys = Slot::all().filter(|slot| model.count_keys_in_slot(Database::ZERO, *slot) != Ok(0));
-    with_keys.map(|slot| (slot.to_string(), json!(format!("{:016x}", model.slot_digest(slot))))).collect()
+    with_keys.map(|slot| (slot.to_string(), json!(format!("{:016x}", model.lanes.slot_digest(slot))))).collect()
 }
 
 #[test]

@@ -275,7 +275,7 @@ impl<E: Env> Driver<E> {
             }
             Output::Serve { epoch, start } => {
                 self.engine.log().begin_epoch(epoch);
-                self.engine.begin_tenure(self.holder.boot, epoch);
+                self.engine.refills.begin_tenure(self.holder.boot, epoch);
                 tracing::info!(%epoch, %start, "serving");
             }
             Output::Barrier => self.run_blocking(|driver| Input::Barrier { end: driver.wait_for_commands() }),

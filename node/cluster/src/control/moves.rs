@@ -215,7 +215,7 @@ impl<E: Env> Driver<E> {
         self.moves().await_writes();
         let ImportRequest { slots, begun, from, .. } = self.moves().imports.borrow().get(&stream).copied()?;
         let is_match = |import: &Import| (import.slots, import.started_in, import.from) == (slots, begun, from);
-        self.engine().imports().into_iter().find(is_match)
+        self.engine().imports.all().into_iter().find(is_match)
     }
 
     /// Whether more data may be imported now. Imports wait while client writes are throttled, while this shard's

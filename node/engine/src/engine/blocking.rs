@@ -193,8 +193,8 @@ impl fmt::Debug for Waiter {
 
 impl Engine {
     /// Like [`execute`](Self::execute), but if there is no data for the request yet, calls `new_waiter` with the
-    /// arguments to retry and queues the result. End the wait with [`cancel_wait`](LaneLocks::cancel_wait), whatever its
-    /// outcome.
+    /// arguments to retry and queues the result. End the wait with [`cancel_wait`](LaneLocks::cancel_wait), whatever
+    /// its outcome.
     pub fn execute_or_wait(
         &self,
         spec: &CommandSpec,

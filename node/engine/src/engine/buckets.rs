@@ -47,7 +47,7 @@ pub struct BucketLimits {
 /// The state of each bucket, by bucket number. A limit of 0 means none, and a `bytes_max` of 0 means that the bucket
 /// does not exist.
 #[derive(Debug)]
-pub(crate) struct BucketStates {
+pub struct BucketStates {
     limits: [BucketState; 256],
     /// The sum of all `bytes_max`.
     reserved_bytes: AtomicU64,
@@ -111,6 +111,11 @@ impl BucketStates {
         self.get(db).map_or(0, |limits| limits.cas_count.fetch_add(1, Ordering::Relaxed))
     }
 
+    /// The counters of memcached's `stats` that a client of this database sees.
+    pub fn memcached_counts(&self, db: Database) -> impl Iterator<Item = (&'static str, u64)> {
+        self.memcached(db).totals()
+    }
+
     fn memcached(&self, db: Database) -> &Counters {
         self.get(db).filter(|_| is_bucket(db)).map_or(&self.memcached, |limits| &limits.memcached)
     }
@@ -161,11 +166,6 @@ impl Engine {
             // `Release`: a thread that sees the smaller share also sees `former_bytes_max`.
             limits.bytes_max.store(bytes_max, Ordering::Release);
         }
-    }
-
-    /// The counters of memcached's `stats` that a client of this database sees.
-    pub fn memcached_counts(&self, db: Database) -> impl Iterator<Item = (&'static str, u64)> {
-        self.buckets.memcached(db).totals()
     }
 
     /// This member's keys and bytes in all databases of a bucket, including migrating slots. Waits for no lane.

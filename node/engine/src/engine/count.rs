@@ -14,10 +14,33 @@ const SAMPLES_PER_LANE: usize = 4;
 
 /// How many keys and fields the engine has removed by itself.
 #[derive(Default)]
-pub(super) struct RemovalCounts {
+pub struct RemovalCounts {
     pub(super) expired: AtomicU64,
     pub(super) expired_fields: AtomicU64,
     pub(super) evicted: AtomicU64,
+}
+
+impl RemovalCounts {
+    /// How many keys this process removed because they had expired.
+    pub fn expired_keys(&self) -> u64 {
+        self.expired.load(Ordering::Relaxed)
+    }
+
+    /// How many hash fields this process removed because they had expired.
+    pub fn expired_fields(&self) -> u64 {
+        self.expired_fields.load(Ordering::Relaxed)
+    }
+
+    /// How many keys this process has evicted.
+    pub fn evicted_keys(&self) -> u64 {
+        self.evicted.load(Ordering::Relaxed)
+    }
+
+    /// Resets the counts of expired keys, expired fields and evicted keys.
+    pub fn reset(&self) {
+        let RemovalCounts { expired, expired_fields, evicted } = self;
+        [expired, expired_fields, evicted].iter().for_each(|count| count.store(0, Ordering::Relaxed));
+    }
 }
 
 impl LaneLocks {
@@ -38,27 +61,6 @@ impl Engine {
     /// count, too (as in DBSIZE).
     pub fn dbsize(&self, db: Database) -> u64 {
         self.sum_over_lanes(|lane, own| lane.len_of_db(db, own))
-    }
-
-    /// How many keys this process removed because they had expired.
-    pub fn expired_keys(&self) -> u64 {
-        self.removals.expired.load(Ordering::Relaxed)
-    }
-
-    /// How many hash fields this process removed because they had expired.
-    pub fn expired_fields(&self) -> u64 {
-        self.removals.expired_fields.load(Ordering::Relaxed)
-    }
-
-    /// Resets the counts of expired keys, expired fields and evicted keys.
-    pub fn reset_stats(&self) {
-        let RemovalCounts { expired, expired_fields, evicted } = &self.removals;
-        [expired, expired_fields, evicted].iter().for_each(|count| count.store(0, Ordering::Relaxed));
-    }
-
-    /// How many keys this process has evicted.
-    pub fn evicted_keys(&self) -> u64 {
-        self.removals.evicted.load(Ordering::Relaxed)
     }
 
     /// How many keys with an expiry are in the slots that the shard owns.

@@ -1,25 +1,14 @@
 //! Executes changes to the function libraries, and logs them.
 
-use std::sync::Arc;
-
 use ringmaster_ring::Feature;
 
 use super::{Ctx, Engine, ExecOutcome, QueuedScript, Txn};
 use crate::commands::CommandError;
-use crate::libraries::{Libraries, Library, LibraryChange};
+use crate::libraries::{Libraries, LibraryChange};
 use crate::record::Effect;
 use crate::resp::ReplyBuf;
 
 impl Engine {
-    pub fn libraries(&self) -> Vec<Arc<Library>> {
-        self.libraries.all()
-    }
-
-    /// The library that defines a function. The name is case-insensitive.
-    pub fn library_of(&self, function: &[u8]) -> Option<Arc<Library>> {
-        self.libraries.defining(function)
-    }
-
     /// Changes the libraries, and replicates the change in a record. Replies with an error if the change is refused.
     pub fn change_libraries(&self, change: &LibraryChange, ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> ExecOutcome {
         self.change_scripts(ctx, |txn| self.change_libraries_in(txn, change, reply))

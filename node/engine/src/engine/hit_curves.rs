@@ -39,7 +39,7 @@ const WARMING_SHARE: f64 = 0.25;
 
 /// The estimators by bucket number, with 0 for the keys outside buckets.
 #[derive(Debug)]
-pub(super) struct HitCurves {
+pub struct HitCurves {
     /// A key is sampled if the low half of its hash is below its pool's threshold.
     thresholds: [AtomicU32; 256],
     estimators: [Mutex<Option<Box<Estimator>>>; 256],
@@ -115,11 +115,6 @@ impl Engine {
         let pool = PoolState { capacity_bytes, used_bytes, policy: self.limits.eviction(), keys_max: KEYS_MAX };
         self.hit_curves.update(Database::ZERO, pool, now, || totals(None));
     }
-
-    /// The hit curve of this member's recent lookups, in a bucket or outside buckets. `None` if there were none.
-    pub fn hit_curve(&self, bucket: Option<u8>) -> Option<HitCurve> {
-        self.hit_curves.lock(Database::from_byte(bucket.unwrap_or(0)))?.as_ref()?.window.curve()
-    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -132,6 +127,11 @@ struct PoolState {
 }
 
 impl HitCurves {
+    /// The hit curve of this member's recent lookups, in a bucket or outside buckets. `None` if there were none.
+    pub fn curve(&self, bucket: Option<u8>) -> Option<HitCurve> {
+        self.lock(Database::from_byte(bucket.unwrap_or(0)))?.as_ref()?.window.curve()
+    }
+
     /// Replays a lookup that counts as a hit or a miss.
     #[inline]
     pub(super) fn record_lookup(&self, key: &Key<'_>, found: Option<&Entry>, now: UnixMs) {

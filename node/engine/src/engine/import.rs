@@ -29,9 +29,34 @@ const CHUNK_PREFETCH_BYTES: usize = 256 << 10;
 
 /// The imports that the log has recorded.
 #[derive(Default)]
-pub(super) struct Imports(Mutex<Vec<Import>>);
+pub struct Imports(Mutex<Vec<Import>>);
 
 impl Imports {
+    /// The imports recorded in the log, including finished ones. An import is removed once its slots are emptied.
+    pub fn all(&self) -> Vec<Import> {
+        self.lock().clone()
+    }
+
+    /// Empties the slots of `ranges` that are in these lanes, and removes the imports that include them.
+    pub(super) fn empty_ranges(&self, lanes: &mut [LaneGuard<'_>], ranges: &[SlotRange], record: &mut RecordWriter) {
+        let mut emptied = Vec::new();
+        for lane in lanes {
+            let selected = LaneSlots::of_ranges(lane.number, ranges);
+            lane.clear_slots(selected);
+            emptied.extend(selected.slots(lane.number));
+        }
+        emptied.sort_unstable();
+        self.log_emptied(emptied.into_iter(), record);
+    }
+
+    /// Adds `EmptySlots` effects for these ascending slots to a record, and removes the imports that include them.
+    fn log_emptied(&self, emptied: impl Iterator<Item = Slot>, record: &mut RecordWriter) {
+        for slots in ranges_of(emptied) {
+            record.push(&Effect::EmptySlots { slots });
+            self.remove(&slots);
+        }
+    }
+
     pub(super) fn remove(&self, slots: &SlotRange) {
         self.lock().retain(|import| overlap(&import.slots, slots).is_none());
     }
@@ -45,11 +70,6 @@ impl Engine {
     /// Which slots this member serves.
     pub fn slots(&self) -> &SlotStates {
         &self.slots
-    }
-
-    /// The imports recorded in the log, including finished ones. An import is removed once its slots are emptied.
-    pub fn imports(&self) -> Vec<Import> {
-        self.imports.lock().clone()
     }
 
     /// Starts or resumes an import: empties the incomplete slots, and logs the import. Returns the sequence number of
@@ -80,7 +100,7 @@ impl Engine {
             };
             let mut record = RecordWriter::default();
             lane.clear_slots(selected);
-            self.log_emptied(logged.slots(number), &mut record);
+            self.imports.log_emptied(logged.slots(number), &mut record);
             record.push(&Effect::Import(*import));
             self.store_import(import);
             last_seq = Some(self.append_and_unlock(permit, vec![lane], record));
@@ -148,7 +168,7 @@ impl Engine {
             record.push(&Effect::KnownRing(ring));
             self.slots.require_ring(ring);
             lane.clear_slots(selected);
-            self.log_emptied(logged.slots(number), &mut record);
+            self.imports.log_emptied(logged.slots(number), &mut record);
             last = Some(if Rule::EmptyByLog.holds() {
                 self.append_and_unlock(permit, vec![lane], record)
             } else {
@@ -188,7 +208,7 @@ impl Engine {
         let mut record = RecordWriter::default();
         if let Err(bad) = contents.iter().try_for_each(|content| self.apply_effects(content, &mut lanes, false)) {
             // Some effects may have been applied. Replicas have received none of them, so the slots must be emptied.
-            self.empty_ranges(&mut lanes, &[import.slots], &mut record);
+            self.imports.empty_ranges(&mut lanes, &[import.slots], &mut record);
             self.append_and_unlock(permit, lanes, record);
             self.log.notify();
             return Err(bad);
@@ -230,7 +250,7 @@ impl Engine {
     /// Deletes the libraries of a shard without slots: they remain from an abandoned import, or from when clients still
     /// used the shard. Returns `false` if the write was not permitted.
     fn clear_stale_libraries(&self, permit: Permit<'_>) -> bool {
-        if self.libraries().is_empty() || self.slots.owns_any() {
+        if self.libraries.all().is_empty() || self.slots.owns_any() {
             return true;
         }
         let lanes = self.lanes.lock_many(&[0]);
@@ -241,26 +261,6 @@ impl Engine {
         self.append_and_unlock(permit, lanes, record);
         self.log.notify();
         true
-    }
-
-    /// Empties the slots of `ranges` that are in these lanes, and removes the imports that include them.
-    pub(super) fn empty_ranges(&self, lanes: &mut [LaneGuard<'_>], ranges: &[SlotRange], record: &mut RecordWriter) {
-        let mut emptied = Vec::new();
-        for lane in lanes {
-            let selected = LaneSlots::of_ranges(lane.number, ranges);
-            lane.clear_slots(selected);
-            emptied.extend(selected.slots(lane.number));
-        }
-        emptied.sort_unstable();
-        self.log_emptied(emptied.into_iter(), record);
-    }
-
-    /// Adds `EmptySlots` effects for these ascending slots to a record, and removes the imports that include them.
-    fn log_emptied(&self, emptied: impl Iterator<Item = Slot>, record: &mut RecordWriter) {
-        for slots in ranges_of(emptied) {
-            record.push(&Effect::EmptySlots { slots });
-            self.imports.remove(&slots);
-        }
     }
 
     /// Stores an import's progress. Call it before the record is appended, so that a full sync that starts meanwhile

@@ -13,11 +13,18 @@ use crate::time::UnixMs;
 
 /// The state of [`Engine::expire_cycle`].
 #[derive(Default)]
-pub(super) struct ExpiryCycle {
+pub struct ExpiryCycle {
     /// The lane in which the next cycle begins.
     next_lane: AtomicUsize,
     /// While this is set, expired keys stay until a client accesses them.
     is_paused: AtomicBool,
+}
+
+impl ExpiryCycle {
+    /// Enables or disables [`Engine::expire_cycle`], for `DEBUG SET-ACTIVE-EXPIRE`.
+    pub fn set_active(&self, on: bool) {
+        self.is_paused.store(!on, Ordering::Relaxed);
+    }
 }
 
 impl Engine {
@@ -61,11 +68,6 @@ impl Engine {
             || self.refills.needs_cycle.load(Ordering::Relaxed)
             || self.shared.flushed_tags.len() > 0
             || (0..LANE_COUNT).any(expires)
-    }
-
-    /// Enables or disables [`Self::expire_cycle`], for `DEBUG SET-ACTIVE-EXPIRE`.
-    pub fn set_active_expiry(&self, on: bool) {
-        self.expiry_cycle.is_paused.store(!on, Ordering::Relaxed);
     }
 
     /// Discards all data and the log, without a record. The log then ends at position 0:0: call

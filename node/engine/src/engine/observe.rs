@@ -47,7 +47,7 @@ type Observer = dyn Fn(&KeyChange<'_>) + Send + Sync;
 
 /// The registered observers, and whether notifications are enabled.
 #[derive(Default)]
-pub(crate) struct ChangeNotifier {
+pub struct ChangeNotifier {
     is_on: AtomicBool,
     observers: Listeners<Observer>,
 }
@@ -59,6 +59,13 @@ impl fmt::Debug for ChangeNotifier {
 }
 
 impl ChangeNotifier {
+    /// Adds an observer, in addition to any earlier ones. It is called for every change while
+    /// [`set_observing`](Engine::set_observing) has enabled notifications. It runs on the writing thread while the
+    /// key's lane is held, so it must neither block nor call the engine.
+    pub fn on_change(&self, observer: impl Fn(&KeyChange<'_>) + Send + Sync + 'static) {
+        self.observers.add(Box::new(observer));
+    }
+
     pub(crate) fn is_on(&self) -> bool {
         self.is_on.load(Ordering::Relaxed)
     }
@@ -82,13 +89,6 @@ impl ChangeNotifier {
 }
 
 impl Engine {
-    /// Adds an observer, in addition to any earlier ones. It is called for every change while
-    /// [`set_observing`](Self::set_observing) has enabled notifications. It runs on the writing thread while the key's
-    /// lane is held, so it must neither block nor call the engine.
-    pub fn on_change(&self, observer: impl Fn(&KeyChange<'_>) + Send + Sync + 'static) {
-        self.notifier.observers.add(Box::new(observer));
-    }
-
     /// Enables or disables notifications. After enabling, every change made after this call returns is reported.
     pub fn set_observing(&self, on: bool) {
         if self.notifier.is_on.swap(on, Ordering::SeqCst) != on {

@@ -27,7 +27,7 @@ use crate::time::UnixMs;
 const ABANDONED_MS: u64 = 10 * 60 * 1_000;
 
 /// The token state that all lanes share.
-pub(super) struct Refills {
+pub struct Refills {
     seed: Seed,
     tenure: AtomicU64,
     keys: Arc<TokenCounts>,
@@ -41,6 +41,21 @@ impl Refills {
     pub(super) fn new(seed: Seed) -> Self {
         let (tenure, keys, needs_cycle, issued, refused) = Default::default();
         Self { seed, tenure, keys, needs_cycle, issued, refused }
+    }
+
+    /// Invalidates all refill tokens, because another primary may have changed their keys. Call it before this process
+    /// serves as primary in an epoch. Waits for no lane.
+    pub fn begin_tenure(&self, boot: BootId, epoch: ShardEpoch) {
+        self.tenure.store(self.hash_words([boot.0, epoch.0]), Ordering::Release);
+    }
+
+    pub fn counts(&self) -> RefillCounts {
+        let Refills { keys, issued, refused, seed: _, tenure: _, needs_cycle: _ } = self;
+        RefillCounts {
+            keys: keys.total() as u64,
+            issued: issued.load(Ordering::Relaxed),
+            refused: refused.load(Ordering::Relaxed),
+        }
     }
 
     pub(super) fn tenure(&self) -> u64 {
@@ -109,12 +124,6 @@ impl fmt::Display for Token {
 }
 
 impl Engine {
-    /// Invalidates all refill tokens, because another primary may have changed their keys. Call it before this process
-    /// serves as primary in an epoch. Waits for no lane.
-    pub fn begin_tenure(&self, boot: BootId, epoch: ShardEpoch) {
-        self.refills.tenure.store(self.refills.hash_words([boot.0, epoch.0]), Ordering::Release);
-    }
-
     /// Issues a token to the next blocked request for each key whose previous client did not refill it within its
     /// exclusive period. Also drops abandoned tokens. Call it often.
     pub fn refill_cycle(&self, now: UnixMs, permit: Permit<'_>) {
@@ -140,15 +149,6 @@ impl Engine {
         due.retain(|(db, key)| self.slots.of(db.slot_of(key)) == SlotState::Served);
         if !due.is_empty() && permit(Access::Write) {
             self.lock_and_serve(due, &Ctx { now, db: Database::ZERO, touches: true, permit, fetches: None });
-        }
-    }
-
-    pub fn refill_counts(&self) -> RefillCounts {
-        let Refills { keys, issued, refused, seed: _, tenure: _, needs_cycle: _ } = &self.refills;
-        RefillCounts {
-            keys: keys.total() as u64,
-            issued: issued.load(Ordering::Relaxed),
-            refused: refused.load(Ordering::Relaxed),
         }
     }
 }

@@ -168,7 +168,7 @@ impl Engine {
                 record.push_content(piece);
             }
             // Some effects may have been applied. Replicas have received none of them, so the lanes must be emptied.
-            Err(_) => self.empty_ranges(&mut lanes, &[SlotRange::ALL], &mut record),
+            Err(_) => self.imports.empty_ranges(&mut lanes, &[SlotRange::ALL], &mut record),
         }
         let seq = self.append_and_unlock(permit, lanes, record);
         self.log.notify();

@@ -30,8 +30,9 @@ const CODE_DIVISOR: u64 = 4;
 /// The approximate overhead of a body, in addition to its text.
 const BODY_OVERHEAD_BYTES: usize = 128;
 
+/// The cluster's script cache, and those of the buckets.
 #[derive(Debug, Default)]
-pub(crate) struct ScriptCaches {
+pub struct ScriptCaches {
     cluster: ScriptCache,
     buckets: RwLock<BTreeMap<BucketId, ScriptCache>>,
     /// The size of all buckets' bodies.
@@ -39,6 +40,39 @@ pub(crate) struct ScriptCaches {
 }
 
 impl ScriptCaches {
+    /// The body of a script, if it is known.
+    pub fn body(&self, bucket: Option<BucketId>, id: &ScriptId) -> Option<Arc<[u8]>> {
+        self.read(bucket, |cache| cache.bodies().by_id.get(id).map(|body| Arc::clone(&body.text)))
+    }
+
+    /// Marks a script as used, so that its body is not the next one to be evicted.
+    pub fn record_use(&self, bucket: Option<BucketId>, id: &ScriptId) {
+        self.read(bucket, |cache| cache.record_use(id));
+    }
+
+    pub fn buckets(&self) -> Vec<BucketId> {
+        self.owners().flatten().collect()
+    }
+
+    /// The cluster's scripts that were removed since `generation`. `None` if they can no longer be listed individually.
+    pub fn removed_since(&self, generation: u64) -> Option<Vec<ScriptId>> {
+        let bodies = self.cluster.bodies();
+        let count = usize::try_from(self.generation().saturating_sub(generation)).unwrap_or(usize::MAX);
+        let first = bodies.removed.len().checked_sub(count)?;
+        bodies.removed.iter().skip(first).copied().collect()
+    }
+
+    /// Incremented whenever bodies are removed. After a change, a script that was found before may be unknown.
+    pub fn generation(&self) -> u64 {
+        self.cluster.generation.load(Ordering::Acquire)
+    }
+
+    /// How many scripts the cluster's cache holds, and their size in bytes.
+    pub fn size(&self) -> (usize, usize) {
+        let bodies = self.cluster.bodies();
+        (bodies.by_id.len(), bodies.by_id.values().map(|body| body.text.len()).sum())
+    }
+
     pub(super) fn bytes(&self) -> u64 {
         self.cluster.bytes() + self.bucket_bytes.load(Ordering::Relaxed)
     }
@@ -223,42 +257,9 @@ impl ScriptCache {
 }
 
 impl Engine {
-    /// The body of a script, if it is known.
-    pub fn script(&self, bucket: Option<BucketId>, id: &ScriptId) -> Option<Arc<[u8]>> {
-        self.script_caches.read(bucket, |cache| cache.bodies().by_id.get(id).map(|body| Arc::clone(&body.text)))
-    }
-
-    /// Marks a script as used, so that its body is not the next one to be evicted.
-    pub fn record_script_use(&self, bucket: Option<BucketId>, id: &ScriptId) {
-        self.script_caches.read(bucket, |cache| cache.record_use(id));
-    }
-
     /// Whether all members can read the records that change a bucket's script cache.
     pub fn allows_bucket_scripts(&self) -> bool {
         self.has_feature(Feature::OneServer)
-    }
-
-    pub fn buckets_with_scripts(&self) -> Vec<BucketId> {
-        self.script_caches.owners().flatten().collect()
-    }
-
-    /// The cluster's scripts that were removed since `generation`. `None` if they can no longer be listed individually.
-    pub fn scripts_removed_since(&self, generation: u64) -> Option<Vec<ScriptId>> {
-        let bodies = self.script_caches.cluster.bodies();
-        let count = usize::try_from(self.scripts_generation().saturating_sub(generation)).unwrap_or(usize::MAX);
-        let first = bodies.removed.len().checked_sub(count)?;
-        bodies.removed.iter().skip(first).copied().collect()
-    }
-
-    /// Incremented whenever bodies are removed. After a change, a script that was found before may be unknown.
-    pub fn scripts_generation(&self) -> u64 {
-        self.script_caches.cluster.generation.load(Ordering::Acquire)
-    }
-
-    /// How many scripts the cluster's cache holds, and their size in bytes.
-    pub fn script_cache_size(&self) -> (usize, usize) {
-        let bodies = self.script_caches.cluster.bodies();
-        (bodies.by_id.len(), bodies.by_id.values().map(|body| body.text.len()).sum())
     }
 
     /// Refuses a body that would make loaded scripts and libraries take too much of the memory.

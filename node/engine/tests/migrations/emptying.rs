@@ -57,8 +57,8 @@ fn slots_are_emptied_lane_by_lane_whatever_is_in_them() {
         let import = Import { slots_done, ..import };
         assert_eq!(source.begin_import(&import, &with_one_lane), Some(source.log().end().seq));
         replicate(&source, &replica);
-        assert_eq!((source.lanes.key_count(), source.imports()), (remaining[0] + remaining[1], vec![import]));
-        assert_eq!((replica.lanes.key_count(), replica.imports()), (remaining[0] + remaining[1], vec![import]));
+        assert_eq!((source.lanes.key_count(), source.imports.all()), (remaining[0] + remaining[1], vec![import]));
+        assert_eq!((replica.lanes.key_count(), replica.imports.all()), (remaining[0] + remaining[1], vec![import]));
     }
 }
 
@@ -79,7 +79,7 @@ fn an_import_whose_start_was_interrupted_starts_again() {
     replicate(&target, &replica);
     assert_eq!(digests(&replica), digests(&target));
     assert!(replica.begin_import(&wide, &always).is_some());
-    assert_eq!((replica.lanes.key_count(), replica.imports()), (0, vec![wide]));
+    assert_eq!((replica.lanes.key_count(), replica.imports.all()), (0, vec![wide]));
 }
 
 #[test]

@@ -140,7 +140,7 @@ pub fn maintain_buckets(
         engine.empty_bucket(db, now, &|access| permit(access) && is_deleted());
     }
     let orphans = || {
-        let mut ids = engine.buckets_with_scripts();
+        let mut ids = engine.script_caches.buckets();
         let Some(ring) = newest_ring().filter(|_| !ids.is_empty()) else { return Vec::new() };
         for live in ring.buckets.buckets.iter().map(|(name, bucket)| OwnBucket::new(name, bucket).id) {
             ids.retain(|id| *id != live);

@@ -291,12 +291,12 @@ impl Runner {
     pub(crate) fn interpreter_of(&self, bucket: Option<BucketId>) -> Result<InterpreterGuard<'_>, String> {
         let index = self.idle.borrow().iter().rposition(|pooled| pooled.bucket == bucket);
         let idle = index.map(|index| self.idle.borrow_mut().remove(index));
-        let generation = self.shared.engine.scripts_generation();
+        let generation = self.shared.engine.script_caches.generation();
         let pooled = match idle {
             Some(pooled) => {
                 let missed = pooled.generation.replace(generation);
                 if missed != generation && bucket.is_none() {
-                    match self.shared.engine.scripts_removed_since(missed) {
+                    match self.shared.engine.script_caches.removed_since(missed) {
                         Some(gone) => gone.iter().for_each(|id| pooled.interpreter.forget(id)),
                         None => pooled.interpreter.forget_compiled(),
                     }

@@ -15,7 +15,7 @@ pub(super) fn config(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
         "RESETSTAT" => {
             call.shared().stats.reset();
             call.shared().traffic.reset();
-            call.shared().engine.reset_stats();
+            call.shared().engine.removals.reset();
             reply.ok();
         }
         "REWRITE" => reply.error("ERR The server is running without a config file"),

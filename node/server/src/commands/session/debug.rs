@@ -65,7 +65,7 @@ pub(super) fn debug(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
             reply.error("ERR DEBUG RELOAD only supports the MERGE, NOFLUSH and NOSAVE options.");
         }
         ("SET-ACTIVE-EXPIRE", [on]) => {
-            engine.set_active_expiry(parse::<i64>(on).unwrap_or(0) != 0);
+            engine.expiry_cycle.set_active(parse::<i64>(on).unwrap_or(0) != 0);
             reply.ok();
         }
         ("SLEEP", [seconds]) => {

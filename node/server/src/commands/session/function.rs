@@ -48,7 +48,7 @@ impl Host for LoadHost {
 /// Looks up a library function by name, and loads it in this interpreter.
 pub(super) fn find(thread: &Thread, interpreter: &Interpreter, name: &[u8]) -> Result<Rc<Script>, String> {
     const NOT_FOUND: &str = "ERR Function not found";
-    let library = thread.shared.engine.library_of(name).ok_or(NOT_FOUND)?;
+    let library = thread.shared.engine.libraries.defining(name).ok_or(NOT_FOUND)?;
     let functions = interpreter.library(&library.id(), &library.code, &mut LoadHost::default())?;
     let exact = functions.iter().find(|function| function.name.as_bytes() == name);
     let found = exact.or_else(|| functions.iter().find(|function| function.name.as_bytes().eq_ignore_ascii_case(name)));
@@ -117,7 +117,7 @@ fn answer_or_change(thread: &Thread, args: &[&[u8]], reply: &mut ReplyBuf) -> Op
             Err(error) => Err(error),
         },
         (b"DUMP", _) => {
-            let libraries = engine.libraries();
+            let libraries = engine.libraries.all();
             reply.bulk(&dump_libraries(libraries.iter().map(|library| &*library.code)));
             return None;
         }
@@ -211,7 +211,7 @@ fn list(thread: &Thread, mut options: &[&[u8]], reply: &mut ReplyBuf) -> Result<
             return Err(format!("ERR Unknown argument {}", ringmaster_engine::text_of(word)));
         }
     }
-    let mut libraries = thread.shared.engine.libraries();
+    let mut libraries = thread.shared.engine.libraries.all();
     libraries.retain(|library| pattern.is_none_or(|pattern| matches_glob_any_case(pattern, library.name.as_bytes())));
     reply.array(libraries.len());
     for library in libraries {
@@ -245,7 +245,7 @@ fn list(thread: &Thread, mut options: &[&[u8]], reply: &mut ReplyBuf) -> Result<
 }
 
 fn write_stats(thread: &Thread, reply: &mut ReplyBuf) {
-    let libraries = thread.shared.engine.libraries();
+    let libraries = thread.shared.engine.libraries.all();
     reply.map(2);
     reply.bulk(b"running_script");
     match thread.shared.scripts.running_function() {

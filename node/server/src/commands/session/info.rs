@@ -183,7 +183,7 @@ fn memory(call: &Call<'_>, lines: &mut Lines) {
     let (used, limit) = (engine.used_bytes(), engine.limits.maxmemory_bytes());
     let peak = shared.memory.sample_peak(shared.engine.used_bytes());
     let resident = resident_bytes().unwrap_or(used);
-    let (scripts, script_bytes) = engine.script_cache_size();
+    let (scripts, script_bytes) = engine.script_caches.size();
     lines.add_bytes("used_memory", used);
     lines.add_bytes("used_memory_rss", resident);
     lines.add_bytes("used_memory_peak", peak);
@@ -243,15 +243,15 @@ fn stats(call: &Call<'_>, lines: &mut Lines) {
     lines.add("instantaneous_input_kbps", kbps(&rates.bytes_read));
     lines.add("instantaneous_output_kbps", kbps(&rates.bytes_written));
     lines.add("rejected_connections", totals.connections_refused);
-    lines.add("expired_keys", engine.expired_keys());
-    lines.add("expired_fields", engine.expired_fields());
+    lines.add("expired_keys", engine.removals.expired_keys());
+    lines.add("expired_fields", engine.removals.expired_fields());
     lines.add("expired_stale_perc", "0.00");
     lines.add_all(0, "expired_time_cap_reached_count expire_cycle_cpu_milliseconds");
-    let refills = engine.refill_counts();
+    let refills = engine.refills.counts();
     lines.add("refill_keys", refills.keys);
     lines.add("refill_tokens", refills.issued);
     lines.add("refills_refused", refills.refused);
-    lines.add("evicted_keys", engine.evicted_keys());
+    lines.add("evicted_keys", engine.removals.evicted_keys());
     lines.add("evicted_clients", shared.registry.evicted());
     lines.add_all(0, "evicted_scripts total_eviction_exceeded_time current_eviction_exceeded_time");
     lines.add("keyspace_hits", totals.keyspace_hits);
@@ -284,7 +284,7 @@ fn stats(call: &Call<'_>, lines: &mut Lines) {
 }
 
 fn memcached(call: &Call<'_>, lines: &mut Lines) {
-    for (name, count) in call.shared().engine.memcached_counts(call.session.db) {
+    for (name, count) in call.shared().engine.buckets.memcached_counts(call.session.db) {
         lines.add(&format!("memcached_{name}"), count);
     }
 }

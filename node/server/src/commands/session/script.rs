@@ -102,11 +102,11 @@ impl<'a> ScriptRequest<'a> {
                 // A body that does not compile is neither cached nor replicated.
                 let (script, new_body) = match interpreter.compiled(&id).filter(|_| bucket.is_none()) {
                     Some(known) if by_id => (known, None),
-                    None if by_id => (compile(&engine.script(bucket, &id).ok_or(NO_SCRIPT)?)?, None),
+                    None if by_id => (compile(&engine.script_caches.body(bucket, &id).ok_or(NO_SCRIPT)?)?, None),
                     // A compiled body may still be missing from the cache, if the earlier request was not permitted.
-                    _ => (compile(script)?, engine.script(bucket, &id).is_none().then_some(*script)),
+                    _ => (compile(script)?, engine.script_caches.body(bucket, &id).is_none().then_some(*script)),
                 };
-                engine.record_script_use(bucket, &id);
+                engine.script_caches.record_use(bucket, &id);
                 (interpreter, script, new_body)
             }
         };

@@ -151,11 +151,11 @@ fn append_script(
     match (spec.name, args) {
         ("evalsha" | "evalsha_ro", [_, id, rest @ ..]) => {
             let id = parse_id(id).ok_or(NO_SCRIPT)?;
-            let body = engine.script(None, &id).ok_or(NO_SCRIPT)?;
+            let body = engine.script_caches.body(None, &id).ok_or(NO_SCRIPT)?;
             request.commands.add(&[&[spec.name.replace("sha", "").as_bytes(), &body], rest].concat());
             return Ok(());
         }
-        ("eval" | "eval_ro", [_, body, ..]) if engine.script(None, &script_id(body)).is_none() => {
+        ("eval" | "eval_ro", [_, body, ..]) if engine.script_caches.body(None, &script_id(body)).is_none() => {
             let permit = |_| permits(&call.thread.shared.gate, Access::Write, call.now);
             let ctx = Ctx { now: call.wall, db: call.session.db, touches: true, permit: &permit, fetches: None };
             let change = CacheChange::Insert { body, is_pinned: false };

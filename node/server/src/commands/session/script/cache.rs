@@ -97,11 +97,12 @@ pub(super) fn answer_or_change<'a>(
         (b"EXISTS", ids) => {
             reply.array(ids.len());
             for id in ids {
-                let known = parse_id(id).is_some_and(|id| thread.shared.engine.script(bucket, &id).is_some());
+                let known =
+                    parse_id(id).is_some_and(|id| thread.shared.engine.script_caches.body(bucket, &id).is_some());
                 reply.integer(known.into());
             }
         }
-        (b"SHOW", [id]) => match parse_id(id).and_then(|id| thread.shared.engine.script(bucket, &id)) {
+        (b"SHOW", [id]) => match parse_id(id).and_then(|id| thread.shared.engine.script_caches.body(bucket, &id)) {
             Some(body) => reply.bulk(&body),
             None => reply.error(NO_SCRIPT),
         },
