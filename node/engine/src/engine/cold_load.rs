@@ -148,8 +148,8 @@ impl Txn<'_> {
         if stubs.entries.is_empty() || stubs.record_bytes != self.record_bytes() {
             return;
         }
-        let (now, has_spare, is_full) =
-            (self.now, self.engine.memory_use().has_memory_to_spare(), self.engine.memory_use().is_over_maxmemory());
+        let memory = self.engine.memory_use();
+        let (now, has_spare, is_full) = (self.now, memory.has_memory_to_spare(), memory.is_over_maxmemory());
         for (slot, hash, mut stub) in stubs.entries {
             let since_s = stub.cold_mut().and_then(|cold| cold.record_read(now));
             let stays = has_spare || !is_full && since_s.is_some_and(|since_s| since_s <= REREAD_WINDOW_S);
@@ -162,10 +162,8 @@ impl Txn<'_> {
     /// Defers the request while memory is full and the disk tier is about to free some.
     pub(super) fn defer_if_full(&self) -> CommandResult {
         let (engine, fetches) = (self.engine, self.fetches_if_deferrable());
-        let tier = engine
-            .tier
-            .get()
-            .filter(|tier| engine.memory_use().is_over_maxmemory() && tier.can_free_memory(engine.used_bytes()));
+        let memory = engine.memory_use();
+        let tier = engine.tier.get().filter(|tier| memory.is_over_maxmemory() && tier.can_free_memory(memory.used));
         let Some((tier, fetches)) = tier.zip(fetches) else { return Ok(()) };
         let Some(waker) = fetches.waker() else { return Ok(()) };
         fetches.record_wait();
@@ -176,12 +174,9 @@ impl Txn<'_> {
     /// Checks that there is memory to load values permanently. Even a command that removes elements needs that memory.
     pub(crate) fn admit_load(&self) -> CommandResult {
         self.defer_if_full()?;
-        let is_stuck = self.engine.tier.get().is_some_and(|tier| !tier.can_free_memory(self.engine.used_bytes()));
-        if is_stuck && self.engine.memory_use().is_far_over_maxmemory() {
-            Err(CommandError::OutOfMemory)
-        } else {
-            Ok(())
-        }
+        let memory = self.engine.memory_use();
+        let is_stuck = self.engine.tier.get().is_some_and(|tier| !tier.can_free_memory(memory.used));
+        if is_stuck && memory.is_far_over_maxmemory() { Err(CommandError::OutOfMemory) } else { Ok(()) }
     }
 
     /// The client's set of disk reads, if the request can still be deferred until its values arrive.

@@ -142,9 +142,9 @@ impl Engine {
     }
 
     /// Empties slots that belong to another shard and are not being imported, one lane at a time, with one record per
-    /// lane. Their memory is freed lazily ([`take_garbage`](super::LaneLocks::take_garbage)). `ring` is the epoch of the ring that
-    /// assigns them to the other shard. Returns the sequence number of the last record, or `None` if there was nothing
-    /// to empty or the write was not permitted.
+    /// lane. Their memory is freed lazily ([`take_garbage`](super::LaneLocks::take_garbage)). `ring` is the epoch of
+    /// the ring that assigns them to the other shard. Returns the sequence number of the last record, or `None` if
+    /// there was nothing to empty or the write was not permitted.
     pub fn empty_slots(&self, slots: &[SlotRange], ring: RingEpoch, permit: Permit<'_>) -> Option<Seq> {
         let mut numbers: Vec<usize> = slots.iter().flat_map(lanes_of).collect();
         numbers.sort_unstable();

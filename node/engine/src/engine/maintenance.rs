@@ -1,4 +1,4 @@
-//! The engine's background maintenance (the removal of expired and evicted keys), and its clock.
+//! The engine's background expiry, the deletion of expired and evicted keys, and the engine's clock.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 

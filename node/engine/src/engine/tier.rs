@@ -178,7 +178,7 @@ impl DiskTier {
 /// The bytes in memory and their limit (0 for none) at one moment. They decide when values move to disk.
 #[derive(Clone, Copy, Debug)]
 pub struct MemoryUse {
-    used: u64,
+    pub(super) used: u64,
     limit: u64,
 }
 
