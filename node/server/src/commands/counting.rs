@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ringmaster_engine::{CommandSpec, Flags, Handler, Lookups, ReplyBuf, SessionCommand, lookup};
 
-use super::session::{RequestOutcome, Session, is_internal};
+use super::session::{Peer, RequestOutcome, Session, is_internal};
 use crate::proxy::upstream::NOT_PRIMARY;
 use crate::state::acl::CommandId;
 use crate::state::registry::Client;
@@ -40,7 +40,7 @@ impl DispatchResult<'_> {
         {
             return count_refusal(thread, self.id, error);
         }
-        if !self.is_counted_here(session) {
+        if !self.is_counted_here(session.peer) {
             return command.skip();
         }
         thread.counters.commands().add(1);
@@ -56,13 +56,13 @@ impl DispatchResult<'_> {
     }
 
     #[inline]
-    fn is_counted_here(&self, session: &Session) -> bool {
+    fn is_counted_here(&self, peer: Peer) -> bool {
         match (self.outcome, self.spec.handler) {
             (RequestOutcome::Gated { .. }, _) => true,
             (RequestOutcome::Forward(_) | RequestOutcome::Proxied(_), _) => false,
             (RequestOutcome::Close, _) => self.replied != NOT_PRIMARY,
             // The primary receives this MULTI with the rest of the transaction, and counts it.
-            (_, Handler::Session(SessionCommand::Multi)) => !session.peer.at_proxy_port,
+            (_, Handler::Session(SessionCommand::Multi)) => !peer.at_proxy_port,
             _ => !is_internal(self.spec, self.args),
         }
     }

@@ -100,7 +100,7 @@ impl<'a> Request<'a> {
         if let Some(refusal) = request_error(spec, session, &thread.shared.acl, args) {
             return Break(refuse(thread, session, id, &refusal, reply));
         }
-        if !session.is_unrestricted(&thread.shared.acl) {
+        if !session.identity.is_unrestricted(&thread.shared.acl) {
             if let Some(denial) = session.denial(&thread.shared, spec, args) {
                 return Break(refuse_by_acl(thread, session, (spec, id), &denial, reply));
             }
@@ -312,6 +312,7 @@ fn request_error(spec: &CommandSpec, session: &Session, acl: &Acl, args: &[&[u8]
         return Some(error.to_string());
     }
     // CLIENT FORWARDED needs no prior AUTH: the forwarding member proves the client's identity in it.
-    let must_authenticate = !session.has_authenticated() && !spec.flags.has(Flags::NO_AUTH) && !is_internal(spec, args);
-    (must_authenticate && !session.is_authenticated(acl)).then(|| NEEDS_AUTH.to_owned())
+    let must_authenticate =
+        !session.identity.has_authenticated() && !spec.flags.has(Flags::NO_AUTH) && !is_internal(spec, args);
+    (must_authenticate && !session.identity.is_authenticated(acl)).then(|| NEEDS_AUTH.to_owned())
 }

@@ -176,7 +176,7 @@ fn may_overtake(spec: &CommandSpec, args: &[&[u8]]) -> bool {
 
 /// The client's current settings. They are usually unchanged since its last request, and then are reused.
 pub(crate) fn client_settings(session: &mut Session, protocol: Protocol, is_admin: bool) -> Rc<ClientSettings> {
-    let user = session.has_authenticated().then(|| session.full_user_name());
+    let user = session.identity.has_authenticated().then(|| session.identity.full_user_name());
     let (db, touches, rejects_when_throttled) =
         (session.db.number(), session.touches, session.peer.rejects_when_throttled);
     if let Some(settings) = &session.proxy.settings

@@ -9,7 +9,7 @@ use crate::state::buckets::{BucketRates, NS_PER_MS, RateTurn};
 /// Charges a request to the rate limit of the client's bucket, if any. Returns the delay if the request must wait. Call
 /// this again when the request is retried.
 pub(crate) fn delay_ms(rates: &BucketRates, session: &mut Session, spec: &CommandSpec, now: Mono) -> Option<u64> {
-    let rate = rates.0.get(usize::from(session.bucket()?.db.account()))?;
+    let rate = rates.0.get(usize::from(session.identity.bucket()?.db.account()))?;
     let due = match std::mem::replace(&mut session.request.rate_turn, RateTurn::None) {
         RateTurn::At(due) => due,
         RateTurn::None if is_exempt(session.peer, spec) => return None,

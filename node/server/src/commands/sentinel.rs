@@ -31,7 +31,7 @@ pub(crate) fn answer_on_data_port(thread: &Thread, session: &Session, args: &[&[
         return false;
     }
     thread.counters.commands().add(1);
-    let outcome = match session.is_authenticated(&thread.shared.acl) {
+    let outcome = match session.identity.is_authenticated(&thread.shared.acl) {
         true => answer(thread, config, args, reply),
         false => Err(NEEDS_AUTH.to_owned()),
     };

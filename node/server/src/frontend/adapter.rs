@@ -172,7 +172,7 @@ impl Adapter {
     }
 
     pub(crate) fn is_authenticated(&self) -> bool {
-        self.session.is_authenticated(&self.thread.shared.acl)
+        self.session.identity.is_authenticated(&self.thread.shared.acl)
     }
 
     /// Adds a request to the batch, and returns its step numbers: one for each member that executes it. The caller must
@@ -197,7 +197,7 @@ impl Adapter {
         let topology = self.thread.rings.newest();
         let ring = topology.as_ref().map(|topology| topology.ring.epoch);
         if self.began.is_none() {
-            let db = self.session.bucket().map(|bucket| bucket.db);
+            let db = self.session.identity.bucket().map(|bucket| bucket.db);
             // Throttled requests wait here. At the primary they would keep waiting after their client got a timeout
             // error, and use up the quota of later requests.
             self.session.peer.rejects_when_throttled = db.is_some();

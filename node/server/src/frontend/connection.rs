@@ -31,8 +31,8 @@ use tokio::time::Sleep;
 use crate::commands::blocked::BlockedRequest;
 use crate::commands::moment::Moment;
 use crate::commands::pending::Replies;
-use crate::commands::session::Session;
 use crate::commands::session::following::SourceWait;
+use crate::commands::session::{Identity, Session};
 use crate::net::buffer_pool::LONG_BYTES;
 use crate::net::input::Input;
 use crate::net::stream::ClientStream;
@@ -280,7 +280,7 @@ impl Connection {
         let Self { thread, stream, registration, mut session, input, mut replies, waiter, waits_until, .. } = *self;
         waiter.stop();
         registration.client.blocked.store(false, Ordering::Relaxed);
-        let limits = limits(&thread, &session);
+        let limits = limits(&thread, &session.identity);
         if session.peer.at_proxy_port && session.client.mail.bytes() > 0 {
             // If the forwarded request blocks, the messages that were held back may be delivered.
             session.client.poke();
@@ -553,7 +553,7 @@ impl Connection {
 
     /// Whether more requests may be read while too many replies wait to be sent.
     fn may_read_ahead(&mut self) -> bool {
-        let waiting = self.input.count_waiting(&limits(&self.thread, &self.session));
+        let waiting = self.input.count_waiting(&limits(&self.thread, &self.session.identity));
         let all_clients_bytes = self.thread.shared.registry.memory_bytes();
         self.thread.limits().can_queue(waiting, self.input.unparsed(), all_clients_bytes)
     }
@@ -597,7 +597,7 @@ impl Connection {
     }
 }
 
-fn limits(thread: &Thread, session: &Session) -> ParseLimits {
+fn limits(thread: &Thread, identity: &Identity) -> ParseLimits {
     let limits = ParseLimits { bulk_bytes_max: thread.limits().argument_bytes_max, ..ParseLimits::AUTHENTICATED };
-    if session.has_authenticated() { limits } else { limits.unauthenticated() }
+    if identity.has_authenticated() { limits } else { limits.unauthenticated() }
 }

@@ -150,7 +150,8 @@ impl Api {
 
     /// Refuses a value that is larger than the client's whole bucket, before the client sends it.
     fn check_fits_bucket(&self, body: &Incoming) -> Result<(), Failure> {
-        let (Some(own), Some(topology)) = (self.adapter.session.bucket(), self.adapter.thread.rings.newest()) else {
+        let (Some(own), Some(topology)) = (self.adapter.session.identity.bucket(), self.adapter.thread.rings.newest())
+        else {
             return Ok(());
         };
         match topology.ring.buckets.buckets.values().find(|bucket| bucket.database() == own.db) {

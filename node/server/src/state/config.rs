@@ -155,7 +155,7 @@ const LIVE: &[LiveSetting] = &[
     LiveSetting {
         name: SPLIT,
         form: ValueType::YesNo,
-        show: |shared| if splits_transactions(shared) { "yes" } else { "no" }.to_owned(),
+        show: |shared| if splits_transactions(&shared.stored_settings) { "yes" } else { "no" }.to_owned(),
         set: |shared, splits| shared.stored_settings.put(SPLIT, splits),
     },
     LiveSetting {
@@ -220,8 +220,8 @@ pub(crate) fn availability_zone(shared: &Shared) -> String {
 }
 
 /// Whether the proxy port divides a transaction of writes among the slots of its keys.
-pub(crate) fn splits_transactions(shared: &Shared) -> bool {
-    shared.stored_settings.get(SPLIT).is_some_and(|splits| splits == "yes")
+pub(crate) fn splits_transactions(settings: &StoredSettings) -> bool {
+    settings.get(SPLIT).is_some_and(|splits| splits == "yes")
 }
 
 /// Whether INFO shows each command's latencies. They are always measured, for the metrics.

@@ -38,7 +38,7 @@ pub(super) fn acl(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
         "SAVE" => return load_or_save(call, AclFileAction::Save, reply),
         "LOG" => log(call, reply),
         "SETUSER" => return set_user(call, reply),
-        "WHOAMI" => reply.bulk(call.session.user().name()),
+        "WHOAMI" => reply.bulk(call.session.identity.user().name()),
         _ => super::client::write_help("ACL", HELP, reply),
     }
     RequestOutcome::Replied
@@ -180,7 +180,7 @@ fn delete_users(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
         removed = names.iter().filter(|name| shared.acl.remove_user(name)).count();
     }
     reply.count(removed);
-    let is_gone = shared.acl.user(call.session.user().name()).is_none();
+    let is_gone = shared.acl.user(call.session.identity.user().name()).is_none();
     shared.users_changed(&[call.session.client.id]);
     if is_gone { RequestOutcome::Close } else { RequestOutcome::Replied }
 }

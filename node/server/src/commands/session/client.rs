@@ -63,7 +63,7 @@ pub(super) fn client(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
         },
         "TRACKINGINFO" => tracking::info(call, reply),
         "CACHING" => tracking::caching(call, reply),
-        "GETREDIR" => reply.integer(tracking::redirect_id(call.session)),
+        "GETREDIR" => reply.integer(tracking::redirect_id(call.session.tracked.as_deref())),
         "PAUSE" => pause(call, reply),
         "UNPAUSE" => {
             call.shared().pause.end();
@@ -124,7 +124,7 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
                 ringmaster_runtime::env::open_files_limit().saturating_sub(call.thread.limits().connections_max) / 2;
             shared.registry.mark_forwarded(&call.session.client, addr, spare_files);
         }
-        None if !call.session.is_authenticated(&shared.acl) => return refuse_forwarded(call, reply),
+        None if !call.session.identity.is_authenticated(&shared.acl) => return refuse_forwarded(call, reply),
         None => {}
     }
     call.session.peer.is_forwarded = true;

@@ -30,7 +30,11 @@ pub(super) fn cluster(call: &Call<'_>, reply: &mut ReplyBuf) {
         "SLOTS" => with_ring(call, reply, |topology, reply| shards::slots(topology, tls, reply)),
         "SHARDS" => with_ring(call, reply, |topology, reply| {
             // Hide the log position from a bucket's clients, since it reflects the writes of all tenants.
-            let end = call.session.bucket().map_or_else(|| call.shared().engine.log().end(), |_| Position::default());
+            let end = call
+                .session
+                .identity
+                .bucket()
+                .map_or_else(|| call.shared().engine.log().end(), |_| Position::default());
             shards::shards(topology, tls, end, reply);
         }),
         "NODES" => with_ring(call, reply, |topology, reply| {

@@ -81,7 +81,7 @@ fn negotiate(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Option<Protocol> {
     {
         return refuse(error, reply);
     }
-    if !call.session.is_authenticated(&call.shared().acl) {
+    if !call.session.identity.is_authenticated(&call.shared().acl) {
         return refuse(HELLO_NEEDS_AUTH, reply);
     }
     if let Some(name) = name

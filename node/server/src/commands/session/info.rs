@@ -84,7 +84,7 @@ pub(super) fn info(call: &Call<'_>, reply: &mut ReplyBuf) {
             })
     };
     let mut lines = Lines(String::with_capacity(8 << 10));
-    let sections: &[_] = if call.session.bucket().is_some() { &BUCKET_SECTIONS } else { &SECTIONS };
+    let sections: &[_] = if call.session.identity.bucket().is_some() { &BUCKET_SECTIONS } else { &SECTIONS };
     for &(name, title, by_default, section) in sections {
         if is_selected(name, by_default) {
             if !lines.0.is_empty() {
@@ -94,7 +94,7 @@ pub(super) fn info(call: &Call<'_>, reply: &mut ReplyBuf) {
             section(call, &mut lines);
         }
     }
-    if requested.first().is_some_and(|name| name == "follow") && call.session.bucket().is_none() {
+    if requested.first().is_some_and(|name| name == "follow") && call.session.identity.bucket().is_none() {
         follow(call, &mut lines);
     }
     reply.verbatim("txt", lines.0.as_bytes());

@@ -19,7 +19,7 @@ pub(crate) const NEEDS_AUTH: &str = "NOAUTH Authentication required.";
 
 /// The user of a connection.
 #[derive(Debug)]
-pub(super) struct Identity {
+pub(crate) struct Identity {
     user: Arc<User>,
     /// The ACL version at which `user` was looked up.
     acl_version: u64,
@@ -43,6 +43,44 @@ impl Identity {
         let unrestricted_at = if user.permits_everything() { acl_version } else { 0 };
         let authenticated = !acl.is_authentication_required();
         Self { user, acl_version, unrestricted_at, authenticated, awaits_own_change: false, credentials: None }
+    }
+
+    pub(crate) fn is_authenticated(&self, acl: &Acl) -> bool {
+        self.authenticated || !acl.is_authentication_required()
+    }
+
+    /// Like [`Self::is_authenticated`], but does not check whether authentication has since become unnecessary.
+    pub(crate) fn has_authenticated(&self) -> bool {
+        self.authenticated
+    }
+
+    pub(super) fn user(&self) -> &Arc<User> {
+        &self.user
+    }
+
+    pub(crate) fn full_user_name(&self) -> &[u8] {
+        self.user.full_name()
+    }
+
+    /// The bucket that the client's user belongs to, if any.
+    pub(crate) fn bucket(&self) -> Option<&OwnBucket> {
+        self.user.bucket()
+    }
+
+    /// The user name and password that the client authenticated with, if they were stored.
+    pub(super) fn credentials(&self) -> Option<(&[u8], &[u8])> {
+        self.credentials.as_ref().map(|(user, password)| (user.as_slice(), password.as_slice()))
+    }
+
+    /// Whether the user is known to be unrestricted. False after any change of users, until the user is looked up
+    /// again.
+    pub(crate) fn is_unrestricted(&self, acl: &Acl) -> bool {
+        self.unrestricted_at == acl.version()
+    }
+
+    /// Sets the user of a temporary session that stands in for the client's real one.
+    pub(super) fn act_as(&mut self, user: Arc<User>) {
+        self.set_user(user, self.acl_version);
     }
 
     fn set_user(&mut self, user: Arc<User>, version: u64) {
@@ -105,39 +143,6 @@ impl Session {
         }
     }
 
-    pub(crate) fn is_authenticated(&self, acl: &Acl) -> bool {
-        self.identity.authenticated || !acl.is_authentication_required()
-    }
-
-    /// Like [`Self::is_authenticated`], but does not check whether authentication has since become unnecessary.
-    pub(crate) fn has_authenticated(&self) -> bool {
-        self.identity.authenticated
-    }
-
-    pub(super) fn user(&self) -> &Arc<User> {
-        &self.identity.user
-    }
-
-    pub(crate) fn full_user_name(&self) -> &[u8] {
-        self.identity.user.full_name()
-    }
-
-    /// The bucket that the client's user belongs to, if any.
-    pub(crate) fn bucket(&self) -> Option<&OwnBucket> {
-        self.identity.user.bucket()
-    }
-
-    /// The user name and password that the client authenticated with, if they were stored.
-    pub(super) fn credentials(&self) -> Option<(&[u8], &[u8])> {
-        self.identity.credentials.as_ref().map(|(user, password)| (user.as_slice(), password.as_slice()))
-    }
-
-    /// Whether the user is known to be unrestricted. False after any change of users, until the user is looked up
-    /// again.
-    pub(crate) fn is_unrestricted(&self, acl: &Acl) -> bool {
-        self.identity.unrestricted_at == acl.version()
-    }
-
     /// Logs in as `user`, which was looked up at ACL version `version`. `credentials` are stored for authenticating at
     /// another member, in case requests are forwarded.
     pub(super) fn log_in(&mut self, (user, version): (Arc<User>, u64), credentials: Option<(Vec<u8>, Vec<u8>)>) {
@@ -151,11 +156,6 @@ impl Session {
         self.identity.awaits_own_change = false;
         self.identity.credentials = credentials;
         self.publish_user();
-    }
-
-    /// Sets the user of a temporary session that stands in for the client's real one.
-    pub(super) fn act_as(&mut self, user: Arc<User>) {
-        self.identity.set_user(user, self.identity.acl_version);
     }
 
     /// Resets the identity to that of a new client without a certificate.
@@ -187,7 +187,7 @@ impl Session {
     pub(crate) fn denial(&mut self, shared: &Shared, spec: &'static CommandSpec, args: &[&[u8]]) -> Option<String> {
         self.identity.refresh(&shared.acl);
         let was_permitted = std::mem::take(&mut self.identity.awaits_own_change) && spec.name == "acl";
-        if was_permitted || self.is_unrestricted(&shared.acl) || is_internal(spec, args) {
+        if was_permitted || self.identity.is_unrestricted(&shared.acl) || is_internal(spec, args) {
             return None;
         }
         self.client.set_last_command(CommandId::of_request(spec, args));
@@ -201,7 +201,7 @@ impl Session {
     /// At EXEC, returns the error for a queued command that is no longer permitted.
     pub(super) fn denial_at_exec(&mut self, shared: &Shared, request: &AccessRequest<'_>) -> Option<String> {
         self.identity.refresh(&shared.acl);
-        if self.is_unrestricted(&shared.acl) {
+        if self.identity.is_unrestricted(&shared.acl) {
             return None;
         }
         let denied = self.identity.user.check(request).err()?;
@@ -237,11 +237,11 @@ impl Session {
 
     /// The permissions that the client's scripts are checked against. `None` if the user is unrestricted.
     pub(super) fn rights(&mut self, acl: &Acl) -> Option<Rights> {
-        if self.is_unrestricted(acl) {
+        if self.identity.is_unrestricted(acl) {
             return None;
         }
         self.identity.refresh(acl);
-        let restricted = !self.is_unrestricted(acl);
+        let restricted = !self.identity.is_unrestricted(acl);
         restricted.then(|| Rights { user: Arc::clone(&self.identity.user), client: Arc::clone(&self.client) })
     }
 

@@ -122,7 +122,7 @@ impl<'a> ScriptRequest<'a> {
             reader,
             function: is_function.then_some(request),
             bucket,
-            bucket_user: bucket.map(|_| Arc::clone(session.user())),
+            bucket_user: bucket.map(|_| Arc::clone(session.identity.user())),
             is_proxied: session.peer.is_proxied,
         })
     }
@@ -389,7 +389,7 @@ impl ScriptHost<'_, '_, '_, '_> {
         let mut session = Session::new(Arc::clone(self.supervisor.client()), &self.thread.shared.acl);
         session.request.holds_lanes = true;
         if let Some(user) = self.bucket_user {
-            session.act_as(Arc::clone(user));
+            session.identity.act_as(Arc::clone(user));
             session.db = self.txn.db();
         }
         let Moment { now, wall } = Moment::read();
@@ -425,7 +425,7 @@ pub(super) fn require_fiber(
     session: &mut Session,
     reply: &mut ReplyBuf,
 ) -> ControlFlow<RequestOutcome> {
-    if let Some(bucket) = session.bucket() {
+    if let Some(bucket) = session.identity.bucket() {
         // One bucket must not occupy all of a thread's fibers.
         if thread.scripts.is_running(bucket.id) {
             return ControlFlow::Break(RequestOutcome::Parked);

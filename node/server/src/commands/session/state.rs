@@ -29,7 +29,7 @@ use crate::state::ring_config::Proposal;
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) client: Arc<Client>,
-    pub(super) identity: Identity,
+    pub(crate) identity: Identity,
     pub(crate) peer: Peer,
     pub(crate) request: CurrentRequest,
     pub(crate) pending: PendingOperations,
@@ -221,11 +221,11 @@ impl Session {
         if self.peer.at_proxy_port {
             state.set_proxied(self.writer);
         }
-        if let Some((user, password)) = self.credentials() {
+        if let Some((user, password)) = self.identity.credentials() {
             state.record(&[b"AUTH", user, password]);
         }
-        if self.has_authenticated() {
-            state.set_user(self.full_user_name());
+        if self.identity.has_authenticated() {
+            state.set_user(self.identity.full_user_name());
         }
         if protocol == Protocol::Resp3 {
             state.record(&[b"HELLO", b"3"]);

@@ -213,8 +213,8 @@ pub(super) fn caching(call: &mut Call<'_>, reply: &mut ReplyBuf) {
 }
 
 /// `CLIENT GETREDIR`: -1 without tracking, 0 without a redirection.
-pub(super) fn redirect_id(session: &Session) -> i64 {
-    match &session.tracked {
+pub(super) fn redirect_id(tracked: Option<&TrackingState>) -> i64 {
+    match tracked {
         None => -1,
         Some(tracked) => tracked.tracker.options.redirect.map_or(0, |id| i64::try_from(id).unwrap_or(i64::MAX)),
     }
@@ -241,7 +241,7 @@ pub(super) fn info(call: &Call<'_>, reply: &mut ReplyBuf) {
     reply.set(flags.len());
     flags.iter().for_each(|flag| reply.bulk(flag.as_bytes()));
     reply.bulk(b"redirect");
-    reply.integer(redirect_id(call.session));
+    reply.integer(redirect_id(call.session.tracked.as_deref()));
     reply.bulk(b"prefixes");
     let prefixes: Vec<_> = tracked.iter().flat_map(|tracked| &tracked.tracker.prefixes).collect();
     reply.array(prefixes.len());

@@ -265,7 +265,7 @@ fn check_queueable(
         return refuse("ERR Command 'client|reply' not allowed inside a transaction", reply);
     }
     if session.peer.at_proxy_port {
-        return match proxied::slot_to_queue(thread, session, spec, args) {
+        return match proxied::slot_to_queue(&thread.shared.stored_settings, session.db, spec, args) {
             Ok(slot) => ControlFlow::Continue(slot),
             Err(error) => refuse(error, reply),
         };
@@ -579,7 +579,7 @@ fn recheck_permissions<'a>(
     queued: &mut [TxnCommand<'a>],
 ) -> BTreeMap<usize, String> {
     let mut denials = BTreeMap::new();
-    if session.is_unrestricted(&thread.shared.acl) {
+    if session.identity.is_unrestricted(&thread.shared.acl) {
         return denials;
     }
     let Some(ping) = lookup(b"ping") else { return denials };

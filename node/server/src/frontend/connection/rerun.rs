@@ -117,7 +117,9 @@ fn request_again(
     reply: &mut ReplyBuf,
 ) -> Option<RequestOutcome> {
     let mut parser = RequestParser::new();
-    let Ok(ParseStatus::Complete { .. }) = parser.advance(bytes, &limits(thread, session)) else { return None };
+    let Ok(ParseStatus::Complete { .. }) = parser.advance(bytes, &limits(thread, &session.identity)) else {
+        return None;
+    };
     // Later requests have already been executed, so this one must not block, and replies with the current data.
     let may_wait = std::mem::replace(&mut session.request.may_wait, false);
     let outcome = with_args(parser.args(bytes), |args| {

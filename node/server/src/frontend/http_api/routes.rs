@@ -62,7 +62,7 @@ impl Api {
         let (first, name) = path.split_once('/').map_or((path, None), |(first, name)| (first, Some(name)));
         let name: Option<Cow<'_, [u8]>> = name.map(|name| percent_decode_str(name).into());
         // A request that exceeds its bucket's rate limit is rejected, unless a part of it has already been executed.
-        self.adapter.rejects_when_throttled = self.adapter.session.bucket().is_some();
+        self.adapter.rejects_when_throttled = self.adapter.session.identity.bucket().is_some();
         match (first, name.as_deref(), &head.method) {
             // An empty name usually comes from an unset variable in the client, and must not delete all keys.
             ("keys" | "tags", Some([]), _) => Err(Failure::bad("the name behind the slash is empty")),

@@ -17,7 +17,7 @@ const BUCKET_BODY_BYTES_MAX: usize = 1 << 20;
 
 /// The bucket whose cache and interpreters a client uses, if it has one.
 pub(super) fn bucket_of(thread: &Thread, session: &Session) -> Result<Option<BucketId>, &'static str> {
-    match session.bucket() {
+    match session.identity.bucket() {
         Some(bucket) if thread.shared.engine.allows_bucket_scripts() => Ok(Some(bucket.id)),
         Some(_) => Err("NOPERM buckets can use scripts once all members have been upgraded"),
         None if session.db.bucket().is_some() => Err("ERR the bucket was deleted"),

@@ -10,7 +10,7 @@ use crate::proxy::merge::Join;
 use crate::proxy::proxied::{Part, Target};
 use crate::proxy::split;
 use crate::routing::{CROSS_SLOT, ClientMode, Route, route, slot_of};
-use crate::state::config::splits_transactions;
+use crate::state::config::{StoredSettings, splits_transactions};
 use crate::state::thread::Thread;
 
 const TRANSACTION_CROSS_SLOT: &str = "CROSSSLOT A transaction can only use keys of one slot: give them the same {tag}";
@@ -22,16 +22,15 @@ const SELECT_AFTER_WATCH: &str =
 
 /// Checks whether a request can be queued at the proxy port. Returns its slot if it has exactly one.
 pub(super) fn slot_to_queue(
-    thread: &Thread,
-    session: &Session,
+    settings: &StoredSettings,
+    db: Database,
     spec: &CommandSpec,
     args: &[&[u8]],
 ) -> Result<Option<Slot>, &'static str> {
-    let db = session.db;
     match route(ClientMode::Proxy { is_sharded: true }, db, spec, args) {
         Route::Refused(error) => Err(error),
         Route::AllShards(_) | Route::AllMembers(_) => Err(COVERS_ALL_SHARDS),
-        Route::Split if splits_transactions(&thread.shared) => Ok(None),
+        Route::Split if splits_transactions(settings) => Ok(None),
         _ if db.slot().is_some() => Ok(db.slot()),
         _ if spec.routing(args) == Some(Routing::Cursor) => Err(COVERS_ALL_SHARDS),
         _ => slot_of(db, spec, args, true).map_err(|_| CROSS_SLOT),
@@ -74,7 +73,9 @@ impl Session {
     pub(super) fn proxy_error(&self, thread: &Thread, transaction: &Transaction) -> Option<&'static str> {
         let (watched, specs) = (self.forwarding.watched(), || transaction.commands.iter().map(|command| command.spec));
         let may_split = || {
-            watched.is_none() && specs().all(|spec| spec.flags.has(Flags::WRITE)) && splits_transactions(&thread.shared)
+            watched.is_none()
+                && specs().all(|spec| spec.flags.has(Flags::WRITE))
+                && splits_transactions(&thread.shared.stored_settings)
         };
         let watches_other = transaction.slot.zip(watched).is_some_and(|(slot, watched)| slot != watched);
         if watches_other || transaction.crosses_slots && !may_split() {
