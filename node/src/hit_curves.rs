@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use ringmaster_engine::{Engine, UnixMs};
 use ringmaster_ring::{HitCurve, Ring};
-use ringmaster_server::Shared;
+use ringmaster_server::Stats;
 
 const UPDATE_INTERVAL_MS: u64 = 1_000;
 
 /// Updates the estimates if an update is due. `updated_at` is the time of the last update.
-pub(crate) fn update(engine: &Engine, server: &Shared, updated_at: &mut UnixMs, now: UnixMs) {
+pub(crate) fn update(engine: &Engine, stats: &Stats, updated_at: &mut UnixMs, now: UnixMs) {
     if now.0.abs_diff(updated_at.0) >= UPDATE_INTERVAL_MS {
         *updated_at = now;
-        engine.update_hit_curves(now, |bucket| server.lookups(bucket));
+        engine.update_hit_curves(now, |bucket| stats.lookups_of_bucket(bucket.unwrap_or(0)));
     }
 }
 

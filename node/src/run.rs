@@ -267,7 +267,7 @@ impl Member {
         memory_monitor::watch(control.driver(), &shared);
         // Load the users before the first client connects.
         let mut users = UserFiles::new(options.acl_file.clone(), options.password_file.clone());
-        users.read_into(shared.acl()).context("--acl-file, --password-file")?;
+        users.read_into(&shared.acl).context("--acl-file, --password-file")?;
         users.watch(Arc::clone(&shared))?;
         if let Some(files) = options.certificate_files() {
             let tls = Tls::new(files, options.client_certificates(), &options.tls_host, options.member, &secrets);
@@ -388,7 +388,7 @@ async fn control_loop(
                     tracing::error!("the tier has lost a value: this process ends, and the next one loads it from the files");
                     return None;
                 }
-                if watchdog.is_any_stuck(shared) && !control.is_leaving() {
+                if watchdog.is_any_stuck(&shared.stats) && !control.is_leaving() {
                     tracing::error!("a serving thread does not come back from a command: another member has to take over");
                     start_leaving(control);
                 }
@@ -601,7 +601,7 @@ fn start_housekeeper(
             driver.engine().evict_cycle(now, HOUSEKEEPING_KEYS, &permit);
             driver.engine().retry_waiters(now, &permit);
             driver.engine().refill_cycle(now, &permit);
-            crate::hit_curves::update(driver.engine(), &server, &mut curves_updated_at, now);
+            crate::hit_curves::update(driver.engine(), &server.stats, &mut curves_updated_at, now);
             let until = Instant::now() + HOUSEKEEPING_INTERVAL / 4;
             while driver.engine().tag_cycle(HOUSEKEEPING_KEYS) && Instant::now() < until {}
             serve::maintain_buckets(driver.engine(), &|| control.view().ring(), (now, HOUSEKEEPING_KEYS), &permit);

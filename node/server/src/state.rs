@@ -64,7 +64,7 @@ use ringmaster_runtime::control_plane::{ControlPlane, Persistence};
 use ringmaster_runtime::env::boot_now;
 use ringmaster_runtime::peer::Secrets;
 use scripts::Scripts;
-use stats::{MemoryStats, Rates, Stats, Totals};
+use stats::{MemoryStats, Rates, Stats};
 use tls::Tls;
 use tokio::sync::watch;
 use tracking::Tracking;
@@ -81,7 +81,8 @@ pub struct Shared {
     pub(crate) rings: OnceLock<watch::Receiver<Option<Arc<Ring>>>>,
     storage: Option<Arc<dyn Persistence>>,
     pub(crate) hub: WakeHub,
-    pub(crate) acl: Acl,
+    /// The users, which may be changed while clients are served.
+    pub acl: Acl,
     pub(crate) registry: Arc<Registry>,
     pub(crate) pubsub: Arc<PubSub>,
     pub(crate) scripts: Scripts,
@@ -103,7 +104,7 @@ pub struct Shared {
     /// Unset if the member has no certificate.
     pub(crate) tls: OnceLock<Arc<Tls>>,
     pub(crate) ring_config: RingConfig,
-    pub(crate) stats: Stats,
+    pub stats: Stats,
     pub(crate) rates: Rates,
     pub(crate) memory: MemoryStats,
     pub(crate) assignment: Assignment,
@@ -257,7 +258,7 @@ impl Shared {
 
     /// The setting `activedefrag`.
     pub fn defragments(&self) -> bool {
-        config::defragments(self)
+        self.stored_settings.defragments()
     }
 
     /// How much more memory clients may use before they reach their limit.
@@ -270,11 +271,6 @@ impl Shared {
     pub fn string_bytes_max(&self) -> usize {
         let limits = self.limits.current();
         limits.argument_bytes_max.min(limits.replies.hard_bytes())
-    }
-
-    /// The users, which may be changed while clients are served.
-    pub fn acl(&self) -> &Acl {
-        &self.acl
     }
 
     /// Call this after users have changed. Closes the connections of deleted users, and has subscribers recheck their
@@ -290,18 +286,6 @@ impl Shared {
                 client.poke();
             }
         }
-    }
-
-    /// The counters of all serving threads, summed.
-    #[must_use]
-    pub fn stats(&self) -> Totals {
-        self.stats.totals()
-    }
-
-    /// The hits and misses in a bucket, or outside buckets.
-    #[must_use]
-    pub fn lookups(&self, bucket: Option<u8>) -> ringmaster_engine::Lookups {
-        self.stats.lookups_of_bucket(bucket.unwrap_or(0))
     }
 
     /// How long ago a client last sent a data command, in ms, or `None` if never. Commands about the connection, the

@@ -127,7 +127,7 @@ fn summary(engine: &Engine, server: &Shared) -> Summary {
         limits: Some(Limits {
             excess_bytes: if memory_bytes > 0 { engine.counted_bytes().saturating_sub(memory_bytes) } else { 0 },
             string_bytes_max: server.string_bytes_max() as u64,
-            needs_login: server.acl().is_authentication_required(),
+            needs_login: server.acl.is_authentication_required(),
         }),
     }
 }

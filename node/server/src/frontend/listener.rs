@@ -453,10 +453,10 @@ async fn invalidate_moved_keys(thread: Rc<Thread>) {
 /// Closes idle and stalled connections, and computes the per-second rates.
 async fn sweep(thread: Rc<Thread>) {
     let shared = &thread.shared;
-    let (mut before, mut totals_before): (Mono, Totals) = (boot_now(), shared.stats());
+    let (mut before, mut totals_before): (Mono, Totals) = (boot_now(), shared.stats.totals());
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
-        let (now, totals) = (boot_now(), shared.stats());
+        let (now, totals) = (boot_now(), shared.stats.totals());
         shared.rates.update(&totals_before, &totals, now.ms_since(before));
         shared.memory.sample_peak(shared.engine.used_bytes());
         (before, totals_before) = (now, totals);

@@ -198,7 +198,7 @@ impl Pool {
         let (sent, queue) = (connection.sent.get(), connection.queue.take());
         let refusals = match end {
             End::NotExecuted | End::Refused(_) | End::Lost if !queue.is_empty() => {
-                self.record_failure(connection.to, &end, &shared)
+                self.record_failure(connection.to, &end, shared.ring().as_deref())
             }
             _ => {
                 self.forget_failures(connection.to);
@@ -229,10 +229,10 @@ impl Pool {
 
     /// Records a connection failure, and returns the number of consecutive refusals. Also drops the counts of former
     /// members.
-    fn record_failure(&self, to: Option<Holder>, end: &End, shared: &Shared) -> u32 {
+    fn record_failure(&self, to: Option<Holder>, end: &End, ring: Option<&Ring>) -> u32 {
         let mut failures = self.failures.borrow_mut();
-        if let Some(ring) = shared.rings.get().and_then(|rings| rings.borrow().clone()) {
-            failures.retain(|of, _| of.is_none_or(|of| is_in_sync(&ring, of)));
+        if let Some(ring) = ring {
+            failures.retain(|of, _| of.is_none_or(|of| is_in_sync(ring, of)));
         }
         let Failures { all, refusals } = failures.entry(to).or_default();
         *all = all.saturating_add(1);

@@ -16,10 +16,11 @@ use parking_lot::Mutex;
 use ringmaster_engine::DATABASES;
 
 use super::Shared;
-use super::command_log::{CommandLog, Measure};
+use super::command_log::Measure;
 use super::limits::{ClientLimits, SETTINGS, parse_bytes};
 use super::notifications::Classes;
 use super::options::ServeConfig;
+use super::pause::Pause;
 
 /// The type of a setting's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,7 +69,7 @@ const LIVE: &[LiveSetting] = &[
     LiveSetting {
         name: DEFRAG,
         form: ValueType::YesNo,
-        show: |shared| if defragments(shared) { "yes" } else { "no" }.to_owned(),
+        show: |shared| if shared.stored_settings.defragments() { "yes" } else { "no" }.to_owned(),
         set: |shared, defragments| shared.stored_settings.put(DEFRAG, defragments),
     },
     LiveSetting {
@@ -92,38 +93,38 @@ const LIVE: &[LiveSetting] = &[
     LiveSetting {
         name: "commandlog-execution-slower-than",
         form: ValueType::Integer(-1, MAX),
-        show: |shared| log(shared, Measure::Time).threshold().to_string(),
+        show: |shared| shared.command_logs.of(Measure::Time).threshold().to_string(),
         set: |shared, us| shared.command_logs.set_threshold(Measure::Time, number(us)),
     },
     LiveSetting {
         name: "commandlog-large-reply-max-len",
         form: ValueType::Integer(0, MAX),
-        show: |shared| log(shared, Measure::Reply).len_max().to_string(),
-        set: |shared, len| log(shared, Measure::Reply).set_len_max(number(len)),
+        show: |shared| shared.command_logs.of(Measure::Reply).len_max().to_string(),
+        set: |shared, len| shared.command_logs.of(Measure::Reply).set_len_max(number(len)),
     },
     LiveSetting {
         name: "commandlog-large-request-max-len",
         form: ValueType::Integer(0, MAX),
-        show: |shared| log(shared, Measure::Request).len_max().to_string(),
-        set: |shared, len| log(shared, Measure::Request).set_len_max(number(len)),
+        show: |shared| shared.command_logs.of(Measure::Request).len_max().to_string(),
+        set: |shared, len| shared.command_logs.of(Measure::Request).set_len_max(number(len)),
     },
     LiveSetting {
         name: "commandlog-reply-larger-than",
         form: ValueType::Integer(-1, MAX),
-        show: |shared| log(shared, Measure::Reply).threshold().to_string(),
+        show: |shared| shared.command_logs.of(Measure::Reply).threshold().to_string(),
         set: |shared, bytes| shared.command_logs.set_threshold(Measure::Reply, number(bytes)),
     },
     LiveSetting {
         name: "commandlog-request-larger-than",
         form: ValueType::Integer(-1, MAX),
-        show: |shared| log(shared, Measure::Request).threshold().to_string(),
+        show: |shared| shared.command_logs.of(Measure::Request).threshold().to_string(),
         set: |shared, bytes| shared.command_logs.set_threshold(Measure::Request, number(bytes)),
     },
     LiveSetting {
         name: "commandlog-slow-execution-max-len",
         form: ValueType::Integer(0, MAX),
-        show: |shared| log(shared, Measure::Time).len_max().to_string(),
-        set: |shared, len| log(shared, Measure::Time).set_len_max(number(len)),
+        show: |shared| shared.command_logs.of(Measure::Time).len_max().to_string(),
+        set: |shared, len| shared.command_logs.of(Measure::Time).set_len_max(number(len)),
     },
     LiveSetting {
         name: "latency-monitor-threshold",
@@ -134,13 +135,13 @@ const LIVE: &[LiveSetting] = &[
     LiveSetting {
         name: TRACKING,
         form: ValueType::YesNo,
-        show: |shared| if tracks_latency(shared) { "yes" } else { "no" }.to_owned(),
+        show: |shared| if shared.stored_settings.tracks_latency() { "yes" } else { "no" }.to_owned(),
         set: |shared, tracks| shared.stored_settings.put(TRACKING, tracks),
     },
     LiveSetting {
         name: PERCENTILES,
         form: ValueType::Percentiles,
-        show: |shared| shared.stored_settings.get(PERCENTILES).unwrap_or_else(|| "50 99 99.9".to_owned()),
+        show: |shared| shared.stored_settings.percentiles_text(),
         set: |shared, percentiles| shared.stored_settings.put(PERCENTILES, percentiles),
     },
     LiveSetting {
@@ -155,7 +156,7 @@ const LIVE: &[LiveSetting] = &[
     LiveSetting {
         name: SPLIT,
         form: ValueType::YesNo,
-        show: |shared| if splits_transactions(&shared.stored_settings) { "yes" } else { "no" }.to_owned(),
+        show: |shared| if shared.stored_settings.splits_transactions() { "yes" } else { "no" }.to_owned(),
         set: |shared, splits| shared.stored_settings.put(SPLIT, splits),
     },
     LiveSetting {
@@ -165,10 +166,6 @@ const LIVE: &[LiveSetting] = &[
         set: |shared, keys| shared.tracking.set_keys_max(number(keys)),
     },
 ];
-
-fn log(shared: &Shared, measure: Measure) -> &CommandLog {
-    shared.command_logs.of(measure)
-}
 
 /// Parses a number that was already validated. One that does not fit the type becomes the default.
 fn number<T: std::str::FromStr + Default>(text: &str) -> T {
@@ -180,6 +177,30 @@ fn number<T: std::str::FromStr + Default>(text: &str) -> T {
 pub(crate) struct StoredSettings(Mutex<BTreeMap<&'static str, String>>);
 
 impl StoredSettings {
+    /// Whether `activedefrag` is on, so that the member defragments even without memory pressure.
+    pub(crate) fn defragments(&self) -> bool {
+        self.get(DEFRAG).is_none_or(|defragments| defragments == "yes")
+    }
+
+    /// Whether the proxy port divides a transaction of writes among the slots of its keys.
+    pub(crate) fn splits_transactions(&self) -> bool {
+        self.get(SPLIT).is_some_and(|splits| splits == "yes")
+    }
+
+    /// Whether INFO shows each command's latencies. They are always measured, for the metrics.
+    pub(crate) fn tracks_latency(&self) -> bool {
+        self.get(TRACKING).is_none_or(|tracks| tracks == "yes")
+    }
+
+    /// The percentiles that INFO shows of each command's times.
+    pub(crate) fn percentiles(&self) -> Vec<f64> {
+        self.percentiles_text().split_ascii_whitespace().filter_map(|percentile| percentile.parse().ok()).collect()
+    }
+
+    fn percentiles_text(&self) -> String {
+        self.get(PERCENTILES).unwrap_or_else(|| "50 99 99.9".to_owned())
+    }
+
     fn get(&self, name: &'static str) -> Option<String> {
         self.0.lock().get(name).cloned()
     }
@@ -207,33 +228,11 @@ pub(crate) fn all(shared: &Shared, config: &ServeConfig) -> BTreeMap<&'static st
     all
 }
 
-/// Whether `activedefrag` is on, so that the member defragments even without memory pressure.
-pub(crate) fn defragments(shared: &Shared) -> bool {
-    shared.stored_settings.get(DEFRAG).is_none_or(|defragments| defragments == "yes")
-}
-
 /// The zone that INFO and HELLO report, for clients that prefer members in their own zone: the setting, or else the
 /// member's zone in the ring. Empty if there is neither.
 pub(crate) fn availability_zone(shared: &Shared) -> String {
     let in_ring = || Some(shared.ring()?.members.get(&shared.holder.member)?.placement.zone.clone());
     shared.stored_settings.get("availability-zone").filter(|zone| !zone.is_empty()).or_else(in_ring).unwrap_or_default()
-}
-
-/// Whether the proxy port divides a transaction of writes among the slots of its keys.
-pub(crate) fn splits_transactions(settings: &StoredSettings) -> bool {
-    settings.get(SPLIT).is_some_and(|splits| splits == "yes")
-}
-
-/// Whether INFO shows each command's latencies. They are always measured, for the metrics.
-pub(crate) fn tracks_latency(shared: &Shared) -> bool {
-    shared.stored_settings.get(TRACKING).is_none_or(|tracks| tracks == "yes")
-}
-
-/// The percentiles that INFO shows of each command's times.
-pub(crate) fn percentiles(shared: &Shared) -> Vec<f64> {
-    let live = LIVE.iter().find(|live| live.name == PERCENTILES);
-    let text = live.map(|live| (live.show)(shared)).unwrap_or_default();
-    text.split_ascii_whitespace().filter_map(|percentile| percentile.parse().ok()).collect()
 }
 
 /// The fixed settings: name, value, and why other values are refused.
@@ -321,8 +320,8 @@ impl Change {
     }
 
     /// Whether applying the change does anything. A fixed setting may be set to its current value, which has no effect.
-    pub(crate) fn has_effect(&self, shared: &Shared) -> bool {
-        let moves_fence = self.name == FENCE && (self.value == FENCED) != shared.pause.is_fenced.load(Relaxed);
+    pub(crate) fn has_effect(&self, pause: &Pause) -> bool {
+        let moves_fence = self.name == FENCE && (self.value == FENCED) != pause.is_fenced.load(Relaxed);
         moves_fence || !fixed().any(|(name, ..)| name == self.name)
     }
 

@@ -9,6 +9,7 @@ use ringmaster_runtime::feed::{Announcer, Event, Followers, Listeners, Namespace
 use ringmaster_source::{BARRIER_CHANNEL, EVENTS_LOST};
 
 use super::Shared;
+use super::pubsub::PubSub;
 use super::pubsub::mirror::Update;
 use super::registry::Client;
 use super::tracking::{self, Audience, Batch};
@@ -50,15 +51,6 @@ impl Shared {
         self.ring().is_some_and(|ring| ring.has(Feature::Followed))
     }
 
-    /// Publishes `token`, so that a cluster migrating from this one receives it after all earlier keyspace
-    /// notifications of this member.
-    pub(crate) fn send_barrier(&self, token: &[u8]) {
-        let channel = BARRIER_CHANNEL.as_bytes();
-        self.pubsub.send(None, Scope::Ring, channel, token, |_| true);
-        let event = || Event::Notification { channel: channel.to_vec(), payload: token.to_vec() };
-        self.pubsub.followers.send(None, Topic::Notifications, event);
-    }
-
     fn invalidate_everywhere(&self, namespace: Namespace, changed: &KeyChange<'_>) {
         let writer = match changed.cause {
             // A blocked command runs within the request that wakes it, but belongs to another client.
@@ -68,20 +60,12 @@ impl Shared {
             Cause::Command(_) => tracking::writer(),
             Cause::Expired | Cause::Evicted | Cause::Primary => 0,
         };
-        self.invalidate(Audience { namespace, is_proxied: false }, changed.key, writer);
+        self.tracking.invalidate(Audience { namespace, is_proxied: false }, changed.key, writer);
         // Clients of the proxy port get the invalidation for a replicated change from the primary.
         if changed.cause != Cause::Primary {
-            self.invalidate(Audience { namespace, is_proxied: true }, changed.key, writer);
+            self.tracking.invalidate(Audience { namespace, is_proxied: true }, changed.key, writer);
             let event = || Event::Invalidation { key: changed.key.map(<[u8]>::to_vec), writer };
             self.pubsub.followers.send(namespace, Topic::Invalidations, event);
-        }
-    }
-
-    fn invalidate(&self, audience: Audience, key: Option<&[u8]>, writer: u64) {
-        match key {
-            _ if self.tracking.clients() == 0 => {}
-            Some(key) => self.tracking.changed(audience, key, writer),
-            None => self.tracking.flush(|other| other == audience),
         }
     }
 
@@ -97,6 +81,17 @@ impl Shared {
             bus.send(message);
         }
         reached
+    }
+}
+
+impl PubSub {
+    /// Publishes `token`, so that a cluster migrating from this one receives it after all earlier keyspace
+    /// notifications of this member.
+    pub(crate) fn send_barrier(&self, token: &[u8]) {
+        let channel = BARRIER_CHANNEL.as_bytes();
+        self.send(None, Scope::Ring, channel, token, |_| true);
+        let event = || Event::Notification { channel: channel.to_vec(), payload: token.to_vec() };
+        self.followers.send(None, Topic::Notifications, event);
     }
 }
 
@@ -125,7 +120,7 @@ impl Listeners for Shared {
                     self.pubsub.send(namespace, Scope::Ring, &channel, &payload, is_proxied);
                 }
                 Event::Invalidation { key, writer } => {
-                    self.invalidate(Audience { namespace, is_proxied: true }, key.as_deref(), writer);
+                    self.tracking.invalidate(Audience { namespace, is_proxied: true }, key.as_deref(), writer);
                 }
             }
         }

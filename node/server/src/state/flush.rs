@@ -13,9 +13,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use ringmaster_engine::{CommandSpec, Engine, Tag};
 use ringmaster_ring::Database;
-use ringmaster_runtime::control_plane::OnFlushed;
+use ringmaster_runtime::control_plane::{ControlPlane, OnFlushed};
 
-use super::Shared;
 use super::registry::Client;
 
 /// The other shards' answer: `None` while pending, then whether the flush succeeded.
@@ -23,6 +22,29 @@ use super::registry::Client;
 pub(crate) struct PendingFlush(Mutex<Option<bool>>);
 
 impl PendingFlush {
+    /// Flushes a tag in all shards, and wakes the client when the outcome is known. `None` if this server cannot reach
+    /// any shard.
+    pub(crate) fn of_tag(
+        control: &dyn ControlPlane,
+        db: Database,
+        tag: Tag,
+        client: &Arc<Client>,
+    ) -> Option<Arc<Self>> {
+        let (flushing, flushed) = Self::awaited_by(client);
+        control.flush_tag(db, tag, flushed).then_some(flushing)
+    }
+
+    /// Flushes the slots that have left this shard, and wakes the client when the outcome is known. `None` if there are
+    /// no such slots.
+    pub(crate) fn of_moved_slots(
+        control: &dyn ControlPlane,
+        databases: Vec<Option<Database>>,
+        client: &Arc<Client>,
+    ) -> Option<Arc<Self>> {
+        let (flushing, flushed) = Self::awaited_by(client);
+        control.flush_moved_slots(databases, flushed).then_some(flushing)
+    }
+
     /// Creates a pending flush, and the callback that stores its outcome and wakes the client.
     fn awaited_by(client: &Arc<Client>) -> (Arc<Self>, OnFlushed) {
         let (flushing, client) = (Arc::<Self>::default(), Arc::clone(client));
@@ -36,26 +58,6 @@ impl PendingFlush {
 
     pub(crate) fn outcome(&self) -> Option<bool> {
         *self.0.lock()
-    }
-}
-
-impl Shared {
-    /// Flushes a tag in all shards, and wakes the client when the outcome is known. `None` if this server cannot reach
-    /// any shard.
-    pub(crate) fn flush_tag(&self, db: Database, tag: Tag, client: &Arc<Client>) -> Option<Arc<PendingFlush>> {
-        let (flushing, flushed) = PendingFlush::awaited_by(client);
-        self.control().flush_tag(db, tag, flushed).then_some(flushing)
-    }
-
-    /// Flushes the slots that have left this shard, and wakes the client when the outcome is known. `None` if there are
-    /// no such slots.
-    pub(crate) fn flush_moved_slots(
-        &self,
-        databases: Vec<Option<Database>>,
-        client: &Arc<Client>,
-    ) -> Option<Arc<PendingFlush>> {
-        let (flushing, flushed) = PendingFlush::awaited_by(client);
-        self.control().flush_moved_slots(databases, flushed).then_some(flushing)
     }
 }
 

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
 
-use ringmaster_replica::{Access, Admission, Mono};
+use ringmaster_replica::{Access, Admission, Gate, Mono};
 use ringmaster_ring::{FollowStage, LATE_REPLY_MAX, Ring, ShardEpoch, Version};
 use ringmaster_runtime::env::boot_now;
 use ringmaster_source::{Source, SourceTopology};
@@ -88,15 +88,15 @@ impl Shared {
         fence(Ordering::SeqCst);
         is_holding
             && self.following.in_flight.load(Ordering::SeqCst) == 0
-            && self.leased_epoch(boot_now()) == Some(epoch)
+            && leased_epoch(&self.gate, boot_now()) == Some(epoch)
     }
+}
 
-    /// The epoch in which this member is a primary with a lease.
-    fn leased_epoch(&self, now: Mono) -> Option<ShardEpoch> {
-        let epoch = || self.gate.ticket(Access::Read).epoch;
-        let before = epoch();
-        (self.gate.may_execute(Access::Read, now) == Admission::Yes && epoch() == before).then_some(before)
-    }
+/// The epoch in which this member is a primary with a lease.
+fn leased_epoch(gate: &Gate, now: Mono) -> Option<ShardEpoch> {
+    let epoch = || gate.ticket(Access::Read).epoch;
+    let before = epoch();
+    (gate.may_execute(Access::Read, now) == Admission::Yes && epoch() == before).then_some(before)
 }
 
 /// Counts a request as in flight until it is dropped.
@@ -113,12 +113,12 @@ impl Permit {
     pub(crate) fn new(shared: &Arc<Shared>, now: Mono) -> Self {
         shared.following.in_flight.fetch_add(1, Ordering::SeqCst);
         fence(Ordering::SeqCst);
-        Self { shared: Arc::clone(shared), epoch: shared.leased_epoch(now), leased_at: Cell::new(now) }
+        Self { shared: Arc::clone(shared), epoch: leased_epoch(&shared.gate, now), leased_at: Cell::new(now) }
     }
 
     /// Whether a reply that arrived before `now` may be passed on.
     pub(crate) fn is_valid(&self, now: Mono) -> bool {
-        if self.epoch.is_none() || self.shared.leased_epoch(now) == self.epoch {
+        if self.epoch.is_none() || leased_epoch(&self.shared.gate, now) == self.epoch {
             self.leased_at.set(now);
         }
         now.since(self.leased_at.get()) < LATE_REPLY_MAX

@@ -19,7 +19,7 @@ pub(crate) use pending::propose_pending_settings;
 use ringmaster_ring::{
     Author, Command, Config, ConfigChange, Feature, Generation, Rejection, Ring, RingEpoch, Users, Version,
 };
-use ringmaster_runtime::control_plane::ProposalOutcome;
+use ringmaster_runtime::control_plane::{ControlPlane, ProposalOutcome};
 use tokio::sync::Notify;
 pub(crate) use users::propose_local_users;
 
@@ -131,7 +131,7 @@ impl AppliedState {
             set.is_some_and(|set| Change::parse(shared, config, change.name, &set.value).as_ref() == Ok(change))
         };
         // A change without effect already matches on every member.
-        let settings = changes.iter().filter(|change| change.has_effect(shared) && !holds(change));
+        let settings = changes.iter().filter(|change| change.has_effect(&shared.pause) && !holds(change));
         let settings: BTreeMap<String, String> =
             settings.map(|change| (change.name.to_owned(), change.value.clone())).collect();
         match settings.keys().find(|name| self.config.is_of_resource(name)) {
@@ -187,7 +187,7 @@ impl RingConfig {
         };
         let change = ConfigChange { if_version: applied.config.version, author: Author::Client, settings };
         drop(applied);
-        *in_flight = Some(shared.propose(Command::Config(change), client));
+        *in_flight = Some(Proposal::send(shared.control(), Command::Config(change), client));
         ChangeStatus::InProgress
     }
 
@@ -246,22 +246,25 @@ impl std::fmt::Debug for RingConfig {
     }
 }
 
-impl Shared {
-    /// Whether changes go through the ring. An older ring cannot store them, so each member then has its own settings.
-    pub(crate) fn shares_config(&self, ring: &Ring) -> bool {
-        self.control().accepts_proposals() && ring.has(Feature::SharedConfig)
-    }
-
-    fn propose(&self, command: Command, client: &Arc<Client>) -> Arc<Proposal> {
-        let proposal = Arc::new(Proposal { command: command.clone(), outcome: Mutex::default() });
-        if self.control().accepts_proposals() {
+impl Proposal {
+    /// Proposes a command, and wakes the client when the outcome is known.
+    fn send(control: &dyn ControlPlane, command: Command, client: &Arc<Client>) -> Arc<Self> {
+        let proposal = Arc::new(Self { command: command.clone(), outcome: Mutex::default() });
+        if control.accepts_proposals() {
             let (proposal, client) = (Arc::clone(&proposal), Arc::clone(client));
             let answer = move |proposed| {
                 *proposal.outcome.lock() = Some(proposed);
                 client.poke();
             };
-            self.control().propose(command, Box::new(answer));
+            control.propose(command, Box::new(answer));
         }
         proposal
+    }
+}
+
+impl Shared {
+    /// Whether changes go through the ring. An older ring cannot store them, so each member then has its own settings.
+    pub(crate) fn shares_config(&self, ring: &Ring) -> bool {
+        self.control().accepts_proposals() && ring.has(Feature::SharedConfig)
     }
 }

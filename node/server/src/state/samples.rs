@@ -63,7 +63,7 @@ impl ClientStats for Shared {
             errors,
             keyspace_hits,
             keyspace_misses,
-        } = self.stats();
+        } = self.stats.totals();
         let counters = [
             ("commands", "Requests executed or refused", commands),
             ("connections_accepted", "Connections taken in", connections_accepted),

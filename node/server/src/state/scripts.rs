@@ -208,12 +208,12 @@ impl<'a> TimeSlices<'a> {
 
     /// Adds the CPU time used so far to the bucket's count. Returns whether the limit is reached.
     pub(crate) fn charge(&self) -> bool {
-        self.budget.iter().for_each(|budget| budget.charge(self.shared));
+        self.budget.iter().for_each(|budget| budget.charge(&self.shared.scripts, &self.shared.clock));
         self.is_out_of_time()
     }
 
     fn is_out_of_time(&self) -> bool {
-        self.budget.as_ref().is_some_and(|budget| budget.is_spent(self.shared))
+        self.budget.as_ref().is_some_and(|budget| budget.is_spent(&self.shared.scripts))
     }
 
     pub(crate) fn is_over(&mut self, now: Mono) -> bool {

@@ -160,6 +160,15 @@ impl Tracking {
         }
     }
 
+    /// Sends the invalidations for a key that `writer` has changed, or for all keys.
+    pub(super) fn invalidate(&self, audience: Audience, key: Option<&[u8]>, writer: u64) {
+        match key {
+            _ if self.clients() == 0 => {}
+            Some(key) => self.changed(audience, key, writer),
+            None => self.flush(|other| other == audience),
+        }
+    }
+
     /// Sends the invalidations for a key that `writer` has changed.
     pub(crate) fn changed(&self, audience: Audience, key: &[u8], writer: u64) {
         let mut tables = self.tables.lock();

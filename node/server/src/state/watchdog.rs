@@ -4,7 +4,7 @@
 //! Meanwhile the thread serves neither its connections nor its share of new ones. Leases are renewed on another thread,
 //! so they do not reveal the problem.
 
-use super::Shared;
+use super::stats::Stats;
 
 /// Polls the serving threads' heartbeats.
 #[derive(Debug)]
@@ -23,8 +23,8 @@ impl Watchdog {
     }
 
     /// Polls once. Returns whether any thread is stuck.
-    pub fn is_any_stuck(&mut self, shared: &Shared) -> bool {
-        let now: Vec<u64> = shared.stats.pulses().collect();
+    pub fn is_any_stuck(&mut self, stats: &Stats) -> bool {
+        let now: Vec<u64> = stats.pulses().collect();
         self.seen.resize(now.len(), (0, 0));
         for ((pulse, polls), now) in self.seen.iter_mut().zip(now) {
             *polls = if *pulse == now { polls.saturating_add(1) } else { 0 };

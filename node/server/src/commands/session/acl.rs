@@ -203,12 +203,8 @@ fn propose_change(
         // EXEC cannot wait for the ring to commit a change.
         format!("Command 'acl|{subcommand}' not allowed inside a transaction")
     } else {
-        match shared.ring_config.change_users(
-            &call.thread.shared,
-            &session.client,
-            &mut session.pending.proposal,
-            decide,
-        ) {
+        match shared.ring_config.change_users(shared.control(), &session.client, &mut session.pending.proposal, decide)
+        {
             ChangeStatus::Applied => return None,
             ChangeStatus::InProgress => return Some(RequestOutcome::Parked),
             ChangeStatus::Refused(why) => why,

@@ -75,7 +75,7 @@ fn parse_filter(call: &Call<'_>, option: &str, value: &[u8]) -> Result<Filter, S
         "LIB-NAME" => Box::new(move |client| client.names.lock().lib_name == text),
         "LIB-VER" => Box::new(move |client| client.names.lock().lib_ver == text),
         "USER" => {
-            call.shared().acl().user(value).ok_or_else(|| format!("ERR No such user '{text}'"))?;
+            call.shared().acl.user(value).ok_or_else(|| format!("ERR No such user '{text}'"))?;
             let user = value.to_vec();
             Box::new(move |client| client.names.lock().user == user)
         }

@@ -85,7 +85,7 @@ fn set_in_bucket(shared: &Shared, session: &mut Session, changes: &[Change]) -> 
     match (session.db.bucket(), changes) {
         (Some(bucket), [Change { value, .. }]) if !session.request.in_transaction => shared
             .ring_config
-            .change_bucket_events(shared, (bucket, value), &session.client, &mut session.pending.proposal),
+            .change_bucket_events(shared.control(), (bucket, value), &session.client, &mut session.pending.proposal),
         _ => ChangeStatus::Refused("a bucket cannot change settings inside a transaction".to_owned()),
     }
 }

@@ -6,6 +6,7 @@ use ringmaster_ring::Feature;
 use super::state::PendingOperations;
 use super::{Call, RequestOutcome};
 use crate::commands::diversion::NO_RING;
+use crate::state::flush::PendingFlush;
 
 const NEEDS_UPGRADE: &str =
     "ERR tags can be flushed once all members run a version that supports them: an upgrade is under way";
@@ -40,7 +41,7 @@ pub(super) fn flush_tag(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOut
         reply.error(NEEDS_UPGRADE);
         return RequestOutcome::Replied;
     }
-    let begin = |_| shared.flush_tag(call.session.db, tag, &call.session.client);
+    let begin = |_| PendingFlush::of_tag(shared.control(), call.session.db, tag, &call.session.client);
     call.session.pending.tag_flush = call.topology().and_then(begin);
     if call.session.pending.tag_flush.is_some() {
         return RequestOutcome::Parked;

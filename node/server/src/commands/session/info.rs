@@ -109,7 +109,7 @@ fn follow(call: &Call<'_>, lines: &mut Lines) {
     lines.0.push_str("# Follow\r\n");
     lines.add("primaries", 1);
     lines.add("buckets", ring.buckets.buckets.keys().map(|name| format!("{name} ")).collect::<String>());
-    call.args_from(2).iter().take(1).for_each(|token| shared.send_barrier(token));
+    call.args_from(2).iter().take(1).for_each(|token| shared.pubsub.send_barrier(token));
 }
 
 fn server(call: &Call<'_>, lines: &mut Lines) {
@@ -233,7 +233,7 @@ fn percent(part: u64, whole: u64) -> f64 {
 
 fn stats(call: &Call<'_>, lines: &mut Lines) {
     let (shared, engine) = (call.shared(), &call.shared().engine);
-    let (totals, rates) = (shared.stats(), &shared.rates);
+    let (totals, rates) = (shared.stats.totals(), &shared.rates);
     let kbps = |bytes: &std::sync::atomic::AtomicU64| format!("{:.2}", bytes.load(Ordering::Relaxed) as f64 / 1_024.0);
     lines.add("total_connections_received", totals.connections_accepted);
     lines.add("total_commands_processed", totals.commands);
@@ -315,10 +315,10 @@ fn errorstats(call: &Call<'_>, lines: &mut Lines) {
 }
 
 fn latencystats(call: &Call<'_>, lines: &mut Lines) {
-    if !config::tracks_latency(call.shared()) {
+    if !call.shared().stored_settings.tracks_latency() {
         return;
     }
-    let percentiles = config::percentiles(call.shared());
+    let percentiles = call.shared().stored_settings.percentiles();
     for command in call.shared().stats.by_subcommand().iter().filter(|command| command.times.sum() > 0) {
         let times = percentiles.iter().map(|p| format!("p{p}={}.000", command.times.percentile(*p)));
         lines.add(&format!("latency_percentiles_usec_{}", command.name), times.collect::<Vec<_>>().join(","));

@@ -12,6 +12,7 @@ use crate::commands::moment::Moment;
 use crate::commands::pending::RerunSource;
 use crate::commands::session::{RequestOutcome, RerunKind};
 use crate::proxy::connection_state::ReplyMode;
+use crate::state::flush::PendingFlush;
 
 /// A request of up to this many arguments is executed without an allocation.
 const ARGS_INLINE: usize = 16;
@@ -57,8 +58,11 @@ impl Connection {
         if let Some(flush) = session.request.flushed.take()
             && thread.config.cluster_mode
             && let RequestOutcome::Gated { ticket, after, .. } = outcome
-            && let Some(flushing) =
-                thread.shared.flush_moved_slots(flush.databases(&thread.shared.engine), &session.client)
+            && let Some(flushing) = PendingFlush::of_moved_slots(
+                thread.shared.control(),
+                flush.databases(&thread.shared.engine),
+                &session.client,
+            )
         {
             let reply = replies.buf().as_bytes().get(mark..).filter(|_| !silent).unwrap_or_default().to_vec();
             replies.buf().truncate(mark);

@@ -122,7 +122,7 @@ impl UserFiles {
     pub fn watch(mut self, shared: Arc<Shared>) -> io::Result<()> {
         let (sender, requests) = channel();
         if self.acl.is_some() {
-            shared.acl().set_file_requests(sender);
+            shared.acl.set_file_requests(sender);
         } else if self.passwords.is_none() {
             return Ok(());
         }
@@ -138,8 +138,8 @@ impl UserFiles {
             match received {
                 Ok(request) => {
                     let outcome = match request.kind {
-                        AclFileAction::Load => self.load(shared.acl()),
-                        AclFileAction::Save => self.save(shared.acl()),
+                        AclFileAction::Load => self.load(&shared.acl),
+                        AclFileAction::Save => self.save(&shared.acl),
                     };
                     if outcome.is_ok() {
                         shared.users_changed(&[]);
@@ -152,7 +152,7 @@ impl UserFiles {
                 // Without an ACL file there is no sender.
                 Err(RecvTimeoutError::Disconnected) => std::thread::sleep(RELOAD_INTERVAL),
             }
-            match self.read_into(shared.acl()) {
+            match self.read_into(&shared.acl) {
                 Ok(true) => {
                     shared.users_changed(&[]);
                     tracing::info!("users or their passwords are others from now on");

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use ringmaster_ring::{Author, Command, ConfigChange, Ring};
+use ringmaster_runtime::control_plane::ControlPlane;
 
 use super::{ChangeStatus, Proposal, RingConfig};
 use crate::state::Shared;
@@ -27,7 +28,7 @@ impl RingConfig {
     /// Like [`Self::change`], for one bucket.
     pub(crate) fn change_bucket_events(
         &self,
-        shared: &Shared,
+        control: &dyn ControlPlane,
         (number, letters): (u8, &str),
         client: &Arc<Client>,
         in_flight: &mut Option<Arc<Proposal>>,
@@ -37,7 +38,7 @@ impl RingConfig {
             return status;
         }
         let bucket = applied.buckets.buckets.values().find(|bucket| bucket.db == number);
-        let Some(bucket) = bucket.filter(|_| shared.control().accepts_proposals()) else {
+        let Some(bucket) = bucket.filter(|_| control.accepts_proposals()) else {
             return ChangeStatus::Refused("the bucket belongs to no cluster".to_owned());
         };
         let settings = [(format!("{PREFIX}{number}"), format!("{} {letters}", bucket.uid))].into();
@@ -46,7 +47,7 @@ impl RingConfig {
         }
         let change = ConfigChange { if_version: applied.config.version, author: Author::Client, settings };
         drop(applied);
-        *in_flight = Some(shared.propose(Command::Config(change), client));
+        *in_flight = Some(Proposal::send(control, Command::Config(change), client));
         ChangeStatus::InProgress
     }
 }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ringmaster_ring::{Author, Command, Feature, Rejection, Ring, Users, UsersChange};
-use ringmaster_runtime::control_plane::ProposalOutcome;
+use ringmaster_runtime::control_plane::{ControlPlane, ProposalOutcome};
 use tokio::sync::oneshot;
 
 use super::{AppliedState, ChangeStatus, Proposal, RETRY_INTERVAL, RingConfig};
@@ -28,7 +28,7 @@ impl RingConfig {
     /// no change, or an error.
     pub(crate) fn change_users(
         &self,
-        shared: &Shared,
+        control: &dyn ControlPlane,
         client: &Arc<Client>,
         in_flight: &mut Option<Arc<Proposal>>,
         decide: impl FnOnce(&Users) -> Result<Option<UsersChange>, String>,
@@ -44,7 +44,7 @@ impl RingConfig {
             Err(why) => return ChangeStatus::Refused(why),
         };
         let deletes = !change.deleted.is_empty();
-        let proposal = shared.propose(Command::Users(change), client);
+        let proposal = Proposal::send(control, Command::Users(change), client);
         if deletes {
             applied.deleting.push((client.id, Arc::downgrade(&proposal)));
         }

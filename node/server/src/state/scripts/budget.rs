@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use ringmaster_runtime::env::thread_cpu_time;
 
-use crate::state::Shared;
+use super::Scripts;
+use crate::state::clock::Clock;
 
 /// After a request that takes longer than this, the bucket's next script waits for half of that request's time.
 /// Otherwise a pipeline of long scripts would retake the lanes before any other tenant could.
@@ -27,15 +28,15 @@ impl Budget {
     }
 
     /// Adds the time since the last call.
-    pub(super) fn charge(&self, shared: &Shared) {
+    pub(super) fn charge(&self, scripts: &Scripts, clock: &Clock) {
         let now = thread_cpu_time();
         let used = self.used.get().saturating_add(now.saturating_sub(self.charged_at.replace(now)));
         self.used.set(used);
         if used > SHORT
-            && let Some(next) = shared.scripts.next_start_ms.get(usize::from(self.bucket))
+            && let Some(next) = scripts.next_start_ms.get(usize::from(self.bucket))
         {
             let wait_ms = u64::try_from(used.as_millis() / 2).unwrap_or(0);
-            next.fetch_max(shared.clock.now_ms().saturating_add(wait_ms), Ordering::Relaxed);
+            next.fetch_max(clock.now_ms().saturating_add(wait_ms), Ordering::Relaxed);
         }
     }
 
@@ -44,7 +45,7 @@ impl Budget {
         self.charged_at.set(thread_cpu_time());
     }
 
-    pub(super) fn is_spent(&self, shared: &Shared) -> bool {
-        self.used.get() >= Duration::from_millis(shared.scripts.bucket_time_limit_ms.load(Ordering::Relaxed))
+    pub(super) fn is_spent(&self, scripts: &Scripts) -> bool {
+        self.used.get() >= Duration::from_millis(scripts.bucket_time_limit_ms.load(Ordering::Relaxed))
     }
 }

@@ -10,7 +10,7 @@ use crate::proxy::merge::Join;
 use crate::proxy::proxied::{Part, Target};
 use crate::proxy::split;
 use crate::routing::{CROSS_SLOT, ClientMode, Route, route, slot_of};
-use crate::state::config::{StoredSettings, splits_transactions};
+use crate::state::config::StoredSettings;
 use crate::state::thread::Thread;
 
 const TRANSACTION_CROSS_SLOT: &str = "CROSSSLOT A transaction can only use keys of one slot: give them the same {tag}";
@@ -30,7 +30,7 @@ pub(super) fn slot_to_queue(
     match route(ClientMode::Proxy { is_sharded: true }, db, spec, args) {
         Route::Refused(error) => Err(error),
         Route::AllShards(_) | Route::AllMembers(_) => Err(COVERS_ALL_SHARDS),
-        Route::Split if splits_transactions(settings) => Ok(None),
+        Route::Split if settings.splits_transactions() => Ok(None),
         _ if db.slot().is_some() => Ok(db.slot()),
         _ if spec.routing(args) == Some(Routing::Cursor) => Err(COVERS_ALL_SHARDS),
         _ => slot_of(db, spec, args, true).map_err(|_| CROSS_SLOT),
@@ -75,7 +75,7 @@ impl Session {
         let may_split = || {
             watched.is_none()
                 && specs().all(|spec| spec.flags.has(Flags::WRITE))
-                && splits_transactions(&thread.shared.stored_settings)
+                && thread.shared.stored_settings.splits_transactions()
         };
         let watches_other = transaction.slot.zip(watched).is_some_and(|(slot, watched)| slot != watched);
         if watches_other || transaction.crosses_slots && !may_split() {
