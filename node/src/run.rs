@@ -25,7 +25,7 @@ use ringmaster_runtime::lazy_free::{self, LazyFree};
 use ringmaster_runtime::memory::cgroup;
 use ringmaster_runtime::memory::{self, Size, defrag};
 use ringmaster_runtime::threads::{Threads, idle};
-use ringmaster_server::{self as serve, ServeConfig, ServeHandle, Shared, Tls, UserFiles, Watchdog};
+use ringmaster_server::{self as serve, ServeConfig, ServeHandle, Services, Shared, Tls, UserFiles, Watchdog};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -221,8 +221,19 @@ impl Member {
         storage.map_or(Ok(()), |storage| storage.start_tier(&engine, &identity))?;
         let gate = Arc::new(Gate::default());
         let report = storage.map(|storage| storage.report(Arc::clone(&engine)));
-        let (persistence, secret_dir) = (report.clone().map(|report| report as _), options.source_secret_dir.clone());
-        let shared = Shared::with_files(holder, Arc::clone(&engine), Arc::clone(&gate), persistence, secret_dir);
+        let tls = options.certificate_files().map(|files| {
+            Tls::new(files, options.client_certificates(), &options.tls_host, options.member, &secrets).map(Arc::new)
+        });
+        let tls = tls.transpose().context("the keys of members")?;
+        let (bus, outgoing) = Bus::new();
+        let services = Services {
+            secrets: Some(secrets.clone()),
+            tls: tls.clone(),
+            bus: Some(bus),
+            storage: report.clone().map(|report| report as _),
+            source_secret_dir: options.source_secret_dir.clone(),
+        };
+        let shared = Shared::new(holder, Arc::clone(&engine), Arc::clone(&gate), services);
         let (wake_shared, held) = (Arc::clone(&shared), Arc::clone(&shared));
         let lazy_free = LazyFree::open(Arc::clone(&engine))?;
         let replica = options.shard.map(|shard| {
@@ -257,10 +268,7 @@ impl Member {
         let (control, streams) = control_runtime.block_on(Control::start(parts))?;
         control_runtime.spawn(orphan::watch(Arc::downgrade(&control), options.seeds.clone()));
         shared.follow_ring(control.view().subscribe());
-        shared.set_secrets(secrets.clone());
         shared.attach(ControlHandle::new(&control, control_runtime.handle().clone()));
-        let (bus, outgoing) = Bus::new();
-        shared.set_bus(bus);
         let mut threads = Threads::default();
         start_streams(&mut threads, Arc::clone(&control), env, streams, outgoing, Arc::clone(&shared))?;
         start_housekeeper(Arc::downgrade(&control), Arc::clone(&shared), options, lazy_free)?;
@@ -269,12 +277,7 @@ impl Member {
         let mut users = UserFiles::new(options.acl_file.clone(), options.password_file.clone());
         users.read_into(&shared.acl).context("--acl-file, --password-file")?;
         users.watch(Arc::clone(&shared))?;
-        if let Some(files) = options.certificate_files() {
-            let tls = Tls::new(files, options.client_certificates(), &options.tls_host, options.member, &secrets);
-            let tls = Arc::new(tls.context("the keys of members")?);
-            tls.watch_files()?;
-            shared.offer_tls(tls);
-        }
+        tls.as_ref().map_or(Ok(()), Tls::watch_files)?;
         let serving = serve::start(serve_config(options), Arc::clone(&shared))?;
         let (to_control, requests) = mpsc::channel(CONTROL_REQUESTS_MAX);
         let clients: Arc<Shared> = Arc::clone(&shared);

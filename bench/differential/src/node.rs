@@ -10,7 +10,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
 use ringmaster_engine::{Engine, EngineConfig, UnixMs};
-use ringmaster_node::serve::{ServeConfig, ServeHandle, Shared, start};
+use ringmaster_node::serve::{ServeConfig, ServeHandle, Services, Shared, start};
 use ringmaster_replica::{Gate, GateState, Mono, Phase};
 use ringmaster_ring::{
     Address, BootId, ClusterUuid, Database, FeatureLevel, Formation, FoundingMember, Generation, Holder, MemberId,
@@ -37,7 +37,7 @@ impl Node {
         let (engine, copy) = (Arc::new(Engine::new(config(seed))), Engine::new(config(!seed)));
         engine.set_feature_level(FeatureLevel::SUPPORTED);
         let gate = Arc::new(Gate::default());
-        let shared = Shared::new(ME, Arc::clone(&engine), Arc::clone(&gate));
+        let shared = Shared::new(ME, Arc::clone(&engine), Arc::clone(&gate), Services::default());
         let rings = watch::Sender::new(None);
         shared.follow_ring(rings.subscribe());
         let serve = ServeConfig { client_port: 0, cluster_mode: false, ..ServeConfig::default() };

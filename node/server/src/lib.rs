@@ -33,4 +33,4 @@ pub use state::options::{DebugCommand, ProtocolPort, ProxyPort, SentinelConfig, 
 pub use state::stats::{Stats, Totals};
 pub use state::tls::Tls;
 pub use state::watchdog::Watchdog;
-pub use state::{Shared, permits};
+pub use state::{Services, Shared, permits};

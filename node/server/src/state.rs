@@ -73,6 +73,20 @@ use wake::{Assignment, WakeHub};
 /// The Redis version whose commands and replies this server implements. Clients choose their features by it.
 pub(crate) const REDIS_VERSION: &str = "7.2.4";
 
+/// The optional services that the process provides to its server.
+#[derive(Default)]
+pub struct Services {
+    /// The ring's secrets. Members that know them may act on behalf of their clients.
+    pub secrets: Option<Secrets>,
+    /// The certificate with which clients are offered TLS.
+    pub tls: Option<Arc<Tls>>,
+    /// Carries pub/sub messages to other members.
+    pub bus: Option<Bus>,
+    pub storage: Option<Arc<dyn Persistence>>,
+    /// The directory with the credentials of the migration source.
+    pub source_secret_dir: Option<PathBuf>,
+}
+
 /// The state shared by the serving threads and the control plane.
 pub struct Shared {
     pub(crate) holder: Holder,
@@ -98,11 +112,9 @@ pub struct Shared {
     pub(crate) traffic: traffic::Traffic,
     pub(crate) stored_settings: StoredSettings,
     pub(crate) limits: Limits,
-    pub(crate) bus: OnceLock<Bus>,
-    /// The secrets with which members authenticate each other. Unset if nothing is forwarded.
-    pub(crate) secrets: OnceLock<Secrets>,
-    /// Unset if the member has no certificate.
-    pub(crate) tls: OnceLock<Arc<Tls>>,
+    pub(crate) bus: Option<Bus>,
+    pub(crate) secrets: Option<Secrets>,
+    pub(crate) tls: Option<Arc<Tls>>,
     pub(crate) ring_config: RingConfig,
     pub stats: Stats,
     pub(crate) rates: Rates,
@@ -116,21 +128,9 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// The state of a member that has no storage, and no credentials for a migration source.
     #[must_use]
-    pub fn new(holder: Holder, engine: Arc<Engine>, gate: Arc<Gate>) -> Arc<Self> {
-        Self::with_files(holder, engine, gate, None, None)
-    }
-
-    /// `source_secret_dir` is the directory with the credentials of the migration source.
-    #[must_use]
-    pub fn with_files(
-        holder: Holder,
-        engine: Arc<Engine>,
-        gate: Arc<Gate>,
-        storage: Option<Arc<dyn Persistence>>,
-        source_secret_dir: Option<PathBuf>,
-    ) -> Arc<Self> {
+    pub fn new(holder: Holder, engine: Arc<Engine>, gate: Arc<Gate>, services: Services) -> Arc<Self> {
+        let Services { secrets, tls, bus, storage, source_secret_dir } = services;
         let shared = Arc::new(Self {
             holder,
             engine,
@@ -153,9 +153,9 @@ impl Shared {
             traffic: traffic::Traffic::default(),
             stored_settings: StoredSettings::default(),
             limits: Limits::default(),
-            bus: OnceLock::new(),
-            secrets: OnceLock::new(),
-            tls: OnceLock::new(),
+            bus,
+            secrets,
+            tls,
             ring_config: RingConfig::default(),
             stats: Stats::default(),
             rates: Rates::default(),
@@ -215,21 +215,6 @@ impl Shared {
 
     pub fn storage(&self) -> Option<&dyn Persistence> {
         self.storage.as_deref()
-    }
-
-    /// Sets the ring's secrets. Members that know them may act on behalf of their clients. Later calls have no effect.
-    pub fn set_secrets(&self, secrets: Secrets) {
-        let _first_wins = self.secrets.set(secrets);
-    }
-
-    /// Offers TLS to new clients. Later calls have no effect.
-    pub fn offer_tls(&self, tls: Arc<Tls>) {
-        let _first_wins = self.tls.set(tls);
-    }
-
-    /// Sets the `Bus`, which carries pub/sub messages to other members. Later calls have no effect.
-    pub fn set_bus(&self, bus: Bus) {
-        let _first_wins = self.bus.set(bus);
     }
 
     /// Wakes waiting connections. Call this after publishing the gate, if [`Gate::publish`] asks for it, and after

@@ -4,14 +4,13 @@ use std::io::Read;
 use std::sync::Arc;
 
 use ringmaster_engine::{Arity, CommandSpec, Flags, Handler, Keys, UnixMs, commands};
-use ringmaster_node::peer::Secrets;
 use ringmaster_node::serve::{ProxyPort, ServeConfig, maintain_buckets};
 use ringmaster_ring::{
     BootId, Bucket, BucketPlacement, Database, FeatureLevel, Holder, MemberId, Ring, Slot, SlotRange,
 };
 
 use super::forwarding::Pair;
-use super::harness::{Client, Node, SILENCE, until, until_reply};
+use super::harness::{Client, ME, Node, SILENCE, until, until_reply, with_secrets};
 use crate::support::buckets::{PASSWORD, bucket};
 
 const SHOP: u8 = 16;
@@ -244,11 +243,10 @@ fn a_member_with_a_stale_ring_forwards_no_client_into_a_recreated_bucket() {
     let modes: [fn(&mut ServeConfig); 2] =
         [|_| {}, |config| (config.cluster_mode, config.proxy_port) = (true, ProxyPort::At(0))];
     for mode in modes {
-        let mut pair = Pair::with(mode);
+        let mut pair = Pair::with_services(with_secrets, mode);
         pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
         pair.publish_ring(|ring| put(ring, "shop", bucket(SHOP)));
         for node in [&pair.first, &pair.second] {
-            node.shared.set_secrets(Secrets::parse("ring").unwrap());
             client_of(node, "shop");
         }
         let port = pair.second.handle.as_ref().unwrap().proxy_port().unwrap_or(pair.second.port());
@@ -279,10 +277,9 @@ fn a_member_with_a_stale_ring_forwards_no_client_into_a_recreated_bucket() {
 fn a_flush_reaches_a_shard_whose_first_slots_migrate_away_meanwhile() {
     let configure = |config: &mut ServeConfig| config.proxy_port = ProxyPort::At(0);
     let holder = Holder { member: MemberId(3), boot: BootId(103) };
-    let (mut source, mut target) = (Node::with(configure), Node::as_member(holder, configure, |_| {}));
+    let [mut source, mut target] = [ME, holder].map(|me| Node::as_member(me, with_secrets(), configure, |_| {}));
     let ports = [(MemberId(1), source.port()), (holder.member, target.port())];
     for node in [&mut source, &mut target] {
-        node.shared.set_secrets(Secrets::parse("ring").unwrap());
         node.publish_ring(|ring| {
             ring.feature_level = FeatureLevel::SUPPORTED;
             put(ring, "shop", bucket(SHOP));

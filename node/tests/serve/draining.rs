@@ -8,7 +8,7 @@ use ringmaster_node::serve::ProxyPort;
 use ringmaster_ring::{FeatureLevel, Ring, ShardId};
 
 use super::forwarding::Pair;
-use super::harness::{Client, ME, Node, until};
+use super::harness::{Client, ME, Node, until, with_secrets};
 use super::stable_addresses::with_stable_addresses;
 
 const MOVING: &str = "[MOVING 1 0 nil]";
@@ -20,10 +20,9 @@ fn is_needed(node: &Node) -> bool {
 
 /// A pair whose first member has handed over.
 fn pair(cluster_mode: bool) -> Pair {
-    let mut pair = Pair::with(|config| (config.cluster_mode, config.proxy_port) = (cluster_mode, ProxyPort::At(0)));
-    for node in [&pair.first, &pair.second] {
-        node.shared.set_secrets(ringmaster_node::peer::Secrets::parse("secret").unwrap());
-    }
+    let mut pair = Pair::with_services(with_secrets, |config| {
+        (config.cluster_mode, config.proxy_port) = (cluster_mode, ProxyPort::At(0))
+    });
     pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
     pair.hand_over();
     pair

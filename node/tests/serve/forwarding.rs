@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use ringmaster_node::bus::{Message, Scope};
-use ringmaster_node::serve::{DebugCommand, ProxyPort, Replication, ServeConfig};
+use ringmaster_node::serve::{DebugCommand, ProxyPort, Replication, ServeConfig, Services};
 use ringmaster_replica::Phase;
 use ringmaster_ring::{FeatureLevel, MemberState, Position, ReplicaStatus, Ring, Seq, ShardEpoch, ShardId};
 
 use super::control_plane::FakeReplicas;
-use super::harness::{Client, ME, Node, OTHER, SILENCE, until};
+use super::harness::{Client, ME, Node, OTHER, SILENCE, until, with_secrets};
 
 /// The two members of a shard. The first one starts as the primary.
 pub struct Pair {
@@ -26,11 +26,15 @@ impl Pair {
     }
 
     pub fn with(change: impl Fn(&mut ServeConfig) + Copy) -> Self {
+        Self::with_services(Services::default, change)
+    }
+
+    pub fn with_services(services: impl Fn() -> Services, change: impl Fn(&mut ServeConfig) + Copy) -> Self {
         let configure = |config: &mut ServeConfig| {
             config.cluster_mode = false;
             change(config);
         };
-        let (first, second) = (Node::as_member(ME, configure, |_| {}), Node::as_member(OTHER, configure, |_| {}));
+        let [first, second] = [ME, OTHER].map(|me| Node::as_member(me, services(), configure, |_| {}));
         let mut pair = Self { first, second };
         let ports = [(ME, pair.first.port()), (OTHER, pair.second.port())];
         pair.publish_ring(|ring| {
@@ -379,10 +383,8 @@ fn a_retired_member_forwards_for_active_clients_and_closes_them_when_they_pause(
 
 #[test]
 fn a_retired_member_closes_a_proxy_port_client_that_it_has_just_answered() {
-    let mut pair = Pair::with(|config| (config.cluster_mode, config.proxy_port) = (true, ProxyPort::At(0)));
-    for node in [&pair.first, &pair.second] {
-        node.shared.set_secrets(ringmaster_node::peer::Secrets::parse("secret").unwrap());
-    }
+    let mut pair =
+        Pair::with_services(with_secrets, |config| (config.cluster_mode, config.proxy_port) = (true, ProxyPort::At(0)));
     pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
     pair.hand_over();
     pair.retire_first(3);
@@ -394,10 +396,9 @@ fn a_retired_member_closes_a_proxy_port_client_that_it_has_just_answered() {
 #[test]
 fn a_busy_redis_py_client_gets_the_close_together_with_a_reply() {
     for cluster_mode in [false, true] {
-        let mut pair = Pair::with(|config| (config.cluster_mode, config.proxy_port) = (cluster_mode, ProxyPort::At(0)));
-        for node in [&pair.first, &pair.second] {
-            node.shared.set_secrets(ringmaster_node::peer::Secrets::parse("secret").unwrap());
-        }
+        let mut pair = Pair::with_services(with_secrets, |config| {
+            (config.cluster_mode, config.proxy_port) = (cluster_mode, ProxyPort::At(0))
+        });
         pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
         pair.hand_over();
         let mut client = Client::connect(pair.first.handle.as_ref().unwrap().proxy_port().unwrap());

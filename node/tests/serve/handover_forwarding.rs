@@ -5,13 +5,12 @@
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use ringmaster_node::peer::Secrets;
 use ringmaster_replica::Phase;
 use ringmaster_ring::{FeatureLevel, Seq, ShardEpoch, ShardId};
 use socket2::{Domain, Socket, Type};
 
 use super::forwarding::{Pair, until_blocked};
-use super::harness::{Client, ME, Node, OTHER, until};
+use super::harness::{Client, ME, Node, OTHER, until, with_secrets};
 
 /// The redirect to `to` for the slot of `b`, which both members serve in turn.
 fn moved(to: &Node) -> String {
@@ -19,14 +18,11 @@ fn moved(to: &Node) -> String {
 }
 
 fn pair() -> Pair {
-    in_cluster_mode(Pair::with(|config| config.cluster_mode = true))
+    in_cluster_mode(Pair::with_services(with_secrets, |config| config.cluster_mode = true))
 }
 
 fn in_cluster_mode(mut pair: Pair) -> Pair {
     pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
-    for node in [&pair.first, &pair.second] {
-        node.shared.set_secrets(Secrets::parse("ring").unwrap());
-    }
     pair
 }
 
@@ -357,7 +353,7 @@ fn redirect_with_unreachable_successor() -> Duration {
 
 #[test]
 fn forwarded_clients_do_not_count_against_the_successors_connection_limit() {
-    let mut pair = in_cluster_mode(Pair::with(|config| {
+    let mut pair = in_cluster_mode(Pair::with_services(with_secrets, |config| {
         config.cluster_mode = true;
         config.limits.connections_max = 8;
     }));

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use ringmaster_engine::{Ctx, Engine, EngineConfig, ReplyBuf, UnixMs, lookup};
 use ringmaster_node::ClientStats;
 use ringmaster_node::env::boot_now;
-use ringmaster_node::serve::{ServeConfig, ServeHandle, Shared, start};
+use ringmaster_node::peer::Secrets;
+use ringmaster_node::serve::{ServeConfig, ServeHandle, Services, Shared, start};
 use ringmaster_replica::{Gate, GateState, Mono, Phase};
 use ringmaster_ring::{
     Address, BootId, ClusterUuid, Database, FeatureLevel, Formation, FoundingMember, Generation, Holder, MemberId,
@@ -52,6 +53,11 @@ pub struct Node {
     pub ring: Ring,
 }
 
+/// The services of a member that has the ring's secrets, and so can forward its clients.
+pub fn with_secrets() -> Services {
+    Services { secrets: Some(Secrets::parse("secret").unwrap()), ..Services::default() }
+}
+
 impl Node {
     /// A primary whose lease never expires, and whose writes count as committed immediately.
     pub fn primary() -> Self {
@@ -70,19 +76,28 @@ impl Node {
         Self::with_first_ring(configure, |_| {})
     }
 
+    pub fn with_services(services: Services) -> Self {
+        Self::as_member(ME, services, |_| {}, |_| {})
+    }
+
     /// Starts a node whose first ring is modified by `change`.
     pub fn with_first_ring(configure: impl FnOnce(&mut ServeConfig), change: impl FnOnce(&mut Ring)) -> Self {
-        Self::as_member(ME, configure, change)
+        Self::as_member(ME, Services::default(), configure, change)
     }
 
     /// Starts a node as the member `me`.
-    pub fn as_member(me: Holder, configure: impl FnOnce(&mut ServeConfig), change: impl FnOnce(&mut Ring)) -> Self {
+    pub fn as_member(
+        me: Holder,
+        services: Services,
+        configure: impl FnOnce(&mut ServeConfig),
+        change: impl FnOnce(&mut Ring),
+    ) -> Self {
         let mut config = ServeConfig { client_port: 0, threads: 2, ..ServeConfig::default() };
         configure(&mut config);
         let engine =
             Arc::new(Engine::new(EngineConfig { cluster_mode: config.cluster_mode, ..EngineConfig::default() }));
         let gate = Arc::new(Gate::default());
-        let shared = Shared::new(me, Arc::clone(&engine), Arc::clone(&gate));
+        let shared = Shared::new(me, Arc::clone(&engine), Arc::clone(&gate), services);
         let rings = watch::Sender::new(None);
         shared.follow_ring(rings.subscribe());
         let handle = start(config, Arc::clone(&shared)).unwrap();

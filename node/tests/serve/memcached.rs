@@ -6,12 +6,12 @@ use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use ringmaster_engine::Eviction;
-use ringmaster_node::serve::{ProtocolPort, ServeConfig};
+use ringmaster_node::serve::{ProtocolPort, ServeConfig, Services};
 use ringmaster_replica::Phase;
 use ringmaster_ring::{FeatureLevel, Seq, ShardId, SlotRange};
 use ringmaster_testkit::ports::free_port;
 
-use super::harness::{Client, Node, until};
+use super::harness::{Client, ME, Node, until};
 use crate::support::cluster::{InProcessCluster, Member, SHAPE, Shape, TIMEOUT};
 
 pub struct Memcached(BufReader<TcpStream>);
@@ -65,12 +65,16 @@ pub fn node() -> Node {
 }
 
 pub fn node_with(configure: impl FnOnce(&mut ServeConfig)) -> Node {
+    node_with_services(Services::default(), configure)
+}
+
+pub fn node_with_services(services: Services, configure: impl FnOnce(&mut ServeConfig)) -> Node {
     let ports = |config: &mut ServeConfig| {
         (config.memcached_port, config.http_api_port) = (ProtocolPort::At(0), ProtocolPort::At(0));
         configure(config);
     };
     let nowhere = free_port();
-    let node = Node::with_first_ring(ports, |ring| {
+    let node = Node::as_member(ME, services, ports, |ring| {
         ring.feature_level = FeatureLevel::SUPPORTED;
         ring.members
             .values_mut()

@@ -3,19 +3,15 @@
 use std::time::Duration;
 
 use ringmaster_node::bus::{Message, Scope};
-use ringmaster_node::peer::Secrets;
 use ringmaster_ring::FeatureLevel;
 
 use super::forwarding::Pair;
-use super::harness::{Client, Node, until};
+use super::harness::{Client, Node, until, with_secrets};
 
 /// Two members at the current feature level. The first one is the primary.
 fn pair() -> Pair {
-    let mut pair = Pair::new();
+    let mut pair = Pair::with_services(with_secrets, |_| {});
     pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
-    for node in [&pair.first, &pair.second] {
-        node.shared.set_secrets(Secrets::parse("ring").unwrap());
-    }
     pair
 }
 

@@ -1,21 +1,20 @@
 //! Tests that pipelines at the proxy port behave as they do at a single server. The key `b` is in shard 0, and `a` is
 //! in the last shard.
 
-use ringmaster_node::peer::Secrets;
 use ringmaster_node::serve::ProxyPort;
 use ringmaster_ring::{FeatureLevel, Seq, ShardId};
 
-use super::harness::{Client, Node};
+use super::harness::{Client, ME, Node, with_secrets};
 use super::proxy_port::cluster;
 
 /// A primary that forwards the requests of its proxy port to itself, all on one connection.
 fn proxying_node() -> Node {
-    let node = Node::with_first_ring(
+    Node::as_member(
+        ME,
+        with_secrets(),
         |config| (config.proxy_port, config.threads) = (ProxyPort::At(0), 1),
         |ring| ring.feature_level = FeatureLevel::SUPPORTED,
-    );
-    node.shared.set_secrets(Secrets::parse("ring").unwrap());
-    node
+    )
 }
 
 fn proxy_client(node: &Node) -> Client {

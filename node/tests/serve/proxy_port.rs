@@ -5,12 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use ringmaster_node::peer::Secrets;
 use ringmaster_node::serve::ProxyPort;
 use ringmaster_ring::{BootId, FeatureLevel, ShardId, Slot, SlotRange};
 
 use super::forwarding::Pair;
-use super::harness::{Client, ME, Node};
+use super::harness::{Client, ME, Node, with_secrets};
 use crate::support::cluster::{InProcessCluster, SHAPE, Shape, owns};
 
 /// One key for each of the three shards, in shard order.
@@ -332,9 +331,9 @@ fn users_keep_their_rights_and_connections_outlive_passwords() {
 
 #[test]
 fn requests_wait_while_the_ring_has_an_earlier_boot_of_the_primary() {
-    let mut pair = Pair::with(|config| (config.cluster_mode, config.proxy_port) = (true, ProxyPort::At(0)));
+    let mut pair =
+        Pair::with_services(with_secrets, |config| (config.cluster_mode, config.proxy_port) = (true, ProxyPort::At(0)));
     for node in [&pair.first, &pair.second] {
-        node.shared.set_secrets(Secrets::parse("ring").unwrap());
         node.shared.acl.set_passwords(["pw"]);
     }
     let set_boot = |pair: &mut Pair, boot| {

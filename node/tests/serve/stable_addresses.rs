@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use ringmaster_node::serve::ServeConfig;
 use ringmaster_ring::{MemberId, ShardId, StableAddress, StableAddressTable, Version};
 use ringmaster_testkit::ports::free_port;
 
@@ -11,11 +10,10 @@ use super::harness::{Client, Node};
 /// A node with stable addresses: the first shard has two copies and the second has one, and each has one unassigned
 /// address.
 pub fn with_stable_addresses() -> Node {
-    with_stable_addresses_and(|_| {})
+    add_stable_addresses(Node::primary())
 }
 
-fn with_stable_addresses_and(configure: impl FnOnce(&mut ServeConfig)) -> Node {
-    let mut node = Node::with(configure);
+pub fn add_stable_addresses(mut node: Node) -> Node {
     node.publish_ring(|ring| {
         for (member, index) in [(1, 0), (2, 1), (3, 0)] {
             ring.members.get_mut(&MemberId(member)).unwrap().place = Some(StableAddress(index));
@@ -67,7 +65,7 @@ fn an_unassigned_address_is_listed_as_a_failed_replica() {
 /// A node with a guest port, which is the target of unassigned addresses.
 fn with_guest_port() -> (Node, u16) {
     let port = free_port();
-    let node = with_stable_addresses_and(|config| config.guest_port = Some(port));
+    let node = add_stable_addresses(Node::with(|config| config.guest_port = Some(port)));
     (node, port)
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 use ringmaster_node::peer::Secrets;
-use ringmaster_node::serve::{ProxyPort, ServeConfig, Tls};
+use ringmaster_node::serve::{ProxyPort, ServeConfig, Services, Tls};
 use ringmaster_node::{CertificateFiles, CertificateProblem, ClientStats};
 use ringmaster_ring::{MemberId, TlsUse};
 use rustls::pki_types::pem::PemObject;
@@ -15,8 +15,8 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use tempfile::TempDir;
 
 use super::forwarding::Pair;
-use super::harness::{Client, Node, TIMEOUT, parse, until};
-use super::stable_addresses::with_stable_addresses;
+use super::harness::{Client, Node, TIMEOUT, parse, until, with_secrets};
+use super::stable_addresses::add_stable_addresses;
 
 const HOST: &str = "cache-{member}.members.test";
 
@@ -51,12 +51,13 @@ impl TestCertificate {
         std::fs::write(&self.files.key, key).unwrap();
     }
 
-    fn install(&self, node: &Node) -> Arc<Tls> {
+    fn tls(&self) -> Arc<Tls> {
         let secrets = Secrets::parse("secret").unwrap();
-        let tls = Arc::new(Tls::new(self.files.clone(), None, HOST, MemberId(1), &secrets).unwrap());
-        node.shared.set_secrets(secrets);
-        node.shared.offer_tls(Arc::clone(&tls));
-        tls
+        Arc::new(Tls::new(self.files.clone(), None, HOST, MemberId(1), &secrets).unwrap())
+    }
+
+    fn services(&self) -> Services {
+        Services { tls: Some(self.tls()), ..with_secrets() }
     }
 
     /// Connects a client that trusts the certificate currently in the files.
@@ -112,8 +113,8 @@ impl TlsClient {
 
 #[test]
 fn tls_and_plain_clients_share_a_port_and_each_get_addresses_that_they_can_use() {
-    let (node, files) = (Node::primary(), TestCertificate::with("both", &["*.members.test"]));
-    files.install(&node);
+    let files = TestCertificate::with("both", &["*.members.test"]);
+    let node = Node::with_services(files.services());
     let mut over_tls = files.connect(node.port(), "cache-1.members.test");
     let mut plain = node.connect();
     assert_eq!((over_tls.ask("SET k v"), plain.ask("GET k")), ("OK".into(), "v".into()));
@@ -130,8 +131,8 @@ fn tls_and_plain_clients_share_a_port_and_each_get_addresses_that_they_can_use()
 
 #[test]
 fn a_tls_client_that_connects_for_each_request_is_counted_between_requests() {
-    let (node, files) = (Node::primary(), TestCertificate::with("lately", &["*.members.test"]));
-    files.install(&node);
+    let files = TestCertificate::with("lately", &["*.members.test"]);
+    let node = Node::with_services(files.services());
     let hour_ms = 3_600_000;
     assert_eq!(node.connect().ask("PING"), "PONG");
     until("it has left", || node.shared.clients() == 0);
@@ -147,8 +148,8 @@ fn tls_clients_get_stable_addresses_only_if_the_certificate_covers_their_names()
         (&["*.members.test"][..], "cache-3.members.test:7003", 0),
         (&["*.members.test", "*.places.test"], "1-0.places.test:6379", 2),
     ] {
-        let (node, files) = (with_stable_addresses(), TestCertificate::with(&format!("places-{free}"), names));
-        files.install(&node);
+        let files = TestCertificate::with(&format!("places-{free}"), names);
+        let node = add_stable_addresses(Node::with_services(files.services()));
         let mut client = files.connect(node.port(), "cache-1.members.test");
         assert_eq!(client.ask("GET foo"), format!("-MOVED 12182 {advertised}"));
         assert_eq!(client.ask("CLUSTER NODES").matches("fail").count(), free);
@@ -157,8 +158,8 @@ fn tls_clients_get_stable_addresses_only_if_the_certificate_covers_their_names()
 
 #[test]
 fn long_values_and_pipelines_arrive_whole() {
-    let (node, files) = (Node::primary(), TestCertificate::with("long", &["*.members.test"]));
-    files.install(&node);
+    let files = TestCertificate::with("long", &["*.members.test"]);
+    let node = Node::with_services(files.services());
     let mut client = files.connect(node.port(), "cache-1.members.test");
     let value: Vec<u8> = (0..5_000_000_u32).map(|at| b'a' + (at / 7 % 26) as u8).collect();
     assert_eq!(client.send(&[b"SET", b"k", &value]).reply(), "OK");
@@ -177,8 +178,8 @@ fn long_values_and_pipelines_arrive_whole() {
 
 #[test]
 fn when_tls_is_required_new_plain_connections_get_an_error() {
-    let (mut node, files) = (Node::primary(), TestCertificate::with("required", &["*.members.test"]));
-    files.install(&node);
+    let files = TestCertificate::with("required", &["*.members.test"]);
+    let mut node = Node::with_services(files.services());
     let mut before = node.connect();
     assert_eq!(before.ask("PING"), "PONG");
     node.publish_ring(|ring| ring.settings.tls = TlsUse::Required);
@@ -197,8 +198,8 @@ fn when_tls_is_required_new_plain_connections_get_an_error() {
 
 #[test]
 fn clients_of_memcached_and_of_http_use_tls_as_others_do() {
-    let (mut node, files) = (super::memcached::node(), TestCertificate::with("protocols", &["*.members.test"]));
-    files.install(&node);
+    let files = TestCertificate::with("protocols", &["*.members.test"]);
+    let mut node = super::memcached::node_with_services(files.services(), |_| {});
     node.publish_ring(|ring| ring.settings.tls = TlsUse::Required);
     let handle = node.handle.as_ref().unwrap();
     let value: String = (0..3_000_000_u32).map(|at| char::from(b'a' + (at / 7 % 26) as u8)).collect();
@@ -228,8 +229,9 @@ fn clients_of_memcached_and_of_http_use_tls_as_others_do() {
 
 #[test]
 fn a_renewed_certificate_is_used_for_new_connections_and_an_invalid_one_is_ignored() {
-    let (node, files) = (Node::primary(), TestCertificate::with("renewed", &["*.members.test"]));
-    let tls = files.install(&node);
+    let files = TestCertificate::with("renewed", &["*.members.test"]);
+    let tls = files.tls();
+    let node = Node::with_services(Services { tls: Some(Arc::clone(&tls)), ..with_secrets() });
     let mut before = files.connect(node.port(), "cache-1.members.test");
     assert_eq!(before.ask("PING"), "PONG");
     files.renew(&["cache-1.members.test"], 2998);
@@ -267,10 +269,11 @@ fn a_renewed_certificate_is_used_for_new_connections_and_an_invalid_one_is_ignor
 /// A member may restart while its Secret is invalid, and the cluster still needs its data and its vote.
 #[test]
 fn a_member_without_a_valid_certificate_serves_plain_clients_and_loads_a_valid_one_later() {
-    let (node, files) = (Node::primary(), TestCertificate::with("mended", &["*.members.test"]));
+    let files = TestCertificate::with("mended", &["*.members.test"]);
     let good = std::fs::read(&files.files.key).unwrap();
     std::fs::write(&files.files.key, KeyPair::generate().unwrap().serialize_pem()).unwrap();
-    let tls = files.install(&node);
+    let tls = files.tls();
+    let node = Node::with_services(Services { tls: Some(Arc::clone(&tls)), ..with_secrets() });
     assert_eq!(node.connect().ask("PING"), "PONG");
     assert_eq!(tls.reload(), Err(CertificateProblem::Mismatched));
     std::fs::write(&files.files.key, good).unwrap();
@@ -280,8 +283,8 @@ fn a_member_without_a_valid_certificate_serves_plain_clients_and_loads_a_valid_o
 
 #[test]
 fn a_failed_handshake_is_counted_and_does_not_affect_other_clients() {
-    let (node, files) = (Node::primary(), TestCertificate::with("broken", &["*.members.test"]));
-    files.install(&node);
+    let files = TestCertificate::with("broken", &["*.members.test"]);
+    let node = Node::with_services(files.services());
     let failures = || {
         let samples = node.shared.samples();
         let found = samples.iter().find(|sample| sample.name == "tls_handshake_failures").unwrap();
@@ -296,9 +299,8 @@ fn a_failed_handshake_is_counted_and_does_not_affect_other_clients() {
 
 #[test]
 fn with_cluster_mode_off_requests_are_forwarded_over_tls_too() {
-    let (mut pair, files) = (Pair::new(), TestCertificate::with("forwarded", &["*.members.test"]));
-    files.install(&pair.first);
-    files.install(&pair.second);
+    let files = TestCertificate::with("forwarded", &["*.members.test"]);
+    let mut pair = Pair::with_services(|| files.services(), |_| {});
     pair.publish_ring(|ring| {
         ring.feature_level = ringmaster_ring::FeatureLevel::SUPPORTED;
         ring.settings.tls = TlsUse::Required;
@@ -322,9 +324,8 @@ fn with_cluster_mode_off_requests_are_forwarded_over_tls_too() {
 #[test]
 fn clients_of_the_proxy_port_use_tls_as_well() {
     let configure = |config: &mut ServeConfig| (config.cluster_mode, config.proxy_port) = (true, ProxyPort::At(0));
-    let (mut pair, files) = (Pair::with(configure), TestCertificate::with("outside", &["*.members.test"]));
-    files.install(&pair.first);
-    files.install(&pair.second);
+    let files = TestCertificate::with("outside", &["*.members.test"]);
+    let mut pair = Pair::with_services(|| files.services(), configure);
     pair.publish_ring(|ring| {
         ring.feature_level = ringmaster_ring::FeatureLevel::SUPPORTED;
         ring.settings.tls = TlsUse::Required;
@@ -341,8 +342,9 @@ fn clients_of_the_proxy_port_use_tls_as_well() {
 #[test]
 fn a_shared_upstream_connection_is_reopened_once_tls_is_required() {
     let configure = |config: &mut ServeConfig| (config.cluster_mode, config.proxy_port) = (true, ProxyPort::At(0));
-    let (mut pair, files) = (Pair::with(configure), TestCertificate::with("shared-way", &["*.members.test"]));
-    offer_tls(&mut pair, &files);
+    let files = TestCertificate::with("shared-way", &["*.members.test"]);
+    let mut pair = Pair::with_services(|| files.services(), configure);
+    offer_tls(&mut pair);
     let mut client = Client::connect(pair.second.handle.as_ref().unwrap().proxy_port().unwrap());
     assert_eq!((client.ask("SET b 0").as_str(), pair.first.shared.clients_over_tls()), ("OK", Some(0)));
     require_tls_mid_pipeline(&mut pair, &mut client);
@@ -353,8 +355,9 @@ fn a_shared_upstream_connection_is_reopened_once_tls_is_required() {
 
 #[test]
 fn per_client_upstream_connections_are_reopened_without_loss_once_tls_is_required() {
-    let (mut pair, files) = (Pair::new(), TestCertificate::with("own-ways", &["*.members.test"]));
-    offer_tls(&mut pair, &files);
+    let files = TestCertificate::with("own-ways", &["*.members.test"]);
+    let mut pair = Pair::with_services(|| files.services(), |_| {});
+    offer_tls(&mut pair);
     let [mut counter, mut watcher, mut listener] = [(); 3].map(|()| pair.second.connect());
     assert_eq!([counter.ask("SET b 0"), watcher.ask("WATCH b")], ["OK", "OK"]);
     assert!(listener.ask("SUBSCRIBE news").contains("subscribe"));
@@ -370,9 +373,7 @@ fn per_client_upstream_connections_are_reopened_without_loss_once_tls_is_require
     assert!(listener.reply().contains("first") && listener.reply().contains("second"));
 }
 
-fn offer_tls(pair: &mut Pair, files: &TestCertificate) {
-    files.install(&pair.first);
-    files.install(&pair.second);
+fn offer_tls(pair: &mut Pair) {
     pair.publish_ring(|ring| {
         ring.feature_level = ringmaster_ring::FeatureLevel::SUPPORTED;
         ring.settings.tls = TlsUse::Optional;

@@ -13,7 +13,7 @@ use ringmaster_node::consensus::RaftTiming;
 use ringmaster_node::control::{Control, ControlHandle, MemberConfig, MemberParts};
 use ringmaster_node::env::{RealDisk, RealEnv};
 use ringmaster_node::peer::{Identity, ProposalOutcome, Secrets};
-use ringmaster_node::serve::{self, ProtocolPort, ProxyPort, ServeConfig, ServeHandle, Shared};
+use ringmaster_node::serve::{self, ProtocolPort, ProxyPort, ServeConfig, ServeHandle, Services, Shared};
 use ringmaster_replica::{Gate, HeldLog, LeaderCore, MemberCore, MemberCoreConfig};
 use ringmaster_ring::*;
 use ringmaster_testkit::ports::free_port;
@@ -88,7 +88,10 @@ impl Member {
             ..EngineConfig::default()
         }));
         let gate = Arc::new(Gate::default());
-        let shared = Shared::new(holder, Arc::clone(&engine), Arc::clone(&gate));
+        let (bus, outgoing) = Bus::new();
+        let secrets = shape.have_secret.then(|| Secrets::parse("secret").unwrap());
+        let services = Services { secrets, bus: Some(bus), ..Services::default() };
+        let shared = Shared::new(holder, Arc::clone(&engine), Arc::clone(&gate), services);
         let port = free_port();
         let env = RealEnv::new("127.0.0.1", RealDisk::open(&folder.path().join(id.to_string())).unwrap());
         let failure = Arc::new(Mutex::new(None));
@@ -137,8 +140,6 @@ impl Member {
         });
         let (control, streams, runtime) = start.recv().unwrap();
         let (streaming, mut ended) = (Arc::clone(&control), shutdown.subscribe());
-        let (bus, outgoing) = Bus::new();
-        shared.set_bus(bus);
         let messages = Arc::clone(&control).run_messages(env.clone(), outgoing, shared.clone());
         let streams_thread = std::thread::spawn(move || {
             let runtime = Builder::new_current_thread().enable_all().build().unwrap();
@@ -150,9 +151,6 @@ impl Member {
         shared.follow_ring(control.view().subscribe());
         if shape.is_attached {
             shared.attach(ControlHandle::new(&control, runtime.clone()));
-        }
-        if shape.have_secret {
-            shared.set_secrets(Secrets::parse("secret").unwrap());
         }
         let guest_port = free_port();
         let config = ServeConfig {

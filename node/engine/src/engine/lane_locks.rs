@@ -143,7 +143,7 @@ impl LaneLocks {
     /// Returns whether the pass is complete.
     ///
     /// # Errors
-    /// Another thread holds the lane. This function never waits.
+    /// The lane is locked. This function never waits.
     pub fn defragment(&self, pass: &mut DefragPass, budget: usize) -> Result<bool, LaneBusy> {
         if let Some(number) = pass.lane() {
             self.try_lock(number).ok_or(LaneBusy)?.defragment(pass, budget);

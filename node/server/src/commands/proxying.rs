@@ -102,7 +102,7 @@ pub(super) fn plan(call: Call<'_>, protocol: Protocol) -> Result<Option<PooledPl
         return if must_wait { Err(Diversion::Park) } else { Ok(None) };
     };
     let topology = topology.ok_or(NO_RING)?;
-    if !topology.ring.has(Feature::HandoverForwarding) || thread.shared.secrets.get().is_none() {
+    if !topology.ring.has(Feature::HandoverForwarding) || thread.shared.secrets.is_none() {
         return Err(Diversion::Refuse(NEEDS_UPGRADE));
     }
     thread.shared.clock.record_use(now);

@@ -27,7 +27,7 @@ pub(crate) fn should_forward(thread: &Thread, session: &Session, topology: &Topo
     // against the client limit.
     let is_possible = || {
         let connections = shared.registry.count().saturating_add(handovers.forwarding_count.load(Ordering::Relaxed));
-        shared.secrets.get().is_some() && session.can_forward() && connections < thread.limits().connections_max
+        shared.secrets.is_some() && session.can_forward() && connections < thread.limits().connections_max
     };
     handovers.handed_over_at(slot).is_some_and(is_recent) && is_possible()
 }

@@ -56,7 +56,7 @@ pub(crate) async fn negotiate(tls: &Tls, socket: TcpStream, client: &Client) -> 
 /// Whether TLS is required and the client does not use it.
 pub(crate) fn lacks_required_tls(thread: &Thread, stream: &ClientStream) -> bool {
     let by_ring = || thread.rings.newest().is_some_and(|topology| topology.ring.settings.tls == TlsUse::Required);
-    !stream.is_over_tls() && (thread.shared.tls.get().is_some_and(|tls| tls.requires_certificates()) || by_ring())
+    !stream.is_over_tls() && (thread.shared.tls.as_ref().is_some_and(|tls| tls.requires_certificates()) || by_ring())
 }
 
 /// Tells a RESP client that it has to use TLS.

@@ -412,7 +412,7 @@ fn spawn_connection(thread: &Rc<Thread>, stream: TcpStream, peer: SocketAddr, at
                 registration.client.listen_to_role();
             }
             let thread = Rc::clone(thread);
-            if let Some(tls) = shared.tls.get() {
+            if let Some(tls) = &shared.tls {
                 spawn_local(handshake::serve(thread, Arc::clone(tls), stream, registration));
                 return;
             }

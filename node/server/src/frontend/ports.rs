@@ -184,7 +184,7 @@ async fn serve_client(thread: Rc<Thread>, socket: TcpStream, peer: SocketAddr, k
     };
     // Wake the connection when this member retires, so that the client can be moved to another member.
     registration.client.listen_to_role();
-    let stream = match thread.shared.tls.get() {
+    let stream = match &thread.shared.tls {
         None => ClientStream::Plain(socket),
         Some(tls) => match handshake::negotiate(tls, socket, &registration.client).await {
             None => return,

@@ -351,11 +351,12 @@ impl PinnedConnection {
         let pause = RETRY.saturating_mul(self.attempts);
         let pause = if self.sent.is_empty() { pause.min(RETRY_MAX) } else { pause.min(RETRY) };
         let introduction = Introduction { user: state.user().map(<[u8]>::to_vec), addr: self.client.addr.effective() };
-        let secrets = self.thread.shared.secrets.get().filter(|_| marks);
+        let secrets = self.thread.shared.secrets.as_ref().filter(|_| marks);
         let introduction = primary.as_ref().zip(secrets).map(|((to, ..), secrets)| introduction.sign(*to, secrets));
         let topology = self.thread.rings.newest();
-        let tls = topology
-            .and_then(|topology| tls_to_members(&self.thread.shared, &topology.ring, self.stream.is_over_tls()));
+        let tls = topology.and_then(|topology| {
+            tls_to_members(self.thread.shared.tls.as_deref(), &topology.ring, self.stream.is_over_tls())
+        });
         let is_handover = self.temporary.as_ref().is_some_and(|temporary| !temporary.is_dedicated);
         let connect_timeout = if is_handover { HANDOVER_DIAL_TIMEOUT } else { DIAL_TIMEOUT };
         let destination =

@@ -263,8 +263,8 @@ fn dial(
     // The primary lists the connection as a client that comes from this member's port.
     let introduction = Introduction { user: connection.settings.user.clone(), addr: proxied.caller.client.laddr };
     let destination = Destination {
-        introduction: connection.to.zip(shared.secrets.get()).map(|(to, secrets)| introduction.sign(to, secrets)),
-        tls: ring.and_then(|ring| tls_to_members(shared, ring, connection.settings.over_tls)),
+        introduction: connection.to.zip(shared.secrets.as_ref()).map(|(to, secrets)| introduction.sign(to, secrets)),
+        tls: ring.and_then(|ring| tls_to_members(shared.tls.as_deref(), ring, connection.settings.over_tls)),
         primary: address,
         connect_timeout: DIAL_TIMEOUT,
         marks: true,
@@ -306,7 +306,8 @@ async fn transfer(pool: &Pool, connection: &PooledConnection, upstream: Upstream
             () = connection.has_more.notified() => continue,
             () = ring_changes(&mut rings) => {
                 let ring = rings.as_ref().and_then(|rings| rings.borrow().clone());
-                waits_for_tls = ring.as_ref().is_some_and(|ring| lacks_tls(upstream.as_ref(), shared, ring));
+                let tls = shared.tls.as_deref();
+                waits_for_tls = ring.as_ref().is_some_and(|ring| lacks_tls(upstream.as_ref(), tls, ring));
                 let primary = connection.to.filter(|_| !connection.settings.is_admin);
                 is_former = primary.zip(ring).is_some_and(|(to, ring)| !ring.shards.values().any(|shard| shard.primary == to));
                 continue;

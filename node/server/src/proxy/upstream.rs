@@ -24,7 +24,7 @@ use tokio::time::Sleep;
 use super::connection_state::ConnectionState;
 use crate::net::requests::Requests;
 use crate::net::stream::ClientStream;
-use crate::state::Shared;
+use crate::state::tls::Tls;
 
 /// Tells a member that forwards requests that another member is the primary. No command and no script replies with this
 /// kind of error.
@@ -421,7 +421,7 @@ pub(crate) async fn event(upstream: &mut Option<Upstream>, waiting_bytes: usize)
 }
 
 /// The TLS connector for forwarding a client to another member. `None` if the connection is to be plaintext.
-pub(crate) fn tls_to_members(shared: &Shared, ring: &Ring, is_client_over_tls: bool) -> Option<MemberConnector> {
+pub(crate) fn tls_to_members(tls: Option<&Tls>, ring: &Ring, is_client_over_tls: bool) -> Option<MemberConnector> {
     // With optional TLS, match the client's connection, so that the primary counts it correctly. While members without
     // TLS are left, all connections are plaintext.
     let over_tls = match ring.settings.tls {
@@ -429,7 +429,7 @@ pub(crate) fn tls_to_members(shared: &Shared, ring: &Ring, is_client_over_tls: b
         TlsUse::Optional => is_client_over_tls,
         TlsUse::Required => true,
     };
-    shared.tls.get().filter(|_| over_tls).map(|tls| tls.to_members.clone())
+    tls.filter(|_| over_tls).map(|tls| tls.to_members.clone())
 }
 
 pub(crate) async fn sleep_or_pending(sleep: &mut Option<Pin<Box<Sleep>>>) {
@@ -440,8 +440,8 @@ pub(crate) async fn sleep_or_pending(sleep: &mut Option<Pin<Box<Sleep>>>) {
 }
 
 /// Whether a connection is plaintext although every new one would use TLS.
-pub(crate) fn lacks_tls(upstream: Option<&Upstream>, shared: &Shared, ring: &Ring) -> bool {
-    upstream.is_some_and(|upstream| !upstream.is_over_tls) && tls_to_members(shared, ring, false).is_some()
+pub(crate) fn lacks_tls(upstream: Option<&Upstream>, tls: Option<&Tls>, ring: &Ring) -> bool {
+    upstream.is_some_and(|upstream| !upstream.is_over_tls) && tls_to_members(tls, ring, false).is_some()
 }
 
 #[cfg(test)]

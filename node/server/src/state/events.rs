@@ -77,7 +77,7 @@ impl Shared {
     /// Sends a message to all members in its scope. Returns the number of deliveries at this member.
     pub(crate) fn publish(&self, message: Message) -> usize {
         let reached = self.pubsub.deliver(&message);
-        if let Some(bus) = self.bus.get() {
+        if let Some(bus) = &self.bus {
             bus.send(message);
         }
         reached

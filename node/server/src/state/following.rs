@@ -139,6 +139,7 @@ mod tests {
     use ringmaster_runtime::fixture::{ME, ring_with_slot_migration};
 
     use super::*;
+    use crate::state::Services;
 
     const EPOCH: ShardEpoch = ShardEpoch(3);
 
@@ -148,7 +149,8 @@ mod tests {
     }
 
     fn primary(stage: FollowStage) -> (Arc<Shared>, Version) {
-        let shared = Shared::new(ME, Arc::new(Engine::new(EngineConfig::default())), Arc::default());
+        let shared =
+            Shared::new(ME, Arc::new(Engine::new(EngineConfig::default())), Arc::default(), Services::default());
         let mut ring = ring_with_slot_migration(ShardId(0));
         let (url, wanted, version) = (String::new(), FollowRequests::default(), ring.settings_version);
         ring.settings.following = Some(Box::new(ringmaster_ring::FollowSettings { url, stage, wanted }));

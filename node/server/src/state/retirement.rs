@@ -123,7 +123,7 @@ fn is_address_kept(thread: &Thread, topology: &Topology) -> bool {
         || place.is_some_and(|(shard, place)| {
             ring.shards.contains_key(&shard)
                 && usize::from(place.0) < ring.places.of_shard(shard).len()
-                && thread.shared.tls.get().is_none_or(|tls| tls.covers(&ring.places.name(shard, place)))
+                && thread.shared.tls.as_ref().is_none_or(|tls| tls.covers(&ring.places.name(shard, place)))
         })
 }
 

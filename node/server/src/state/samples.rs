@@ -20,11 +20,11 @@ impl ClientStats for Shared {
     }
 
     fn clients_over_tls(&self) -> Option<u64> {
-        self.tls.get().map(|_| self.registry.over_tls() as u64)
+        self.tls.as_ref().map(|_| self.registry.over_tls() as u64)
     }
 
     fn recent_clients_over_tls(&self, within_ms: u64) -> u64 {
-        self.tls.get().map_or(0, |_| self.registry.recent_over_tls(within_ms) as u64)
+        self.tls.as_ref().map_or(0, |_| self.registry.recent_over_tls(within_ms) as u64)
     }
 
     fn last_use_ms(&self) -> Option<u64> {
@@ -82,12 +82,12 @@ impl ClientStats for Shared {
             (
                 "messages_dropped",
                 "Messages that some member of the ring did not get",
-                self.bus.get().map_or(0, Bus::dropped) + self.pubsub.followers.dropped(),
+                self.bus.as_ref().map_or(0, Bus::dropped) + self.pubsub.followers.dropped(),
             ),
             (
                 "messages_sent",
                 "Published messages sent to other members, once for each",
-                self.bus.get().map_or(0, Bus::sent),
+                self.bus.as_ref().map_or(0, Bus::sent),
             ),
             ("expired_keys", "Keys taken out because they had expired", self.engine.removals.expired_keys()),
             ("evicted_keys", "Keys taken out to make room", self.engine.removals.evicted_keys()),
@@ -97,7 +97,7 @@ impl ClientStats for Shared {
             ("keyspace_misses", "Keys that were read and not found", keyspace_misses),
             ("clients_evicted", "Connections closed because clients held too much together", self.registry.evicted()),
         ];
-        let counters = counters.into_iter().chain(self.tls.get().into_iter().flat_map(|tls| tls.counters()));
+        let counters = counters.into_iter().chain(self.tls.iter().flat_map(|tls| tls.counters()));
         let counters = counters.map(|(name, help, value)| Sample { name, help, value: SampleValue::Counter(value) });
         let waiting = "Connections whose oldest request waits for a role or for acknowledgements";
         let longest_write_s = self.longest_write().map_or(0.0, |write| write.took_us as f64 / 1e6);
@@ -106,7 +106,7 @@ impl ClientStats for Shared {
             ("client_bytes", "Memory that clients hold together", self.registry.memory_bytes() as f64),
             ("longest_write_seconds", "The longest write of the last minute", longest_write_s),
         ];
-        let validity_s = self.tls.get().and_then(|tls| tls.validity_s());
+        let validity_s = self.tls.as_ref().and_then(|tls| tls.validity_s());
         let certificate = validity_s.map(|(not_before_s, not_after_s)| {
             [
                 ("certificate_not_before_timestamp_seconds", "From when the certificate is valid", not_before_s as f64),

@@ -49,7 +49,6 @@ impl Thread {
 
     /// The TLS state if the client uses TLS. It provides the member names to advertise to that client.
     pub(crate) fn tls_of(&self, client: &Client) -> Option<&Tls> {
-        let tls = self.shared.tls.get().filter(|_| client.over_tls.load(Ordering::Relaxed))?;
-        Some(tls)
+        self.shared.tls.as_deref().filter(|_| client.over_tls.load(Ordering::Relaxed))
     }
 }

@@ -111,7 +111,7 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let shared = call.shared();
     // Read the version first, so that a concurrent change of users causes another lookup.
     let version = shared.acl.version();
-    let secrets = shared.secrets.get();
+    let secrets = shared.secrets.as_ref();
     match secrets.and_then(|secrets| Introduction::read(call.args_from(3), shared.holder, secrets)) {
         Some(Introduction { user, addr }) => {
             if let Some(name) = user {
