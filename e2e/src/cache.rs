@@ -174,7 +174,7 @@ impl Cache {
     /// Waits until the ring advertises stable addresses for `shards` shards.
     pub async fn wait_for_stable_addresses(&self, shards: usize) -> Result<()> {
         wait_for("the ring to name the addresses", Duration::from_secs(60), || async {
-            let advertised = self.ring().await?.places.addresses.hosts.len();
+            let advertised = self.ring().await?.stable_addresses.addresses.hosts.len();
             Ok(if advertised == shards { Ok(()) } else { Err(format!("those of {advertised} shards are named")) })
         })
         .await

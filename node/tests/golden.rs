@@ -61,7 +61,7 @@ fn ring_update() -> RingUpdate {
 
 fn requests() -> Vec<Request> {
     vec![
-        Request::News(ring_update()),
+        Request::Update(ring_update()),
         Request::Pull { known: Some((Generation(1), RingEpoch(5))) },
         Request::Propose(Command::Leave(HOLDER)),
         Request::AskLease(LeaseRequest { shard: ShardId(0), epoch: ShardEpoch(2), holder: HOLDER }),
@@ -76,8 +76,8 @@ fn responses() -> Vec<Response> {
     let position = Position { epoch: ShardEpoch(2), seq: Seq(99) };
     vec![
         Response::Done,
-        Response::News(Some(ring_update())),
-        Response::News(None),
+        Response::Update(Some(ring_update())),
+        Response::Update(None),
         Response::Proposed(ProposalOutcome::Applied(RingEpoch(6))),
         Response::Proposed(ProposalOutcome::Rejected(Rejection::NotFormed)),
         Response::Proposed(ProposalOutcome::Unknown),

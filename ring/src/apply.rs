@@ -9,8 +9,8 @@ use crate::check::slot_without_one_owner;
 use crate::document::is_superseded;
 use crate::{
     Command, Config, EligibleDisk, Feature, FeatureLevel, Formation, FoundingMember, Holder, Member, MemberId,
-    MemberState, Places, Position, Presence, Rejection, ReplacedMember, ReserveMember, Ring, RingEpoch, Rule, Settings,
-    Shard, ShardChange, ShardCondition, ShardEpoch, ShardId, SlotRange, Users, Version, VoterId,
+    MemberState, Position, Presence, Rejection, ReplacedMember, ReserveMember, Ring, RingEpoch, Rule, Settings, Shard,
+    ShardChange, ShardCondition, ShardEpoch, ShardId, SlotRange, StableAddresses, Users, Version, VoterId,
 };
 
 impl Ring {
@@ -62,7 +62,7 @@ impl Ring {
             config: Config::default(),
             users: Arc::new(Users::initial(&formation.users)?),
             buckets: Arc::default(),
-            places: Places::default(),
+            stable_addresses: StableAddresses::default(),
             members,
             shards,
             moves: Vec::new(),
@@ -110,8 +110,8 @@ impl Ring {
             Command::Buckets(change) => {
                 next.buckets = Arc::new(self.buckets.with_change(change, &self.users, self.feature_level)?)
             }
-            Command::NamePlaces { if_version, addresses } => {
-                next.places = self.places.with_change(if_version, addresses)?
+            Command::SetStableAddresses { if_version, addresses } => {
+                next.stable_addresses = self.stable_addresses.with_change(if_version, addresses)?
             }
             Command::RaiseFeatureLevel { to } => next.raise_feature_level(to)?,
             Command::Shard { shard, if_epoch, if_version, change } => {

@@ -28,8 +28,8 @@ pub enum BrokenInvariant {
     BadMove { slots: SlotRange },
     #[error("some of the slots {slots} are in two moves")]
     SlotsMoveTwice { slots: SlotRange },
-    #[error("two active members have place {place} of shard {shard}")]
-    AddressShared { shard: ShardId, place: StableAddress },
+    #[error("two active members have stable address {number} of shard {shard}")]
+    AddressShared { shard: ShardId, number: StableAddress },
 }
 
 impl Ring {
@@ -56,8 +56,8 @@ impl Ring {
             return Err(BrokenInvariant::UnknownNumber { shard });
         }
         self.check_moves()?;
-        if let Some((shard, place)) = self.shared_address() {
-            return Err(BrokenInvariant::AddressShared { shard, place });
+        if let Some((shard, number)) = self.shared_address() {
+            return Err(BrokenInvariant::AddressShared { shard, number });
         }
         self.shards.iter().try_for_each(|(id, shard)| self.check_shard(*id, shard))
     }

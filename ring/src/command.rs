@@ -49,7 +49,8 @@ pub enum Command {
     /// Replaces the list of buckets.
     Buckets(crate::BucketsChange),
     /// Sets the hosts, port and DNS names of each shard's stable addresses.
-    NamePlaces { if_version: Version, addresses: StableAddressTable },
+    #[serde(rename = "namePlaces")]
+    SetStableAddresses { if_version: Version, addresses: StableAddressTable },
     /// Raises the feature level, which lets members use newer messages.
     RaiseFeatureLevel { to: FeatureLevel },
     /// A change of one shard.
@@ -202,7 +203,7 @@ impl Command {
             }
             Self::CutOver { .. } => Feature::Following.level(),
             Self::Buckets(_) => Feature::Buckets.level(),
-            Self::NamePlaces { .. } => Feature::StableAddresses.level(),
+            Self::SetStableAddresses { .. } => Feature::StableAddresses.level(),
             Self::FoundShard { .. }
             | Self::MoveSlots { .. }
             | Self::AbortMove { .. }
@@ -254,7 +255,10 @@ impl Command {
                 to: ShardCondition { shard: _, epoch: _, version: _ },
             }
             | Self::DissolveShard { shard: _, if_epoch: _, if_version: _ }
-            | Self::NamePlaces { if_version: _, addresses: StableAddressTable { port: _, hosts: _, names: _ } } => self,
+            | Self::SetStableAddresses {
+                if_version: _,
+                addresses: StableAddressTable { port: _, hosts: _, names: _ },
+            } => self,
         }
     }
 }

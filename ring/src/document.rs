@@ -7,8 +7,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    BootId, ClusterUuid, Config, CopyCheck, DiskClaim, Feature, FeatureLevel, Generation, MemberId, Places, Position,
-    RingEpoch, ShardDisks, ShardEpoch, ShardId, ShardLeases, Slot, SlotRange, StableAddress, Users, Version, VoterId,
+    BootId, ClusterUuid, Config, CopyCheck, DiskClaim, Feature, FeatureLevel, Generation, MemberId, Position,
+    RingEpoch, ShardDisks, ShardEpoch, ShardId, ShardLeases, Slot, SlotRange, StableAddress, StableAddresses, Users,
+    Version, VoterId,
 };
 
 /// The cluster's topology: which member serves which slots. Only [`Ring::apply`] changes it, by returning a new value.
@@ -33,8 +34,8 @@ pub struct Ring {
     #[serde(default, skip_serializing_if = "crate::Buckets::is_untouched")]
     pub buckets: Arc<crate::Buckets>,
     /// The shards' stable addresses. Empty below the level of [`Feature::StableAddresses`].
-    #[serde(default, skip_serializing_if = "Places::are_untouched")]
-    pub places: Places,
+    #[serde(default, rename = "places", skip_serializing_if = "StableAddresses::are_untouched")]
+    pub stable_addresses: StableAddresses,
     pub members: BTreeMap<MemberId, Member>,
     pub shards: BTreeMap<ShardId, Shard>,
     /// Slot migrations in progress. Empty below the level of [`Feature::SlotMoves`].
@@ -216,8 +217,8 @@ pub struct Member {
     pub state: MemberState,
     /// The member's stable address within its shard, or its last one if it is retired. `None` below the level of
     /// [`Feature::StableAddresses`], for a witness, and while no address is free.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub place: Option<StableAddress>,
+    #[serde(default, rename = "place", skip_serializing_if = "Option::is_none")]
+    pub stable_address: Option<StableAddress>,
     pub placement: Placement,
     /// The hash of the spec from which the member was created.
     pub template: String,
@@ -447,7 +448,7 @@ impl Member {
             version: Version(1),
             shard,
             state: MemberState::Active,
-            place: None,
+            stable_address: None,
             placement: Placement::default(),
             template,
             replaces: None,

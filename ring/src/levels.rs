@@ -72,7 +72,7 @@ pub enum Feature {
     /// A ring can be formed with users: the field [`Formation::users`](crate::Formation::users).
     FirstUsers,
     /// Members advertise stable addresses to clients: the field [`Member::place`](crate::Member::place), and
-    /// [`Command::NamePlaces`](crate::Command::NamePlaces).
+    /// [`Command::SetStableAddresses`](crate::Command::SetStableAddresses).
     StableAddresses,
     /// Members persist data, and a shard can recover from their disks: the fields
     /// [`Presence::disk`](crate::Presence::disk) and [`Settings::disk_wait_s`](crate::Settings::disk_wait_s), the rules

@@ -14,7 +14,7 @@ use crate::{Feature, Holder, Member, MemberId, Rejection, Ring, ShardId, StableA
 /// The stable addresses of all shards. Empty if clients are given the members' own addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Places {
+pub struct StableAddresses {
     /// Raised by every change.
     pub version: Version,
     pub addresses: StableAddressTable,
@@ -44,7 +44,7 @@ pub const SHARD_PLACEHOLDER: &str = "{shard}";
 /// Stands for the index of a stable address in [`StableAddressTable::names`].
 pub const ADDRESS_PLACEHOLDER: &str = "{place}";
 
-impl Places {
+impl StableAddresses {
     /// Whether stable addresses were never configured.
     #[must_use]
     pub fn are_untouched(&self) -> bool {
@@ -67,11 +67,11 @@ impl Places {
 
     /// The DNS name under which TLS clients reach a stable address.
     #[must_use]
-    pub fn name(&self, shard: ShardId, place: StableAddress) -> String {
+    pub fn name(&self, shard: ShardId, number: StableAddress) -> String {
         self.addresses
             .names
             .replace(SHARD_PLACEHOLDER, &shard.to_string())
-            .replace(ADDRESS_PLACEHOLDER, &place.to_string())
+            .replace(ADDRESS_PLACEHOLDER, &number.to_string())
     }
 }
 
@@ -87,24 +87,24 @@ impl Ring {
         if !self.has(Feature::StableAddresses) {
             return;
         }
-        let lacks_address = |member: &Member| member.is_active() && member.place.is_none();
+        let lacks_address = |member: &Member| member.is_active() && member.stable_address.is_none();
         let unassigned =
             self.members.iter().filter(|(id, member)| lacks_address(member) && !self.keeps_own_address(**id, member));
         let unassigned: Vec<(MemberId, ShardId)> =
             unassigned.filter_map(|(id, member)| Some((*id, member.shard?))).collect();
         for (id, shard) in unassigned {
             let taken: BTreeSet<StableAddress> =
-                self.members_of(shard).filter_map(|(_, member)| member.place).collect();
-            let free = (0..=self.settings.copies).map(StableAddress).find(|place| !taken.contains(place));
+                self.members_of(shard).filter_map(|(_, member)| member.stable_address).collect();
+            let free = (0..=self.settings.copies).map(StableAddress).find(|number| !taken.contains(number));
             if let Some(member) = self.members.get_mut(&id) {
-                member.place = free;
+                member.stable_address = free;
             }
         }
     }
 
     /// Whether a member without a stable address is a running primary, in a shard that has stable addresses configured.
     fn keeps_own_address(&self, id: MemberId, member: &Member) -> bool {
-        let has_addresses = member.shard.is_some_and(|shard| !self.places.of_shard(shard).is_empty());
+        let has_addresses = member.shard.is_some_and(|shard| !self.stable_addresses.of_shard(shard).is_empty());
         has_addresses && member.present.is_some() && self.is_primary(id)
     }
 
@@ -119,9 +119,10 @@ impl Ring {
     /// The member that a stable address must route to: the advertised member with that address, or else the primary.
     /// `None` if the shard does not exist yet, or no longer exists.
     #[must_use]
-    pub fn address_target(&self, shard: ShardId, place: StableAddress) -> Option<AddressTarget> {
+    pub fn address_target(&self, shard: ShardId, number: StableAddress) -> Option<AddressTarget> {
         let primary = self.shards.get(&shard)?.primary.member;
-        let mut owner = self.members_of(shard).filter(|(_, member)| member.place == Some(place)).map(|(id, _)| id);
+        let mut owner =
+            self.members_of(shard).filter(|(_, member)| member.stable_address == Some(number)).map(|(id, _)| id);
         let owner = owner.find(|id| self.is_advertised(*id));
         Some(AddressTarget { member: owner.unwrap_or(primary), is_fallback: owner.is_none() })
     }
@@ -131,15 +132,15 @@ impl Ring {
     #[must_use]
     pub fn stable_address_of(&self, id: MemberId) -> Option<(ShardId, StableAddress, &str)> {
         let member = self.members.get(&id).filter(|member| member.is_active())?;
-        let (shard, place) = (member.shard?, member.place?);
-        let host = self.places.of_shard(shard).get(usize::from(place.0))?;
-        Some((shard, place, host))
+        let (shard, number) = (member.shard?, member.stable_address?);
+        let host = self.stable_addresses.of_shard(shard).get(usize::from(number.0))?;
+        Some((shard, number, host))
     }
 
     /// Finds a stable address that is assigned to two active members of one shard.
     pub(crate) fn shared_address(&self) -> Option<(ShardId, StableAddress)> {
         let mut taken = BTreeSet::new();
         let active = self.members.values().filter(|member| member.is_active());
-        active.filter_map(|member| Some((member.shard?, member.place?))).find(|place| !taken.insert(*place))
+        active.filter_map(|member| Some((member.shard?, member.stable_address?))).find(|number| !taken.insert(*number))
     }
 }

@@ -170,7 +170,7 @@ impl Succession {
             version,
             shard,
             state,
-            place,
+            stable_address,
             placement,
             template,
             replaces,
@@ -183,7 +183,7 @@ impl Succession {
             version: version.next(),
             shard: *shard,
             state: *state,
-            place: *place,
+            stable_address: *stable_address,
             placement: placement.clone(),
             template: template.clone(),
             // The member that this spare was replacing may be gone.
@@ -250,7 +250,7 @@ impl Ring {
             config: former.config.clone(),
             users: former.users.clone(),
             buckets: former.buckets.clone(),
-            places: former.places.clone(),
+            stable_addresses: former.stable_addresses.clone(),
             members: BTreeMap::new(),
             shards: BTreeMap::new(),
             // Slot migrations in progress are aborted, and their slots keep their owner.

@@ -81,13 +81,13 @@ fn replace(ring: &Ring, member: MemberId) -> (Ring, MemberId) {
 }
 
 fn address_index(ring: &Ring, member: u32) -> Option<u16> {
-    ring.members[&MemberId(member)].place.map(|place| place.0)
+    ring.members[&MemberId(member)].stable_address.map(|number| number.0)
 }
 
 fn with_hosts(ring: &Ring) -> Ring {
     let hosts = BTreeMap::from([(SHARD, ["a", "b", "c"].map(str::to_owned).to_vec())]);
     let addresses = StableAddressTable { port: 6379, hosts, names: "{shard}-{place}.test".to_owned() };
-    apply(ring, Command::NamePlaces { if_version: ring.places.version, addresses })
+    apply(ring, Command::SetStableAddresses { if_version: ring.stable_addresses.version, addresses })
 }
 
 #[test]
@@ -97,10 +97,10 @@ fn a_shard_needs_one_address_per_copy_and_one_for_a_spare_after_any_number_of_re
     for round in 0..40 {
         let slot = &mut members[(round / 3) % 2];
         (ring, *slot) = replace(&ring, *slot);
-        let active = || ring.members_of(SHARD).map(|(_, member)| member.place.unwrap());
+        let active = || ring.members_of(SHARD).map(|(_, member)| member.stable_address.unwrap());
         let taken: BTreeSet<StableAddress> = active().collect();
         assert_eq!(taken.len(), active().count(), "two members share an address");
-        assert!(taken.iter().all(|place| place.0 <= 2), "{taken:?}");
+        assert!(taken.iter().all(|number| number.0 <= 2), "{taken:?}");
     }
 }
 
@@ -130,7 +130,7 @@ fn members_get_addresses_once_the_feature_level_is_raised() {
     let old = ring(5);
     assert_eq!((address_index(&old, 1), address_index(&old, 2)), (None, None));
     let needed = FeatureLevel(6);
-    let named = Command::NamePlaces { if_version: Version(0), addresses: StableAddressTable::default() };
+    let named = Command::SetStableAddresses { if_version: Version(0), addresses: StableAddressTable::default() };
     assert_eq!(old.apply(&named), Err(Rejection::FeatureUnsupported { level: needed }));
     let text = serde_json::to_string(&old).unwrap();
     let is_named = ["\"place\":", "\"places\":"].iter().any(|name| text.contains(name));
@@ -145,13 +145,22 @@ fn members_get_addresses_once_the_feature_level_is_raised() {
 }
 
 #[test]
+fn stable_addresses_are_stored_under_their_released_names() {
+    let ring = serde_json::to_value(with_hosts(&ring(6))).unwrap();
+    assert_eq!(ring["places"]["addresses"]["port"], 6379);
+    assert_eq!(ring["members"]["2"]["place"], 1);
+    let command = Command::SetStableAddresses { if_version: Version(0), addresses: StableAddressTable::default() };
+    assert_eq!(serde_json::to_value(command).unwrap()["namePlaces"]["ifVersion"], 0);
+}
+
+#[test]
 fn clients_reach_a_member_at_its_stable_address_once_it_has_an_ip() {
     let ring = ring(6);
     assert_eq!(ring.stable_address_of(MemberId(2)), None);
     let named = with_hosts(&ring);
     assert_eq!(named.stable_address_of(MemberId(2)), Some((SHARD, StableAddress(1), "b")));
-    assert_eq!(named.places.name(SHARD, StableAddress(1)), "0-1.test");
-    let again = Command::NamePlaces { if_version: Version(0), addresses: StableAddressTable::default() };
+    assert_eq!(named.stable_addresses.name(SHARD, StableAddress(1)), "0-1.test");
+    let again = Command::SetStableAddresses { if_version: Version(0), addresses: StableAddressTable::default() };
     assert_eq!(named.apply(&again), Err(Rejection::StaleVersion { named: Version(0), now: Version(1) }));
     let (ring, spare) = replace(&named, MemberId(2));
     assert_eq!((ring.stable_address_of(MemberId(2)), ring.stable_address_of(spare).unwrap().2), (None, "c"));
@@ -162,7 +171,7 @@ fn an_address_routes_to_the_primary_while_it_has_no_usable_member() {
     let ring = with_hosts(&ring(6));
     let owner = |member| AddressTarget { member: MemberId(member), is_fallback: false };
     let primary = |member| AddressTarget { member: MemberId(member), is_fallback: true };
-    let targets = |ring: &Ring| [0, 1, 2].map(|place| ring.address_target(SHARD, StableAddress(place)).unwrap());
+    let targets = |ring: &Ring| [0, 1, 2].map(|number| ring.address_target(SHARD, StableAddress(number)).unwrap());
     assert_eq!(targets(&ring), [owner(1), owner(2), primary(1)]);
     let (reserved, _) = reserve(&ring, Some(MemberId(1)));
     assert_eq!(targets(&reserved), [owner(1), owner(2), primary(1)], "the spare has no data yet");
@@ -254,25 +263,25 @@ fn members_never_share_or_change_a_stable_address() {
         for _ in 0..200 {
             let Some(Ok(next)) = random_command(&mut rng, &ring).map(|command| ring.apply(&command)) else { continue };
             next.check().unwrap_or_else(|broken| panic!("seed {seed}: {broken}"));
-            for (id, then) in ring.members.iter().filter(|(_, then)| then.place.is_some()) {
-                assert_eq!(next.members[id].place, then.place, "seed {seed}: member {id} moved");
+            for (id, then) in ring.members.iter().filter(|(_, then)| then.stable_address.is_some()) {
+                assert_eq!(next.members[id].stable_address, then.stable_address, "seed {seed}: member {id} moved");
             }
-            let places: BTreeSet<StableAddress> =
-                next.members_of(SHARD).filter_map(|(_, member)| member.place).collect();
-            let has_free = (0..=next.settings.copies).any(|place| !places.contains(&StableAddress(place)));
+            let numbers: BTreeSet<StableAddress> =
+                next.members_of(SHARD).filter_map(|(_, member)| member.stable_address).collect();
+            let has_free = (0..=next.settings.copies).any(|number| !numbers.contains(&StableAddress(number)));
             let primary = next.shards[&SHARD].primary.member;
-            let waiting = || next.members_of(SHARD).filter(|(_, member)| member.place.is_none());
+            let waiting = || next.members_of(SHARD).filter(|(_, member)| member.stable_address.is_none());
             let (waits, primary_waits) = (waiting().count(), waiting().any(|(id, _)| id == primary));
             let may_wait = usize::from(primary_waits && has_addresses);
             assert!(waits == may_wait || !has_free, "seed {seed}: a member waits although an address is free");
-            let address = |ring: &Ring| ring.stable_address_of(primary).map(|(_, place, _)| place);
+            let address = |ring: &Ring| ring.stable_address_of(primary).map(|(_, number, _)| number);
             assert_eq!(address(&next), address(&ring), "seed {seed}: clients are sent elsewhere for primary {primary}");
             primaries_waited += usize::from(primary_waits && has_free);
-            for place in 0..3 {
-                let target = next.address_target(SHARD, StableAddress(place)).unwrap();
-                assert!(next.is_advertised(target.member), "seed {seed}: address {place} routes to {target:?}");
+            for number in 0..3 {
+                let target = next.address_target(SHARD, StableAddress(number)).unwrap();
+                assert!(next.is_advertised(target.member), "seed {seed}: address {number} routes to {target:?}");
             }
-            (taken, waited) = (taken + places.len(), waited + waits);
+            (taken, waited) = (taken + numbers.len(), waited + waits);
             ring = next;
         }
     }

@@ -167,11 +167,11 @@ fn replace_all(test: &'static str, times: usize, use_guest_port: bool, have_secr
     for (index, target) in (0..).zip(&addresses.targets) {
         relay(&host(index), port, Arc::clone(target));
     }
-    let are_published = |ring: &Ring| !ring.places.addresses.hosts.is_empty();
+    let are_published = |ring: &Ring| !ring.stable_addresses.addresses.hosts.is_empty();
     cluster.propose_until("the addresses are advertised", are_published, |ring| {
         let hosts = BTreeMap::from([(SHARD, (0..ADDRESS_COUNT).map(host).collect())]);
         let addresses = StableAddressTable { port, hosts, names: String::new() };
-        Command::NamePlaces { if_version: ring.places.version, addresses }
+        Command::SetStableAddresses { if_version: ring.stable_addresses.version, addresses }
     });
     // A member that does not have the stable addresses yet would redirect a client to a pod's own address, which is not
     // stable.

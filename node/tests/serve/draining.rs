@@ -87,8 +87,8 @@ fn an_idle_cluster_connection_of_redis_rs_keeps_a_retired_member_for_the_full_ti
 #[test]
 fn a_member_without_a_stable_address_lingers_for_the_full_time() {
     let changes: [fn(&mut Ring); 3] = [
-        |ring| ring.places.addresses.hosts.clear(),
-        |ring| ring.members.get_mut(&ME.member).unwrap().place = None,
+        |ring| ring.stable_addresses.addresses.hosts.clear(),
+        |ring| ring.members.get_mut(&ME.member).unwrap().stable_address = None,
         |ring| drop(ring.shards.remove(&ShardId(0))),
     ];
     for change in changes {

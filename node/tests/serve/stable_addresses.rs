@@ -16,11 +16,11 @@ pub fn with_stable_addresses() -> Node {
 pub fn add_stable_addresses(mut node: Node) -> Node {
     node.publish_ring(|ring| {
         for (member, index) in [(1, 0), (2, 1), (3, 0)] {
-            ring.members.get_mut(&MemberId(member)).unwrap().place = Some(StableAddress(index));
+            ring.members.get_mut(&MemberId(member)).unwrap().stable_address = Some(StableAddress(index));
         }
         let hosts = |shard: u16, count| (0..count).map(|index| format!("10.96.{shard}.{index}")).collect();
-        ring.places.version = Version(1);
-        ring.places.addresses = StableAddressTable {
+        ring.stable_addresses.version = Version(1);
+        ring.stable_addresses.addresses = StableAddressTable {
             port: 6379,
             hosts: BTreeMap::from([(ShardId(0), hosts(0, 3)), (ShardId(1), hosts(1, 2))]),
             names: "{shard}-{place}.places.test".to_owned(),
@@ -71,7 +71,7 @@ fn with_guest_port() -> (Node, u16) {
 
 /// Hands over to the other member, and assigns it the stable address `index`.
 fn hand_over(node: &mut Node, index: u16) {
-    node.publish_ring(|ring| ring.members.get_mut(&MemberId(2)).unwrap().place = Some(StableAddress(index)));
+    node.publish_ring(|ring| ring.members.get_mut(&MemberId(2)).unwrap().stable_address = Some(StableAddress(index)));
     node.hand_over();
 }
 
@@ -105,7 +105,9 @@ fn a_retired_member_closes_a_client_that_it_redirects_to_its_own_former_address(
         let mut client = begin_request(node.connect());
         hand_over(&mut node, 1);
         node.retire_me();
-        node.publish_ring(|ring| ring.members.get_mut(&MemberId(2)).unwrap().place = Some(StableAddress(index)));
+        node.publish_ring(|ring| {
+            ring.members.get_mut(&MemberId(2)).unwrap().stable_address = Some(StableAddress(index))
+        });
         let moved = format!("-MOVED 3300 10.96.0.{index}:6379");
         assert_eq!(client.send_bytes(b"$1\r\nb\r\n").reply(), moved);
         match is_own_address {

@@ -31,19 +31,19 @@ fn members(world: &World) -> BTreeSet<MemberId> {
 }
 
 fn address_counts(world: &World) -> Vec<usize> {
-    ring(world).places.addresses.hosts.values().map(Vec::len).collect()
+    ring(world).stable_addresses.addresses.hosts.values().map(Vec::len).collect()
 }
 
 #[test]
 fn addresses_stay_while_every_member_is_replaced() {
     let mut world = settled_world("{shards: 2, copies: 2, addresses: Services}");
-    let (advertised, before) = (ring(&world).places.clone(), members(&world));
+    let (advertised, before) = (ring(&world).stable_addresses.clone(), members(&world));
     assert_eq!(address_counts(&world), [3, 3]);
     world.cluster.spec.image = "ringmaster-node:2".to_owned();
     *world.cluster.metadata.generation.as_mut().unwrap() += 1;
     while !members(&world).is_disjoint(&before) {
         world.turn(|| true);
-        assert_eq!(ring(&world).places, advertised);
+        assert_eq!(ring(&world).stable_addresses, advertised);
     }
     world.settle(400);
     for member in members(&world) {
@@ -117,14 +117,15 @@ fn a_service_is_advertised_only_after_a_propagation_delay() {
 #[test]
 fn the_number_of_addresses_grows_and_shrinks_with_the_number_of_copies() {
     let mut world = settled_world("{shards: 1, copies: 2, addresses: Services}");
-    let two = ring(&world).places.of_shard(ShardId(0)).to_vec();
+    let two = ring(&world).stable_addresses.of_shard(ShardId(0)).to_vec();
     world.cluster.spec.copies = 3;
     world.settle(90);
     assert_eq!(address_counts(&world), [4]);
-    assert_eq!(ring(&world).places.of_shard(ShardId(0))[..3], two);
+    assert_eq!(ring(&world).stable_addresses.of_shard(ShardId(0))[..3], two);
     world.cluster.spec.copies = 1;
     world.settle(200);
-    let highest_assigned = ring(&world).members_of(ShardId(0)).filter_map(|(_, member)| member.place).max().unwrap();
+    let highest_assigned =
+        ring(&world).members_of(ShardId(0)).filter_map(|(_, member)| member.stable_address).max().unwrap();
     assert_eq!(address_counts(&world), [usize::from(highest_assigned.0 + 1).max(2)]);
     assert_eq!(world.addresses.len(), address_counts(&world)[0]);
 }
@@ -178,7 +179,7 @@ fn no_address_is_advertised_until_every_service_exists() {
     let world = settled_world("{shards: 1, copies: 2, addresses: Services}");
     let mut observed = world.observed();
     let ring = observed.ring.as_mut().unwrap();
-    ring.places = ringmaster_ring::Places::default();
+    ring.stable_addresses = ringmaster_ring::StableAddresses::default();
     let advertises = |observed: &Observed| {
         plan(observed, world.now).steps.iter().any(|planned| planned.why.contains("stable addresses"))
     };
@@ -206,7 +207,7 @@ fn each_service_selects_one_member_and_an_unassigned_one_uses_a_separate_port() 
     let entry = |index: u16, member: MemberId, port: &str| {
         (format!("sessions-shard-0-{index}"), (member.to_string(), port.to_owned()))
     };
-    let index_of = |member: MemberId| ring(&world).members[&member].place.unwrap().0;
+    let index_of = |member: MemberId| ring(&world).members[&member].stable_address.unwrap().0;
     let expected = [
         entry(index_of(primary), primary, "redis"),
         entry(index_of(replica), replica, "redis"),

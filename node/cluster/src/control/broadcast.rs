@@ -57,7 +57,7 @@ impl Broadcast {
         if bytes.is_empty() {
             *bytes = wire::encode(&match base {
                 Some(base) => Request::Delta(Box::new(RingDelta::between(base, ring))),
-                None => Request::News(RingUpdate { ring: Arc::clone(ring), leader: Some(leader) }),
+                None => Request::Update(RingUpdate { ring: Arc::clone(ring), leader: Some(leader) }),
             })?;
         }
         Ok(bytes.clone())

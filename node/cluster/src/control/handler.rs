@@ -18,7 +18,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 impl<E: Env> Handler<Request, Response> for Control<E> {
     async fn handle(&self, from: Peer, request: Request) -> Response {
         match request {
-            Request::News(update) => {
+            Request::Update(update) => {
                 self.view.offer(&update.ring);
                 if update.leader.is_some() {
                     self.view.set_leader(update.leader);
@@ -29,7 +29,7 @@ impl<E: Env> Handler<Request, Response> for Control<E> {
             Request::FindLeader if self.is_leader() => Response::Done,
             Request::FindLeader => Response::NotLeader,
             Request::Suspect(suspicion) => self.handle_suspicion(suspicion),
-            Request::Pull { known } => Response::News(self.update_since(known)),
+            Request::Pull { known } => Response::Update(self.update_since(known)),
             Request::Propose(command) => match self.consensus.propose(command).await {
                 Ok(proposed) => Response::Proposed(proposed),
                 Err(ConsensusError::NotLeader) => Response::NotLeader,

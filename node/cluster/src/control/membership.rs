@@ -186,7 +186,7 @@ impl<E: Env> Control<E> {
     /// Asks for a newer ring. Returns whether there was one, or `None` if the peer did not answer.
     pub(super) async fn pull_from(&self, pool: &Pool<E, Request, Response>, address: &Address) -> Option<bool> {
         let request = Request::Pull { known: self.view.version() };
-        let Ok(Response::News(update)) = pool.call(address, &request, PULL_TIMEOUT).await else { return None };
+        let Ok(Response::Update(update)) = pool.call(address, &request, PULL_TIMEOUT).await else { return None };
         let Some(update) = update else { return Some(false) };
         let newer = self.view.offer(&update.ring);
         if newer && update.leader.is_some() {

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use ringmaster_ring::{Buckets, Config, Generation, Member, MemberId, Places, Ring, RingEpoch, Shard, ShardId, Users};
+use ringmaster_ring::{
+    Buckets, Config, Generation, Member, MemberId, Ring, RingEpoch, Shard, ShardId, StableAddresses, Users,
+};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -17,7 +19,8 @@ pub struct RingDelta {
     config: Option<Config>,
     users: Option<Arc<Users>>,
     buckets: Option<Arc<Buckets>>,
-    places: Option<Places>,
+    #[serde(rename = "places")]
+    stable_addresses: Option<StableAddresses>,
 }
 
 /// The entries of a map that changed. `None` removes one.
@@ -34,7 +37,7 @@ impl RingDelta {
             config: take_changed(&base.config, &mut rest.config),
             users: take_changed(&base.users, &mut rest.users),
             buckets: take_changed(&base.buckets, &mut rest.buckets),
-            places: take_changed(&base.places, &mut rest.places),
+            stable_addresses: take_changed(&base.stable_addresses, &mut rest.stable_addresses),
             rest,
         }
     }
@@ -48,14 +51,14 @@ impl RingDelta {
     /// The new ring, or `None` if this delta is based on another ring than `known`.
     #[must_use]
     pub fn apply(self, known: &Ring) -> Option<Ring> {
-        let Self { base, rest, members, shards, config, users, buckets, places } = self;
+        let Self { base, rest, members, shards, config, users, buckets, stable_addresses } = self;
         ((known.generation, known.epoch) == (rest.generation, base)).then(|| Ring {
             members: with_changes(&known.members, members),
             shards: with_changes(&known.shards, shards),
             config: config.unwrap_or_else(|| known.config.clone()),
             users: users.unwrap_or_else(|| Arc::clone(&known.users)),
             buckets: buckets.unwrap_or_else(|| Arc::clone(&known.buckets)),
-            places: places.unwrap_or_else(|| known.places.clone()),
+            stable_addresses: stable_addresses.unwrap_or_else(|| known.stable_addresses.clone()),
             ..rest
         })
     }
@@ -106,13 +109,24 @@ mod tests {
     #[test]
     fn a_delta_restores_whatever_was_added_changed_or_removed() {
         let (mut touched, version) = (ring_of_one().apply(&Command::Leave(ME)).unwrap(), Version(7));
-        (touched.config.version, touched.places.version, touched.settings.copies) = (version, version, 3);
+        (touched.config.version, touched.stable_addresses.version, touched.settings.copies) = (version, version, 3);
         Arc::make_mut(&mut touched.users).version = version;
         Arc::make_mut(&mut touched.buckets).version = version;
         let rings = [ring_of(1), ring_of(5), ring_with_slot_migration(ShardId(0)), touched];
         for (base, next) in rings.iter().flat_map(|base| rings.iter().map(move |next| (base, next))) {
             assert_eq!(wire::decode::<RingDelta>(&encoded(base, next)).unwrap().apply(base).as_ref(), Some(next));
         }
+    }
+
+    #[test]
+    fn a_delta_carries_stable_addresses_under_their_released_name() {
+        #[derive(Deserialize)]
+        struct Released {
+            places: StableAddresses,
+        }
+        let (base, mut next) = (ring_of_one(), ring_of_one());
+        next.stable_addresses.version = Version(7);
+        assert_eq!(wire::decode::<Released>(&encoded(&base, &next)).unwrap().places, next.stable_addresses);
     }
 
     #[test]

@@ -17,7 +17,8 @@ use crate::consensus::{
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
     /// A newer ring. The sender knows it to be committed.
-    News(RingUpdate),
+    #[serde(rename = "News")]
+    Update(RingUpdate),
     /// Asks for the ring, if it is newer than `known`.
     Pull { known: Option<(Generation, RingEpoch)> },
     /// A command for the ring. Only the leader accepts it.
@@ -49,7 +50,8 @@ pub enum Request {
 pub enum Response {
     Done,
     /// `None` if the responder has no newer ring than the requester.
-    News(Option<RingUpdate>),
+    #[serde(rename = "News")]
+    Update(Option<RingUpdate>),
     Proposed(ProposalOutcome),
     Lease {
         granted: bool,

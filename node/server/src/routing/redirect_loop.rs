@@ -22,7 +22,7 @@ pub(crate) fn would_loop(thread: &Thread, topology: &Topology, client: &Client, 
         return false;
     };
     let is_at_unassigned = thread.config.guest_port == Some(client.laddr.port());
-    let had_address = !me.is_active() && me.place == Some(address);
+    let had_address = !me.is_active() && me.stable_address == Some(address);
     primary != topology.me
         && me.shard == Some(shard)
         && (is_at_unassigned || had_address || thread.shared.retirement.closes_at_redirect(client))

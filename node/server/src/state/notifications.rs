@@ -65,8 +65,8 @@ impl Notifications {
 
     /// Sets each bucket's own value, if it has one.
     pub(crate) fn set_buckets(&self, own: impl Fn(u8) -> Option<Classes>) {
-        for (bucket, place) in (0..=u8::MAX).zip(&self.buckets) {
-            place.store(own(bucket).map_or(INHERITED, |classes| classes.0), Ordering::Relaxed);
+        for (bucket, stored) in (0..=u8::MAX).zip(&self.buckets) {
+            stored.store(own(bucket).map_or(INHERITED, |classes| classes.0), Ordering::Relaxed);
         }
     }
 
@@ -92,7 +92,7 @@ impl Notifications {
 }
 
 fn bit(letter: u8) -> u32 {
-    LETTERS.iter().position(|other| *other == letter).map_or(0, |place| 1 << place)
+    LETTERS.iter().position(|other| *other == letter).map_or(0, |bit| 1 << bit)
 }
 
 /// The event names for a change, each with its class.

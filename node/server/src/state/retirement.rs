@@ -118,12 +118,12 @@ impl Retirement {
 /// Whether the address that clients use for this member will lead to another member once this one is gone.
 fn is_address_kept(thread: &Thread, topology: &Topology) -> bool {
     let ring = &topology.ring;
-    let place = ring.members.get(&topology.me).and_then(|me| me.shard.zip(me.place));
+    let address = ring.members.get(&topology.me).and_then(|me| me.shard.zip(me.stable_address));
     !thread.config.cluster_mode
-        || place.is_some_and(|(shard, place)| {
+        || address.is_some_and(|(shard, number)| {
             ring.shards.contains_key(&shard)
-                && usize::from(place.0) < ring.places.of_shard(shard).len()
-                && thread.shared.tls.as_ref().is_none_or(|tls| tls.covers(&ring.places.name(shard, place)))
+                && usize::from(number.0) < ring.stable_addresses.of_shard(shard).len()
+                && thread.shared.tls.as_ref().is_none_or(|tls| tls.covers(&ring.stable_addresses.name(shard, number)))
         })
 }
 

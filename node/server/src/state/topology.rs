@@ -158,7 +158,7 @@ impl Topology {
         index: StableAddress,
         tls: Option<&Tls>,
     ) -> Option<AdvertisedAddress<'_>> {
-        let stable = &self.ring.places;
+        let stable = &self.ring.stable_addresses;
         let ip = stable.of_shard(shard).get(usize::from(index.0))?;
         let name = tls.map(|_| stable.name(shard, index));
         if !tls.zip(name.as_ref()).is_none_or(|(tls, name)| tls.covers(name)) {
@@ -172,8 +172,8 @@ impl Topology {
     /// addresses. Lettuce does not follow a redirect to an address that was not advertised before.
     pub(crate) fn advertised_addresses(&self, shard: ShardId, tls: Option<&Tls>) -> Vec<AdvertisedAddress<'_>> {
         let members: Vec<(MemberId, Option<StableAddress>)> =
-            self.listed_members(shard).map(|(id, member)| (id, member.place)).collect();
-        let stable = (0..).map(StableAddress).take(self.ring.places.of_shard(shard).len());
+            self.listed_members(shard).map(|(id, member)| (id, member.stable_address)).collect();
+        let stable = (0..).map(StableAddress).take(self.ring.stable_addresses.of_shard(shard).len());
         let free = stable.filter(|index| !members.iter().any(|(_, taken)| *taken == Some(*index)));
         let free: Vec<AdvertisedAddress<'_>> =
             free.filter_map(|index| self.advertised_stable_address(shard, index, tls)).collect();
@@ -225,7 +225,7 @@ const STABLE_ID_PREFIX: u16 = 0xf000;
 /// Where clients without TLS reach a member, if the ring knows it.
 fn address(ring: &Ring, member: MemberId) -> Option<(&str, u16)> {
     let own = &ring.members.get(&member)?.present.as_ref()?.address;
-    let stable = ring.stable_address_of(member).map(|(_, _, host)| (host, ring.places.addresses.port));
+    let stable = ring.stable_address_of(member).map(|(_, _, host)| (host, ring.stable_addresses.addresses.port));
     Some(stable.unwrap_or((&own.host, own.client_port)))
 }
 

@@ -418,7 +418,7 @@ pub fn kind(step: &Step) -> &'static str {
             Command::Forget { .. } => "MemberForgotten",
             Command::Gone(_) => "MemberGone",
             Command::Configure { .. } | Command::Config(_) | Command::Users(_) | Command::Buckets(_) => "Configured",
-            Command::NamePlaces { .. } => "AddressesNamed",
+            Command::SetStableAddresses { .. } => "AddressesNamed",
             Command::RaiseFeatureLevel { .. } => "FeatureLevelRaised",
             Command::Shard { .. } => "HandoverBegun",
             Command::FoundShard { .. } => "ShardFounded",
@@ -469,7 +469,7 @@ fn event_action(step: &Step) -> String {
             | Command::Config(_)
             | Command::Users(_)
             | Command::Buckets(_)
-            | Command::NamePlaces { .. }
+            | Command::SetStableAddresses { .. }
             | Command::RaiseFeatureLevel { .. } => "Ring".to_owned(),
         },
     }

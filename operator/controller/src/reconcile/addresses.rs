@@ -42,7 +42,7 @@ fn stable_address_of(service: &Service) -> Option<(ShardId, StableAddress)> {
 pub(super) async fn reclaim(client: &Client, owner_uid: &str, wanted: &[Service], observed: &Observed) -> Vec<String> {
     let with_former_ip = |service: &Service| {
         let (shard, index) = stable_address_of(service).filter(|key| !observed.addresses.contains_key(key))?;
-        let ip = observed.ring.as_ref()?.places.of_shard(shard).get(usize::from(index.0))?;
+        let ip = observed.ring.as_ref()?.stable_addresses.of_shard(shard).get(usize::from(index.0))?;
         let mut service = service.clone();
         service.spec.as_mut()?.cluster_ip = Some(ip.clone());
         Some(service)

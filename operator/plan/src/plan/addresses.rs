@@ -41,9 +41,9 @@ pub(super) fn at_bootstrap(view: &View<'_>) -> Option<Addresses> {
         let of_shard = view.observed.workloads.iter().filter(|(_, workload)| workload.shard == Some(shard));
         let founders: Vec<MemberId> = of_shard.map(|(id, _)| *id).collect();
         let fallback = AddressTarget { member: *founders.first()?, is_fallback: true };
-        for place in 0..=view.spec.copies {
-            let own = founders.get(usize::from(place)).map(|&member| AddressTarget { member, is_fallback: false });
-            addresses.insert((shard, StableAddress(place)), own.unwrap_or(fallback));
+        for number in 0..=view.spec.copies {
+            let own = founders.get(usize::from(number)).map(|&member| AddressTarget { member, is_fallback: false });
+            addresses.insert((shard, StableAddress(number)), own.unwrap_or(fallback));
         }
     }
     Some(addresses)
@@ -55,21 +55,21 @@ pub(super) fn at_bootstrap(view: &View<'_>) -> Option<Addresses> {
 pub(super) fn desired(view: &View<'_>, ring: &Ring) -> Addresses {
     let of_members = ring.members.values().filter_map(|member| member.shard);
     let shards: BTreeSet<ShardId> = ring.shards.keys().copied().chain(of_members).collect();
-    let places = shards.iter().flat_map(|&shard| {
+    let numbers = shards.iter().flat_map(|&shard| {
         // An address is kept for as long as it is advertised.
-        let advertised = u16::try_from(ring.places.of_shard(shard).len()).unwrap_or(0);
+        let advertised = u16::try_from(ring.stable_addresses.of_shard(shard).len()).unwrap_or(0);
         let count = count(view, ring, shard).max(advertised);
-        (0..count).map(move |place| (shard, StableAddress(place)))
+        (0..count).map(move |number| (shard, StableAddress(number)))
     });
     let present = view.observed.addresses.keys().copied();
     let were_advertised = has_advertised(ring) && !uses_stable_addresses(view, ring);
     let still_known = present.filter(|(shard, _)| were_advertised && shards.contains(shard));
-    let places: BTreeSet<(ShardId, StableAddress)> = places.chain(still_known).collect();
-    let known = places.into_iter().filter_map(|(shard, place)| Some(((shard, place), target(ring, shard, place)?)));
+    let numbers: BTreeSet<(ShardId, StableAddress)> = numbers.chain(still_known).collect();
+    let known = numbers.into_iter().filter_map(|(shard, number)| Some(((shard, number), target(ring, shard, number)?)));
     // The observed ring may be stale. Shard numbers are never reused, so a shard beyond the ring's last is a new one
     // and not a dissolved one.
     let later = view.observed.addresses.iter().filter(|((shard, _), _)| *shard >= ring.next_shard());
-    known.chain(later.filter_map(|(place, address)| Some((*place, address.target?)))).collect()
+    known.chain(later.filter_map(|(number, address)| Some((*number, address.target?)))).collect()
 }
 
 /// Proposes the addresses to the ring once all of them are known.
@@ -78,15 +78,15 @@ pub(super) fn reconcile(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
         return;
     }
     let is_propagated = |address: &&AddressService| view.seconds_since(address.created_at) >= PROPAGATION_S;
-    let address = |shard, place| view.observed.addresses.get(&(shard, StableAddress(place))).filter(is_propagated);
-    let host = |shard, place| address(shard, place).map(|address| address.host.clone());
-    let hosts_of = |shard| (0..count(view, ring, shard)).map(|place| host(shard, place)).collect::<Option<Vec<_>>>();
+    let address = |shard, number| view.observed.addresses.get(&(shard, StableAddress(number))).filter(is_propagated);
+    let host = |shard, number| address(shard, number).map(|address| address.host.clone());
+    let hosts_of = |shard| (0..count(view, ring, shard)).map(|number| host(shard, number)).collect::<Option<Vec<_>>>();
     let shards = shards::all(ring).into_iter().filter(|_| uses_stable_addresses(view, ring));
     let hosts = shards.map(|shard| Some((shard, hosts_of(shard)?))).collect::<Option<BTreeMap<_, _>>>();
     let Some(hosts) = hosts else {
         return draft.activities.push("waiting for the Services to get their addresses".to_owned());
     };
-    if hosts == ring.places.addresses.hosts {
+    if hosts == ring.stable_addresses.addresses.hosts {
         return;
     }
     let why = match hosts.is_empty() {
@@ -95,14 +95,15 @@ pub(super) fn reconcile(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     };
     let names = names::host_of_address(&view.spec.name, &view.spec.namespace);
     let addresses = StableAddressTable { port: names::CLIENT_PORT, hosts, names };
-    draft.step(Step::Propose(Command::NamePlaces { if_version: ring.places.version, addresses }), why);
+    draft
+        .step(Step::Propose(Command::SetStableAddresses { if_version: ring.stable_addresses.version, addresses }), why);
 }
 
 /// Whether the address that is advertised for a member actually points to it.
 pub(super) fn point_to(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
-    let Some((shard, place, host)) = ring.stable_address_of(id) else { return true };
+    let Some((shard, number, host)) = ring.stable_address_of(id) else { return true };
     let expected = Some(AddressTarget { member: id, is_fallback: false });
-    let address = view.observed.addresses.get(&(shard, place));
+    let address = view.observed.addresses.get(&(shard, number));
     address.is_some_and(|address| address.host == host && address.target == expected)
 }
 
@@ -114,7 +115,7 @@ pub(super) fn are_pending(view: &View<'_>, ring: &Ring) -> bool {
 
 /// Whether stable addresses were ever advertised to clients.
 fn has_advertised(ring: &Ring) -> bool {
-    !ring.places.are_untouched()
+    !ring.stable_addresses.are_untouched()
 }
 
 fn is_any_new(view: &View<'_>) -> bool {
@@ -125,12 +126,14 @@ fn is_any_new(view: &View<'_>) -> bool {
 fn uses_stable_addresses(view: &View<'_>, ring: &Ring) -> bool {
     let are_wanted = match view.spec.addresses {
         Some(named) => named == ClientAddresses::Services,
-        None if has_advertised(ring) => !view.observed.addresses.is_empty() || !ring.places.addresses.hosts.is_empty(),
+        None if has_advertised(ring) => {
+            !view.observed.addresses.is_empty() || !ring.stable_addresses.addresses.hosts.is_empty()
+        }
         // The user did not ask for the Services. If some could not be created, the others only waste quota.
         None => {
             let has_all = |shard: &ShardId| {
                 (0..=view.spec.copies)
-                    .all(|place| view.observed.addresses.contains_key(&(*shard, StableAddress(place))))
+                    .all(|number| view.observed.addresses.contains_key(&(*shard, StableAddress(number))))
             };
             is_any_new(view) || ring.shards.keys().all(has_all)
         }
@@ -144,15 +147,16 @@ fn count(view: &View<'_>, ring: &Ring, shard: ShardId) -> u16 {
     if !uses_stable_addresses(view, ring) {
         return 0;
     }
-    let taken = ring.members_of(shard).filter_map(|(_, member)| member.place).max();
+    let taken = ring.members_of(shard).filter_map(|(_, member)| member.stable_address).max();
     let copies = view.spec.copies.max(ring.settings.copies);
-    copies.saturating_add(1).max(taken.map_or(0, |place| place.next().0))
+    copies.saturating_add(1).max(taken.map_or(0, |number| number.next().0))
 }
 
-fn target(ring: &Ring, shard: ShardId, place: StableAddress) -> Option<AddressTarget> {
+fn target(ring: &Ring, shard: ShardId, number: StableAddress) -> Option<AddressTarget> {
     // Before a shard is founded and after it is dissolved, each address points to the last member that had it.
     let of_shard = || ring.members.iter().rev().filter(|(_, member)| member.shard == Some(shard));
-    let was_there = || of_shard().find(|(_, member)| member.place == Some(place)).or_else(|| of_shard().next());
-    ring.address_target(shard, place)
+    let was_there =
+        || of_shard().find(|(_, member)| member.stable_address == Some(number)).or_else(|| of_shard().next());
+    ring.address_target(shard, number)
         .or_else(|| was_there().map(|(id, _)| AddressTarget { member: *id, is_fallback: false }))
 }

@@ -18,13 +18,13 @@ const SERVICES: &str = "/api/v1/namespaces/shop/services";
 
 type Addresses = BTreeMap<(ShardId, StableAddress), AddressTarget>;
 
-fn behind(member: u32, is_fallback: bool) -> AddressTarget {
+fn target(member: u32, is_fallback: bool) -> AddressTarget {
     AddressTarget { member: MemberId(member), is_fallback }
 }
 
 /// The stable addresses of the first shard, each with the member that it should route to.
-fn stable_addresses<const N: usize>(behind: [AddressTarget; N]) -> Addresses {
-    (0..).map(|place| (ShardId(0), StableAddress(place))).zip(behind).collect()
+fn stable_addresses<const N: usize>(target: [AddressTarget; N]) -> Addresses {
+    (0..).map(|number| (ShardId(0), StableAddress(number))).zip(target).collect()
 }
 
 async fn present(context: &Context) -> ObjectList<Service> {
@@ -45,7 +45,7 @@ async fn reconcile(context: &Context, addresses: &Addresses) {
 #[tokio::test]
 async fn addresses_are_created_rerouted_and_deleted() {
     let (api, context) = fixture().await;
-    let path = |place: u16| format!("{SERVICES}/sessions-shard-0-{place}");
+    let path = |number: u16| format!("{SERVICES}/sessions-shard-0-{number}");
     // Neither the client Service nor a foreign Service is deleted with them.
     let labels = json!({"ringmaster.dev/shard": "0", "ringmaster.dev/place": "7"});
     api.put(
@@ -54,26 +54,28 @@ async fn addresses_are_created_rerouted_and_deleted() {
     );
     api.put(&format!("{SERVICES}/sessions"), json!({"metadata": {"name": "sessions", "namespace": "shop"}}));
 
-    let three = stable_addresses([behind(1, false), behind(2, false), behind(1, true)]);
+    let three = stable_addresses([target(1, false), target(2, false), target(1, true)]);
     reconcile(&context, &three).await;
-    assert_eq!(api.take_writes(), [0, 1, 2].map(|place| format!("PATCH {}", path(place))));
+    assert_eq!(api.take_writes(), [0, 1, 2].map(|number| format!("PATCH {}", path(number))));
     assert!(observed(&present(&context).await).is_empty(), "the API server has given no address yet");
-    for place in [0, 2] {
-        api.change(&path(place), |service| service["spec"]["clusterIP"] = json!(format!("10.96.0.{place}")));
+    for number in [0, 2] {
+        api.change(&path(number), |service| service["spec"]["clusterIP"] = json!(format!("10.96.0.{number}")));
     }
-    let address = |place: u16, behind| ((ShardId(0), StableAddress(place)), format!("10.96.0.{place}"), Some(behind));
-    let summary = |(place, address): ((ShardId, StableAddress), AddressService)| (place, address.host, address.target);
+    let address =
+        |number: u16, target| ((ShardId(0), StableAddress(number)), format!("10.96.0.{number}"), Some(target));
+    let summary =
+        |(number, address): ((ShardId, StableAddress), AddressService)| (number, address.host, address.target);
     let found: Vec<_> = observed(&present(&context).await).into_iter().map(summary).collect();
-    assert_eq!(found, [address(0, behind(1, false)), address(2, behind(1, true))]);
+    assert_eq!(found, [address(0, target(1, false)), address(2, target(1, true))]);
     reconcile(&context, &three).await;
     assert_eq!(api.take_writes(), Vec::<String>::new());
 
     // The spare is in sync.
-    reconcile(&context, &stable_addresses([behind(1, false), behind(2, false), behind(3, false)])).await;
+    reconcile(&context, &stable_addresses([target(1, false), target(2, false), target(3, false)])).await;
     assert_eq!(api.take_writes(), [format!("PATCH {}", path(2))]);
     let found = observed(&present(&context).await);
-    assert_eq!(found.into_iter().map(summary).collect::<Vec<_>>()[1], address(2, behind(3, false)));
+    assert_eq!(found.into_iter().map(summary).collect::<Vec<_>>()[1], address(2, target(3, false)));
 
     reconcile(&context, &Addresses::new()).await;
-    assert_eq!(api.take_writes(), [0, 1, 2].map(|place| format!("DELETE {}", path(place))));
+    assert_eq!(api.take_writes(), [0, 1, 2].map(|number| format!("DELETE {}", path(number))));
 }
