@@ -22,12 +22,12 @@ pub use violation::Violation;
 /// A message for the user if the model or an option is invalid.
 pub fn check(model: &str, options: &str) -> Result<Outcome, String> {
     let mut options = Options::parse(options)?;
-    let progress_every = options.number("progress-every", 97, 1..=usize::MAX)?;
+    let progress_interval = options.number("progress-every", 97, 1..=usize::MAX)?;
     match model {
-        "shard" => Ok(search::search(&shard::ShardModel::new(options)?, progress_every)),
-        "grants" => Ok(search::search(&grants::GrantsModel::new(options)?, progress_every)),
-        "moves" => Ok(search::search(&moves::MovesModel::new(options)?, progress_every)),
-        "cut-over" => Ok(search::search(&cut_over::CutOverModel::new(options)?, progress_every)),
+        "shard" => Ok(search::search(&shard::ShardModel::new(options)?, progress_interval)),
+        "grants" => Ok(search::search(&grants::GrantsModel::new(options)?, progress_interval)),
+        "moves" => Ok(search::search(&moves::MovesModel::new(options)?, progress_interval)),
+        "cut-over" => Ok(search::search(&cut_over::CutOverModel::new(options)?, progress_interval)),
         _ => Err(format!("unknown model {model}: use shard, grants, moves or cut-over")),
     }
 }

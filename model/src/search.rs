@@ -78,8 +78,8 @@ pub enum Outcome {
     Fails { violation: Violation, states: usize, trace: Vec<String> },
 }
 
-/// Checks safety in every state, and progress in one of every `progress_every` states.
-pub(crate) fn search<M: Model>(model: &M, progress_every: usize) -> Outcome {
+/// Checks safety in every state, and progress in one of every `progress_interval` states.
+pub(crate) fn search<M: Model>(model: &M, progress_interval: usize) -> Outcome {
     let mut initial = model.initial_state();
     model.normalize(&mut initial);
     // Only the frontier holds whole states. For all other states, this maps a fingerprint to the predecessor's
@@ -92,7 +92,7 @@ pub(crate) fn search<M: Model>(model: &M, progress_every: usize) -> Outcome {
             let parent_fingerprint = fingerprint(&parent);
             for (_, state) in model.successors(&parent) {
                 transitions += 1;
-                let checks_progress = parents.len().is_multiple_of(progress_every);
+                let checks_progress = parents.len().is_multiple_of(progress_interval);
                 let Entry::Vacant(entry) = parents.entry(fingerprint(&state)) else { continue };
                 entry.insert(parent_fingerprint);
                 let no_progress = || (checks_progress && !model.recovers(state)).then_some(Violation::NoProgress);

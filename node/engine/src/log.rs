@@ -279,7 +279,7 @@ impl ShardLog {
 
     /// If records are not retained, assigns the next sequence number so that the caller can skip writing the record.
     /// The caller holds its lanes.
-    pub(crate) fn number_unless_kept(&self, _: WritePermit) -> Option<Seq> {
+    pub(crate) fn number_unless_retaining(&self, _: WritePermit) -> Option<Seq> {
         let mut inner = self.lock();
         let next = Position { epoch: inner.epoch, seq: inner.end.seq.next() };
         (!inner.is_retaining).then(|| {

@@ -266,7 +266,7 @@ impl Shared {
                 continue;
             }
             if self.acl.user(&client.names.lock().user).is_none() {
-                client.ask_to_close();
+                client.request_close();
             } else if client.is_subscriber() {
                 client.poke();
             }

@@ -189,7 +189,7 @@ impl Segments {
     ///
     /// # Errors
     /// The write failed. The values stay in memory, and the next call starts a new segment.
-    pub fn cool(&mut self, engine: &Engine, values: &[OutgoingValue]) -> Result<usize, StoreError> {
+    pub fn make_cold(&mut self, engine: &Engine, values: &[OutgoingValue]) -> Result<usize, StoreError> {
         let stored =
             values.iter().map(|value| SegmentEntry { owner: Some((value.slot, value.hash)), payload: &value.payload });
         let locators = self.append(&stored.collect::<Vec<_>>())?;

@@ -6,21 +6,21 @@ mod backups;
 mod buckets;
 mod connection;
 mod deletion;
+mod environment;
 mod exclusion;
 mod guards;
 mod identity;
 mod objects;
 mod observe;
-mod recent;
 mod recovery;
 mod referenced;
 mod refusals;
 mod restore;
 mod room_checks;
 mod status;
-mod surroundings;
 #[cfg(test)]
 mod tests;
+mod ttl_cache;
 mod users;
 mod volumes;
 
@@ -50,11 +50,11 @@ pub(crate) use deletion::{Tokens, disband};
 pub use identity::token;
 pub(crate) use objects::{node, pod};
 pub use observe::{cluster_selector, list_nodes, observe, query_members};
-pub(crate) use recent::TtlCache;
 pub use recovery::KubernetesSite;
 pub(crate) use referenced::ReferencedClusters;
 pub use refusals::describe;
 pub use restore::bridge_report;
+pub(crate) use ttl_cache::TtlCache;
 pub(crate) use users::passwords;
 pub use users::{Passwords, validate_acl_and_config};
 

@@ -253,7 +253,7 @@ impl Mover {
                     }
                 });
                 *backoff_until = choice.is_short.then(|| Instant::now() + began.elapsed() * BACKOFF_FACTOR);
-                let cooled = timed(tier, || segments.cool(engine, &choice.values))?;
+                let cooled = timed(tier, || segments.make_cold(engine, &choice.values))?;
                 engine.end_round(choice.is_short);
                 tier.facts.lock().values_written += cooled as u64;
                 Ok(cooled)
@@ -332,7 +332,10 @@ mod tests {
         let mut segments = Segments::begin(reader.clone(), segment_bytes).unwrap();
         run("SET live value");
         run("SETRANGE dead 100000 end");
-        assert_eq!(segments.cool(&engine, &engine.choose_outgoing(usize::MAX, UnixMs(1), || {}).values).unwrap(), 2);
+        assert_eq!(
+            segments.make_cold(&engine, &engine.choose_outgoing(usize::MAX, UnixMs(1), || {}).values).unwrap(),
+            2
+        );
         run("DEL dead");
         let (segments, began) = (Some(segments), Instant::now());
         let mut mover =

@@ -214,7 +214,7 @@ impl Engine {
             return Err(bad);
         }
         self.store_import(import);
-        let seq = self.log.number_unless_kept(permit).unwrap_or_else(|| {
+        let seq = self.log.number_unless_retaining(permit).unwrap_or_else(|| {
             record.reserve(contents.iter().map(|content| content.len()).sum::<usize>() + IMPORT_BYTES_MAX);
             record.push(&Effect::Import(*import));
             if Rule::ImportInLog.holds() {

@@ -552,7 +552,7 @@ impl Adapter {
         if self.replies.len() > BATCH_BYTES {
             self.record_memory(self.others_bytes, 0);
             if self.replies.len() > self.thread.limits().replies.hard_bytes() {
-                self.session.client.ask_to_close();
+                self.session.client.request_close();
             }
         }
         self.session.client.should_close()

@@ -442,7 +442,7 @@ impl Connection {
         }
         if session.is_subscribed() {
             if !session.may_keep_subscriptions(&thread.shared.acl) {
-                session.client.ask_to_close();
+                session.client.request_close();
             }
             if !can_forward_listeners(thread) {
                 self.closes_when_idle |= session.recheck_subscriptions(thread, replies.buf());

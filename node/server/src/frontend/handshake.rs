@@ -46,7 +46,7 @@ pub(crate) async fn serve(thread: Rc<Thread>, tls: Arc<Tls>, socket: TcpStream, 
 pub(crate) async fn negotiate(tls: &Tls, socket: TcpStream, client: &Client) -> Option<ClientStream> {
     let opened = tokio::select! {
         biased;
-        () = asked_to_close(client) => return None,
+        () = close_requested(client) => return None,
         opened = open(tls, socket, client) => opened,
     };
     let stream = opened.inspect_err(|error| tls.record_failure(error, client.addr.effective()));
@@ -87,7 +87,7 @@ async fn reject_requests(mut stream: ClientStream) -> io::Result<()> {
     }
 }
 
-pub(super) async fn asked_to_close(client: &Client) {
+pub(super) async fn close_requested(client: &Client) {
     std::future::poll_fn(|cx| {
         client.register(cx.waker());
         if client.should_close() { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }

@@ -468,9 +468,9 @@ async fn sweep(thread: Rc<Thread>) {
             let listens = client.is_subscriber() || client.info.monitors.load(std::sync::atomic::Ordering::Relaxed);
             let may_be_idle = listens || client.blocked.load(std::sync::atomic::Ordering::Relaxed);
             if idle_ms_max > 0 && idle_ms > idle_ms_max && !may_be_idle {
-                client.ask_to_close();
+                client.request_close();
             } else if idle_ms > IDLE_WITH_BUFFERS_MS {
-                client.ask_to_shrink();
+                client.request_shrink();
             }
             // Reading may have paused because all clients together used too much memory. Wake the connection to try
             // again.
@@ -479,7 +479,7 @@ async fn sweep(thread: Rc<Thread>) {
             }
             if client.stalled_ms(now_ms) > thread.config.write_stall_ms_max {
                 thread.counters.slow_readers().add(1);
-                client.ask_to_close();
+                client.request_close();
             }
         }
     }

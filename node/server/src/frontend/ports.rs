@@ -108,7 +108,7 @@ impl ProtocolPorts {
                     clients
                         .iter()
                         .filter(|client| client.laddr.port() == *port)
-                        .for_each(|client| client.ask_to_close());
+                        .for_each(|client| client.request_close());
                 }
                 stays
             });

@@ -119,7 +119,7 @@ pub(crate) fn apply_ring(shared: &Shared, former: &Arc<Buckets>, ring: &Ring, is
     let is_gone = |name: &str| uid_in(former, name).is_some_and(|uid| Some(uid) != uid_in(&ring.buckets, name));
     for client in shared.registry.all() {
         if std::str::from_utf8(&client.names.lock().user).is_ok_and(is_gone) {
-            client.ask_to_close();
+            client.request_close();
         }
     }
 }

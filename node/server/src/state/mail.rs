@@ -94,7 +94,7 @@ impl Client {
     pub(crate) fn send(&self, message: &Message, bytes_max: usize) -> bool {
         let unsent = self.info.reply_bytes.load(Ordering::Relaxed).saturating_add(self.mail.bytes());
         if unsent.saturating_add(message.len()) > bytes_max {
-            self.ask_to_close();
+            self.request_close();
             return false;
         }
         self.mail.bytes.fetch_add(message.len(), Ordering::AcqRel);

@@ -121,7 +121,7 @@ impl Registry {
             self.memory.leaving_bytes.fetch_add(bytes, Ordering::Relaxed);
             self.memory.evicted.fetch_add(1, Ordering::Relaxed);
             tracing::warn!(id = client.id, addr = %client.addr, bytes, "closed: clients hold too much memory together");
-            client.ask_to_close();
+            client.request_close();
         }
     }
 
@@ -370,7 +370,7 @@ impl Client {
     }
 
     /// Asks the connection to close, whatever it is doing.
-    pub(crate) fn ask_to_close(&self) {
+    pub(crate) fn request_close(&self) {
         self.close.store(true, Ordering::SeqCst);
         self.waker.wake();
     }
@@ -410,7 +410,7 @@ impl Client {
     }
 
     /// Asks the connection to free its empty buffers, if it has any.
-    pub(crate) fn ask_to_shrink(&self) {
+    pub(crate) fn request_shrink(&self) {
         if self.info.query_free_bytes.load(Ordering::Relaxed) > 0 {
             self.should_shrink.store(true, Ordering::SeqCst);
             self.poke();

@@ -91,8 +91,8 @@ impl Tiered {
         numbers.for_each(|number| assert_eq!(run(&self.engine, &format!("SET k{number} {}", text(number))), "+OK\r\n"));
     }
 
-    fn cool(&mut self) -> Result<usize, StoreError> {
-        self.segments.cool(&self.engine, &self.engine.choose_outgoing(usize::MAX, UnixMs(WALL_MS), || {}).values)
+    fn make_cold(&mut self) -> Result<usize, StoreError> {
+        self.segments.make_cold(&self.engine, &self.engine.choose_outgoing(usize::MAX, UnixMs(WALL_MS), || {}).values)
     }
 
     fn compact(&mut self) -> Result<(), StoreError> {
@@ -113,7 +113,7 @@ impl Tiered {
         let mut outcomes = Vec::new();
         for round in 0..4 {
             self.write(round * 25..(round + 1) * 25);
-            outcomes.push(self.cool().map(drop));
+            outcomes.push(self.make_cold().map(drop));
         }
         (0..100).filter(|number| number % 5 > 0).for_each(|number| drop(run(&self.engine, &format!("DEL k{number}"))));
         outcomes.push(self.compact());
@@ -143,7 +143,7 @@ fn segments_that_are_mostly_dead_are_rewritten_and_removed() {
 fn a_value_that_is_longer_than_a_step_is_rewritten_too() {
     let mut tiered = Tiered::new(&MemoryDisk::new(0));
     ["SETRANGE long 3000000 end", "SETRANGE dead 4000000 end"].iter().for_each(|line| drop(run(&tiered.engine, line)));
-    assert_eq!(tiered.cool().unwrap(), 2);
+    assert_eq!(tiered.make_cold().unwrap(), 2);
     run(&tiered.engine, "DEL dead");
     tiered.compact().unwrap();
     assert!(!tiered.disk.files().contains_key(FIRST));
@@ -160,7 +160,7 @@ fn no_value_is_lost_whichever_call_fails() {
         let mut tiered = Tiered::new(&MemoryDisk::new(call));
         tiered.disk.fail_after(call, Fault::Error(kind, 0));
         assert!(tiered.thin_out().iter().any(Result::is_err), "call {call}");
-        tiered.cool().and_then(|_| tiered.compact()).unwrap();
+        tiered.make_cold().and_then(|_| tiered.compact()).unwrap();
         assert!((0..100).step_by(5).all(|number| tiered.has(number)), "call {call}");
         assert_eq!(tiered.engine.tier_counts().unwrap().values, 20);
     }
@@ -170,7 +170,7 @@ fn no_value_is_lost_whichever_call_fails() {
 fn changed_bytes_are_an_error_and_never_a_value() {
     let mut tiered = Tiered::new(&MemoryDisk::new(0));
     tiered.write(0..2);
-    tiered.cool().unwrap();
+    tiered.make_cold().unwrap();
     let file = tiered.disk.files()[FIRST].clone();
     let readable = |bytes: Option<&[u8]>| {
         tiered.disk.put(FIRST, bytes);
@@ -189,7 +189,7 @@ fn changed_bytes_are_an_error_and_never_a_value() {
 fn mostly_dead(number: usize) -> (Tiered, usize) {
     let mut tiered = Tiered::new(&MemoryDisk::new(0));
     tiered.write(0..100);
-    tiered.cool().unwrap();
+    tiered.make_cold().unwrap();
     (0..100).filter(|number| number % 5 > 0).for_each(|number| drop(run(&tiered.engine, &format!("DEL k{number}"))));
     let value = text(number);
     let end = tiered.disk.files()[FIRST].windows(8).position(|bytes| bytes == &value.as_bytes()[2_992..]).unwrap();
@@ -236,7 +236,7 @@ fn earlier_read_errors_do_not_count_against_the_next_value() {
     for line in ["SET b earlier", "SET a further", "SETRANGE dead 400000 end"] {
         run(&tiered.engine, line);
     }
-    assert_eq!(tiered.cool().unwrap(), 3);
+    assert_eq!(tiered.make_cold().unwrap(), 3);
     run(&tiered.engine, "DEL dead");
     for (value, errors) in [(b"earlier", 4), (b"further", 3)] {
         let at = tiered.disk.files()[FIRST].windows(7).position(|bytes| bytes == value).unwrap();
@@ -263,7 +263,7 @@ fn the_values_of_one_slot_are_saved_from_a_bad_segment_in_several_steps() {
     let mut tiered = Tiered::new(&MemoryDisk::new(0));
     (0..600).for_each(|number| drop(run(&tiered.engine, &format!("SET {{t}}{number} {number}"))));
     run(&tiered.engine, "SETRANGE dead 400000 end");
-    assert_eq!(tiered.cool().unwrap(), 601);
+    assert_eq!(tiered.make_cold().unwrap(), 601);
     run(&tiered.engine, "DEL dead");
     *tiered.faulty.bad_byte.lock().unwrap() = Some(200_000);
     assert!(tiered.compact().is_err() && tiered.compact().is_ok() && !tiered.disk.files().contains_key(FIRST));
@@ -287,7 +287,7 @@ fn a_segment_of_version_1_has_the_bytes_that_it_always_had() {
     ["SET text one", "HSET hash f v", "SADD set m", "ZADD zset 1.5 m"]
         .iter()
         .for_each(|line| drop(run(&tiered.engine, line)));
-    assert_eq!(tiered.cool().unwrap(), 4);
+    assert_eq!(tiered.make_cold().unwrap(), 4);
     let (golden, written) =
         (Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(FIRST), tiered.disk.files());
     if std::env::var_os("WRITE_GOLDEN").is_some() {

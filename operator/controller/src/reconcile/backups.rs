@@ -205,7 +205,7 @@ async fn create<K: Clone + Debug + Serialize + DeserializeOwned>(
 }
 
 pub(super) async fn create_job(context: &Context, api: &Api<Job>, mut job: Job) -> Result<(), ClusterError> {
-    super::surroundings::fit_job(&context.client, &mut job).await;
+    super::environment::fit_job(&context.client, &mut job).await;
     create(api, &job).await.map(drop)
 }
 

@@ -18,8 +18,8 @@ use ringmaster_plan::observed::{Defaults, Environment, Workload};
 use ringmaster_plan::{Observed, parse_uid};
 use ringmaster_ring::{MemberId, MemberStatus};
 
+use super::environment::observe_environment;
 use super::exclusion::{PendingExclusions, unlabelled};
-use super::surroundings::surroundings;
 use super::{
     ClusterError, Passwords, REQUEST_TIMEOUT, addresses, bridge_report, identity, objects, room_checks, volumes,
     with_timeout,
@@ -106,7 +106,7 @@ pub(super) async fn observe_at(
     };
     let workloads = workloads(&pods, &sets);
     let passwords = passwords.of_users(client, &cluster);
-    let (environment, passwords) = tokio::join!(surroundings(client, &cluster, &pods, &workloads), passwords);
+    let (environment, passwords) = tokio::join!(observe_environment(client, &cluster, &pods, &workloads), passwords);
     // A ring that was read without the token omits its users.
     let user_passwords = (members.can_send_tokens() && token.is_some()).then_some(passwords);
     let environment = Environment { user_passwords, retained_volumes: volumes.retained, ..environment };

@@ -9,8 +9,8 @@ use ringmaster_plan::observed::RoomCheck;
 use ringmaster_plan::{Observed, build, names};
 use ringmaster_ring::MemberId;
 
+use super::environment::events_about;
 use super::observe::member_of;
-use super::surroundings::events_about;
 use super::{ClusterError, with_timeout};
 
 /// Reads the room checks. Sends a request only while some member has no StatefulSet yet.

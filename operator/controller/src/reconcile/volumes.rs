@@ -15,8 +15,8 @@ use ringmaster_plan::{Bytes, PERSISTENT, Spec, VolumeChange, VolumeStep, build, 
 use ringmaster_ring::MemberId;
 
 use super::act::{StepOutcome, patch_params};
+use super::environment::EVENT_QUERIES_MAX;
 use super::observe::member_of;
-use super::surroundings::EVENT_QUERIES_MAX;
 use super::{ClusterError, exclusion, objects, with_timeout};
 
 /// The reasons of the events in which Kubernetes explains why a PVC is not bound.

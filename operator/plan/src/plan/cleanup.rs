@@ -191,7 +191,7 @@ fn clear_retired(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, dr
         // Kubernetes deletes the pod with the node, or the pod ends when the node is back. Either leads to another
         // reconciliation.
         let node = view.node_name(id).unwrap_or_default();
-        draft.leftovers.push(format!("{name} is retired, but its pod remains on {node}, which is not ready"));
+        draft.notes.push(format!("{name} is retired, but its pod remains on {node}, which is not ready"));
     } else if view.status(id).is_none_or(|status| has_lingered(view, ring, status)) {
         draft.activities.push(format!("{name} is retired and is terminating"));
     } else if ring.settings.quick_linger {

@@ -42,7 +42,7 @@ pub(super) struct Draft {
     /// Descriptions of the work in progress, other than replacements.
     pub(super) activities: Vec<String>,
     /// Notes on leftovers that disappear on their own or not at all. They do not trigger an early reconciliation.
-    pub(super) leftovers: Vec<String>,
+    pub(super) notes: Vec<String>,
 }
 
 /// A replacement that is in progress or due.
@@ -106,7 +106,7 @@ impl Draft {
             start_failures: Vec::new(),
             warnings: Vec::new(),
             activities: Vec::new(),
-            leftovers: Vec::new(),
+            notes: Vec::new(),
         }
     }
 

@@ -132,10 +132,10 @@ pub(super) fn report_progress(view: &View<'_>, draft: &mut Draft) {
             "AlreadyServing",
             "the cluster serves its own data and cannot forward to the source: set follow.serve to Here, or remove follow",
         ),
-        (Stage::Serving, Serve::Here) => draft.leftovers.push("remove follow once the source is retired".to_owned()),
+        (Stage::Serving, Serve::Here) => draft.notes.push("remove follow once the source is retired".to_owned()),
         (_, Serve::Here) => draft.activities.push("cutting over".to_owned()),
         _ if !status.progress.is_empty() => draft.activities.push(format!("copying {}: {}", follow.url, status.progress)),
         _ if is_verifying => draft.activities.push("comparing the data with the source".to_owned()),
-        _ => draft.leftovers.push(format!("following {} until the cut-over", follow.url)),
+        _ => draft.notes.push(format!("following {} until the cut-over", follow.url)),
     }
 }

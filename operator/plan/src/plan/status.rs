@@ -436,8 +436,8 @@ fn progressing(view: &View<'_>, draft: &Draft) -> ConditionDraft {
         None if let Some(aborted) = draft.warnings.iter().find(|warning| warning.reason == ROLL_ABORTED) => {
             ConditionDraft::new(false, ROLL_ABORTED, aborted.message.as_str())
         }
-        None if !draft.leftovers.is_empty() => {
-            ConditionDraft::new(false, SETTLED, format!("{ALL_IS_WELL}; {}", draft.leftovers.join("; ")))
+        None if !draft.notes.is_empty() => {
+            ConditionDraft::new(false, SETTLED, format!("{ALL_IS_WELL}; {}", draft.notes.join("; ")))
         }
         None => ConditionDraft::new(false, SETTLED, ALL_IS_WELL),
     }

@@ -58,7 +58,7 @@ pub(super) fn reconcile(view: &View<'_>, draft: &mut Draft) {
             grow(view, id, draft);
         }
     }
-    draft.leftovers.extend(adoption::retained(view));
+    draft.notes.extend(adoption::retained(view));
 }
 
 /// The PVCs of a member that are not being deleted.

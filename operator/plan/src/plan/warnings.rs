@@ -18,7 +18,7 @@ pub(super) fn report(view: &View<'_>, draft: &mut Draft) {
         );
     }
     let adopted = view.ring.into_iter().flat_map(|ring| adopted_buckets(&view.observed.cluster, ring));
-    draft.leftovers.extend(adopted.map(|(name, _)| {
+    draft.notes.extend(adopted.map(|(name, _)| {
         format!("the adopted volumes hold the bucket {name}: create that CacheBucket to use it, or to delete it")
     }));
     let has_karpenter = view.observed.nodes.values().any(Node::is_karpenter);

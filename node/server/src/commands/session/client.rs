@@ -298,6 +298,6 @@ fn close(client: &Arc<Client>, me: &Arc<Client>) -> RequestOutcome {
     if client.id == me.id {
         return RequestOutcome::Close;
     }
-    client.ask_to_close();
+    client.request_close();
     RequestOutcome::Replied
 }

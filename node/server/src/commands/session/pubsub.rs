@@ -33,7 +33,7 @@ impl Session {
     pub(super) fn update_namespace(&mut self) {
         if self.client.mail.set_namespace(self.db.bucket()) {
             if self.is_subscribed() || self.is_tracked() {
-                self.client.ask_to_close();
+                self.client.request_close();
             }
             (self.subscriptions, self.tracked, self.pending.tracking_setup) = (None, None, None);
         }

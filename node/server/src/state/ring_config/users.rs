@@ -117,7 +117,7 @@ impl AppliedState {
         if was_open && shared.acl.is_authentication_required() && (is_first || author == Some(Author::Resource)) {
             let without_password =
                 shared.registry.all().into_iter().filter(|client| client.names.lock().user == DEFAULT);
-            without_password.for_each(|client| client.ask_to_close());
+            without_password.for_each(|client| client.request_close());
         }
     }
 }

@@ -10,7 +10,7 @@ use ringmaster_ring::{Feature, MemberId};
 use serde_json::json;
 
 use super::{Executor, NOTE_BYTES_MAX, StepOutcome, patch_params, publish};
-use crate::reconcile::surroundings::{fit_job, limit_ranges};
+use crate::reconcile::environment::{fit_job, limit_ranges};
 use crate::reconcile::{ClusterError, reference, with_timeout};
 
 impl Executor<'_> {

@@ -21,7 +21,7 @@ use crate::certificate;
 /// The most members whose events are read in one reconciliation. Members that cannot start usually share one cause.
 pub(super) const EVENT_QUERIES_MAX: usize = 8;
 
-pub(super) async fn surroundings(
+pub(super) async fn observe_environment(
     client: &Client,
     cluster: &CacheCluster,
     pods: &ObjectList<Pod>,
