@@ -71,7 +71,8 @@ pub enum Feature {
     SharedUsers,
     /// A ring can be formed with users: the field [`Formation::users`](crate::Formation::users).
     FirstUsers,
-    /// Members advertise stable addresses to clients: the field [`Member::place`](crate::Member::place), and
+    /// Members advertise stable addresses to clients: the field
+    /// [`Member::stable_address`](crate::Member::stable_address), and
     /// [`Command::SetStableAddresses`](crate::Command::SetStableAddresses).
     StableAddresses,
     /// Members persist data, and a shard can recover from their disks: the fields

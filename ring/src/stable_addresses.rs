@@ -141,6 +141,6 @@ impl Ring {
     pub(crate) fn shared_address(&self) -> Option<(ShardId, StableAddress)> {
         let mut taken = BTreeSet::new();
         let active = self.members.values().filter(|member| member.is_active());
-        active.filter_map(|member| Some((member.shard?, member.stable_address?))).find(|number| !taken.insert(*number))
+        active.filter_map(|member| Some((member.shard?, member.stable_address?))).find(|key| !taken.insert(*key))
     }
 }

@@ -186,7 +186,7 @@ impl GarbageBatch {
 
 /// The data that one member holds for its shard. Shared by all serving threads as an `Arc`.
 ///
-/// The engine's own methods need several of its parts. A caller that needs only one uses that part directly.
+/// Operations that involve several fields are methods of the engine. The others are methods of the public fields.
 pub struct Engine {
     pub(crate) seed: Seed,
     log: ShardLog,

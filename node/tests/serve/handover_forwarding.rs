@@ -18,10 +18,10 @@ fn moved(to: &Node) -> String {
 }
 
 fn pair() -> Pair {
-    in_cluster_mode(Pair::with_services(with_secrets, |config| config.cluster_mode = true))
+    at_supported_level(Pair::with_services(with_secrets, |config| config.cluster_mode = true))
 }
 
-fn in_cluster_mode(mut pair: Pair) -> Pair {
+fn at_supported_level(mut pair: Pair) -> Pair {
     pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
     pair
 }
@@ -353,7 +353,7 @@ fn redirect_with_unreachable_successor() -> Duration {
 
 #[test]
 fn forwarded_clients_do_not_count_against_the_successors_connection_limit() {
-    let mut pair = in_cluster_mode(Pair::with_services(with_secrets, |config| {
+    let mut pair = at_supported_level(Pair::with_services(with_secrets, |config| {
         config.cluster_mode = true;
         config.limits.connections_max = 8;
     }));

@@ -344,7 +344,7 @@ fn a_shared_upstream_connection_is_reopened_once_tls_is_required() {
     let configure = |config: &mut ServeConfig| (config.cluster_mode, config.proxy_port) = (true, ProxyPort::At(0));
     let files = TestCertificate::with("shared-way", &["*.members.test"]);
     let mut pair = Pair::with_services(|| files.services(), configure);
-    offer_tls(&mut pair);
+    make_tls_optional(&mut pair);
     let mut client = Client::connect(pair.second.handle.as_ref().unwrap().proxy_port().unwrap());
     assert_eq!((client.ask("SET b 0").as_str(), pair.first.shared.clients_over_tls()), ("OK", Some(0)));
     require_tls_mid_pipeline(&mut pair, &mut client);
@@ -357,7 +357,7 @@ fn a_shared_upstream_connection_is_reopened_once_tls_is_required() {
 fn per_client_upstream_connections_are_reopened_without_loss_once_tls_is_required() {
     let files = TestCertificate::with("own-ways", &["*.members.test"]);
     let mut pair = Pair::with_services(|| files.services(), |_| {});
-    offer_tls(&mut pair);
+    make_tls_optional(&mut pair);
     let [mut counter, mut watcher, mut listener] = [(); 3].map(|()| pair.second.connect());
     assert_eq!([counter.ask("SET b 0"), watcher.ask("WATCH b")], ["OK", "OK"]);
     assert!(listener.ask("SUBSCRIBE news").contains("subscribe"));
@@ -373,7 +373,7 @@ fn per_client_upstream_connections_are_reopened_without_loss_once_tls_is_require
     assert!(listener.reply().contains("first") && listener.reply().contains("second"));
 }
 
-fn offer_tls(pair: &mut Pair) {
+fn make_tls_optional(pair: &mut Pair) {
     pair.publish_ring(|ring| {
         ring.feature_level = ringmaster_ring::FeatureLevel::SUPPORTED;
         ring.settings.tls = TlsUse::Optional;

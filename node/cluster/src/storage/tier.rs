@@ -240,12 +240,12 @@ impl Mover {
         timed(tier, || segments.remove_unused())?;
         let (bytes, began) = (engine.memory_use().bytes_to_offload(), Instant::now());
         let is_backing_off = backoff_until.is_some_and(|until| began < until) && !engine.must_wait_for_round();
-        let mut cooled = Ok(0);
+        let mut offloaded = Ok(0);
         if bytes == 0 {
             engine.end_round(false);
         } else if !is_backing_off {
             // The remaining space goes to the log and snapshots first, then to compaction, and only then to new values.
-            cooled = check_space(&**files, 4, "the tier").and_then(|()| {
+            offloaded = check_space(&**files, 4, "the tier").and_then(|()| {
                 let mut throttle = Throttle::begin();
                 let choice = engine.choose_outgoing(bytes, UnixMs(wall_now_ms()), || {
                     if !engine.memory_use().needs_round_soon() {
@@ -253,10 +253,10 @@ impl Mover {
                     }
                 });
                 *backoff_until = choice.is_short.then(|| Instant::now() + began.elapsed() * BACKOFF_FACTOR);
-                let cooled = timed(tier, || segments.make_cold(engine, &choice.values))?;
+                let offloaded = timed(tier, || segments.make_cold(engine, &choice.values))?;
                 engine.end_round(choice.is_short);
-                tier.facts.lock().values_written += cooled as u64;
-                Ok(cooled)
+                tier.facts.lock().values_written += offloaded as u64;
+                Ok(offloaded)
             });
         }
         // Compact even after an error, because that may free the missing space.
@@ -279,7 +279,7 @@ impl Mover {
             }
             rewrites += 1;
         }
-        Ok(cooled? > 0 && backoff_until.is_none() || rewrites > 0)
+        Ok(offloaded? > 0 && backoff_until.is_none() || rewrites > 0)
     }
 
     fn publish(&self, engine: &Engine, error: Option<&StoreError>) {

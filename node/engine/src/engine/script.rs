@@ -351,11 +351,9 @@ impl Engine {
                 return ExecOutcome::NotPermitted;
             }
             let writes = call.access == Access::Write;
-            let stubs = match if self.tier.is_attached() {
-                txn.load_for_script(call.keys, writes)
-            } else {
-                Ok(ColdStubs::default())
-            } {
+            let loaded =
+                if self.tier.is_attached() { txn.load_for_script(call.keys, writes) } else { Ok(ColdStubs::default()) };
+            let stubs = match loaded {
                 Ok(stubs) => stubs,
                 Err(CommandError::NotPermitted) => return ExecOutcome::NotPermitted,
                 Err(error) => {

@@ -251,7 +251,8 @@ impl Engine {
     /// because their writes are never refused.
     pub fn is_tier_overloaded(&self) -> bool {
         let Some(tier) = self.tier.get() else { return false };
-        let is_overloaded = self.memory_use().is_far_over_maxmemory() && !tier.is_exhausted(self.used_bytes());
+        let memory = self.memory_use();
+        let is_overloaded = memory.is_far_over_maxmemory() && !tier.is_exhausted(memory.used);
         if is_overloaded {
             tier.store.request_offload();
         }
@@ -266,8 +267,8 @@ impl Engine {
 
     /// Whether writes must wait until more values have moved to disk.
     pub fn must_wait_for_round(&self) -> bool {
-        let used = self.used_bytes();
-        self.memory_use().is_over_maxmemory() && self.tier.get().is_some_and(|tier| !tier.is_exhausted(used))
+        let memory = self.memory_use();
+        memory.is_over_maxmemory() && self.tier.get().is_some_and(|tier| !tier.is_exhausted(memory.used))
     }
 
     /// Copies about `bytes` bytes of values: the least used ones in a sample from all lanes. This takes milliseconds,

@@ -30,7 +30,7 @@ const WAIT_SPANS_SHARDS: &str =
     "ERR with acks: primary, WAIT covers one shard: send it after each write, or use acks: inSync";
 const WATCH_CROSS_SLOT: &str = "CROSSSLOT Keys that are watched have to be in one slot: give them the same {tag}";
 
-/// How a request reaches the other members that execute it.
+/// How a request that is not executed locally reaches the members that execute it.
 pub(super) enum Transport {
     Pooled(Vec<Part>, Join),
     /// A dedicated connection, because the request may take long or leaves state on the connection.

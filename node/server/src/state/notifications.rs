@@ -92,7 +92,7 @@ impl Notifications {
 }
 
 fn bit(letter: u8) -> u32 {
-    LETTERS.iter().position(|other| *other == letter).map_or(0, |bit| 1 << bit)
+    LETTERS.iter().position(|other| *other == letter).map_or(0, |index| 1 << index)
 }
 
 /// The event names for a change, each with its class.

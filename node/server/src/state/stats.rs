@@ -223,6 +223,7 @@ impl Stats {
         self.threads().iter().filter_map(move |thread| thread.bucket_lookups.get(usize::from(bucket)))
     }
 
+    /// The hits and misses in a bucket, or outside buckets for 0.
     pub fn lookups_of_bucket(&self, bucket: u8) -> Lookups {
         let read = |[hits, misses]: &[Counter; 2]| Lookups { hits: hits.read(), misses: misses.read() };
         self.counters_of_bucket(bucket).map(read).fold(Lookups::default(), Lookups::plus)

@@ -55,7 +55,7 @@ pub(super) fn at_bootstrap(view: &View<'_>) -> Option<Addresses> {
 pub(super) fn desired(view: &View<'_>, ring: &Ring) -> Addresses {
     let of_members = ring.members.values().filter_map(|member| member.shard);
     let shards: BTreeSet<ShardId> = ring.shards.keys().copied().chain(of_members).collect();
-    let numbers = shards.iter().flat_map(|&shard| {
+    let keys = shards.iter().flat_map(|&shard| {
         // An address is kept for as long as it is advertised.
         let advertised = u16::try_from(ring.stable_addresses.of_shard(shard).len()).unwrap_or(0);
         let count = count(view, ring, shard).max(advertised);
@@ -64,12 +64,12 @@ pub(super) fn desired(view: &View<'_>, ring: &Ring) -> Addresses {
     let present = view.observed.addresses.keys().copied();
     let were_advertised = has_advertised(ring) && !uses_stable_addresses(view, ring);
     let still_known = present.filter(|(shard, _)| were_advertised && shards.contains(shard));
-    let numbers: BTreeSet<(ShardId, StableAddress)> = numbers.chain(still_known).collect();
-    let known = numbers.into_iter().filter_map(|(shard, number)| Some(((shard, number), target(ring, shard, number)?)));
+    let keys: BTreeSet<(ShardId, StableAddress)> = keys.chain(still_known).collect();
+    let known = keys.into_iter().filter_map(|(shard, number)| Some(((shard, number), target(ring, shard, number)?)));
     // The observed ring may be stale. Shard numbers are never reused, so a shard beyond the ring's last is a new one
     // and not a dissolved one.
     let later = view.observed.addresses.iter().filter(|((shard, _), _)| *shard >= ring.next_shard());
-    known.chain(later.filter_map(|(number, address)| Some((*number, address.target?)))).collect()
+    known.chain(later.filter_map(|(key, address)| Some((*key, address.target?)))).collect()
 }
 
 /// Proposes the addresses to the ring once all of them are known.

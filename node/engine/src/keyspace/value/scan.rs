@@ -6,7 +6,8 @@ use super::StreamPosition;
 use crate::keyspace::{Entry, Seed};
 use crate::record::{Change, Effect, RecordWriter};
 
-/// The progress of a scan inside one collection. At most one field is set.
+/// The progress of a scan inside one collection. At most one field is set. It is part of a [`Cursor`](crate::Cursor),
+/// so the order of its fields decides how cursors sort and how they are encoded.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ScanPosition {
     /// The hash of the next element of a hash, set or sorted set.

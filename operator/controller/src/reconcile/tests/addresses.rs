@@ -23,8 +23,8 @@ fn target(member: u32, is_fallback: bool) -> AddressTarget {
 }
 
 /// The stable addresses of the first shard, each with the member that it should route to.
-fn stable_addresses<const N: usize>(target: [AddressTarget; N]) -> Addresses {
-    (0..).map(|number| (ShardId(0), StableAddress(number))).zip(target).collect()
+fn stable_addresses<const N: usize>(targets: [AddressTarget; N]) -> Addresses {
+    (0..).map(|number| (ShardId(0), StableAddress(number))).zip(targets).collect()
 }
 
 async fn present(context: &Context) -> ObjectList<Service> {
@@ -63,8 +63,7 @@ async fn addresses_are_created_rerouted_and_deleted() {
     }
     let address =
         |number: u16, target| ((ShardId(0), StableAddress(number)), format!("10.96.0.{number}"), Some(target));
-    let summary =
-        |(number, address): ((ShardId, StableAddress), AddressService)| (number, address.host, address.target);
+    let summary = |(key, address): ((ShardId, StableAddress), AddressService)| (key, address.host, address.target);
     let found: Vec<_> = observed(&present(&context).await).into_iter().map(summary).collect();
     assert_eq!(found, [address(0, target(1, false)), address(2, target(1, true))]);
     reconcile(&context, &three).await;
