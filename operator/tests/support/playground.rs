@@ -229,7 +229,7 @@ impl Drop for Playground {
 }
 
 impl Member {
-    /// Parses a row of the table. Returns `None` for other lines, and for most members that have no process.
+    /// Parses a row of the table. Returns `None` for other lines, and for rows with fewer than eight words.
     fn parse(line: &str) -> Option<Self> {
         let words: Vec<&str> = line.split_whitespace().collect();
         let is_number = |word: &str| word.parse::<u32>().is_ok();

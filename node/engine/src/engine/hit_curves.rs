@@ -127,7 +127,8 @@ struct PoolState {
 }
 
 impl HitCurves {
-    /// The hit curve of this member's recent lookups, in a bucket or outside buckets. `None` if there were none.
+    /// The estimated hit ratios at other memory sizes, for one bucket or for the keys outside buckets. `None` if this
+    /// member had no recent lookups there.
     pub fn curve(&self, bucket: Option<u8>) -> Option<HitCurve> {
         self.lock(Database::from_byte(bucket.unwrap_or(0)))?.as_ref()?.window.curve()
     }

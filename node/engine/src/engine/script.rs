@@ -6,10 +6,11 @@
 //! all lanes if it accesses a key in another lane. A single-shard bucket has all its keys in one lane.
 //!
 //! **A script may be suspended** with its lanes held, while its thread does other work ([`ScriptTxn::suspend`]). So may
-//! a long transaction. Therefore a thread must not simply block on a lane: it may have suspended the script itself, or
-//! the thread that did may be waiting for it. [`lock_unless_busy`](super::LaneLocks::lock_unless_busy) gives up on the
-//! lanes of suspended scripts. It blocks only while no suspendable execution is running, and such an execution starts
-//! only once no thread is blocked in this way.
+//! a long transaction. Blocking on such a lane could deadlock, because only the thread that suspended the script can
+//! resume it. That may be the blocked thread, or one that waits for a lane which the blocked thread holds.
+//! [`lock_unless_busy`](super::LaneLocks::lock_unless_busy) therefore gives up on the lanes of suspended scripts. It
+//! blocks only while no suspendable execution is running, and such an execution starts only once no thread is blocked
+//! in this way.
 
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 

@@ -62,7 +62,7 @@ impl ScriptCaches {
         bodies.removed.iter().skip(first).copied().collect()
     }
 
-    /// Incremented whenever bodies are removed. After a change, a script that was found before may be unknown.
+    /// Counts removals from the cluster's script cache. After a change, a script that was found before may be unknown.
     pub fn generation(&self) -> u64 {
         self.cluster.generation.load(Ordering::Acquire)
     }

@@ -12,8 +12,8 @@ use crate::record::{Change, Effect, RecordWriter};
 pub struct ScanPosition {
     /// The hash of the next element of a hash, set or sorted set.
     pub element: u64,
-    /// The index of the next element of a list, after the last record that was filtered. It is not serialized, so a
-    /// cursor from another member restarts such a list.
+    /// The index of the next element of a list. Pushes and pops during the scan adjust it. It is not serialized, so a
+    /// scan that resumes from another member's cursor sends the list again from its start.
     #[serde(skip)]
     pub index: u64,
     /// The next part of a partly sent stream. Like `index`, it is not sent to other members.
