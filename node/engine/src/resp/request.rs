@@ -226,8 +226,10 @@ impl RequestParser {
         let Some(end) = rest.iter().take(limits.inline_bytes_max).position(|&b| b == b'\r') else {
             return if rest.len() >= limits.inline_bytes_max { Err(too_big) } else { Ok(None) };
         };
-        if rest.len() < end.saturating_add(2) {
-            return Ok(None);
+        match rest.get(end.saturating_add(1)) {
+            None => return Ok(None),
+            Some(b'\n') => {}
+            Some(_) => return Err(ProtocolError::InvalidCrlf),
         }
         self.at = self.at.saturating_add(end).saturating_add(3);
         Ok(rest.get(..end))
@@ -290,9 +292,9 @@ fn short_length(buf: &[u8], at: usize, kind: u8) -> Option<(usize, usize)> {
     let (&first, line) = buf.get(at..)?.split_first()?;
     let digit = |byte: &u8| usize::from(byte - b'0');
     let (length, digits) = match line {
-        [a @ b'0'..=b'9', b'\r', _, ..] => (digit(a), 1),
-        [a @ b'1'..=b'9', b @ b'0'..=b'9', b'\r', _, ..] => (digit(a) * 10 + digit(b), 2),
-        [a @ b'1'..=b'9', b @ b'0'..=b'9', c @ b'0'..=b'9', b'\r', _, ..] => {
+        [a @ b'0'..=b'9', b'\r', b'\n', ..] => (digit(a), 1),
+        [a @ b'1'..=b'9', b @ b'0'..=b'9', b'\r', b'\n', ..] => (digit(a) * 10 + digit(b), 2),
+        [a @ b'1'..=b'9', b @ b'0'..=b'9', c @ b'0'..=b'9', b'\r', b'\n', ..] => {
             (digit(a) * 100 + digit(b) * 10 + digit(c), 3)
         }
         _ => return None,
@@ -480,7 +482,9 @@ mod tests {
 
     #[test]
     fn each_violation_has_its_own_error() {
-        let cases: [(&[u8], &str); 9] = [
+        let cases: [(&[u8], &str); 11] = [
+            (b"*1\rx$2\r\nab\r\n", "Protocol error: invalid CRLF in request"),
+            (b"*1\r\n$2\rxab\r\n", "Protocol error: invalid CRLF in request"),
             (b"*1\r\n$2\r\nabcd\r\n", "Protocol error: invalid CRLF in request"),
             (b"host:cache\r\n", "Protocol error: this port speaks the Redis protocol, not HTTP"),
             (b"*2147483648\r\n", "Protocol error: invalid multibulk length"),
@@ -493,6 +497,7 @@ mod tests {
         ];
         for (wire, message) in cases {
             assert_eq!(parse_all(wire, 1000).unwrap_err().to_string(), message);
+            assert_eq!(short_request(wire, &ParseLimits::default(), &mut Vec::new()), None);
         }
         let long = vec![b'a'; (64 << 10) + 1];
         assert_eq!(parse_all(&long, 1 << 20).unwrap_err(), ProtocolError::TooBigInline);
