@@ -54,7 +54,9 @@ fn client_list_and_client_kill_apply_their_filters() {
     assert_eq!(admin.ask("CLIENT KILL TYPE pubsub"), "1");
     subscriber.expect_closed();
     assert_eq!(admin.ask("CLIENT KILL MAXAGE 1000"), "0");
-    assert_eq!(admin.ask("CLIENT KILL NAME worker"), "1");
+    assert_eq!(admin.ask("CLIENT KILL NAME worker NAME other"), "0", "the last of a repeated filter counts");
+    assert_eq!(admin.ask("CLIENT KILL NAME worker NOT-NAME worker"), "0");
+    assert_eq!(admin.ask("CLIENT KILL NAME other NAME worker"), "1");
     worker.expect_closed();
     // The worker's connection closes before its BLPOP is removed from the engine.
     Wait::up_to(Duration::from_secs(5)).until("the wait ends", || node.engine.lanes.waiter_count() == 0);

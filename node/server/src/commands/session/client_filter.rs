@@ -1,5 +1,6 @@
 //! The filters of CLIENT LIST and CLIENT KILL.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -15,8 +16,9 @@ const FLAGS: &str = "ABEIMNOPRSTUbcdeirtux";
 type Filter = Box<dyn Fn(&Client) -> bool>;
 
 /// The clients that pass all filters of the request, or the error to reply. `skips_me` is the default of `SKIPME`.
+/// If a filter is repeated, the last one counts, except that IDs add up.
 pub(super) fn select(call: &Call<'_>, mut skips_me: bool) -> Result<Vec<Arc<Client>>, String> {
-    let (mut filters, mut ids, mut other_ids) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut filters, mut ids, mut other_ids) = (BTreeMap::new(), Vec::new(), Vec::new());
     let mut options = call.args_from(2);
     while !options.is_empty() {
         let [option, value, rest @ ..] = options else { return Err(SYNTAX.into()) };
@@ -26,13 +28,13 @@ pub(super) fn select(call: &Call<'_>, mut skips_me: bool) -> Result<Vec<Arc<Clie
             "SKIPME" if value.eq_ignore_ascii_case(b"no") => skips_me = false,
             "ID" => ids.extend(take_ids(value, &mut options)?),
             "NOT-ID" => other_ids.extend(take_ids(value, &mut options)?),
-            option => filters.push(parse_filter(call, option, value)?),
+            option => drop(filters.insert(option.to_owned(), parse_filter(call, option, value)?)),
         }
     }
     other_ids.extend(skips_me.then_some(call.session.client.id));
     let mut clients = visible(call);
     clients.retain(|client| (ids.is_empty() || ids.contains(&client.id)) && !other_ids.contains(&client.id));
-    clients.retain(|client| filters.iter().all(|filter| filter(client)));
+    clients.retain(|client| filters.values().all(|filter| filter(client)));
     Ok(clients)
 }
 
