@@ -12,6 +12,13 @@
 //! the same bytes. The estimator is Otmar Ertl's ("New cardinality estimation algorithms for HyperLogLog sketches",
 //! 2017).
 
+mod estimate;
+mod patches;
+mod registers;
+
+pub(crate) use patches::Patches;
+pub(crate) use registers::Registers;
+
 const MAGIC: &[u8; 4] = b"HYLL";
 const HEADER_BYTES: usize = 16;
 const INDEX_BITS: u32 = 14;
@@ -19,6 +26,9 @@ const INDEX_BITS: u32 = 14;
 const RANK_BITS: usize = 64 - INDEX_BITS as usize;
 const REGISTERS: usize = 1 << INDEX_BITS;
 const REGISTER_BITS: usize = 6;
+/// In the dense form, this many registers fill `GROUP_BYTES` whole bytes.
+const GROUP_REGISTERS: usize = 4;
+const GROUP_BYTES: usize = GROUP_REGISTERS * REGISTER_BITS / 8;
 const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * REGISTER_BITS / 8;
 /// A sparse value that would grow beyond this size becomes dense (`hll-sparse-max-bytes`).
 const SPARSE_BYTES_MAX: usize = 3000;
@@ -26,11 +36,55 @@ const SPARSE_BYTES_MAX: usize = 3000;
 const SPARSE_RANK_MAX: u8 = 32;
 const SHORT_ZEROS_MAX: usize = 64;
 const VALUES_MAX: usize = 4;
+/// This bit of the header's last byte marks the cached estimate as out of date.
+const STALE_BIT: u8 = 0x80;
 const HASH_SEED: u64 = 0xadc8_3b19;
 
 /// The error for bytes that begin like a HyperLogLog but are not a valid one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Corrupt;
+
+/// A HyperLogLog value that is read in place. Its header is valid, but its sparse runs may be corrupt.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct View<'a> {
+    bytes: &'a [u8],
+}
+
+impl<'a> View<'a> {
+    /// Returns `None` if the bytes are not a HyperLogLog.
+    pub(crate) fn new(bytes: &'a [u8]) -> Option<Self> {
+        let is_valid = bytes.len() >= HEADER_BYTES
+            && bytes.starts_with(MAGIC)
+            && match bytes.get(MAGIC.len())? {
+                0 => bytes.len() == DENSE_BYTES,
+                1 => true,
+                _ => false,
+            };
+        is_valid.then_some(Self { bytes })
+    }
+
+    pub(crate) fn is_dense(self) -> bool {
+        self.bytes.get(MAGIC.len()) == Some(&0)
+    }
+
+    /// The bytes after the header.
+    fn body(self) -> &'a [u8] {
+        self.bytes.get(HEADER_BYTES..).unwrap_or_default()
+    }
+
+    /// Visits each run of a sparse value with the index of its first register. Fails unless the runs cover exactly all
+    /// registers.
+    fn visit_runs(self, mut visit: impl FnMut(usize, Run)) -> Result<(), Corrupt> {
+        let (mut rest, mut first) = (self.body(), 0);
+        while !rest.is_empty() {
+            let run = Run::read(rest).filter(|run| first + run.count <= REGISTERS).ok_or(Corrupt)?;
+            visit(first, run);
+            first += run.count;
+            rest = rest.get(run.bytes..).unwrap_or_default();
+        }
+        if first == REGISTERS { Ok(()) } else { Err(Corrupt) }
+    }
+}
 
 /// An owned copy of a HyperLogLog value, which can be modified.
 #[derive(Clone, Debug)]
@@ -48,39 +102,39 @@ impl Default for HyperLogLog {
     }
 }
 
-impl HyperLogLog {
-    /// Returns `None` if the bytes are not a HyperLogLog.
-    pub(crate) fn from_bytes(bytes: Vec<u8>) -> Option<Self> {
-        let is_valid = bytes.len() >= HEADER_BYTES
-            && bytes.starts_with(MAGIC)
-            && match bytes.get(MAGIC.len())? {
-                0 => bytes.len() == DENSE_BYTES,
-                1 => true,
-                _ => false,
-            };
-        is_valid.then_some(Self { bytes })
+impl From<View<'_>> for HyperLogLog {
+    fn from(value: View<'_>) -> Self {
+        Self { bytes: value.bytes.to_vec() }
     }
+}
 
+impl HyperLogLog {
     pub(crate) fn as_bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    pub(crate) fn is_dense(&self) -> bool {
-        self.bytes.get(MAGIC.len()) == Some(&0)
+    fn view(&self) -> View<'_> {
+        View { bytes: &self.bytes }
+    }
+
+    fn is_dense(&self) -> bool {
+        self.view().is_dense()
     }
 
     /// Adds an element. Returns whether the estimate may have changed.
     pub(crate) fn add(&mut self, element: &[u8]) -> Result<bool, Corrupt> {
-        let hash = murmur64(element);
-        let index = hash as usize & (REGISTERS - 1);
-        let rank = (hash >> INDEX_BITS | 1 << RANK_BITS).trailing_zeros() as u8 + 1;
+        let (index, rank) = index_and_rank(element);
         self.raise(index, rank)
     }
 
-    /// Merges `registers` into this value: each register keeps the higher of the two ranks.
-    pub(crate) fn merge(&mut self, registers: &Registers) -> Result<(), Corrupt> {
-        for (index, &rank) in registers.0.iter().enumerate().filter(|(_, rank)| **rank > 0) {
-            self.raise(index, rank)?;
+    /// Raises each register to its rank in `union`, which must already include this value.
+    pub(crate) fn raise_to(&mut self, union: &Registers) -> Result<(), Corrupt> {
+        if self.is_dense() {
+            self.store_dense(union);
+        } else {
+            for (index, rank) in union.non_zero() {
+                self.raise(index, rank)?;
+            }
         }
         self.invalidate_estimate();
         Ok(())
@@ -89,7 +143,7 @@ impl HyperLogLog {
     /// Marks the cached estimate in the header as out of date.
     pub(crate) fn invalidate_estimate(&mut self) {
         if let Some(top) = self.bytes.get_mut(HEADER_BYTES - 1) {
-            *top |= 0x80;
+            *top |= STALE_BIT;
         }
     }
 
@@ -98,16 +152,18 @@ impl HyperLogLog {
             return Ok(());
         }
         let mut registers = Registers::default();
-        registers.merge(self)?;
-        self.bytes.truncate(HEADER_BYTES);
+        registers.merge(self.view())?;
+        self.store_dense(&registers);
+        Ok(())
+    }
+
+    /// Replaces all registers, and makes the value dense.
+    fn store_dense(&mut self, registers: &Registers) {
         self.bytes.resize(DENSE_BYTES, 0);
         if let Some(encoding) = self.bytes.get_mut(MAGIC.len()) {
             *encoding = 0;
         }
-        for (index, &rank) in registers.0.iter().enumerate().filter(|(_, rank)| **rank > 0) {
-            self.raise_dense(index, rank);
-        }
-        Ok(())
+        registers.write_dense(self.bytes.get_mut(HEADER_BYTES..).unwrap_or_default());
     }
 
     fn raise(&mut self, index: usize, rank: u8) -> Result<bool, Corrupt> {
@@ -124,19 +180,8 @@ impl HyperLogLog {
     }
 
     fn raise_dense(&mut self, index: usize, rank: u8) -> bool {
-        let registers = self.bytes.get_mut(HEADER_BYTES..).unwrap_or_default();
-        if dense_register(registers, index) >= rank {
-            return false;
-        }
-        let (at, shift) = (index * REGISTER_BITS / 8, index * REGISTER_BITS % 8);
-        let mask = u16::from((1u8 << REGISTER_BITS) - 1) << shift;
-        let value = u16::from(rank) << shift;
-        for (byte, (mask, value)) in
-            registers.iter_mut().skip(at).zip(mask.to_le_bytes().into_iter().zip(value.to_le_bytes()))
-        {
-            *byte = *byte & !mask | value;
-        }
-        true
+        let (groups, _) = self.bytes.get_mut(HEADER_BYTES..).unwrap_or_default().as_chunks_mut();
+        groups.get_mut(index / GROUP_REGISTERS).is_some_and(|group| raise_in_group(group, index, rank))
     }
 
     /// Raises a register of the sparse form, and returns whether it changed. Returns `None`, without changing anything,
@@ -227,102 +272,23 @@ fn push_zeros(count: usize, out: &mut Vec<u8>) {
     }
 }
 
-fn dense_register(registers: &[u8], index: usize) -> u8 {
-    let (at, shift) = (index * REGISTER_BITS / 8, index * REGISTER_BITS % 8);
-    let byte = |at: usize| u16::from(registers.get(at).copied().unwrap_or(0));
-    ((byte(at) | byte(at + 1) << 8) >> shift) as u8 & ((1 << REGISTER_BITS) - 1)
+/// Raises the dense register `index`, given the group that holds it. Returns whether the register changed.
+fn raise_in_group(group: &mut [u8; GROUP_BYTES], index: usize, rank: u8) -> bool {
+    let [a, b, c] = *group;
+    let (word, shift) = (u32::from_le_bytes([a, b, c, 0]), index % GROUP_REGISTERS * REGISTER_BITS);
+    let (mask, rank) = (((1 << REGISTER_BITS) - 1) << shift, u32::from(rank) << shift);
+    if word & mask >= rank {
+        return false;
+    }
+    let [a, b, c, _] = (word & !mask | rank).to_le_bytes();
+    *group = [a, b, c];
+    true
 }
 
-/// The decoded registers of one value or of a union of values, one byte each.
-pub(crate) struct Registers(Vec<u8>);
-
-impl Default for Registers {
-    fn default() -> Self {
-        Self(vec![0; REGISTERS])
-    }
-}
-
-impl Registers {
-    /// Decodes a value's registers, which do not depend on its encoding or its cached estimate. Returns `None` if the
-    /// string is not a valid HyperLogLog.
-    pub(crate) fn of(value: &[u8]) -> Option<Vec<u8>> {
-        let value = value.starts_with(MAGIC).then(|| value.to_vec()).and_then(HyperLogLog::from_bytes)?;
-        let mut registers = Self::default();
-        registers.merge(&value).ok()?;
-        Some(registers.0)
-    }
-
-    pub(crate) fn merge(&mut self, by: &HyperLogLog) -> Result<(), Corrupt> {
-        let bytes = by.bytes.get(HEADER_BYTES..).unwrap_or_default();
-        if by.is_dense() {
-            for (index, register) in self.0.iter_mut().enumerate() {
-                *register = (*register).max(dense_register(bytes, index));
-            }
-            return Ok(());
-        }
-        let (mut rest, mut registers) = (bytes, self.0.iter_mut());
-        while !rest.is_empty() {
-            let run = Run::read(rest).ok_or(Corrupt)?;
-            for _ in 0..run.count {
-                let register = registers.next().ok_or(Corrupt)?;
-                *register = (*register).max(run.rank);
-            }
-            rest = rest.get(run.bytes..).unwrap_or_default();
-        }
-        // If the runs do not cover every register, the value is truncated.
-        if registers.next().is_some() { Err(Corrupt) } else { Ok(()) }
-    }
-
-    /// Estimates the number of distinct elements that were added. The standard error is 0.81%.
-    pub(crate) fn estimate(&self) -> u64 {
-        const ALPHA: f64 = 0.721_347_520_444_481_7;
-        let mut counts = [0.0f64; RANK_BITS + 2];
-        for &rank in &self.0 {
-            if let Some(count) = counts.get_mut(usize::from(rank)) {
-                *count += 1.0;
-            }
-        }
-        let m = REGISTERS as f64;
-        let [zeros, middle @ .., full] = counts;
-        let mut z = m * tau((m - full) / m);
-        for count in middle.iter().rev() {
-            z = (z + count) * 0.5;
-        }
-        z += m * sigma(zeros / m);
-        (ALPHA * m * m / z).round() as u64
-    }
-}
-
-fn tau(mut x: f64) -> f64 {
-    if x == 0.0 || x == 1.0 {
-        return 0.0;
-    }
-    let (mut y, mut z) = (1.0, 1.0 - x);
-    loop {
-        x = x.sqrt();
-        let before = z;
-        y *= 0.5;
-        z -= (1.0 - x).powi(2) * y;
-        if z == before {
-            return z / 3.0;
-        }
-    }
-}
-
-fn sigma(mut x: f64) -> f64 {
-    if x == 1.0 {
-        return f64::INFINITY;
-    }
-    let (mut y, mut z) = (1.0, x);
-    loop {
-        x *= x;
-        let before = z;
-        z += x * y;
-        y += y;
-        if z == before {
-            return z;
-        }
-    }
+/// The register that an element belongs to, and the rank that the element gives it.
+fn index_and_rank(element: &[u8]) -> (usize, u8) {
+    let hash = murmur64(element);
+    (hash as usize & (REGISTERS - 1), (hash >> INDEX_BITS | 1 << RANK_BITS).trailing_zeros() as u8 + 1)
 }
 
 /// Austin Appleby's MurmurHash64A, which every HyperLogLog of this layout uses.
@@ -350,9 +316,17 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    /// A value with the numbers as its elements, and an estimate that is out of date.
+    pub(super) fn value_of(numbers: std::ops::Range<u32>) -> HyperLogLog {
+        let mut value = HyperLogLog::default();
+        numbers.for_each(|number| _ = value.add(&number.to_le_bytes()).unwrap());
+        value.invalidate_estimate();
+        value
+    }
+
     fn estimate(of: &HyperLogLog) -> u64 {
         let mut registers = Registers::default();
-        registers.merge(of).unwrap();
+        registers.merge(of.view()).unwrap();
         registers.estimate()
     }
 
@@ -388,9 +362,9 @@ mod tests {
             let mut whole = HyperLogLog::default().bytes;
             whole.truncate(HEADER_BYTES);
             whole.extend(bytes);
-            if let Some(mut value) = HyperLogLog::from_bytes(whole) {
-                let _ = Registers::default().merge(&value);
-                let _ = value.raise(index, 7);
+            if let Some(value) = View::new(&whole) {
+                let _ = Registers::default().merge(value);
+                let _ = HyperLogLog::from(value).raise(index, 7);
             }
         }
     }

@@ -32,6 +32,7 @@ mod permit;
 mod rdb;
 mod record;
 mod resp;
+mod simd;
 mod slots;
 mod table;
 mod time;

@@ -1,16 +1,12 @@
 //! HyperLogLog commands, which estimate the number of distinct elements in at most 12 KB. All other commands see a
 //! HyperLogLog as a string.
 
-use super::bits::copy_string;
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
-use crate::hyperloglog::{Corrupt, HyperLogLog, Registers};
+use crate::hyperloglog::{Corrupt, HyperLogLog, Patches, Registers, View};
 use crate::keyspace::Key;
 use crate::record::Change;
 use crate::resp::ReplyBuf;
-
-/// Changed bytes that are at most this far apart are replicated as one byte range.
-const GAP_BYTES_MAX: usize = 8;
 
 impl From<Corrupt> for CommandError {
     fn from(_: Corrupt) -> Self {
@@ -22,7 +18,13 @@ pub(crate) fn pfadd(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     let [_, key, elements @ ..] = args else { return Err(CommandError::Syntax) };
     let key = txn.key(key);
     let before = read(txn, &key)?;
-    let mut after = before.clone().unwrap_or_default();
+    if let Some(dense) = before.filter(|value| value.is_dense()) {
+        let patches = Patches::adding(dense, elements);
+        patch(txn, &key, &patches);
+        reply.integer(i64::from(!patches.is_empty()));
+        return Ok(());
+    }
+    let mut after = before.map(HyperLogLog::from).unwrap_or_default();
     let mut changed = before.is_none();
     let added: Result<(), Corrupt> = elements.iter().try_for_each(|element| {
         changed |= after.add(element)?;
@@ -31,82 +33,81 @@ pub(crate) fn pfadd(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     // Elements that were added before the corruption was detected are kept, as in Valkey.
     if changed {
         after.invalidate_estimate();
-        write(txn, &key, before.as_ref(), &after);
+        write(txn, &key, &after);
     }
     added?;
     reply.integer(i64::from(changed));
     Ok(())
 }
 
-/// Recomputes the estimate on every call. A read must not cache the estimate in the value, because replicas serve reads
-/// too.
+/// Leaves the value unchanged, unlike Valkey, because replicas serve reads too.
 pub(crate) fn pfcount(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    let [_, keys @ ..] = args else { return Err(CommandError::Syntax) };
-    let mut registers = Registers::default();
-    for key in keys {
-        let key = txn.key(key);
-        txn.count_next_lookup();
-        if let Some(value) = read(txn, &key)? {
-            registers.merge(&value)?;
+    let estimate = match args {
+        [] => return Err(CommandError::Syntax),
+        [_, key] => {
+            let key = txn.key(key);
+            txn.count_next_lookup();
+            read(txn, &key)?.map_or(Ok(0), |value| value.estimate(key.hash))?
         }
-    }
-    reply.integer(i64::try_from(registers.estimate()).unwrap_or(i64::MAX));
+        [_, keys @ ..] => union(txn, keys)?.0.estimate(),
+    };
+    reply.integer(i64::try_from(estimate).unwrap_or(i64::MAX));
     Ok(())
 }
 
 pub(crate) fn pfmerge(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, keys @ ..] = args else { return Err(CommandError::Syntax) };
+    let (registers, any_dense) = union(txn, keys)?;
+    let [to, ..] = keys else { return Err(CommandError::Syntax) };
+    let to = txn.key(to);
+    let mut after = read(txn, &to)?.map(HyperLogLog::from).unwrap_or_default();
+    if any_dense {
+        after.make_dense()?;
+    }
+    after.raise_to(&registers)?;
+    txn.set_command_name("pfadd");
+    write(txn, &to, &after);
+    reply.ok();
+    Ok(())
+}
+
+/// Returns the union of the keys' values, and whether any of them is dense.
+fn union(txn: &mut Txn<'_>, keys: &[&[u8]]) -> Result<(Registers, bool), CommandError> {
     let (mut registers, mut any_dense) = (Registers::default(), false);
     for key in keys {
         let key = txn.key(key);
         txn.count_next_lookup();
         if let Some(value) = read(txn, &key)? {
             any_dense |= value.is_dense();
-            registers.merge(&value)?;
+            registers.merge(value)?;
         }
     }
-    let [to, ..] = keys else { return Err(CommandError::Syntax) };
-    let to = txn.key(to);
-    let before = read(txn, &to)?;
-    let mut after = before.clone().unwrap_or_default();
-    if any_dense {
-        after.make_dense()?;
-    }
-    after.merge(&registers)?;
-    txn.set_command_name("pfadd");
-    write(txn, &to, before.as_ref(), &after);
-    reply.ok();
-    Ok(())
+    Ok((registers, any_dense))
 }
 
-fn read(txn: &mut Txn<'_>, key: &Key<'_>) -> Result<Option<HyperLogLog>, CommandError> {
-    if txn.entry(key).is_none() {
-        return Ok(None);
-    }
-    let invalid = CommandError::Other("WRONGTYPE Key is not a valid HyperLogLog string value.");
-    HyperLogLog::from_bytes(copy_string(txn, key)?).map(Some).ok_or(invalid)
+fn read<'t>(txn: &'t mut Txn<'_>, key: &Key<'_>) -> Result<Option<View<'t>>, CommandError> {
+    let Some(entry) = txn.entry(key) else { return Ok(None) };
+    let bytes = entry.value().string().ok_or(CommandError::WrongType)?;
+    View::new(bytes).map(Some).ok_or(CommandError::Other("WRONGTYPE Key is not a valid HyperLogLog string value."))
 }
 
-/// Stores `after`. If the length is unchanged, records only the bytes that differ, since a dense value has 12 KB.
-fn write(txn: &mut Txn<'_>, key: &Key<'_>, before: Option<&HyperLogLog>, after: &HyperLogLog) {
+/// Stores `after`. If the length is unchanged, records only the bytes that differ.
+fn write(txn: &mut Txn<'_>, key: &Key<'_>, after: &HyperLogLog) {
     let after = after.as_bytes();
-    let before = before.map(HyperLogLog::as_bytes).filter(|before| before.len() == after.len());
-    let Some(before) = before else {
+    let before = txn.peek(key).and_then(|entry| entry.value().string());
+    let Some(before) = before.filter(|before| before.len() == after.len()) else {
         return txn.replace_string(key, after);
     };
-    let mut runs: Vec<std::ops::Range<usize>> = Vec::new();
-    for (at, _) in before.iter().zip(after).enumerate().filter(|(_, (a, b))| a != b) {
-        match runs.last_mut() {
-            Some(run) if at - run.end <= GAP_BYTES_MAX => run.end = at + 1,
-            _ => runs.push(at..at + 1),
-        }
-    }
-    if runs.is_empty() {
+    let patches = Patches::between(before, after);
+    if patches.is_empty() {
         // PFMERGE may add nothing, but clients that watch the key must still see a change.
-        runs.push(0..1);
+        txn.apply(key, &Change::Splice { offset: 0, bytes: after.get(..1).unwrap_or_default() });
     }
-    for run in runs {
-        let offset = run.start as u64;
-        txn.apply(key, &Change::Splice { offset, bytes: after.get(run).unwrap_or_default() });
+    patch(txn, key, &patches);
+}
+
+fn patch(txn: &mut Txn<'_>, key: &Key<'_>, patches: &Patches) {
+    for (offset, bytes) in patches.iter() {
+        txn.apply(key, &Change::Splice { offset: offset as u64, bytes });
     }
 }
