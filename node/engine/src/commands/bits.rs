@@ -6,16 +6,9 @@ use crate::engine::Txn;
 use crate::keyspace::{Key, STRING_BYTES_MAX};
 use crate::record::Change;
 use crate::resp::{ReplyBuf, parse_int};
+use crate::simd::vectorized;
 
-/// Returns a copy of a string's bytes, or an empty vector if the key is absent.
-pub(super) fn copy_string(txn: &mut Txn<'_>, key: &Key<'_>) -> Result<Vec<u8>, CommandError> {
-    match txn.entry(key) {
-        None => Ok(Vec::new()),
-        Some(entry) => entry.value().with_string(<[u8]>::to_vec).ok_or(CommandError::WrongType),
-    }
-}
-
-/// Like [`copy_string`], but passes the bytes to `read` without copying them.
+/// Passes a string's bytes to `read`. An absent key counts as an empty string.
 fn with_string<R>(txn: &mut Txn<'_>, key: &Key<'_>, read: impl FnOnce(&[u8]) -> R) -> Result<R, CommandError> {
     match txn.entry(key) {
         None => Ok(read(&[])),
@@ -102,9 +95,53 @@ fn count_ones(bytes: &[u8], range: std::ops::Range<usize>) -> usize {
     if first >= last {
         return range.filter(|bit| bit_at(bytes, *bit) == 1).count();
     }
-    let whole: usize = bytes.get(first..last).unwrap_or_default().iter().map(|byte| byte.count_ones() as usize).sum();
+    let whole = vectorized(
+        #[inline(always)]
+        || count_ones_in_bytes(bytes.get(first..last).unwrap_or_default()),
+    );
     let edges = (range.start..first * 8).chain(last * 8..range.end);
     whole + edges.filter(|bit| bit_at(bytes, *bit) == 1).count()
+}
+
+#[inline(always)]
+fn count_ones_in_bytes(bytes: &[u8]) -> usize {
+    let (words, rest) = bytes.as_chunks();
+    let mut ones = 0;
+    for word in words {
+        ones += u64::from_ne_bytes(*word).count_ones() as usize;
+    }
+    ones + rest.iter().map(|byte| byte.count_ones() as usize).sum::<usize>()
+}
+
+/// Returns the offset of the first bit in `range` that equals `bit`.
+fn find_bit(bytes: &[u8], range: std::ops::Range<usize>, bit: u8) -> Option<usize> {
+    let first = range.start.div_ceil(8);
+    let whole = bytes.get(first..range.end / 8).unwrap_or_default();
+    let skipped = vectorized(
+        #[inline(always)]
+        || count_leading(whole, if bit == 0 { 0xff } else { 0 }),
+    );
+    let (head, tail) = (range.start..range.end.min(first * 8), (first + skipped) * 8..range.end);
+    head.chain(tail).find(|at| bit_at(bytes, *at) == bit)
+}
+
+/// Counts the bytes at the start that equal `filler`.
+#[inline(always)]
+fn count_leading(bytes: &[u8], filler: u8) -> usize {
+    const BLOCK_BYTES: usize = 128;
+    let mut count = 0;
+    for block in bytes.as_chunks::<BLOCK_BYTES>().0 {
+        // The inner loop vectorizes because it has no early exit.
+        let mut difference = 0;
+        for byte in block {
+            difference |= byte ^ filler;
+        }
+        if difference != 0 {
+            break;
+        }
+        count += BLOCK_BYTES;
+    }
+    count + bytes.iter().skip(count).take_while(|byte| **byte == filler).count()
 }
 
 pub(crate) fn bitcount(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
@@ -126,21 +163,9 @@ pub(crate) fn bitpos(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let is_absent = txn.entry(&key).is_none();
     let found = with_string(txn, &key, |bytes| {
         let range = bit_range(clamped_byte_range, bytes, (start, end.unwrap_or(-1)), in_bits);
-        let skipped = if bit == 0 { 0xff } else { 0 };
-        let (is_empty, after) = (range.is_empty(), range.end);
-        let mut at = range.start;
-        while at < range.end {
-            // Skip a whole byte if it cannot contain the bit.
-            if at.is_multiple_of(8) && at + 8 <= range.end && bytes.get(at / 8) == Some(&skipped) {
-                at += 8;
-            } else if bit_at(bytes, at) == bit {
-                return Some(at);
-            } else {
-                at += 1;
-            }
-        }
         // If no end was given, the string counts as padded with zeros on the right.
-        (bit == 0 && end.is_none() && !is_empty).then_some(after)
+        let padding = (bit == 0 && end.is_none() && !range.is_empty()).then_some(range.end);
+        find_bit(bytes, range, bit).or(padding)
     })?;
     reply.integer(match found {
         _ if is_absent => -i64::from(bit),
@@ -168,21 +193,20 @@ enum BitOperation {
 
 impl BitOperation {
     /// Combines the sources into `len` bytes. Shorter sources are padded with zeros.
+    #[inline(always)]
     fn apply(self, first: &[u8], others: &[&[u8]], len: usize) -> Vec<u8> {
-        let mut result = vec![0; len];
-        if self.compares_first() {
-            others.iter().for_each(|other| merge(&mut result, other, |a, b| a | b));
-        } else {
-            merge(&mut result, first, |_, first| first);
-        }
+        let (start, others) = match others {
+            [second, rest @ ..] if self.compares_first() => (*second, rest),
+            _ => (first, others),
+        };
+        let mut result = Vec::with_capacity(len);
+        result.extend_from_slice(start);
+        result.resize(len, 0);
         match self {
-            Self::And => others.iter().for_each(|other| merge(&mut result, other, |a, b| a & b)),
-            Self::Or => others.iter().for_each(|other| merge(&mut result, other, |a, b| a | b)),
-            Self::Xor => others.iter().for_each(|other| merge(&mut result, other, |a, b| a ^ b)),
+            Self::And => merge(&mut result, others, |a, b| a & b),
+            Self::Or | Self::Diff | Self::Diff1 | Self::AndOr => merge(&mut result, others, |a, b| a | b),
+            Self::Xor => merge(&mut result, others, |a, b| a ^ b),
             Self::Not => result.iter_mut().for_each(|byte| *byte = !*byte),
-            Self::Diff => merge(&mut result, first, |others, first| first & !others),
-            Self::Diff1 => merge(&mut result, first, |others, first| others & !first),
-            Self::AndOr => merge(&mut result, first, |others, first| first & others),
             Self::One => {
                 let mut seen = result.clone();
                 for other in others {
@@ -191,6 +215,12 @@ impl BitOperation {
                     }
                 }
             }
+        }
+        match self {
+            Self::Diff => merge(&mut result, &[first], |others, first| first & !others),
+            Self::Diff1 => merge(&mut result, &[first], |others, first| others & !first),
+            Self::AndOr => merge(&mut result, &[first], |others, first| first & others),
+            Self::And | Self::Or | Self::Xor | Self::Not | Self::One => {}
         }
         result
     }
@@ -201,11 +231,16 @@ impl BitOperation {
     }
 }
 
-fn merge(result: &mut [u8], source: &[u8], combine: impl Fn(u8, u8) -> u8) {
-    result.iter_mut().zip(source).for_each(|(byte, other)| *byte = combine(*byte, *other));
-    // Past the end of `source`, the operand is zero padding, so each operation either keeps or clears those bytes.
-    if combine(u8::MAX, 0) == 0 {
-        result.get_mut(source.len()..).unwrap_or_default().fill(0);
+#[inline(always)]
+fn merge(result: &mut [u8], sources: &[&[u8]], combine: impl Fn(u8, u8) -> u8) {
+    for source in sources {
+        for (byte, other) in result.iter_mut().zip(*source) {
+            *byte = combine(*byte, *other);
+        }
+        // Past the end of `source`, the operand is zero padding, so each operation either keeps or clears those bytes.
+        if combine(u8::MAX, 0) == 0 {
+            result.get_mut(source.len()..).unwrap_or_default().fill(0);
+        }
     }
 }
 
@@ -239,7 +274,10 @@ pub(crate) fn bitop(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     let source = |key: &&[u8]| txn.peek(&txn.key(key)).and_then(|entry| entry.value().string()).unwrap_or_default();
     let sources: Vec<&[u8]> = keys.iter().map(source).collect();
     let (first, others) = sources.split_first().ok_or(CommandError::Syntax)?;
-    let result = operation.apply(first, others, len);
+    let result = vectorized(
+        #[inline(always)]
+        || operation.apply(first, others, len),
+    );
     let to = txn.key(to);
     if len > 0 {
         txn.apply(&to, &Change::Put { value: &result, expires_at: None });
@@ -458,6 +496,60 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
+        #[test]
+        fn both_paths_count_long_strings(bytes in prop::collection::vec(any::<u8>(), 0..1000)) {
+            let expected = (0..bytes.len() * 8).filter(|bit| bit_at(&bytes, *bit) == 1).count();
+            prop_assert_eq!(count_ones(&bytes, 0..bytes.len() * 8), expected);
+            prop_assert_eq!(count_ones_in_bytes(&bytes), expected);
+        }
+
+        #[test]
+        fn both_paths_find_the_first_bit(
+            flipped in prop::collection::vec(0usize..4800, 0..4),
+            start in 0usize..4800,
+            len in prop_oneof![0usize..20, 0usize..4800],
+            bit in 0u8..2,
+        ) {
+            let filler = if bit == 0 { 0xff } else { 0 };
+            let mut bytes = [filler; 600];
+            flipped.iter().for_each(|at| bytes[at / 8] ^= 0x80 >> (at % 8));
+            for start in flipped.iter().map(|at| at.saturating_sub(start % 12)).chain([start]) {
+                let range = start..(start + len).min(4800);
+                let expected = range.clone().find(|at| bit_at(&bytes, *at) == bit);
+                prop_assert_eq!(find_bit(&bytes, range, bit), expected);
+            }
+            prop_assert_eq!(count_leading(&bytes, filler), bytes.iter().take_while(|byte| **byte == filler).count());
+        }
+
+        #[test]
+        fn both_paths_combine_bit_by_bit(
+            sources in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 2..5),
+        ) {
+            use BitOperation::{And, AndOr, Diff, Diff1, Not, One, Or, Xor};
+            let sources: Vec<&[u8]> = sources.iter().map(Vec::as_slice).collect();
+            let (first, len) = (sources[0], sources.iter().map(|source| source.len()).max().unwrap());
+            for operation in [And, Or, Xor, Not, Diff, Diff1, AndOr, One] {
+                let others = if operation == Not { &[] } else { &sources[1..] };
+                let result = operation.apply(first, others, len);
+                prop_assert_eq!(result.len(), len);
+                prop_assert_eq!(&result, &vectorized(#[inline(always)] || operation.apply(first, others, len)));
+                for at in 0..len * 8 {
+                    let (first, ones) = (bit_at(first, at), others.iter().map(|other| bit_at(other, at)).sum::<u8>());
+                    let expected = match operation {
+                        And => usize::from(first + ones) == sources.len(),
+                        Or => first + ones > 0,
+                        Xor => (first + ones) % 2 == 1,
+                        Not => first == 0,
+                        Diff => first == 1 && ones == 0,
+                        Diff1 => first == 0 && ones > 0,
+                        AndOr => first == 1 && ones > 0,
+                        One => first + ones == 1,
+                    };
+                    prop_assert_eq!(bit_at(&result, at) == 1, expected, "bit {} of {:?}", at, operation);
+                }
+            }
+        }
+
         #[test]
         fn ones_are_counted_as_if_one_by_one(bytes: Vec<u8>, start in -90i64..90, end in -90i64..90, in_bits: bool) {
             let range = bit_range(byte_range, &bytes, (start, end), in_bits);
