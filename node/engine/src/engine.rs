@@ -201,6 +201,8 @@ pub struct Engine {
     pub libraries: Libraries,
     /// Keys with blocked requests that could not be served yet and must be retried.
     waiter_retries: blocking::Retries,
+    /// How many requests have blocked so far. The count orders the waiters in their queues.
+    waiter_arrivals: AtomicU64,
     pub refills: Refills,
     shared: LaneShared,
     tag_sweep: Mutex<tags::Sweep>,
@@ -251,6 +253,7 @@ impl Engine {
             script_caches: ScriptCaches::default(),
             libraries: Libraries::default(),
             waiter_retries: blocking::Retries::default(),
+            waiter_arrivals: AtomicU64::new(0),
             refills,
             shared,
             tag_sweep: Mutex::default(),

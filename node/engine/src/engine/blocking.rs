@@ -15,7 +15,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use ringmaster_ring::{Database, Seq};
@@ -67,6 +67,8 @@ pub struct Waiter {
     db: Database,
     protocol: Protocol,
     state: Mutex<State>,
+    /// Set when the request is queued.
+    arrival: OnceLock<u64>,
     /// Called once the waiter is served, while lanes are held: it must neither block nor call the engine.
     wake: Box<dyn Fn() + Send + Sync>,
     /// Called with the arguments before the waiter is served, under the same conditions as `wake`.
@@ -129,7 +131,7 @@ impl Waiter {
     ) -> Arc<Self> {
         let (args, state) = (args.iter().map(|arg| arg.to_vec()).collect(), Mutex::new(State::New));
         let (wake, is_permitted, is_refused) = (Box::new(wake), Box::new(is_permitted), AtomicBool::new(false));
-        Arc::new(Self { spec, args, db, protocol, state, wake, is_permitted, is_refused })
+        Arc::new(Self { spec, args, db, protocol, state, arrival: OnceLock::new(), wake, is_permitted, is_refused })
     }
 
     /// Whether the request was no longer permitted when its data arrived. The waiter is woken in that case, too.
@@ -171,6 +173,11 @@ impl Waiter {
 }
 
 impl BlockedRequest for Waiter {
+    fn arrival(&self) -> u64 {
+        // No queue has a waiter with the number `u64::MAX`, so cancelling a wait that never began removes nothing.
+        self.arrival.get().copied().unwrap_or(u64::MAX)
+    }
+
     fn reads_group(&self) -> bool {
         self.spec.name == "xreadgroup"
     }
@@ -182,7 +189,7 @@ impl BlockedRequest for Waiter {
 
 impl fmt::Debug for Waiter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { spec, db, state, args: _, protocol: _, wake: _, is_permitted: _, is_refused: _ } = self;
+        let Self { spec, db, state, arrival: _, args: _, protocol: _, wake: _, is_permitted: _, is_refused: _ } = self;
         f.debug_struct("Waiter")
             .field("command", &spec.name)
             .field("db", db)
@@ -218,6 +225,8 @@ impl Engine {
             None => new_waiter(args),
         };
         *waiter.state() = State::Waiting(wait.kind);
+        // The lanes of all its keys are held, so the waiter gets a higher number than any waiter in their queues.
+        waiter.arrival.get_or_init(|| self.waiter_arrivals.fetch_add(1, Ordering::Relaxed));
         for key in args.get(wait.keys.clone()).unwrap_or_default() {
             let key = txn.key(key);
             if let Some(lane) = txn.held_mut(lane_of(key.slot)) {
@@ -243,10 +252,11 @@ impl Engine {
         }
         while let Some((db, bytes)) = txn.take_ready_key() {
             let key = Key::new(self.seed, db, &bytes);
-            let mut index = 0;
+            let mut from = 0;
             while let Some(waiter) =
-                txn.held_mut(lane_of(key.slot)).and_then(|lane| lane.waiting.get::<Waiter>(&key, index))
+                txn.held_mut(lane_of(key.slot)).and_then(|lane| lane.waiting.next::<Waiter>(&key, from))
             {
+                from = waiter.arrival() + 1;
                 if waiter.is_finished() {
                     if let Some(lane) = txn.held_mut(lane_of(key.slot)) {
                         lane.waiting.remove(db, &bytes, &*waiter);
@@ -254,18 +264,15 @@ impl Engine {
                     continue;
                 }
                 if !self.can_serve(txn, &key, &waiter) {
-                    index += 1;
                     if txn.peek(&key).is_none() {
-                        let Some(next) = next_without_data(txn, &key, index) else { break };
-                        index = next;
+                        let Some(next) = next_without_data(txn, &key, from) else { break };
+                        from = next;
                     }
                     continue;
                 }
                 let lanes = self.lanes_of(waiter.db, waiter.spec, &waiter.args());
                 if lanes.is_ok_and(|lanes| lanes.numbers().all(|number| txn.held_mut(number).is_some())) {
-                    if !self.serve(txn, &waiter) {
-                        index += 1;
-                    }
+                    self.serve(txn, &waiter);
                 } else {
                     cross_lane.push((db, bytes));
                     break;
@@ -293,13 +300,13 @@ impl Engine {
         let mut keys = std::collections::VecDeque::from(keys);
         while let Some((db, bytes)) = keys.pop_front() {
             let key = Key::new(self.seed, db, &bytes);
-            let mut index = 0;
+            let mut from = 0;
             loop {
                 let Ok(lane) = self.lanes.lock_unless_busy(lane_of(key.slot)) else {
                     self.waiter_retries.schedule((db, bytes));
                     break;
                 };
-                let Some(waiter) = lane.waiting.get::<Waiter>(&key, index) else { break };
+                let Some(waiter) = lane.waiting.next::<Waiter>(&key, from) else { break };
                 drop(lane);
                 let Ok(lanes) = self.lanes_of(waiter.db, waiter.spec, &waiter.args()) else { break };
                 let lanes = Lanes::many(lanes.numbers().chain([lane_of(key.slot)]).collect());
@@ -316,14 +323,15 @@ impl Engine {
                     break;
                 }
                 if txn.peek(&key).is_none() {
-                    let Some(next) = next_without_data(&mut txn, &key, index) else { break };
-                    if next > index {
-                        index = next;
+                    let Some(next) = next_without_data(&mut txn, &key, from) else { break };
+                    if next > waiter.arrival() {
+                        from = next;
                         continue;
                     }
                 }
-                if !self.can_serve(&mut txn, &key, &waiter) || !self.serve(&mut txn, &waiter) {
-                    index += 1;
+                from = waiter.arrival() + 1;
+                if self.can_serve(&mut txn, &key, &waiter) {
+                    self.serve(&mut txn, &waiter);
                 }
                 // The request may have moved data to another key (BLMOVE) that other requests wait for.
                 let (more, appended) = (self.serve_waiters(&mut txn), txn.appended);
@@ -351,19 +359,19 @@ impl Engine {
         }
     }
 
-    /// Reruns a waiter's command. Returns whether that ended its wait.
-    fn serve(&self, txn: &mut Txn<'_>, waiter: &Arc<Waiter>) -> bool {
+    /// Reruns a waiter's command. That ends its wait, unless the command again finds no data or is refused.
+    fn serve(&self, txn: &mut Txn<'_>, waiter: &Arc<Waiter>) {
         // The state stays locked while the command runs, so that the wait cannot be cancelled half-way.
         let mut state = waiter.state();
         if !matches!(*state, State::Waiting(_)) {
-            return false;
+            return;
         }
         let (args, mut reply) = (waiter.args(), ReplyBuf::new(waiter.protocol));
         if waiter.is_refused() || !(waiter.is_permitted)(&args) {
             waiter.is_refused.store(true, Ordering::Release);
             drop(state);
             (waiter.wake)();
-            return false;
+            return;
         }
         let saved_db = std::mem::replace(&mut txn.db, waiter.db);
         txn.wait = None;
@@ -383,7 +391,7 @@ impl Engine {
             // If that change made the key ready again, the command would be retried forever.
             txn.truncate_ready_keys(&ready_counts);
             txn.commit();
-            return false;
+            return;
         }
         let (after, wrote) = txn.commit();
         if waiter.reads_group() {
@@ -398,7 +406,6 @@ impl Engine {
         *state = State::Served(WaiterReply { reply: reply.take(), after, wrote });
         drop(state);
         (waiter.wake)();
-        true
     }
 }
 
@@ -437,8 +444,8 @@ impl Txn<'_> {
     }
 }
 
-/// The queue index, from `index` on, of the next waiter that can be served although its key is absent.
-fn next_without_data(txn: &mut Txn<'_>, key: &Key<'_>, index: usize) -> Option<usize> {
+/// The arrival number, from `from` on, of the next waiter that can be served although its key is absent.
+fn next_without_data(txn: &mut Txn<'_>, key: &Key<'_>, from: u64) -> Option<u64> {
     let is_held = txn.is_refill_held(key);
-    txn.lane(key).waiting.next_without_data(key, index, is_held)
+    txn.lane(key).waiting.next_without_data(key, from, is_held)
 }
