@@ -444,7 +444,7 @@ impl Engine {
         let runs_scripts = queued.iter().any(|command| command.spec.flags.has(Flags::SCRIPT));
         let _running =
             (runs_scripts || suspend.is_some()).then(|| script::RunningGuard::begin(&self.lanes.suspensions));
-        let mut numbers = Vec::new();
+        let (mut numbers, mut needs_all_lanes) = (Vec::with_capacity(queued.len()), false);
         for command in queued {
             if let Some(slot) = ctx.db.slot() {
                 numbers.extend((command.spec.accesses_data() || command.changes_scripts()).then(|| lane_of(slot)));
@@ -456,15 +456,16 @@ impl Engine {
             }
             match self.lanes_of(ctx.db, command.spec, command.args) {
                 // A script may use any key: see `script`.
-                Ok(_) if command.spec.flags.has(Flags::SCRIPT) => numbers.extend(0..LANE_COUNT),
-                Ok(Lanes::None) if access_of(command.spec).is_some() => numbers.extend(0..LANE_COUNT),
+                Ok(_) if command.spec.flags.has(Flags::SCRIPT) => needs_all_lanes = true,
+                Ok(Lanes::None) if access_of(command.spec).is_some() => needs_all_lanes = true,
                 Ok(lanes) => numbers.extend(lanes.numbers()),
-                Err(_) => numbers.extend(0..LANE_COUNT),
+                Err(_) => needs_all_lanes = true,
             }
         }
         let writes =
             queued.iter().any(|command| access_of(command.spec) == Some(Access::Write) || command.changes_scripts());
-        let Ok(mut txn) = self.begin_unless_busy(Lanes::many(numbers), ctx) else { return ExecOutcome::NotPermitted };
+        let lanes = if needs_all_lanes { Lanes::all() } else { Lanes::many(numbers) };
+        let Ok(mut txn) = self.begin_unless_busy(lanes, ctx) else { return ExecOutcome::NotPermitted };
         if txn.holds_lanes() && !txn.request_access(if writes { Access::Write } else { Access::Read }) {
             return ExecOutcome::NotPermitted;
         }

@@ -23,7 +23,7 @@ impl Lanes {
     pub(super) fn many(mut numbers: Vec<usize>) -> Self {
         numbers.sort_unstable();
         numbers.dedup();
-        Self::Many(numbers)
+        if let [number] = numbers[..] { Self::One(number) } else { Self::Many(numbers) }
     }
 
     pub(super) fn numbers(self) -> impl Iterator<Item = usize> {
@@ -74,13 +74,22 @@ impl Engine {
             let lane = self.lanes.lock_unless_busy(number)?;
             return Ok(Txn::with(self, Some(lane), Vec::new(), ctx));
         }
-        let lanes: Result<Vec<LaneGuard<'e>>, LaneBusy> =
-            lanes.numbers().map(|number| self.lanes.lock_unless_busy(number)).collect();
-        let lanes = lanes?;
-        if lanes.len() == LANE_COUNT && self.slots.has_parked() {
+        let (first, others) = self.lock_several(lanes)?;
+        Ok(Txn::with(self, first, others, ctx))
+    }
+
+    /// Returns the guard of the lowest lane, and those of the others.
+    fn lock_several(&self, lanes: Lanes) -> Result<(Option<LaneGuard<'_>>, Vec<LaneGuard<'_>>), LaneBusy> {
+        let mut numbers = lanes.numbers();
+        let first = numbers.next().map(|number| self.lanes.lock_unless_busy(number)).transpose()?;
+        let mut others = Vec::with_capacity(numbers.size_hint().0);
+        for number in numbers {
+            others.push(self.lanes.lock_unless_busy(number)?);
+        }
+        if others.len() == LANE_COUNT - 1 && self.slots.has_parked() {
             return Err(LaneBusy);
         }
-        Ok(Txn::new(self, lanes.into_iter(), ctx))
+        Ok((first, others))
     }
 
     /// Locks the lanes of these slots, if all of the slots are served and a write is permitted. Other slots may be

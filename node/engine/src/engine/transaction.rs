@@ -70,7 +70,7 @@ impl QueuedScript<'_, '_> {
     /// Runs a script. It cannot lock more lanes, so a command on a key in another lane is an error.
     pub fn run(self, call: &ScriptCall<'_>, script: ScriptFn<'_>, reply: &mut ReplyBuf) {
         let (start, db) = (reply.len(), self.txn.db);
-        let holds_all_lanes = self.txn.held_numbers().len() == LANE_COUNT;
+        let holds_all_lanes = self.txn.held().count() == LANE_COUNT;
         let memory_check = self.engine.check_room_for_queued_script(self.txn);
         if !self.engine.run_script(self.txn, call, memory_check, holds_all_lanes, script, reply) {
             reply.truncate(start);
