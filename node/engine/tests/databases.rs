@@ -231,3 +231,15 @@ fn records_use_no_new_database_below_the_required_feature_level() {
     run_on(&engine, SHOP, "FLUSHALL");
     assert_eq!(engine.log().read_after(before, 1_000).unwrap().unwrap().bytes[..], [3, 1, 16, 16]);
 }
+
+#[test]
+fn counting_all_databases_at_once_agrees_with_dbsize() {
+    let engine = shard();
+    for (step, db) in (0..400_usize).zip(USED.into_iter().cycle()) {
+        let line = if step % 5 == 0 { format!("DEL k{}", step % 31) } else { format!("SET k{} v", step % 31) };
+        run_on(&engine, db, &line);
+        let one_by_one: Vec<_> = db.siblings().map(|db| (db, engine.dbsize(db))).collect();
+        assert_eq!(engine.sibling_sizes(db), one_by_one);
+    }
+    assert!(USED.iter().all(|db| engine.dbsize(*db) > 0));
+}

@@ -63,6 +63,18 @@ impl Engine {
         self.sum_over_lanes(|lane, own| lane.len_of_db(db, own))
     }
 
+    /// The [`dbsize`](Self::dbsize) of each database that a client in `db` can select. Locks each lane only once.
+    pub fn sibling_sizes(&self, db: Database) -> Vec<(Database, u64)> {
+        let mut sizes: Vec<_> = db.siblings().map(|db| (db, 0)).collect();
+        for lane in self.lanes.each_unless_busy() {
+            let own = self.slots.own_in(lane.number);
+            for (db, keys) in sizes.iter_mut().filter(|(db, _)| lane.may_have_keys_of(*db)) {
+                *keys += lane.len_of_db(*db, own) as u64;
+            }
+        }
+        sizes
+    }
+
     /// How many keys with an expiry are in the slots that the shard owns.
     pub fn volatile_key_count(&self) -> u64 {
         self.sum_over_lanes(Lane::volatile)

@@ -132,6 +132,15 @@ impl Lane {
         self.len
     }
 
+    /// Whether the lane may have keys of a database. This is much cheaper than counting them.
+    pub(crate) fn may_have_keys_of(&self, db: Database) -> bool {
+        match db.account() {
+            0 => true,
+            _ if is_bucket(db) => self.buckets.by_db.contains_key(&db),
+            _ => !self.other_db_counts.is_empty(),
+        }
+    }
+
     /// The entry of a key, expired or not. An entry that a tag flush has invalidated counts as absent.
     pub(crate) fn entry(&self, key: &Key<'_>) -> Option<&Entry> {
         let entry = self.entries(key.db, key.slot)?.get(key.hash, |entry| entry.has_key(key.db, key.bytes));

@@ -335,8 +335,8 @@ fn keyspace(call: &Call<'_>, lines: &mut Lines) {
         // Counting keys locks every lane, and the calling script holds some.
         return;
     }
-    for db in call.session.db.siblings() {
-        database(call, &format!("db{}", db.number()), (db, engine.dbsize(db)), lines);
+    for (db, keys) in engine.sibling_sizes(call.session.db) {
+        database(call, &format!("db{}", db.number()), (db, keys), lines);
     }
 }
 
