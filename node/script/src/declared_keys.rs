@@ -24,7 +24,8 @@ const FORBIDDEN_NAMES: [&[u8]; 9] =
 /// Returns whether the script uses only keys from its `KEYS` table.
 pub(crate) fn uses_declared_keys_alone(source: &[u8]) -> bool {
     let Some(tokens) = tokenize(source) else { return false };
-    let script = Analyzer { aliases: aliases_of(&tokens), tokens: &tokens };
+    let aliases = (0..tokens.len()).filter_map(|at| declared_alias(&tokens, at)).collect();
+    let script = Analyzer { aliases, tokens: &tokens };
     (0..tokens.len()).all(|at| script.is_harmless(at))
 }
 
@@ -56,7 +57,7 @@ impl<'a> Analyzer<'a> {
             b"KEYS" => self.end_of_key(at).is_some_and(|end| !self.may_be_assigned(end)),
             b"function" => !self.parameters(at).any(|name| self.is_reserved(name)),
             name if self.aliases.contains(&name) => {
-                self.is_declaration(at) || !self.may_be_assigned(at.saturating_add(1))
+                declared_alias(self.tokens, at).is_some() || !self.may_be_assigned(at.saturating_add(1))
             }
             _ => true,
         }
@@ -74,13 +75,6 @@ impl<'a> Analyzer<'a> {
         })
     }
 
-    /// Returns whether the name at `at` is being declared by `local name = KEYS[…]`. [`aliases_of`] checks that the
-    /// statement ends there.
-    fn is_declaration(&self, at: usize) -> bool {
-        let is_local = at.checked_sub(1).is_some_and(|before| self.tokens.get(before) == Some(&Token::Name(b"local")));
-        is_local && self.is_symbol(at.saturating_add(1), b"=") && self.end_of_key(at.saturating_add(2)).is_some()
-    }
-
     /// Returns whether the variable that ends before token `end` may be the target of an assignment: `a = …`,
     /// `a, b.c = …` or `for a, b in …`.
     fn may_be_assigned(&self, end: usize) -> bool {
@@ -94,6 +88,8 @@ impl<'a> Analyzer<'a> {
                 Token::Symbol(b"=") | Token::Name(b"in") => return true,
                 Token::Symbol(b"," | b"." | b":") => expects_name = true,
                 Token::Name(_) if expects_name => expects_name = false,
+                // A call such as `f"x"` may be part of a later target.
+                Token::Literal(_) if !expects_name => {}
                 // Another statement starts here, or the variable is part of an expression.
                 _ => return false,
             }
@@ -136,8 +132,11 @@ impl<'a> Analyzer<'a> {
                 let last = usize::try_from(last).unwrap_or(usize::MAX);
                 (first..=last).step_by(step).all(|index| arguments.get(index).is_some_and(is_key))
             }
-            // All remaining arguments are keys, as in `DEL`.
-            Keys::Range { first, last: -1, step: 1 } => arguments.iter().skip(first).all(is_key),
+            // All remaining arguments are keys, as in `DEL`. The last argument must be among them: `unpack` could
+            // expand it into more arguments.
+            Keys::Range { first, last: -1, step: 1 } => {
+                arguments.len() > first && arguments.iter().skip(first).all(is_key)
+            }
             _ => false,
         }
     }
@@ -188,24 +187,20 @@ fn end_of_key(tokens: &[Token<'_>], at: usize) -> Option<usize> {
     None
 }
 
-/// Returns the local variables that are declared as exactly `local name = KEYS[…]`, with nothing more in the
+/// Returns the name at `at`, if it is being declared by exactly `local name = KEYS[…]`, with nothing more in the
 /// expression.
-fn aliases_of<'a>(tokens: &[Token<'a>]) -> Vec<&'a [u8]> {
-    let mut aliases = Vec::new();
-    for (at, window) in tokens.windows(3).enumerate() {
-        let [Token::Name(b"local"), Token::Name(name), Token::Symbol(b"=")] = window else { continue };
-        let Some(end) = end_of_key(tokens, at.saturating_add(3)) else { continue };
-        // The next statement must start with a name. An opening parenthesis would continue this one as a call.
-        let is_complete = match tokens.get(end) {
-            None | Some(Token::Symbol(b";")) => true,
-            Some(Token::Name(word)) => !matches!(*word, b"and" | b"or"),
-            _ => false,
-        };
-        if is_complete {
-            aliases.push(*name);
-        }
-    }
-    aliases
+fn declared_alias<'a>(tokens: &[Token<'a>], at: usize) -> Option<&'a [u8]> {
+    let [Token::Name(b"local"), Token::Name(name), Token::Symbol(b"="), ..] = tokens.get(at.checked_sub(1)?..)? else {
+        return None;
+    };
+    // The next statement must start with a name. An opening parenthesis would continue this one as a call.
+    let is_complete = match tokens.get(end_of_key(tokens, at.saturating_add(2))?) {
+        None | Some(Token::Symbol(b";")) => true,
+        Some(Token::Name(word)) => !matches!(*word, b"and" | b"or"),
+        _ => false,
+    };
+    // In another scope, these two names can hold a string that no assignment gave them.
+    (is_complete && !matches!(*name, b"self" | b"_VERSION")).then_some(*name)
 }
 
 /// Splits a script into tokens. Returns `None` if it is malformed.
@@ -228,8 +223,9 @@ fn tokenize(source: &[u8]) -> Option<Vec<Token<'_>>> {
             }
             byte if byte.is_ascii_digit() => {
                 tokens.push(Token::Literal(None));
-                // Dots belong to the number, as in Lua: `1..2` is malformed, so scripts write `1 ..2`.
-                rest.iter().take_while(|byte| is_name_byte(byte) || **byte == b'.').count()
+                // Dots belong to the number until its first letter: `1..2` is malformed, but `1e1..2` is not.
+                let digits = rest.iter().take_while(|byte| byte.is_ascii_digit() || **byte == b'.').count();
+                digits.saturating_add(rest.iter().skip(digits).take_while(|byte| is_name_byte(byte)).count())
             }
             byte if is_name_byte(&byte) => {
                 let len = rest.iter().take_while(|byte| is_name_byte(byte)).count();
@@ -255,7 +251,7 @@ fn comment_len(rest: &[u8]) -> Option<usize> {
     let body = rest.get(2..)?;
     match long_bracket(body) {
         Some(long) => Some(long?.1.saturating_add(2)),
-        None => Some(rest.iter().position(|byte| *byte == b'\n').unwrap_or(rest.len())),
+        None => Some(rest.iter().position(|byte| matches!(byte, b'\n' | b'\r')).unwrap_or(rest.len())),
     }
 }
 
@@ -335,6 +331,13 @@ mod tests {
             "_G['KEYS'] = {'x'} return redis.call('get', KEYS[1])",
             "return loadstring('return redis.call(\"get\", \"x\")')()",
             "return redis.call('mget', KEYS[1], unpack(ARGV))",
+            "local key = KEYS[1] redis.call('incr', key) local key = KEYS[1] .. ':x' redis.call('incr', key)",
+            "return redis.call('bitop', unpack(ARGV))",
+            "-- a comment\rreturn redis.call('get', 'x')",
+            "return 1e1..redis.call('get', 'x')",
+            "local function f() return {} end KEYS[1], f'a'.b = 'x', 1 return redis.call('get', KEYS[1])",
+            "local self = KEYS[1] local t = {} function t:f() return redis.call('get', self) end return t.f('x')",
+            "do local _VERSION = KEYS[1] end return redis.call('get', _VERSION)",
             "return redis.call('dbsize')",
             "return redis.call('\\103et', 'x')",
             "redis.call('zunionstore', KEYS[1], 1, 'x')",
