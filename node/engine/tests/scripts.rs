@@ -1,10 +1,10 @@
 //! The engine's support for scripts: the replicated script cache, lanes and memory limits.
 use crate::common::{NOW, always, engine, replicate, run};
 use ringmaster_engine::{
-    Access, CacheChange, CallOutcome, Ctx, Cursor, Engine, Eviction, ExecOutcome, Handler, Keys, ReplyBuf, ScriptCall,
-    ScriptTxn, commands, lookup, script_id,
+    Access, CacheChange, CallOutcome, Ctx, Cursor, Engine, EngineConfig, Eviction, ExecOutcome, Handler, Keys,
+    ReplyBuf, ScriptCall, ScriptTxn, commands, lookup, script_id,
 };
-use ringmaster_ring::{Database, Seq};
+use ringmaster_ring::{DATABASES, Database, Seq};
 
 const BODY: &[u8] = b"return 1";
 
@@ -217,4 +217,61 @@ fn a_script_that_has_written_gets_no_oom_error() {
     };
     assert!(execute(&["SET {k}a 2"]).starts_with("-OOM "));
     assert_eq!(execute(&["DEL {k}a", "SET {k}a 2"]), ":1\r\n+OK\r\n");
+}
+
+fn engine_without_cluster_mode() -> Engine {
+    Engine::new(EngineConfig { cluster_mode: false, ..EngineConfig::default() })
+}
+
+/// The keys among `a`, `b` and `c`, which are in three lanes, that other clients cannot read while the script runs.
+fn locked_keys(engine: &Engine, call: &ScriptCall<'_>, db: Database) -> String {
+    let mut locked = String::new();
+    let mut script = |txn: &mut ScriptTxn<'_, '_>, _: &mut ReplyBuf| {
+        txn.suspend();
+        locked.extend(["a", "b", "c"].into_iter().filter(|key| engine.watch(db, key.as_bytes(), NOW).is_err()));
+    };
+    engine.execute_script(call, &Ctx { db, ..ctx() }, &mut script, &mut ReplyBuf::default());
+    locked
+}
+
+#[test]
+fn without_cluster_mode_a_script_that_uses_only_declared_keys_locks_only_their_lanes() {
+    let engine = engine_without_cluster_mode();
+    for access in [Access::Read, Access::Write] {
+        let call = ScriptCall { keys: &[b"c", b"a"], access, ..CALL };
+        let locked = |call| locked_keys(&engine, &call, Database::ZERO);
+        assert_eq!(locked(call), "ac");
+        assert_eq!(locked(ScriptCall { keys: &[b"b", b"{b}2"], ..call }), "b");
+        assert_eq!(locked(ScriptCall { keys: &[], ..call }), "");
+        assert_eq!(locked(ScriptCall { uses_only_declared_keys: false, ..call }), "abc");
+        assert_eq!(locked(ScriptCall { new_body: Some(BODY), ..call }), "abc");
+        assert_eq!(locked_keys(&engine, &call, Database::from_byte(DATABASES)), "abc", "in a bucket");
+    }
+}
+
+#[test]
+fn without_cluster_mode_a_script_finds_its_declared_keys_in_every_database_after_it_has_written() {
+    let (primary, copy) = (engine_without_cluster_mode(), engine_without_cluster_mode());
+    let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
+        for (db, line) in [(0, "INCR a"), (0, "COPY a b DB 1"), (1, "RENAME b c"), (1, "MOVE c 0"), (0, "EXISTS a b c")]
+        {
+            let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+            txn.select(Database::from_byte(db));
+            assert_eq!(txn.call(lookup(args[0]).unwrap(), &args, reply), CallOutcome::Replied);
+        }
+    };
+    let (call, mut reply) = (ScriptCall { keys: &[b"a", b"b", b"c"], ..CALL }, ReplyBuf::default());
+    let executed = primary.execute_script(&call, &ctx(), &mut script, &mut reply);
+    assert_eq!(executed, ExecOutcome::Replied { after: Seq(1), wrote: true });
+    assert_eq!(reply.take(), b":1\r\n:1\r\n+OK\r\n:1\r\n:2\r\n");
+    replicate(&primary, &copy);
+    assert_eq!(run(&copy, "MGET a b c"), run(&primary, "MGET a b c"));
+}
+
+#[test]
+fn without_cluster_mode_a_script_without_keys_runs_only_if_the_gate_permits_it() {
+    let refused = Ctx { permit: &|_| false, ..ctx() };
+    let mut script = |_: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| reply.ok();
+    let executed = engine_without_cluster_mode().execute_script(&CALL, &refused, &mut script, &mut ReplyBuf::default());
+    assert_eq!(executed, ExecOutcome::NotPermitted);
 }

@@ -3,7 +3,8 @@
 //! This file decides which lanes a script holds and what it may do in them ([`ScriptTxn`]); the caller provides the
 //! interpreter. A running script cannot lock more lanes. So a script that may write holds all lanes from start to end,
 //! unless it is known to use only its declared keys: then it holds their lanes. A read-only script is restarted with
-//! all lanes if it accesses a key in another lane. A single-shard bucket has all its keys in one lane.
+//! all lanes if it accesses a key in another lane; with cluster mode off, where undeclared keys are common, it holds
+//! the same lanes as a script that may write. A single-shard bucket has all its keys in one lane.
 //!
 //! **A script may be suspended** with its lanes held, while its thread does other work ([`ScriptTxn::suspend`]). So may
 //! a long transaction. Blocking on such a lane could deadlock, because only the thread that suspended the script can
@@ -340,11 +341,13 @@ impl Engine {
     ) -> ExecOutcome {
         let _running = RunningGuard::begin(&self.lanes.suspensions);
         let start = reply.len();
-        let mut needs_all_lanes = !self.cluster_mode || call.access == Access::Write && !call.uses_only_declared_keys;
+        let mut needs_all_lanes = self.starts_with_all_lanes(call, ctx.db);
         loop {
             let lanes = match ctx.db.slot() {
                 Some(slot) => Lanes::One(lane_of(slot)),
                 None if needs_all_lanes => Lanes::all(),
+                // With cluster mode off, only the gate sends a script to the primary, and asking the gate takes a lane.
+                None if !self.cluster_mode && call.keys.is_empty() => Lanes::One(0),
                 None => lanes_of_keys(ctx.db, call.keys),
             };
             let Ok(mut txn) = self.begin_unless_busy(lanes, ctx) else { return ExecOutcome::NotPermitted };
@@ -381,6 +384,16 @@ impl Engine {
             reply.truncate(start);
             needs_all_lanes = true;
         }
+    }
+
+    /// Whether a script locks all lanes for its first run, rather than those of its declared keys.
+    fn starts_with_all_lanes(&self, call: &ScriptCall<'_>, db: Database) -> bool {
+        if self.cluster_mode {
+            return call.access == Access::Write && !call.uses_only_declared_keys;
+        }
+        // A new body is cached before its record is appended, so no other script may find it meanwhile. A bucket's
+        // limits apply to all its lanes together, so other clients' writes could make the script exceed them.
+        !call.uses_only_declared_keys || call.new_body.is_some() || is_bucket(db)
     }
 
     /// Runs a script in an execution whose lanes are held. Returns `false` if the script must be restarted with more
