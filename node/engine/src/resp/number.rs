@@ -1,5 +1,7 @@
 //! Numbers as Redis reads and writes them. Clients compare these texts, so each rule here is one of Redis's own.
 
+use std::io::Write;
+
 /// Writes the decimal text of an integer at the end of `buffer`, and returns it.
 pub(crate) fn write_int(value: i64, buffer: &mut [u8; 20]) -> &[u8] {
     let mut rest = value.unsigned_abs();
@@ -82,21 +84,18 @@ pub fn write_double(value: f64, out: &mut Vec<u8>) {
         #[allow(clippy::cast_possible_truncation, reason = "integral and at most 2^62")]
         return out.extend_from_slice(write_int(magnitude as i64, &mut [0; 20]));
     }
-    // `{:e}` gives the shortest digits as d.ddde±x.
-    let scientific = format!("{magnitude:e}");
-    let (mantissa, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
-    let digits: Vec<u8> = mantissa.bytes().filter(u8::is_ascii_digit).collect();
-    let exponent: i32 = exponent.parse().unwrap_or(0);
+    let mut buffer = [0; 32];
+    let (digits, exponent) = shortest_digits(magnitude, &mut buffer);
     let count = i32::try_from(digits.len()).unwrap_or(1);
     // The value is digits × 10^power.
     let power = exponent - (count - 1);
     if power >= 0 && exponent.abs() < count + 7 {
-        out.extend_from_slice(&digits);
+        out.extend_from_slice(digits);
         out.extend(std::iter::repeat_n(b'0', usize::try_from(power).unwrap_or(0)));
     } else if power < 0 && (power > -7 || exponent.abs() < 4) {
         match usize::try_from(exponent + 1) {
             Ok(whole) if whole > 0 => {
-                let (whole, fraction) = digits.split_at_checked(whole).unwrap_or((&digits, &[]));
+                let (whole, fraction) = digits.split_at_checked(whole).unwrap_or((digits, &[]));
                 out.extend_from_slice(whole);
                 out.push(b'.');
                 out.extend_from_slice(fraction);
@@ -104,11 +103,11 @@ pub fn write_double(value: f64, out: &mut Vec<u8>) {
             _ => {
                 out.extend_from_slice(b"0.");
                 out.extend(std::iter::repeat_n(b'0', usize::try_from(-exponent - 1).unwrap_or(0)));
-                out.extend_from_slice(&digits);
+                out.extend_from_slice(digits);
             }
         }
     } else {
-        let (first, fraction) = digits.split_at_checked(1).unwrap_or((&digits, &[]));
+        let (first, fraction) = digits.split_at_checked(1).unwrap_or((digits, &[]));
         out.extend_from_slice(first);
         if !fraction.is_empty() {
             out.push(b'.');
@@ -116,8 +115,25 @@ pub fn write_double(value: f64, out: &mut Vec<u8>) {
         }
         out.push(b'e');
         out.push(if exponent < 0 { b'-' } else { b'+' });
-        out.extend_from_slice(exponent.abs().to_string().as_bytes());
+        out.extend_from_slice(write_int(exponent.abs().into(), &mut [0; 20]));
     }
+}
+
+/// Returns the fewest digits that identify a positive, finite double, and the decimal exponent of the first digit.
+fn shortest_digits(magnitude: f64, buffer: &mut [u8; 32]) -> (&[u8], i32) {
+    // `{:e}` gives them as d.ddde-x or de-x, in at most 23 bytes.
+    let mut free = buffer.as_mut_slice();
+    drop(write!(free, "{magnitude:e}"));
+    let free_len = free.len();
+    let len = buffer.len() - free_len;
+    let end = buffer.iter().take(len).rposition(|byte| *byte == b'e').unwrap_or(0);
+    let exponent = buffer.get(end + 1..len).and_then(parse_int).and_then(|exponent| exponent.try_into().ok());
+    // The first digit takes the place of the point.
+    let has_point = end > 1;
+    if has_point {
+        buffer.swap(0, 1);
+    }
+    (buffer.get(usize::from(has_point)..end).unwrap_or_default(), exponent.unwrap_or(0))
 }
 
 /// How many decimal places INCRBYFLOAT keeps (Redis prints `%.17Lf`).
@@ -224,6 +240,8 @@ mod tests {
             (2.71, "2.71"),
             (1.7976931348623157e308, "1.7976931348623157e+308"),
             (5e-324, "5e-324"),
+            (-2.2250738585072014e-308, "-2.2250738585072014e-308"),
+            (1798756863.0401435, "1.7987568630401435e+9"),
             (-0.0, "-0"),
             (123456.789, "123456.789"),
         ];
