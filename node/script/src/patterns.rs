@@ -176,8 +176,10 @@ unsafe fn push_replacement(lua: *mut ffi::lua_State, whole: Capture<'_>, capture
 }
 
 unsafe fn append(out: *mut ffi::luaL_Buffer, bytes: &[u8]) {
-    // SAFETY: as in `gsub`; Lua copies the bytes.
-    unsafe { ffi::luaL_addlstring(out, bytes.as_ptr().cast(), bytes.len()) }
+    if !bytes.is_empty() {
+        // SAFETY: as in `gsub`; Lua copies the bytes.
+        unsafe { ffi::luaL_addlstring(out, bytes.as_ptr().cast(), bytes.len()) }
+    }
 }
 
 unsafe fn push_captures(lua: *mut ffi::lua_State, captures: &[Capture<'_>]) -> c_int {
@@ -202,10 +204,11 @@ unsafe fn matcher_of<'a>(lua: *mut ffi::lua_State, index: c_int) -> Matcher<'a, 
 }
 
 unsafe fn string_at<'a>(lua: *mut ffi::lua_State, index: c_int) -> &'a [u8] {
-    // SAFETY: the check converts a number in place, and raises an error for any other type.
+    let mut len = 0;
+    // SAFETY: the check converts a number in place, raises an error for any other type, and returns the string's bytes.
     unsafe {
-        ffi::luaL_checklstring(lua, index, std::ptr::null_mut());
-        text(lua, index)
+        let at = ffi::luaL_checklstring(lua, index, &raw mut len);
+        std::slice::from_raw_parts(at.cast(), len)
     }
 }
 

@@ -21,6 +21,7 @@ fn no_loop_survives_an_abort() {
         "text:find(('a*'):rep(30) .. 'b')",
         "pcall(string.match, text, ('.-'):rep(30) .. 'b')",
         "text:gmatch('%bab')()",
+        "string.find('', ('[' .. text:sub(1, 20000) .. ']*'):rep(70))",
         "text:gsub('', ('%0'):rep(10000))",
         "text:find(text:sub(50000) .. 'b', 1, true)",
         "loadstring('return a' .. (' or a'):rep(100000))",

@@ -40,11 +40,20 @@ impl<'a, P: Fn() + Copy> Matcher<'a, P> {
         from: usize,
         is_anchored: bool,
     ) -> MatchResult<Option<(usize, usize)>> {
-        for start in from..=if is_anchored { from } else { self.subject.len() } {
+        let first_class = required_class(pattern).filter(|_| !is_anchored);
+        let mut start = from;
+        while start <= if is_anchored { from } else { self.subject.len() } {
+            if let Some(class) = first_class {
+                start += self.span(class, false, self.rest(start));
+                if start == self.subject.len() {
+                    break;
+                }
+            }
             self.count = 0;
             if let Some(end) = self.run(pattern, start)? {
                 return Ok(Some((start, end)));
             }
+            start += 1;
         }
         Ok(None)
     }
@@ -120,6 +129,29 @@ impl<'a, P: Fn() + Copy> Matcher<'a, P> {
         self.subject.get(at).is_some_and(|byte| class_has(class, *byte))
     }
 
+    /// Counts the leading bytes of `text` that are in `class`, or that are outside of it if `is_member` is false.
+    #[inline]
+    fn span(&mut self, class: &[u8], is_member: bool, text: &[u8]) -> usize {
+        // A set can be long, so each test against one is counted. Other classes are counted once for each part.
+        let part_len = if class.len() > 2 { 1 } else { STEPS_PER_POLL };
+        // The caller has scanned the class, even if the text is empty.
+        self.count_steps(class.len());
+        let mut len = 0;
+        for part in text.chunks(part_len) {
+            let end = match *class {
+                [b'%', name] => part.iter().position(|byte| escape_has(name, *byte) != is_member),
+                [literal] if literal != b'.' => part.iter().position(|byte| (*byte == literal) != is_member),
+                _ => part.iter().position(|byte| class_has(class, *byte) != is_member),
+            };
+            self.count_steps(end.unwrap_or(part.len()) * class.len());
+            if let Some(end) = end {
+                return len + end;
+            }
+            len += part.len();
+        }
+        len
+    }
+
     fn greedy(
         &mut self,
         class: &[u8],
@@ -127,8 +159,9 @@ impl<'a, P: Fn() + Copy> Matcher<'a, P> {
         rest: &[u8],
         at: usize,
     ) -> MatchResult<Option<usize>> {
-        let longest = (at..).take(max).take_while(|at| self.accepts(class, *at)).count();
-        for len in (min..=longest).rev() {
+        let text = self.rest(at);
+        let longest = self.span(class, true, text.get(..max).unwrap_or(text));
+        for len in (min..longest + 1).rev() {
             if let Some(end) = self.run(rest, at + len)? {
                 return Ok(Some(end));
             }
@@ -194,7 +227,19 @@ impl<'a, P: Fn() + Copy> Matcher<'a, P> {
     }
 }
 
+/// Returns the class of the first byte of every match, if the start of the pattern requires one.
+fn required_class(pattern: &[u8]) -> Option<&[u8]> {
+    match pattern.strip_prefix(b"(").unwrap_or(pattern) {
+        [] | [b'$'] | [b'(' | b')', ..] | [b'%', b'b' | b'f' | b'0'..=b'9', ..] => None,
+        pattern => match split_class(pattern).ok()? {
+            (_, [b'?' | b'*' | b'-', ..]) => None,
+            (class, _) => Some(class),
+        },
+    }
+}
+
 /// Splits a character class off the front of a pattern: `x`, `.`, `%x` or `[set]`.
+#[inline]
 fn split_class(pattern: &[u8]) -> MatchResult<(&[u8], &[u8])> {
     let len = match pattern {
         [b'%', ..] => 2,
@@ -242,7 +287,27 @@ fn set_has(mut members: &[u8], byte: u8) -> bool {
     }
 }
 
+/// Returns whether the class `%name` contains `byte`.
+#[inline]
 fn escape_has(name: u8, byte: u8) -> bool {
+    /// For each byte, bit `n` tells whether the class with the name `b'A' + n` contains it.
+    #[allow(clippy::indexing_slicing, reason = "the compiler evaluates this")]
+    static CLASSES: [u64; 256] = {
+        let (mut classes, mut at) = ([0; 256], 0);
+        while at < 256 * 64 {
+            let (byte, bit) = (at / 64, at % 64);
+            classes[byte] |= (named_class_has(b'A' + bit as u8, byte as u8) as u64) << bit;
+            at += 1;
+        }
+        classes
+    };
+    match name.wrapping_sub(b'A') {
+        bit @ 0..64 => CLASSES.get(usize::from(byte)).is_some_and(|classes| classes >> bit & 1 == 1),
+        _ => name == byte,
+    }
+}
+
+const fn named_class_has(name: u8, byte: u8) -> bool {
     let has = match name.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),
         b'c' => byte.is_ascii_control(),
