@@ -1,13 +1,16 @@
 //! The `cjson` library, compatible with lua-cjson. Decoding is in `json_parser`.
 
 use std::cell::Cell;
+use std::io::Write;
 use std::rc::Rc;
 
 use mlua::{Function, Lua, Result, Table, Value};
+use ringmaster_engine::{parse_int, write_double};
 
-use crate::arguments::{Arguments, Failure, function, single, type_name};
+use crate::arguments::{Arguments, Failure, function, single};
 use crate::interpreter::State;
 use crate::json_parser;
+use crate::values::{self, Item};
 use crate::work::Output;
 
 type JsonResult<T> = std::result::Result<T, Failure>;
@@ -60,25 +63,20 @@ pub(crate) fn library(lua: &Lua, state: &Rc<State>) -> Result<Table> {
     let settings = Rc::new(Cell::new(Settings::default()));
     let shared = Rc::clone(state);
     cjson.set("new", lua.create_function(move |lua, ()| library(lua, &shared))?)?;
-    let (encoding, state) = (Rc::clone(&settings), Rc::clone(state));
+    let (encoding, shared) = (Rc::clone(&settings), Rc::clone(state));
     let encode = move |lua: &Lua, args: &Arguments<'_>| {
-        let mut out = Output::new(lua, &state);
-        encode(sole_argument(args)?, &encoding.get(), 0, &mut out)?;
+        let (settings, mut out) = (encoding.get(), Output::new(lua, &shared));
+        values::read(lua, sole_argument(args)?, |value| encode(value, &settings, 0, &mut out))?;
         Ok(single(Value::String(lua.create_string(&*out)?)))
     };
     cjson.set("encode", function(lua, encode)?)?;
-    let decoding = Rc::clone(&settings);
+    let (decoding, shared) = (Rc::clone(&settings), Rc::clone(state));
     let decode = move |lua: &Lua, args: &Arguments<'_>| {
         sole_argument(args)?;
         let text = args.string(1)?;
         let settings = decoding.get();
         let invalid_numbers = settings.decode_invalid_numbers == Switch::On;
-        Ok(single(json_parser::parse(
-            lua,
-            &text.as_bytes(),
-            settings.decode_depth_max.min(DEPTH_MAX),
-            invalid_numbers,
-        )?))
+        json_parser::parse(lua, &shared, &text.as_bytes(), settings.decode_depth_max.min(DEPTH_MAX), invalid_numbers)
     };
     cjson.set("decode", function(lua, decode)?)?;
     cjson.set("null", Value::NULL)?;
@@ -162,97 +160,90 @@ fn switch_setting(
     })
 }
 
-fn encode(value: &Value, settings: &Settings, depth: usize, out: &mut Output<'_>) -> JsonResult<()> {
+/// Runs inside [`values::read`], so neither this function nor those that it calls may hold a value that needs dropping
+/// while they read a table.
+fn encode(value: Item<'_>, settings: &Settings, depth: usize, out: &mut Output<'_>) -> JsonResult<()> {
     out.begin_value()?;
     match value {
-        Value::Nil => out.extend_from_slice(b"null"),
-        Value::LightUserData(data) if data.0.is_null() => out.extend_from_slice(b"null"),
-        Value::Boolean(boolean) => out.extend_from_slice(if *boolean { b"true" } else { b"false" }),
-        Value::Integer(number) => encode_number(*number as f64, settings, out)?,
-        Value::Number(number) => encode_number(*number, settings, out)?,
-        Value::String(text) => encode_text(&text.as_bytes(), out)?,
-        Value::Table(table) => return encode_table(table, settings, depth + 1, out),
-        other => return Err(Failure::message(format!("Cannot serialise {}: type not supported", type_name(other)))),
+        Item::Nil | Item::Null => out.extend_from_slice(b"null"),
+        Item::Boolean(boolean) => out.extend_from_slice(if boolean { b"true" } else { b"false" }),
+        Item::Number(number) => return encode_number(number, settings, out),
+        Item::Text(text) => return encode_text(text, out),
+        Item::Table(table) => return encode_table(table, settings, depth + 1, out),
+        Item::Other(name) => return Err(Failure::message(format!("Cannot serialise {name}: type not supported"))),
     }
     Ok(())
 }
 
 fn encode_number(number: f64, settings: &Settings, out: &mut Vec<u8>) -> JsonResult<()> {
-    let text = match settings.encode_invalid_numbers {
-        _ if number.is_finite() => format_general(number, settings.number_precision.clamp(1, 17)),
+    match settings.encode_invalid_numbers {
+        _ if number.is_finite() => write_general(number, settings.number_precision.clamp(1, 17), out),
         Switch::Off => return Err(Failure::message("Cannot serialise number: must not be NaN or Inf")),
-        Switch::On => number.to_string().to_ascii_lowercase(),
-        Switch::Null => "null".into(),
-    };
-    out.extend_from_slice(text.as_bytes());
+        Switch::On => write_double(number, out),
+        Switch::Null => out.extend_from_slice(b"null"),
+    }
     Ok(())
 }
 
-fn encode_table(table: &Table, settings: &Settings, depth: usize, out: &mut Output<'_>) -> JsonResult<()> {
+fn encode_table(table: values::Table<'_>, settings: &Settings, depth: usize, out: &mut Output<'_>) -> JsonResult<()> {
     if depth > settings.encode_depth_max.min(DEPTH_MAX) {
         return Err(Failure::message(format!("Cannot serialise, excessive nesting ({depth})")));
     }
+    let mut is_first = true;
+    let mut separate = |out: &mut Output<'_>| {
+        if !std::mem::take(&mut is_first) {
+            out.push(b',');
+        }
+    };
     if let Some(len) = array_len(table, settings)? {
         out.push(b'[');
-        for at in 1..=len {
-            if at > 1 {
-                out.push(b',');
-            }
-            encode(&table.raw_get(at)?, settings, depth, out)?;
-        }
+        table.for_each_element(len, |value| {
+            separate(out);
+            encode(value, settings, depth, out)
+        })?;
         out.push(b']');
         return Ok(());
     }
     out.push(b'{');
-    let mut first = true;
-    for pair in table.pairs::<Value, Value>() {
-        let (key, value) = pair?;
-        if !std::mem::take(&mut first) {
-            out.push(b',');
-        }
-        match &key {
-            Value::String(text) => encode_text(&text.as_bytes(), out)?,
-            Value::Integer(_) | Value::Number(_) => {
+    table.for_each_pair(|key, value| {
+        separate(out);
+        match key {
+            Item::Text(text) => encode_text(text, out)?,
+            Item::Number(_) => {
                 out.push(b'"');
-                encode(&key, settings, depth, out)?;
+                encode(key, settings, depth, out)?;
                 out.push(b'"');
             }
             other => {
-                let name = type_name(other);
+                let name = other.type_name();
                 return Err(Failure::message(format!("Cannot serialise {name}: table key must be a number or string")));
             }
         }
         out.push(b':');
-        encode(&value, settings, depth, out)?;
-    }
+        encode(value, settings, depth, out)
+    })?;
     out.push(b'}');
     Ok(())
 }
 
 /// Returns the length of a table that is encoded as an array, or `None` for an object. An empty table is an object.
-fn array_len(table: &Table, settings: &Settings) -> JsonResult<Option<usize>> {
+fn array_len(table: values::Table<'_>, settings: &Settings) -> JsonResult<Option<i32>> {
     // An index that does not fit in a C `int` makes the table an object.
     let (mut max, mut items) = (0i32, 0usize);
-    for pair in table.pairs::<Value, Value>() {
-        let at = match pair?.0 {
-            Value::Integer(at) => at as f64,
-            Value::Number(at) => at,
-            _ => return Ok(None),
-        };
-        if at < 1.0 || at.fract() != 0.0 {
-            return Ok(None);
-        }
+    let has_only_indexes = table.all_keys(|key| {
+        let Item::Number(at) = key else { return false };
         if at > f64::from(max) {
             max = if at <= f64::from(i32::MAX) { at as i32 } else { i32::MIN };
         }
         items += 1;
-    }
-    let Some(len) = usize::try_from(max).ok().filter(|len| *len > 0) else { return Ok(None) };
+        at >= 1.0 && at.fract() == 0.0
+    })?;
+    let Some(len) = usize::try_from(max).ok().filter(|len| has_only_indexes && *len > 0) else { return Ok(None) };
     let sparse = settings.sparse_ratio > 0 && len > settings.sparse_safe && len > items * settings.sparse_ratio;
     match (sparse, settings.sparse_as_object) {
         (true, true) => Ok(None),
         (true, false) => Err(Failure::message("Cannot serialise table: excessively sparse array")),
-        (false, _) => Ok(Some(len)),
+        (false, _) => Ok(Some(max)),
     }
 }
 
@@ -261,7 +252,13 @@ fn encode_text(text: &[u8], out: &mut Output<'_>) -> JsonResult<()> {
     for part in text.chunks(TEXT_PART_BYTES) {
         // Escaping can make a string six times as long, so check the output's length for each part.
         out.begin_value()?;
-        for &byte in part {
+        let mut rest = part;
+        let needs_escape = |byte: &u8| matches!(byte, b'"' | b'\\' | b'/' | 0..32 | 127);
+        while let Some(at) = rest.iter().position(needs_escape)
+            && let (plain, [byte, tail @ ..]) = rest.split_at(at)
+        {
+            out.extend_from_slice(plain);
+            rest = tail;
             match byte {
                 b'"' => out.extend_from_slice(b"\\\""),
                 b'\\' => out.extend_from_slice(b"\\\\"),
@@ -271,32 +268,66 @@ fn encode_text(text: &[u8], out: &mut Output<'_>) -> JsonResult<()> {
                 10 => out.extend_from_slice(b"\\n"),
                 12 => out.extend_from_slice(b"\\f"),
                 13 => out.extend_from_slice(b"\\r"),
-                0..32 | 127 => out.extend_from_slice(format!("\\u{byte:04x}").as_bytes()),
-                _ => out.push(byte),
+                _ => drop(write!(out, "\\u{byte:04x}")),
             }
         }
+        out.extend_from_slice(rest);
     }
     out.push(b'"');
     Ok(())
 }
 
-/// Formats a number like C's `%.{precision}g`.
-fn format_general(number: f64, precision: usize) -> String {
-    if number == 0.0 {
-        return if number.is_sign_negative() { "-0".into() } else { "0".into() };
+/// Writes a finite number like C's `%.{precision}g`. The precision is from 1 to 17.
+fn write_general(number: f64, precision: usize, out: &mut Vec<u8>) {
+    let digits = precision as i32;
+    if number.fract() == 0.0 && (number.abs() as u64) < 10u64.pow(precision as u32) {
+        return write_double(number, out);
     }
-    let scientific = format!("{number:.*e}", precision - 1);
-    let (mantissa, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
-    let exponent: i32 = exponent.parse().unwrap_or(0);
-    let trim = |text: &str| match text.contains('.') {
-        true => text.trim_end_matches('0').trim_end_matches('.').to_owned(),
-        false => text.to_owned(),
-    };
-    let digits = i32::try_from(precision).unwrap_or(i32::MAX);
-    if exponent < -4 || exponent >= digits {
-        let sign = if exponent < 0 { '-' } else { '+' };
-        return format!("{}e{sign}{:02}", trim(mantissa), exponent.abs());
+    let start = out.len();
+    // Writing to a vector cannot fail.
+    drop(write!(out, "{number:.*e}", precision - 1));
+    let mantissa_end = out.iter().rposition(|byte| *byte == b'e').unwrap_or(start);
+    let exponent = out.get(mantissa_end + 1..).and_then(parse_int).unwrap_or(0) as i32;
+    let is_scientific = exponent < -4 || exponent >= digits;
+    out.truncate(mantissa_end);
+    // The mantissa is `d` or `d.ddd`, after its sign.
+    let first = start + usize::from(number < 0.0);
+    if precision == 1 {
+        out.push(b'.');
     }
-    let decimals = usize::try_from(digits - 1 - exponent).unwrap_or(0);
-    trim(&format!("{number:.decimals$}"))
+    if !is_scientific {
+        out.remove(first + 1);
+        let zeros = usize::try_from(-exponent).unwrap_or(0);
+        (0..zeros).for_each(|_| out.insert(first, b'0'));
+        out.insert(first + 1 + usize::try_from(exponent).unwrap_or(0), b'.');
+    }
+    while out.pop_if(|byte| *byte == b'0').is_some() {}
+    out.pop_if(|byte| *byte == b'.');
+    if is_scientific {
+        drop(write!(out, "e{exponent:+03}"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_are_written_as_printf_writes_them() {
+        let lua = Lua::new();
+        let printf: Function = lua.load("return string.format").eval().unwrap();
+        let mut bits = 1u64;
+        for round in 0..3_000 {
+            bits = bits.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            let (whole, power) = ((bits as i64 >> (round % 64)) as f64, 10f64.powi(round % 25 - 7));
+            let precision = (bits >> 40) as usize % 17 + 1;
+            let numbers = [f64::from_bits(bits), whole, whole / power, power, power - 1.0, power * -0.999_999, -0.0];
+            for number in numbers.into_iter().filter(|number| number.is_finite()) {
+                let expected: String = printf.call((format!("e0%.{precision}g"), number)).unwrap();
+                let mut out = b"e0".to_vec();
+                write_general(number, precision, &mut out);
+                assert_eq!(String::from_utf8(out).unwrap(), expected, "{number:e} with {precision} digits");
+            }
+        }
+    }
 }

@@ -1,4 +1,6 @@
 //! The `cmsgpack` library: MessagePack, compatible with lua-cmsgpack.
+//!
+//! `pack` and `unpack` run inside the protected calls of `values`, so they own nothing that needs dropping.
 
 use std::rc::Rc;
 
@@ -6,29 +8,37 @@ use mlua::{Lua, MultiValue, Result, Table, Value};
 
 use crate::arguments::{Arguments, Failure, function, single};
 use crate::interpreter::State;
+use crate::values::{self, Builder, Item};
 use crate::work::Output;
 
 type MsgpackResult<T> = std::result::Result<T, Failure>;
 
 /// Tables that are nested deeper are encoded as nil, so that encoding a cyclic table terminates.
 const DEPTH_MAX: usize = 16;
+/// The whole numbers that are encoded as integers: those of an `i64`.
+const INTEGERS: std::ops::Range<f64> = i64::MIN as f64..-(i64::MIN as f64);
 
 pub(crate) fn library(lua: &Lua, state: &Rc<State>) -> Result<Table> {
     let cmsgpack = lua.create_table()?;
-    let state = Rc::clone(state);
+    let shared = Rc::clone(state);
     let pack = move |lua: &Lua, args: &Arguments<'_>| {
         if args.len() == 0 {
             return Err(Failure::Argument(0, "MessagePack pack needs input.".into()));
         }
-        let mut out = Output::new(lua, &state);
-        args.values().try_for_each(|value| pack(value, 0, &mut out))?;
+        let mut out = Output::new(lua, &shared);
+        args.values().try_for_each(|value| values::read(lua, value, |value| pack(value, 0, &mut out)))?;
         Ok(single(Value::String(lua.create_string(&*out)?)))
     };
     cmsgpack.set("pack", function(lua, pack)?)?;
-    cmsgpack.set("unpack", function(lua, |lua, args| unpack_some(lua, args, 0, 0))?)?;
-    let limited = |lua: &Lua, args: &Arguments<'_>| unpack_some(lua, args, args.integer(2)?, args.integer_or(3, 0)?);
+    let shared = Rc::clone(state);
+    cmsgpack.set("unpack", function(lua, move |lua, args| unpack_some(lua, &shared, args, 0, 0))?)?;
+    let shared = Rc::clone(state);
+    let limited = move |lua: &Lua, args: &Arguments<'_>| {
+        unpack_some(lua, &shared, args, args.integer(2)?, args.integer_or(3, 0)?)
+    };
     cmsgpack.set("unpack_limit", function(lua, limited)?)?;
-    let one_value = |lua: &Lua, args: &Arguments<'_>| unpack_some(lua, args, 1, args.integer_or(2, 0)?);
+    let shared = Rc::clone(state);
+    let one_value = move |lua: &Lua, args: &Arguments<'_>| unpack_some(lua, &shared, args, 1, args.integer_or(2, 0)?);
     cmsgpack.set("unpack_one", function(lua, one_value)?)?;
     cmsgpack.set("_NAME", "cmsgpack")?;
     cmsgpack.set("_VERSION", "lua-cmsgpack 0.4.0")?;
@@ -37,7 +47,7 @@ pub(crate) fn library(lua: &Lua, state: &Rc<State>) -> Result<Table> {
 
 /// Returns all values if `limit` and `offset` are both 0. Otherwise returns the offset of the remaining input (-1 if
 /// there is none), followed by up to `limit` values.
-fn unpack_some(lua: &Lua, args: &Arguments<'_>, limit: i64, offset: i64) -> MsgpackResult<MultiValue> {
+fn unpack_some(lua: &Lua, state: &State, args: &Arguments<'_>, limit: i64, offset: i64) -> MsgpackResult<MultiValue> {
     let text = args.string(1)?;
     let bytes = text.as_bytes();
     let len = bytes.len();
@@ -50,63 +60,65 @@ fn unpack_some(lua: &Lua, args: &Arguments<'_>, limit: i64, offset: i64) -> Msgp
         Failure::message(format!("Start offset {offset} greater than input length {len}."))
     })?;
     let all = count_max == 0 && begin == 0;
-    let mut values = MultiValue::new();
-    while !rest.is_empty() && (all || values.len() < count_max) {
-        values.push_back(unpack(lua, &mut rest, 0)?);
-    }
+    let mut values = values::build(lua, state, |out| {
+        let mut count = 0;
+        while !rest.is_empty() && (all || count < count_max) {
+            unpack(out, &mut rest, 0)?;
+            count += 1;
+        }
+        Ok(())
+    })?;
     if !all {
         values.push_front(Value::Number(if rest.is_empty() { -1.0 } else { (len - rest.len()) as f64 }));
     }
     Ok(values)
 }
 
-fn pack(value: &Value, depth: usize, out: &mut Output<'_>) -> MsgpackResult<()> {
+fn pack(value: Item<'_>, depth: usize, out: &mut Output<'_>) -> MsgpackResult<()> {
     out.begin_value()?;
     match value {
-        Value::Boolean(boolean) => out.push(if *boolean { 0xc3 } else { 0xc2 }),
-        Value::Integer(number) => pack_integer(*number, out),
-        Value::Number(number) if number.fract() == 0.0 && number.abs() < 9.2e18 => pack_integer(*number as i64, out),
-        Value::Number(number) if f64::from(*number as f32) == *number => {
-            out.push(0xca);
-            out.extend_from_slice(&(*number as f32).to_be_bytes());
+        Item::Boolean(boolean) => out.push(if boolean { 0xc3 } else { 0xc2 }),
+        Item::Number(number) if INTEGERS.contains(&number) && number as i64 as f64 == number => {
+            pack_integer(number as i64, out)
         }
-        Value::Number(number) => {
+        Item::Number(number) if f64::from(number as f32) == number => {
+            out.push(0xca);
+            out.extend_from_slice(&(number as f32).to_be_bytes());
+        }
+        Item::Number(number) => {
             out.push(0xcb);
             out.extend_from_slice(&number.to_be_bytes());
         }
-        Value::String(text) => {
-            let bytes = text.as_bytes();
+        Item::Text(bytes) => {
             pack_len(bytes.len(), (0xa0, 31), [Some(0xd9), Some(0xda), Some(0xdb)], out);
-            out.extend_from_slice(&bytes);
+            out.extend_from_slice(bytes);
         }
-        Value::Table(_) if depth >= DEPTH_MAX => out.push(0xc0),
-        Value::Table(table) => return pack_table(table, depth, out),
+        Item::Table(table) if depth < DEPTH_MAX => return pack_table(table, depth, out),
         _ => out.push(0xc0),
     }
     Ok(())
 }
 
-fn pack_table(table: &Table, depth: usize, out: &mut Output<'_>) -> MsgpackResult<()> {
-    // Iterates repeatedly instead of collecting the pairs, because `mlua` can hold only a few thousand Lua values at
-    // once.
-    let pairs = || table.pairs::<Value, Value>();
-    let len = pairs().count();
+fn pack_table(table: values::Table<'_>, depth: usize, out: &mut Output<'_>) -> MsgpackResult<()> {
     // The table is an array without holes if every key is an integer from 1 to `len`. Lua's length operator is
     // unreliable for tables with holes.
-    let is_array = pairs().all(|pair| match pair {
-        Ok((Value::Integer(at), _)) => at >= 1 && usize::try_from(at).is_ok_and(|at| at <= len),
-        Ok((Value::Number(at), _)) => at >= 1.0 && at.fract() == 0.0 && at <= len as f64,
-        _ => false,
-    });
-    if is_array {
-        pack_len(len, (0x90, 15), [None, Some(0xdc), Some(0xdd)], out);
-        return (1..=len).try_for_each(|at| pack(&table.raw_get(at)?, depth + 1, out));
+    let (mut len, mut key_max) = (0, 0.0f64);
+    table.all_keys(|key| {
+        len += 1;
+        key_max = match key {
+            Item::Number(at) if at >= 1.0 && at.fract() == 0.0 => key_max.max(at),
+            _ => f64::INFINITY,
+        };
+        true
+    })?;
+    if key_max <= f64::from(len) {
+        pack_len(len as usize, (0x90, 15), [None, Some(0xdc), Some(0xdd)], out);
+        return table.for_each_element(len, |value| pack(value, depth + 1, out));
     }
-    pack_len(len, (0x80, 15), [None, Some(0xde), Some(0xdf)], out);
-    pairs().try_for_each(|pair| {
-        let (key, value) = pair?;
-        pack(&key, depth + 1, out)?;
-        pack(&value, depth + 1, out)
+    pack_len(len as usize, (0x80, 15), [None, Some(0xde), Some(0xdf)], out);
+    table.for_each_pair(|key, value| {
+        pack(key, depth + 1, out)?;
+        pack(value, depth + 1, out)
     })
 }
 
@@ -164,85 +176,87 @@ fn pack_integer(number: i64, out: &mut Vec<u8>) {
     }
 }
 
-fn unpack(lua: &Lua, rest: &mut &[u8], depth: usize) -> MsgpackResult<Value> {
+fn unpack(out: &mut Builder<'_>, rest: &mut &[u8], depth: usize) -> MsgpackResult<()> {
     const NESTED_MAX: usize = 200;
     if depth > NESTED_MAX {
         return Err(Failure::message("Bad data format in input."));
     }
     let [kind] = take::<1>(rest)?;
-    let number = |number: f64| Ok(Value::Number(number));
     match kind {
-        0x00..=0x7f => number(f64::from(kind)),
-        0xe0..=0xff => number(f64::from(kind as i8)),
-        0xc0 => Ok(Value::Nil),
-        0xc2 => Ok(Value::Boolean(false)),
-        0xc3 => Ok(Value::Boolean(true)),
-        0xcc => number(f64::from(u8::from_be_bytes(take(rest)?))),
-        0xcd => number(f64::from(u16::from_be_bytes(take(rest)?))),
-        0xce => number(f64::from(u32::from_be_bytes(take(rest)?))),
-        0xcf => number(u64::from_be_bytes(take(rest)?) as f64),
-        0xd0 => number(f64::from(i8::from_be_bytes(take(rest)?))),
-        0xd1 => number(f64::from(i16::from_be_bytes(take(rest)?))),
-        0xd2 => number(f64::from(i32::from_be_bytes(take(rest)?))),
-        0xd3 => number(i64::from_be_bytes(take(rest)?) as f64),
-        0xca => number(f64::from(f32::from_be_bytes(take(rest)?))),
-        0xcb => number(f64::from_be_bytes(take(rest)?)),
-        0xa0..=0xbf => text(lua, rest, usize::from(kind & 31)),
+        0x00..=0x7f => out.number(f64::from(kind)),
+        0xe0..=0xff => out.number(f64::from(kind as i8)),
+        0xc0 => out.nil(),
+        0xc2 => out.boolean(false),
+        0xc3 => out.boolean(true),
+        0xcc => out.number(f64::from(u8::from_be_bytes(take(rest)?))),
+        0xcd => out.number(f64::from(u16::from_be_bytes(take(rest)?))),
+        0xce => out.number(f64::from(u32::from_be_bytes(take(rest)?))),
+        0xcf => out.number(u64::from_be_bytes(take(rest)?) as f64),
+        0xd0 => out.number(f64::from(i8::from_be_bytes(take(rest)?))),
+        0xd1 => out.number(f64::from(i16::from_be_bytes(take(rest)?))),
+        0xd2 => out.number(f64::from(i32::from_be_bytes(take(rest)?))),
+        0xd3 => out.number(i64::from_be_bytes(take(rest)?) as f64),
+        0xca => out.number(f64::from(f32::from_be_bytes(take(rest)?))),
+        0xcb => out.number(f64::from_be_bytes(take(rest)?)),
+        0xa0..=0xbf => text(out, rest, usize::from(kind & 31)),
         0xd9 => {
             let len = u8::from_be_bytes(take(rest)?);
-            text(lua, rest, len.into())
+            text(out, rest, len.into())
         }
         0xda => {
             let len = u16::from_be_bytes(take(rest)?);
-            text(lua, rest, len.into())
+            text(out, rest, len.into())
         }
         0xdb => {
             let len = u32::from_be_bytes(take(rest)?);
-            text(lua, rest, len as usize)
+            text(out, rest, len as usize)
         }
-        0x90..=0x9f => array(lua, rest, usize::from(kind & 15), depth),
+        0x90..=0x9f => array(out, rest, usize::from(kind & 15), depth),
         0xdc => {
             let len = u16::from_be_bytes(take(rest)?);
-            array(lua, rest, len.into(), depth)
+            array(out, rest, len.into(), depth)
         }
         0xdd => {
             let len = u32::from_be_bytes(take(rest)?);
-            array(lua, rest, len as usize, depth)
+            array(out, rest, len as usize, depth)
         }
-        0x80..=0x8f => map(lua, rest, usize::from(kind & 15), depth),
+        0x80..=0x8f => map(out, rest, usize::from(kind & 15), depth),
         0xde => {
             let len = u16::from_be_bytes(take(rest)?);
-            map(lua, rest, len.into(), depth)
+            map(out, rest, len.into(), depth)
         }
         0xdf => {
             let len = u32::from_be_bytes(take(rest)?);
-            map(lua, rest, len as usize, depth)
+            map(out, rest, len as usize, depth)
         }
         _ => Err(Failure::message("Bad data format in input.")),
     }
 }
 
-fn text(lua: &Lua, rest: &mut &[u8], len: usize) -> MsgpackResult<Value> {
+fn text(out: &mut Builder<'_>, rest: &mut &[u8], len: usize) -> MsgpackResult<()> {
     let (text, tail) = rest.split_at_checked(len).ok_or_else(missing_bytes)?;
     *rest = tail;
-    Ok(Value::String(lua.create_string(text)?))
+    out.text(text)
 }
 
-fn array(lua: &Lua, rest: &mut &[u8], len: usize, depth: usize) -> MsgpackResult<Value> {
-    let table = lua.create_table()?;
-    for at in 1..=len {
-        table.raw_set(at, unpack(lua, rest, depth + 1)?)?;
+fn array(out: &mut Builder<'_>, rest: &mut &[u8], len: usize, depth: usize) -> MsgpackResult<()> {
+    out.table()?;
+    // The input or the memory ends long before the largest index.
+    for at in 1..=i32::try_from(len).unwrap_or(i32::MAX) {
+        unpack(out, rest, depth + 1)?;
+        out.set_element(at);
     }
-    Ok(Value::Table(table))
+    Ok(())
 }
 
-fn map(lua: &Lua, rest: &mut &[u8], len: usize, depth: usize) -> MsgpackResult<Value> {
-    let table = lua.create_table()?;
+fn map(out: &mut Builder<'_>, rest: &mut &[u8], len: usize, depth: usize) -> MsgpackResult<()> {
+    out.table()?;
     for _ in 0..len {
-        let key = unpack(lua, rest, depth + 1)?;
-        table.raw_set(key, unpack(lua, rest, depth + 1)?)?;
+        unpack(out, rest, depth + 1)?;
+        unpack(out, rest, depth + 1)?;
+        out.set_field();
     }
-    Ok(Value::Table(table))
+    Ok(())
 }
 
 fn take<const N: usize>(rest: &mut &[u8]) -> MsgpackResult<[u8; N]> {

@@ -1,37 +1,55 @@
 //! A JSON parser that is compatible with lua-cjson. It accepts RFC 8259, and also any number that C's `strtod` accepts.
+//!
+//! The parser runs inside [`values::build`], so it owns nothing that needs dropping.
 
-use mlua::{Lua, Table, Value};
+use mlua::{Lua, MultiValue};
 
 use crate::arguments::Failure;
+use crate::interpreter::State;
+use crate::values::{self, Builder};
 
 type ParseResult<T> = std::result::Result<T, Failure>;
 
 /// Parses JSON text into a Lua value.
-pub(super) fn parse(lua: &Lua, bytes: &[u8], depth_max: usize, invalid_numbers: bool) -> ParseResult<Value> {
+pub(super) fn parse(
+    lua: &Lua,
+    state: &State,
+    bytes: &[u8],
+    depth_max: usize,
+    invalid_numbers: bool,
+) -> ParseResult<MultiValue> {
     if bytes.len() >= 2 && bytes.iter().take(2).any(|byte| *byte == 0) {
         return Err(Failure::message("JSON parser does not support UTF-16 or UTF-32"));
     }
-    let mut parser = Parser { lua, bytes, at: 0, depth: 0, depth_max, invalid_numbers };
-    let token = parser.token();
-    let value = parser.value(token)?;
-    match parser.token() {
-        Token { kind: Kind::End, .. } => Ok(value),
-        token => Err(token.unexpected("the end")),
-    }
+    let unescaped = &mut Vec::new();
+    values::build(lua, state, |out| {
+        let mut parser = Parser { out, unescaped, bytes, at: 0, depth: 0, depth_max, invalid_numbers };
+        let token = parser.token();
+        parser.value(token)?;
+        match parser.token() {
+            Token { kind: Kind::End, .. } => Ok(()),
+            token => Err(token.unexpected("the end")),
+        }
+    })
 }
 
+#[derive(Clone, Copy)]
 struct Token {
     kind: Kind,
     /// The offset of the token's start, or of the error in an invalid token.
     at: usize,
 }
 
+#[derive(Clone, Copy)]
 enum Kind {
     ObjectBegin,
     ObjectEnd,
     ArrayBegin,
     ArrayEnd,
-    Text(Vec<u8>),
+    /// A string without escapes, between these offsets.
+    Text(usize, usize),
+    /// A string with escapes. `Parser::unescaped` holds it until the next token is read.
+    EscapedText,
     Number(f64),
     Boolean(bool),
     Null,
@@ -48,7 +66,7 @@ impl Token {
             Kind::ObjectEnd => "T_OBJ_END",
             Kind::ArrayBegin => "T_ARR_BEGIN",
             Kind::ArrayEnd => "T_ARR_END",
-            Kind::Text(_) => "T_STRING",
+            Kind::Text(..) | Kind::EscapedText => "T_STRING",
             Kind::Number(_) => "T_NUMBER",
             Kind::Boolean(_) => "T_BOOLEAN",
             Kind::Null => "T_NULL",
@@ -61,8 +79,9 @@ impl Token {
     }
 }
 
-struct Parser<'a> {
-    lua: &'a Lua,
+struct Parser<'a, 'lua> {
+    out: &'a mut Builder<'lua>,
+    unescaped: &'a mut Vec<u8>,
     bytes: &'a [u8],
     at: usize,
     depth: usize,
@@ -71,33 +90,38 @@ struct Parser<'a> {
     invalid_numbers: bool,
 }
 
-impl Parser<'_> {
-    fn value(&mut self, token: Token) -> ParseResult<Value> {
-        Ok(match token.kind {
-            Kind::Text(text) => Value::String(self.lua.create_string(&text)?),
-            Kind::Number(number) => Value::Number(number),
-            Kind::Boolean(boolean) => Value::Boolean(boolean),
-            Kind::Null => Value::NULL,
-            Kind::ObjectBegin => Value::Table(self.object()?),
-            Kind::ArrayBegin => Value::Table(self.array()?),
-            _ => return Err(token.unexpected("value")),
-        })
+impl Parser<'_, '_> {
+    /// Parses and pushes the value that starts with `token`.
+    fn value(&mut self, token: Token) -> ParseResult<()> {
+        match token.kind {
+            Kind::Text(start, end) => self.out.text(self.bytes.get(start..end).unwrap_or_default()),
+            Kind::EscapedText => self.out.text(self.unescaped),
+            Kind::Number(number) => self.out.number(number),
+            Kind::Boolean(boolean) => self.out.boolean(boolean),
+            Kind::Null => self.out.null(),
+            Kind::ObjectBegin => self.object(),
+            Kind::ArrayBegin => self.array(),
+            _ => Err(token.unexpected("value")),
+        }
     }
 
-    fn object(&mut self) -> ParseResult<Table> {
+    fn object(&mut self) -> ParseResult<()> {
         self.descend()?;
-        let table = self.lua.create_table()?;
+        self.out.table()?;
         let mut token = self.token();
         if !matches!(token.kind, Kind::ObjectEnd) {
             loop {
-                let Kind::Text(key) = token.kind else { return Err(token.unexpected("object key string")) };
-                let key = self.lua.create_string(&key)?;
+                if !matches!(token.kind, Kind::Text(..) | Kind::EscapedText) {
+                    return Err(token.unexpected("object key string"));
+                }
+                self.value(token)?;
                 let colon = self.token();
                 if !matches!(colon.kind, Kind::Colon) {
                     return Err(colon.unexpected("colon"));
                 }
                 let value = self.token();
-                table.raw_set(key, self.value(value)?)?;
+                self.value(value)?;
+                self.out.set_field();
                 let separator = self.token();
                 match separator.kind {
                     Kind::ObjectEnd => break,
@@ -107,18 +131,19 @@ impl Parser<'_> {
             }
         }
         self.depth -= 1;
-        Ok(table)
+        Ok(())
     }
 
-    fn array(&mut self) -> ParseResult<Table> {
+    fn array(&mut self) -> ParseResult<()> {
         self.descend()?;
-        let table = self.lua.create_table()?;
+        self.out.table()?;
         let mut token = self.token();
         if !matches!(token.kind, Kind::ArrayEnd) {
             let mut count = 0;
             loop {
                 count += 1;
-                table.raw_set(count, self.value(token)?)?;
+                self.value(token)?;
+                self.out.set_element(count);
                 let separator = self.token();
                 match separator.kind {
                     Kind::ArrayEnd => break,
@@ -128,7 +153,7 @@ impl Parser<'_> {
             }
         }
         self.depth -= 1;
-        Ok(table)
+        Ok(())
     }
 
     fn descend(&mut self) -> ParseResult<()> {
@@ -198,8 +223,16 @@ impl Parser<'_> {
 
     /// Parses a string, including both quotes.
     fn string(&mut self) -> Kind {
-        let mut text = Vec::new();
-        self.at += 1;
+        let start = self.at + 1;
+        let rest = self.bytes.get(start..).unwrap_or_default();
+        let plain = rest.split(|byte| matches!(byte, 0 | b'"' | b'\\')).next().unwrap_or_default();
+        self.at = start + plain.len();
+        if self.peek() == b'"' {
+            self.at += 1;
+            return Kind::Text(start, start + plain.len());
+        }
+        self.unescaped.clear();
+        self.unescaped.extend_from_slice(plain);
         loop {
             match self.peek() {
                 0 => return Kind::Invalid("unexpected end of string"),
@@ -208,7 +241,7 @@ impl Parser<'_> {
                     let byte = match self.peek_at(1) {
                         b'u' => match self.unicode_escape() {
                             Some(character) => {
-                                text.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
+                                self.unescaped.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
                                 continue;
                             }
                             None => return Kind::Invalid("invalid unicode escape code"),
@@ -221,17 +254,17 @@ impl Parser<'_> {
                         b't' => b'\t',
                         _ => return Kind::Invalid("invalid escape code"),
                     };
-                    text.push(byte);
+                    self.unescaped.push(byte);
                     self.at += 2;
                 }
                 byte => {
-                    text.push(byte);
+                    self.unescaped.push(byte);
                     self.at += 1;
                 }
             }
         }
         self.at += 1;
-        Kind::Text(text)
+        Kind::EscapedText
     }
 
     /// Parses `\uXXXX`, or a surrogate pair of two such escapes.

@@ -24,6 +24,7 @@ mod packing;
 mod patterns;
 mod random;
 mod reply;
+mod values;
 mod work;
 
 pub use fiber::{Fiber, Progress, ResumeAction, Stack, is_on_fiber, suspend};

@@ -1,5 +1,5 @@
-//! Applies a script's time and memory limits to the encoding that Rust does for it. Lua's hook counts only Lua
-//! instructions, so this code polls the host itself.
+//! Applies a script's time and memory limits to the encoding and decoding that Rust does for it. Lua's hook counts
+//! only Lua instructions, so this code polls the host itself.
 //!
 //! A small table that contains the same table twice at every level expands to exponentially many values.
 
@@ -11,6 +11,8 @@ use crate::interpreter::State;
 
 /// How many values are written between two polls.
 const VALUES_PER_POLL: u32 = 1_000;
+/// The initial capacity of an output buffer, which most outputs never outgrow.
+const INITIAL_BYTES: usize = 512;
 
 /// Counts the values that are written for a script, and polls the host periodically.
 pub(crate) struct WorkMeter<'a> {
@@ -28,6 +30,7 @@ impl<'a> WorkMeter<'a> {
     ///
     /// # Errors
     /// The script must abort, or its output exceeds its memory limit.
+    #[inline]
     pub(crate) fn begin_value(&mut self, written_bytes: usize) -> Result<()> {
         if written_bytes > self.state.memory_bytes_max {
             return Err(Error::MemoryError("not enough memory".into()));
@@ -49,10 +52,11 @@ pub(crate) struct Output<'a> {
 
 impl<'a> Output<'a> {
     pub(crate) fn new(lua: &'a Lua, state: &'a State) -> Self {
-        Self { bytes: Vec::new(), work: WorkMeter::new(lua, state) }
+        Self { bytes: Vec::with_capacity(INITIAL_BYTES), work: WorkMeter::new(lua, state) }
     }
 
     /// As [`WorkMeter::begin_value`].
+    #[inline]
     pub(crate) fn begin_value(&mut self) -> Result<()> {
         self.work.begin_value(self.bytes.len())
     }
