@@ -27,13 +27,15 @@ use std::rc::Rc;
 use mlua::{Function, Lua, RegistryKey, Result, Value, ffi};
 use ringmaster_engine::{Protocol, ReplyBuf, parse_int};
 
-use crate::interpreter::{Argument, State};
+use crate::interpreter::{State, write_argument};
 use crate::reply::truncated;
 
 /// The deepest nesting of replies that the fast path converts.
 const DEPTH_MAX: c_int = 8;
-/// Commands with up to this many arguments are called without an allocation.
+/// Commands with up to this many arguments are called without an allocation, unless one is a number.
 const ARGS_INLINE: usize = 16;
+/// Room for the text of any number.
+const NUMBER_BYTES: usize = 32;
 
 /// The outcome of running a script.
 pub(crate) enum RunOutcome {
@@ -209,9 +211,10 @@ unsafe extern "C-unwind" fn call(lua: *mut ffi::lua_State) -> c_int {
 /// Executes the command on the stack, and leaves its reply or error in `state`. Calls no Lua function that can fail.
 extern "C" fn execute(lua: *mut ffi::lua_State, state: &State, arg_count: c_int) {
     let count = usize::try_from(arg_count).unwrap_or(0);
+    let mut numbers = NumberTexts::default();
     // SAFETY: the stack holds `arg_count` values, and none is removed meanwhile (4).
-    let argument = |index: c_int| unsafe { argument(lua, index) };
-    let mut inline = [const { Argument::Invalid }; ARGS_INLINE];
+    let mut argument = |index: c_int| unsafe { argument(lua, index, &mut numbers) };
+    let mut inline = [Argument::Invalid; ARGS_INLINE];
     let spilled: Vec<Argument<'_>>;
     let arguments = match inline.get_mut(..count) {
         Some(cells) => {
@@ -226,23 +229,62 @@ extern "C" fn execute(lua: *mut ffi::lua_State, state: &State, arg_count: c_int)
     if arguments.iter().any(|argument| matches!(argument, Argument::Invalid)) {
         return state.refuse("ERR Command arguments must be strings or integers");
     }
+    let args = arguments.iter().map(|argument| match *argument {
+        Argument::Invalid => &[],
+        Argument::Text(text) => text,
+        Argument::Number(start, end) => numbers.bytes.get(start..end).unwrap_or_default(),
+    });
     let mut inline: [&[u8]; ARGS_INLINE] = [&[]; ARGS_INLINE];
     match inline.get_mut(..count) {
         Some(cells) => {
-            cells.iter_mut().zip(arguments).for_each(|(cell, argument)| *cell = argument.bytes());
+            cells.iter_mut().zip(args).for_each(|(cell, arg)| *cell = arg);
             state.execute(cells);
         }
-        None => state.execute(&arguments.iter().map(Argument::bytes).collect::<Vec<_>>()),
+        None => state.execute(&args.collect::<Vec<_>>()),
+    }
+}
+
+/// An argument of a command.
+#[derive(Clone, Copy)]
+enum Argument<'a> {
+    /// A value whose type is not allowed as an argument.
+    Invalid,
+    Text(&'a [u8]),
+    /// A number, whose text is between these offsets of [`NumberTexts::bytes`].
+    Number(usize, usize),
+}
+
+/// The texts of the numbers among a command's arguments.
+#[derive(Default)]
+struct NumberTexts {
+    bytes: Vec<u8>,
+    /// The bits of the last number, and where its text starts. Scripts often repeat one score or timestamp.
+    last: Option<(u64, usize)>,
+}
+
+impl NumberTexts {
+    fn add(&mut self, number: f64) -> Argument<'static> {
+        let start = match self.last {
+            Some((bits, start)) if bits == number.to_bits() => start,
+            _ => {
+                let start = self.bytes.len();
+                self.bytes.reserve(NUMBER_BYTES);
+                write_argument(number, &mut self.bytes);
+                self.last = Some((number.to_bits(), start));
+                start
+            }
+        };
+        Argument::Number(start, self.bytes.len())
     }
 }
 
 /// Borrows a value on the stack as a command argument. The result is valid while the value stays on the stack.
-unsafe fn argument<'a>(lua: *mut ffi::lua_State, index: c_int) -> Argument<'a> {
+unsafe fn argument<'a>(lua: *mut ffi::lua_State, index: c_int, numbers: &mut NumberTexts) -> Argument<'a> {
     // SAFETY: the caller guarantees a valid index. `lua_tolstring` does not modify a value that is already a string.
     unsafe {
         match ffi::lua_type(lua, index) {
             ffi::LUA_TSTRING => Argument::Text(text(lua, index)),
-            ffi::LUA_TNUMBER => Argument::number(ffi::lua_tonumber(lua, index)),
+            ffi::LUA_TNUMBER => numbers.add(ffi::lua_tonumber(lua, index)),
             _ => Argument::Invalid,
         }
     }

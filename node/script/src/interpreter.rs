@@ -506,39 +506,12 @@ impl State {
     }
 }
 
-/// An argument of a command.
-pub(crate) enum Argument<'a> {
-    /// A value whose type is not allowed as an argument.
-    Invalid,
-    Text(&'a [u8]),
-    Number(String),
-}
-
-impl Argument<'_> {
-    pub(crate) fn number(number: f64) -> Self {
-        Self::Number(number_text(number))
-    }
-
-    pub(crate) fn bytes(&self) -> &[u8] {
-        match self {
-            Self::Invalid => &[],
-            Self::Text(text) => text,
-            Self::Number(text) => text.as_bytes(),
-        }
-    }
-}
-
-/// Formats a number as a command argument, in the shortest form, as replies do.
-fn number_text(number: f64) -> String {
-    if number == 0.0 {
-        return "0".into();
-    }
-    let mut text = Vec::new();
+/// Writes a number as a command argument, in the shortest form, as replies do.
+pub(crate) fn write_argument(number: f64, out: &mut Vec<u8>) {
     if number.is_nan() && number.is_sign_negative() {
-        text.push(b'-');
+        out.push(b'-');
     }
-    write_double(number, &mut text);
-    String::from_utf8_lossy(&text).into_owned()
+    write_double(if number == 0.0 { 0.0 } else { number }, out);
 }
 
 /// Returns an error's message without the interpreter's stack trace.
@@ -553,6 +526,8 @@ fn describe(error: &Error) -> String {
     }
 }
 
+#[cfg(test)]
+mod conversion_tests;
 #[cfg(test)]
 mod sandbox_tests;
 #[cfg(test)]

@@ -6,7 +6,7 @@ use mlua::{Error, Function, Lua, MultiValue, Result, Table, Value, Variadic};
 use ringmaster_engine::Protocol;
 use sha1::{Digest, Sha1};
 
-use super::{CommandError, State, USER_FUNCTION, USER_SCRIPT, describe, finish_call, finish_pcall, number_text};
+use super::{CommandError, State, USER_FUNCTION, USER_SCRIPT, describe, finish_call, finish_pcall, write_argument};
 use crate::{bit, cjson, cmsgpack, direct, interrupt, packing, random};
 
 /// The most bytes of a message that `redis.log` logs, as in Redis and Valkey.
@@ -140,10 +140,12 @@ pub(super) fn functions(lua: &Lua, state: &Rc<State>, version: &'static str) -> 
 
 /// Converts an argument of `redis.acl_check_cmd` to bytes.
 fn argument_bytes(value: &Value) -> Option<Vec<u8>> {
+    let mut bytes = Vec::new();
     match value {
-        Value::String(text) => Some(text.as_bytes().to_vec()),
-        Value::Integer(number) => Some(number_text(*number as f64).into_bytes()),
-        Value::Number(number) => Some(number_text(*number).into_bytes()),
-        _ => None,
+        Value::String(text) => bytes.extend_from_slice(&text.as_bytes()),
+        Value::Integer(number) => write_argument(*number as f64, &mut bytes),
+        Value::Number(number) => write_argument(*number, &mut bytes),
+        _ => return None,
     }
+    Some(bytes)
 }
