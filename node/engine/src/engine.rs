@@ -464,6 +464,10 @@ impl Engine {
         }
         let writes =
             queued.iter().any(|command| access_of(command.spec) == Some(Access::Write) || command.changes_scripts());
+        if !numbers.is_empty() {
+            // Without these lanes, two transactions that each write the other's watched key could both commit.
+            numbers.extend(watches.iter().map(|watch| lane_of(watch.slot)));
+        }
         let lanes = if needs_all_lanes { Lanes::all() } else { Lanes::many(numbers) };
         let Ok(mut txn) = self.begin_unless_busy(lanes, ctx) else { return ExecOutcome::NotPermitted };
         if txn.holds_lanes() && !txn.request_access(if writes { Access::Write } else { Access::Read }) {

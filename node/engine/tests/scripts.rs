@@ -2,7 +2,7 @@
 use crate::common::{NOW, always, engine, replicate, run};
 use ringmaster_engine::{
     Access, CacheChange, CallOutcome, Ctx, Cursor, Engine, EngineConfig, Eviction, ExecOutcome, Handler, Keys,
-    ReplyBuf, ScriptCall, ScriptTxn, commands, lookup, script_id,
+    ReplyBuf, ScriptCall, ScriptTxn, TxnCommand, commands, lookup, script_id,
 };
 use ringmaster_ring::{DATABASES, Database, Seq};
 
@@ -274,4 +274,18 @@ fn without_cluster_mode_a_script_without_keys_runs_only_if_the_gate_permits_it()
     let mut script = |_: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| reply.ok();
     let executed = engine_without_cluster_mode().execute_script(&CALL, &refused, &mut script, &mut ReplyBuf::default());
     assert_eq!(executed, ExecOutcome::NotPermitted);
+}
+
+#[test]
+fn a_transaction_waits_for_the_lanes_of_its_watched_keys() {
+    let engine = engine_without_cluster_mode();
+    let watches = [engine.watch(Database::ZERO, b"a", NOW).unwrap()];
+    let queued = [TxnCommand { spec: lookup(b"set").unwrap(), args: &[b"set", b"b", b"1"] }];
+    let exec = || engine.execute_transaction(&queued, &watches, &ctx(), &mut |_, _| None, &mut ReplyBuf::default());
+    let mut script = |txn: &mut ScriptTxn<'_, '_>, _: &mut ReplyBuf| {
+        txn.suspend();
+        assert_eq!(exec(), ExecOutcome::NotPermitted, "the script may still change the watched key");
+    };
+    engine.execute_script(&ScriptCall { keys: &[b"a"], ..CALL }, &ctx(), &mut script, &mut ReplyBuf::default());
+    assert_eq!(exec(), ExecOutcome::Replied { after: Seq(1), wrote: true });
 }
