@@ -36,6 +36,18 @@ struct Connection {
     pending: VecDeque<(ExpectedReply, Option<Instant>)>,
 }
 
+/// The requests that a closed loop sends.
+pub(crate) trait Requests: Copy {
+    /// Appends the request with this number to `out`, and returns the expected reply.
+    fn append(self, protocol: Protocol, number: u64, out: &mut Vec<u8>) -> ExpectedReply;
+}
+
+impl Requests for Load {
+    fn append(self, protocol: Protocol, number: u64, out: &mut Vec<u8>) -> ExpectedReply {
+        self.encode(protocol, number, out)
+    }
+}
+
 /// When a closed loop ends.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum StopAfter {
@@ -81,7 +93,7 @@ impl Client {
     /// reply.
     pub(crate) fn closed_loop(
         &mut self,
-        load: Load,
+        requests: impl Requests,
         depth: usize,
         stop_after: StopAfter,
     ) -> anyhow::Result<LoopResult> {
@@ -104,7 +116,7 @@ impl Client {
                         StopAfter::Time(_) => next_random(&mut self.random),
                     };
                     next += 1;
-                    let expect = load.encode(self.protocol, number, &mut connection.out);
+                    let expect = requests.append(self.protocol, number, &mut connection.out);
                     connection.pending.push_back((expect, None));
                 }
                 connection.write()?;

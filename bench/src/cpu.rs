@@ -106,7 +106,8 @@ pub(crate) fn large(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
 pub(crate) fn full(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let load = Load { keys: 1_000_000, value_bytes: 600, ..Request::Set.load() };
     let memory = Some(MemoryLimit { max_bytes: 64 << 20, policy: "allkeys-lru" });
-    let servers = bench.start(&[Kind::Ringmaster, Kind::Before, Kind::Valkey], ServerConfig { memory, threads: 1 })?;
+    let servers = bench
+        .start(&[Kind::Ringmaster, Kind::Before, Kind::Valkey], ServerConfig { memory, ..ServerConfig::DEFAULT })?;
     measure(bench, &servers, &[1, 16].map(|depth| Row::new(load, depth, " into a full cache")))
 }
 
@@ -148,7 +149,7 @@ pub(crate) fn threads(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let load = Request::Mix(1).load();
     let (mut costs, mut rates, mut shares) = (Vec::new(), Vec::new(), Vec::new());
     for (threads, name) in [(1, "1 thread"), (2, "2 threads"), (4, "4 threads")] {
-        let servers = bench.start(&STANDALONE, ServerConfig { threads, memory: None })?;
+        let servers = bench.start(&STANDALONE, ServerConfig { threads, ..ServerConfig::DEFAULT })?;
         fill(&servers, load)?;
         let mut cost = Measure::new_cost(format!("{name}: µs at {FIXED_RATE} a second"), None);
         for (round, server) in interleave(&servers, bench.rounds(ROUNDS)) {

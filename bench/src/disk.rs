@@ -68,8 +68,8 @@ pub(crate) fn snapshot(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
 /// its memory.
 pub(crate) fn tier(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let memory = Some(MemoryLimit { max_bytes: MEMORY_BYTES, policy: "noeviction" });
-    let servers =
-        bench.start(&[Kind::RingmasterVolume, Kind::RingmasterTiered], ServerConfig { threads: 1, memory })?;
+    let servers = bench
+        .start(&[Kind::RingmasterVolume, Kind::RingmasterTiered], ServerConfig { memory, ..ServerConfig::DEFAULT })?;
     let has_tier = |server: &Server| server.kind == Kind::RingmasterTiered;
     let load_of = |server: &Server| match has_tier(server) {
         true => load_with_keys(Request::Get, TIER_FACTOR * FITTING_KEYS),

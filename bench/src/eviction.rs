@@ -124,7 +124,10 @@ pub(crate) fn compare(programs: &Programs, duration: Duration) -> anyhow::Result
                 let max_bytes = if kind == Kind::Ringmaster { ringmaster_bytes } else { valkey_bytes };
                 let server = programs.start(
                     kind,
-                    ServerConfig { memory: Some(MemoryLimit { max_bytes, policy: policy.name() }), threads: 1 },
+                    ServerConfig {
+                        memory: Some(MemoryLimit { max_bytes, policy: policy.name() }),
+                        ..ServerConfig::DEFAULT
+                    },
                 )?;
                 let hits = CacheClient::connect(&server, |_| VALUE_BYTES)?.replay(&keys, REQUESTS_PER_SECOND)?;
                 let misses = hits.iter().filter(|is_hit| !**is_hit).count();
@@ -154,7 +157,7 @@ impl CacheClient {
     /// Starts a server, stores `items` items, and returns its `used_memory`.
     pub(crate) fn used_bytes(programs: &Programs, kind: Kind, items: u64) -> anyhow::Result<u64> {
         let memory = MemoryLimit { max_bytes: AMPLE_BYTES, policy: "noeviction" };
-        let server = programs.start(kind, ServerConfig { memory: Some(memory), threads: 1 })?;
+        let server = programs.start(kind, ServerConfig { memory: Some(memory), ..ServerConfig::DEFAULT })?;
         Self::connect(&server, |_| VALUE_BYTES)?.set_all(&Vec::from_iter(0..items))?;
         let info = server.query(b"INFO memory\r\n")?;
         let used = info.lines().find_map(|line| line.strip_prefix("used_memory:"));

@@ -88,6 +88,8 @@ pub(crate) enum ExpectedReply {
     Integer,
     /// The HTTP status 204.
     NoContent,
+    /// This many RESP2 replies. None may contain an error, or be a miss: a null or an empty array.
+    Successes(usize),
 }
 
 impl Request {
@@ -242,6 +244,7 @@ impl ExpectedReply {
         match *self {
             Self::Exactly(bytes) => match_prefix(input, &[bytes]),
             Self::NoContent => http_response(input, b"204", &[]),
+            Self::Successes(count) => successes(input, count),
             Self::Integer => match input.iter().position(|&byte| byte == b'\n') {
                 None => Ok(None),
                 Some(end) => match input.get(..end) {
@@ -285,6 +288,31 @@ fn http_response(input: &[u8], status: &[u8], body: &[&[u8]]) -> anyhow::Result<
     match_prefix(input, &[b"HTTP/1.1 ", status])?;
     let Some(head) = input.windows(4).position(|end| end == b"\r\n\r\n").map(|at| at + 4) else { return Ok(None) };
     Ok(match_prefix(input.get(head..).unwrap_or_default(), body)?.map(|body| head + body))
+}
+
+/// Checks the first `count` replies in `input` for [`ExpectedReply::Successes`], and returns their length.
+fn successes(input: &[u8], count: usize) -> anyhow::Result<Option<usize>> {
+    let mut rest = input;
+    for _ in 0..count {
+        if [&b"$-1\r"[..], b"*-1\r", b"*0\r"].iter().any(|miss| rest.starts_with(miss)) {
+            return Err(unexpected(rest));
+        }
+        let mut unread = 1;
+        while unread > 0 {
+            let Some(end) = rest.iter().position(|&byte| byte == b'\n') else { return Ok(None) };
+            // A null has a negative length, which does not parse.
+            let length = || str::from_utf8(rest.get(1..end.checked_sub(1)?)?).ok()?.parse::<usize>().ok();
+            let (elements, body_bytes) = match rest.first() {
+                Some(b'+' | b':') => (0, 0),
+                Some(b'$') => (0, length().map_or(0, |length| length + 2)),
+                Some(b'*') => (length().unwrap_or(0), 0),
+                _ => return Err(unexpected(rest)),
+            };
+            let Some(after) = rest.get(end + 1 + body_bytes..) else { return Ok(None) };
+            (rest, unread) = (after, unread - 1 + elements);
+        }
+    }
+    Ok(Some(input.len() - rest.len()))
 }
 
 fn unexpected(input: &[u8]) -> anyhow::Error {
@@ -381,6 +409,17 @@ fn write_digits(text: &mut [u8], mut number: u64) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_error_at_any_depth_or_a_miss_is_no_success() {
+        let check = |input: &[u8]| ExpectedReply::Successes(2).check(Protocol::Resp, input);
+        let replies = b"*3\r\n$-1\r\n*1\r\n:-1\r\n$4\r\n\r\n-x\r\n+OK\r\n";
+        assert!((0..replies.len()).all(|end| check(&replies[..end]).unwrap().is_none()));
+        assert_eq!(check(&[&replies[..], b"-ERR\r\n"].concat()).unwrap(), Some(replies.len()));
+        for second in ["-ERR\r\n", "*2\r\n:1\r\n-ERR\r\n", "$-1\r\n", "*-1\r\n", "*0\r\n"] {
+            assert!(check(format!("+OK\r\n{second}").as_bytes()).is_err(), "{second}");
+        }
+    }
 
     #[test]
     fn an_http_response_is_checked_by_status_and_body() {

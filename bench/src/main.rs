@@ -27,6 +27,7 @@ mod report;
 mod results;
 mod servers;
 mod stress;
+mod sweep;
 mod traces;
 mod training;
 mod usage;
@@ -62,7 +63,7 @@ struct Options {
     /// Only servers of these names.
     #[arg(long)]
     only: Vec<String>,
-    /// Only traces, and rows of CPU and memory, whose names begin with one of these.
+    /// Only traces, and rows of CPU, memory and the sweep, whose names begin with one of these.
     #[arg(long)]
     row: Vec<String>,
     /// How many keys `one-address` uses.
@@ -139,10 +140,12 @@ fn main() -> anyhow::Result<()> {
         let began = Instant::now();
         let measures = (benchmark.run)(&bench)?;
         let results = Results { machine: machine(), date: today(), versions: versions.clone(), measures };
-        println!("== {}, in {} s\n{}", benchmark.name, began.elapsed().as_secs(), report::summary(&results));
+        let summary = if benchmark.name.starts_with("sweep") { sweep::summary } else { report::summary };
+        println!("== {}, in {} s\n{}", benchmark.name, began.elapsed().as_secs(), summary(&results));
         if is_recorded {
             results.write(&programs.folder, benchmark.name)?;
         }
+        anyhow::ensure!(results.measures.iter().all(|row| row.failure.is_none()), "rows of {} failed", benchmark.name);
     }
     if is_recorded {
         report::write_pages(&programs.folder, &options.docs)?;

@@ -117,7 +117,7 @@ fn conditions_of(all: &[Results]) -> String {
 }
 
 /// Formats the medians as a Markdown table. In each row, the ratio's baseline is bold.
-fn table(measures: &[Measure]) -> String {
+pub(crate) fn table(measures: &[Measure]) -> String {
     let columns = columns(measures);
     let has_ratios = measures.iter().any(|measure| measure.summary_ratio().is_some());
     let mut headers = [&[""], &columns[..]].concat();
@@ -151,7 +151,7 @@ fn columns(measures: &[Measure]) -> Vec<&str> {
     columns
 }
 
-fn format_number(value: f64) -> String {
+pub(crate) fn format_number(value: f64) -> String {
     let digits = match value {
         200.0.. => 0,
         10.0.. => 1,

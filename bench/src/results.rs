@@ -26,6 +26,9 @@ pub(crate) struct Measure {
     pub(crate) compared: Comparison,
     /// Each server's values, one per round. Values at the same index were measured back to back.
     pub(crate) rounds: BTreeMap<String, Vec<f64>>,
+    /// Why nothing was measured. The other measures of the benchmark are still valid.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) failure: Option<String>,
 }
 
 /// Which ratio summarises a measure.
@@ -61,7 +64,7 @@ impl Spread {
 impl Measure {
     /// An empty measure that reports no ratio.
     pub(crate) fn new(name: impl Into<String>) -> Self {
-        Self { name: name.into(), goal: None, compared: Comparison::Not, rounds: BTreeMap::new() }
+        Self { name: name.into(), goal: None, compared: Comparison::Not, rounds: BTreeMap::new(), failure: None }
     }
 
     /// An empty measure of a cost, where less is better. It is compared with the best competitor.

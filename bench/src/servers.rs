@@ -64,10 +64,12 @@ pub(crate) struct ServerConfig {
     pub(crate) threads: u16,
     /// `None` means no effective limit.
     pub(crate) memory: Option<MemoryLimit>,
+    /// Gives Ringmaster, Valkey or Redis a replica, and turns Ringmaster's cluster mode off.
+    pub(crate) is_plain_pair: bool,
 }
 
 impl ServerConfig {
-    pub(crate) const DEFAULT: Self = Self { threads: 1, memory: None };
+    pub(crate) const DEFAULT: Self = Self { threads: 1, memory: None, is_plain_pair: false };
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -88,6 +90,8 @@ pub(crate) struct Server {
     /// The replica's process, if there is one.
     pub(crate) replica_pid: Option<u32>,
     child: Process,
+    /// A competitor's replica. Ringmaster's belongs to its playground.
+    replica: Option<Process>,
 }
 
 /// A child process that is terminated when this is dropped.
@@ -173,7 +177,7 @@ impl Programs {
     }
 
     pub(crate) fn start(&self, kind: Kind, config: ServerConfig) -> anyhow::Result<Server> {
-        let ServerConfig { threads, memory } = config;
+        let ServerConfig { threads, memory, is_plain_pair } = config;
         // Servers that run at the same time differ in kind or policy, so this name is unique.
         let name = [kind.name(), memory.map_or("", |memory| memory.policy)].join(" ");
         let port = free_port()?;
@@ -194,6 +198,9 @@ impl Programs {
                 let threads = threads.max(if kind == Kind::ValkeyThreads { 2 } else { 1 }).to_string();
                 command.args(["--bind", "127.0.0.1", "--save", "", "--appendonly", "no", "--io-threads", &threads]);
                 command.arg("--port").arg(port.to_string()).arg("--dir").arg(&self.folder);
+                if is_plain_pair {
+                    command.args(["--repl-diskless-sync-delay", "0", "--repl-diskless-load", "swapdb"]);
+                }
                 if let Some(MemoryLimit { max_bytes, policy }) = memory {
                     command.args(["--maxmemory", &max_bytes.to_string(), "--maxmemory-policy", policy]);
                 }
@@ -204,8 +211,15 @@ impl Programs {
             }
         }
         let child = Process::spawn(&mut command, &self.folder.join(format!("{}.log", name.trim_end())))?;
-        let mut server = Server { kind, port, protocol: kind.protocol(), pid: child.id(), replica_pid: None, child };
-        server.wait_until_ready()?;
+        let mut replica = None;
+        if is_plain_pair && kind.is_competitor() {
+            // The last `--port` counts.
+            command.args(["--port", &free_port()?.to_string(), "--replicaof", "127.0.0.1", &port.to_string()]);
+            replica = Some(Process::spawn(&mut command, &self.folder.join(format!("{} replica.log", kind.name())))?);
+        }
+        let (pid, replica_pid) = (child.id(), None);
+        let mut server = Server { kind, port, protocol: kind.protocol(), pid, replica_pid, child, replica };
+        server.wait_until_ready(is_plain_pair || kind.has_replica())?;
         Ok(server)
     }
 }
@@ -264,10 +278,10 @@ impl Server {
         Ok(())
     }
 
-    fn wait_until_ready(&mut self) -> anyhow::Result<()> {
+    fn wait_until_ready(&mut self, has_replica: bool) -> anyhow::Result<()> {
         let began = Instant::now();
         loop {
-            match self.probe() {
+            match self.probe(has_replica) {
                 Ok(()) => return Ok(()),
                 Err(error) if began.elapsed() > START_TIMEOUT => {
                     return Err(error.context(format!("{} does not serve", self.kind.name())));
@@ -280,21 +294,25 @@ impl Server {
         }
     }
 
-    fn probe(&mut self) -> anyhow::Result<()> {
+    fn probe(&mut self, has_replica: bool) -> anyhow::Result<()> {
         if !self.kind.is_competitor() {
             let members = members_of(self.child.id())?;
-            let primary = members.iter().find(|(_, port)| {
+            // Without cluster mode, a replica accepts writes too, and forwards them.
+            let primary = members.iter().filter(|(pid, _)| is_primary(*pid)).find(|(_, port)| {
                 let response = query(*port, b"SET begun yes\r\n");
                 response.is_ok_and(|reply| reply.starts_with("+OK"))
             });
             let &(pid, port) = primary.context("no primary yet")?;
-            if self.kind.has_replica() {
+            if has_replica {
                 let &(replica_pid, _) = members.iter().find(|(other, _)| *other != pid).context("no copy yet")?;
-                let info = query(port, b"INFO replication\r\n")?;
-                anyhow::ensure!(info.contains("state=online"), "no copy in sync yet");
                 self.replica_pid = Some(replica_pid);
             }
             (self.pid, self.port) = (pid, port);
+        } else {
+            self.replica_pid = self.replica.as_ref().map(Process::id);
+        }
+        if has_replica {
+            anyhow::ensure!(self.query(b"INFO replication\r\n")?.contains("state=online"), "no copy in sync yet");
         }
         let mut client = Client::connect(self.port, self.protocol, 1, 1)?;
         client.closed_loop(Request::Set.load(), 1, StopAfter::Count(1)).map(drop)
@@ -332,8 +350,9 @@ impl Drop for Process {
     }
 }
 
-fn cluster_manifest(kind: Kind, ServerConfig { threads, memory }: ServerConfig) -> String {
-    let copies = if kind.has_replica() { 2 } else { 1 };
+fn cluster_manifest(kind: Kind, ServerConfig { threads, memory, is_plain_pair }: ServerConfig) -> String {
+    let copies = if is_plain_pair || kind.has_replica() { 2 } else { 1 };
+    let cluster_mode = if is_plain_pair { "  clusterMode: false\n" } else { "" };
     let acks = if kind == Kind::RingmasterInSync { "inSync" } else { "primary" };
     let MemoryLimit { max_bytes, policy } = memory.unwrap_or(MemoryLimit { max_bytes: 8 << 30, policy: "noeviction" });
     let storage = match kind {
@@ -344,7 +363,7 @@ fn cluster_manifest(kind: Kind, ServerConfig { threads, memory }: ServerConfig) 
     format!(
         "apiVersion: cache.ringmaster.dev/v1alpha1\nkind: CacheCluster\nmetadata: {{name: bench}}\nspec:\n  shards: 1\n  \
          copies: {copies}\n  threads: {threads}\n  memory: {{max: \"{max_bytes}\", policy: {policy}}}\n  consistency: {{acks: {acks}}}\n  \
-         storage: {{{storage}}}\n  maintenance: {{lingerSeconds: 1}}\n"
+         storage: {{{storage}}}\n  maintenance: {{lingerSeconds: 1}}\n{cluster_mode}"
     )
 }
 
@@ -353,6 +372,13 @@ pub(crate) fn members_of(playground: u32) -> anyhow::Result<Vec<(u32, u16)>> {
     let children = fs::read_to_string(format!("/proc/{playground}/task/{playground}/children"))?;
     let pids = children.split_whitespace().filter_map(|pid| pid.parse::<u32>().ok());
     Ok(pids.filter_map(|pid| Some((pid, port_of(pid, "--client-port=")?))).collect())
+}
+
+/// Whether a member's status says that it is a primary.
+fn is_primary(pid: u32) -> bool {
+    let status =
+        port_of(pid, "--http-port=").map(|port| query(port, b"GET /v1/status HTTP/1.1\r\nHost: bench\r\n\r\n"));
+    status.is_some_and(|status| status.is_ok_and(|status| status.contains(r#""role":"Primary""#)))
 }
 
 /// Reads the port after `option` from a member's command line.

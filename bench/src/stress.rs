@@ -60,7 +60,7 @@ pub(crate) fn eviction(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
 
 /// The 99th percentile of a well-behaved client's latency, before and while another client abuses the server.
 pub(crate) fn abuse(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
-    let config = ServerConfig { threads: 1, memory: Some(abuse::MEMORY) };
+    let config = ServerConfig { memory: Some(abuse::MEMORY), ..ServerConfig::DEFAULT };
     let mut measures = Vec::new();
     for workload in Abuse::ALL {
         let [mut before, mut during] =

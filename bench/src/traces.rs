@@ -64,7 +64,7 @@ pub(crate) fn on_servers(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
         let mut results = in_parallel(&servers, |&(kind, policy)| {
             let max_bytes = MIXED_MEMORY_BYTES + if kind == Kind::Valkey { valkey_idle_bytes } else { 0 };
             let memory = Some(MemoryLimit { max_bytes, policy: policy.name() });
-            let server = bench.programs.start(kind, ServerConfig { memory, threads: 1 })?;
+            let server = bench.programs.start(kind, ServerConfig { memory, ..ServerConfig::DEFAULT })?;
             let hits = CacheClient::connect(&server, mixed_size)?.replay(&requests, REQUESTS_PER_SECOND)?;
             Ok((column_name(kind, policy), Misses::of(&requests, &hits, mixed_size)))
         })?;
