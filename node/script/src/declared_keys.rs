@@ -83,7 +83,7 @@ impl<'a> Analyzer<'a> {
             match token {
                 Token::Symbol(b"(" | b"[" | b"{") => depth = depth.saturating_add(1),
                 Token::Symbol(b")" | b"]" | b"}") if depth == 0 => return false,
-                Token::Symbol(b")" | b"]" | b"}") => depth = depth.saturating_sub(1),
+                Token::Symbol(b")" | b"]" | b"}") => (depth, expects_name) = (depth.saturating_sub(1), false),
                 _ if depth > 0 => {}
                 Token::Symbol(b"=") | Token::Name(b"in") => return true,
                 Token::Symbol(b"," | b"." | b":") => expects_name = true,
@@ -225,7 +225,9 @@ fn tokenize(source: &[u8]) -> Option<Vec<Token<'_>>> {
                 tokens.push(Token::Literal(None));
                 // Dots belong to the number until its first letter: `1..2` is malformed, but `1e1..2` is not.
                 let digits = rest.iter().take_while(|byte| byte.is_ascii_digit() || **byte == b'.').count();
-                digits.saturating_add(rest.iter().skip(digits).take_while(|byte| is_name_byte(byte)).count())
+                let has_sign = matches!(rest.get(digits..), Some([b'e' | b'E', b'+' | b'-', ..]));
+                let len = digits.saturating_add(if has_sign { 2 } else { 0 });
+                len.saturating_add(rest.iter().skip(len).take_while(|byte| is_name_byte(byte)).count())
             }
             byte if is_name_byte(&byte) => {
                 let len = rest.iter().take_while(|byte| is_name_byte(byte)).count();
@@ -335,6 +337,8 @@ mod tests {
             "return redis.call('bitop', unpack(ARGV))",
             "-- a comment\rreturn redis.call('get', 'x')",
             "return 1e1..redis.call('get', 'x')",
+            "return 1e-3..redis.call('get', 'x')",
+            "local function f() return {} end KEYS[1], (f)'a'.b = 'x', 1 return redis.call('get', KEYS[1])",
             "local function f() return {} end KEYS[1], f'a'.b = 'x', 1 return redis.call('get', KEYS[1])",
             "local self = KEYS[1] local t = {} function t:f() return redis.call('get', self) end return t.f('x')",
             "do local _VERSION = KEYS[1] end return redis.call('get', _VERSION)",
