@@ -277,6 +277,21 @@ fn without_cluster_mode_a_script_without_keys_runs_only_if_the_gate_permits_it()
 }
 
 #[test]
+fn without_cluster_mode_no_script_starts_while_another_is_suspended() {
+    let engine = engine_without_cluster_mode();
+    let run_other = || {
+        let call = ScriptCall { keys: &[b"b"], ..CALL };
+        engine.execute_script(&call, &ctx(), &mut |_, reply| reply.ok(), &mut ReplyBuf::default())
+    };
+    let mut script = |txn: &mut ScriptTxn<'_, '_>, _: &mut ReplyBuf| {
+        assert_ne!(run_other(), ExecOutcome::NotPermitted);
+        txn.suspend();
+        assert_eq!(run_other(), ExecOutcome::NotPermitted);
+    };
+    engine.execute_script(&ScriptCall { keys: &[b"a"], ..CALL }, &ctx(), &mut script, &mut ReplyBuf::default());
+}
+
+#[test]
 fn a_transaction_waits_for_the_lanes_of_its_watched_keys() {
     let engine = engine_without_cluster_mode();
     let watches = [engine.watch(Database::ZERO, b"a", NOW).unwrap()];

@@ -393,7 +393,8 @@ impl Engine {
         }
         // A new body is cached before its record is appended, so no other script may find it meanwhile. A bucket's
         // limits apply to all its lanes together, so other clients' writes could make the script exceed them.
-        !call.uses_only_declared_keys || call.new_body.is_some() || is_bucket(db)
+        // If long scripts could overlap without end, a request that needs all lanes would never get them.
+        !call.uses_only_declared_keys || call.new_body.is_some() || is_bucket(db) || self.lanes.is_any_suspended()
     }
 
     /// Runs a script in an execution whose lanes are held. Returns `false` if the script must be restarted with more
