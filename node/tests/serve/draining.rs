@@ -4,11 +4,10 @@ use std::io::Write;
 use std::time::Duration;
 
 use ringmaster_node::ClientStats;
-use ringmaster_node::serve::ProxyPort;
 use ringmaster_ring::{FeatureLevel, Ring, ShardId};
 
 use super::forwarding::Pair;
-use super::harness::{Client, ME, Node, until, with_secrets};
+use super::harness::{Client, ME, Node, until};
 use super::stable_addresses::with_stable_addresses;
 
 const MOVING: &str = "[MOVING 1 0 nil]";
@@ -20,9 +19,7 @@ fn is_needed(node: &Node) -> bool {
 
 /// A pair whose first member has handed over.
 fn pair(cluster_mode: bool) -> Pair {
-    let mut pair = Pair::with_services(with_secrets, |config| {
-        (config.cluster_mode, config.proxy_port) = (cluster_mode, ProxyPort::At(0))
-    });
+    let mut pair = Pair::with_proxy_port(cluster_mode);
     pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
     pair.hand_over();
     pair

@@ -29,6 +29,12 @@ impl Pair {
         Self::with_services(Services::default, change)
     }
 
+    pub fn with_proxy_port(cluster_mode: bool) -> Self {
+        Self::with_services(with_secrets, |config| {
+            (config.cluster_mode, config.proxy_port) = (cluster_mode, ProxyPort::At(0));
+        })
+    }
+
     pub fn with_services(services: impl Fn() -> Services, change: impl Fn(&mut ServeConfig) + Copy) -> Self {
         let configure = |config: &mut ServeConfig| {
             config.cluster_mode = false;
@@ -383,8 +389,7 @@ fn a_retired_member_forwards_for_active_clients_and_closes_them_when_they_pause(
 
 #[test]
 fn a_retired_member_closes_a_proxy_port_client_that_it_has_just_answered() {
-    let mut pair =
-        Pair::with_services(with_secrets, |config| (config.cluster_mode, config.proxy_port) = (true, ProxyPort::At(0)));
+    let mut pair = Pair::with_proxy_port(true);
     pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
     pair.hand_over();
     pair.retire_first(3);
@@ -396,9 +401,7 @@ fn a_retired_member_closes_a_proxy_port_client_that_it_has_just_answered() {
 #[test]
 fn a_busy_redis_py_client_gets_the_close_together_with_a_reply() {
     for cluster_mode in [false, true] {
-        let mut pair = Pair::with_services(with_secrets, |config| {
-            (config.cluster_mode, config.proxy_port) = (cluster_mode, ProxyPort::At(0))
-        });
+        let mut pair = Pair::with_proxy_port(cluster_mode);
         pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
         pair.hand_over();
         let mut client = Client::connect(pair.first.handle.as_ref().unwrap().proxy_port().unwrap());

@@ -9,7 +9,7 @@ use ringmaster_node::serve::ProxyPort;
 use ringmaster_ring::{BootId, FeatureLevel, ShardId, Slot, SlotRange};
 
 use super::forwarding::Pair;
-use super::harness::{Client, ME, Node, with_secrets};
+use super::harness::{Client, ME, Node};
 use crate::support::cluster::{InProcessCluster, SHAPE, Shape, owns};
 
 /// One key for each of the three shards, in shard order.
@@ -331,8 +331,7 @@ fn users_keep_their_rights_and_connections_outlive_passwords() {
 
 #[test]
 fn requests_wait_while_the_ring_has_an_earlier_boot_of_the_primary() {
-    let mut pair =
-        Pair::with_services(with_secrets, |config| (config.cluster_mode, config.proxy_port) = (true, ProxyPort::At(0)));
+    let mut pair = Pair::with_proxy_port(true);
     for node in [&pair.first, &pair.second] {
         node.shared.acl.set_passwords(["pw"]);
     }
