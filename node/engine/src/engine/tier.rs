@@ -333,10 +333,11 @@ impl Engine {
     pub fn end_round(&self, is_short: bool) {
         let Some(tier) = self.tier.get() else { return };
         tier.was_short.store(is_short, Ordering::Relaxed);
+        let memory = self.memory_use();
         if !is_short {
             tier.exhausted_through.store(0, Ordering::Relaxed);
-        } else if self.memory_use().is_over_maxmemory() {
-            let through = self.used_bytes().saturating_add(self.limits.maxmemory_bytes() / RETRY_GROWTH_DIVISOR);
+        } else if memory.is_over_maxmemory() {
+            let through = memory.used.saturating_add(memory.limit / RETRY_GROWTH_DIVISOR);
             tier.exhausted_through.store(through, Ordering::Relaxed);
         }
         tier.wake_all();
