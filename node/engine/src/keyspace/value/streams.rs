@@ -27,7 +27,7 @@ const PENDING_OVERHEAD_BYTES: usize = 96;
 const CONSUMER_OVERHEAD_BYTES: usize = 96;
 const GROUP_OVERHEAD_BYTES: usize = 160;
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub(crate) struct Stream {
     entries: BTreeMap<EntryId, Box<[u8]>>,
     pub(crate) last_id: EntryId,
@@ -39,7 +39,7 @@ pub(crate) struct Stream {
     heap_bytes: usize,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub(crate) struct Group {
     /// The last entry that was delivered.
     pub(crate) last_id: EntryId,
@@ -57,7 +57,7 @@ pub(crate) struct Pending {
     pub(crate) deliveries: u64,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub(crate) struct Consumer {
     /// When the consumer last tried to read, and when it last received an entry.
     pub(crate) seen_ms: u64,
