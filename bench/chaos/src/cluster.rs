@@ -17,6 +17,7 @@ use ringmaster_testkit::http;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use tokio_rustls::TlsConnector;
 
+use crate::scans::Scans;
 use crate::scenario::Scenario;
 
 /// A request or a wait that takes longer than this has hung. No fault of a round lasts a tenth as long.
@@ -31,6 +32,7 @@ pub struct Cluster {
     pub directory: PathBuf,
     /// The memory limit that the operator would give a member's container.
     pub limit_bytes: u64,
+    pub scans: Scans,
     topology: Mutex<Arc<Topology>>,
     tls: Option<Arc<ClientConfig>>,
 }
@@ -71,6 +73,7 @@ impl Cluster {
             topology: Mutex::new(Topology::read(&playground)?),
             tls: scenario.has_tls.then(|| Arc::new(tls)),
             directory: directory.to_owned(),
+            scans: Scans::default(),
             scenario,
             playground,
             limit_bytes,

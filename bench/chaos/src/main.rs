@@ -20,6 +20,7 @@ mod migration;
 mod monitor;
 mod request;
 mod round;
+mod scans;
 mod scenario;
 mod session;
 mod workloads;

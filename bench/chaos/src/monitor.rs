@@ -1,4 +1,4 @@
-//! Monitors the members' processes for unplanned exits and memory use, and saves their logs.
+//! Monitors the members' processes for unplanned exits, memory use and running scans, and saves their logs.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashSet};
@@ -6,10 +6,11 @@ use std::fs::File;
 
 use anyhow::ensure;
 use parking_lot::Mutex;
-use ringmaster_ring::{MemberId, Slot};
+use ringmaster_ring::{MemberId, MemberStatus, Slot};
 use rustix::process::Pid;
 
 use crate::cluster::Cluster;
+use crate::scans::Scan;
 use crate::scenario::ALTERED_KEY;
 
 pub struct Monitor<'a> {
@@ -49,6 +50,18 @@ impl<'a> Monitor<'a> {
             ensure!(peak <= limit, "member {id} used {peak} bytes, and its pod's limit would be {limit}");
         }
         Ok(())
+    }
+
+    /// Records the slots of the full syncs and slot migrations that members are receiving.
+    pub fn sample_scans(&self) {
+        let (topology, mut synced, mut migrated) = (self.cluster.topology(), Vec::new(), Vec::new());
+        for status in topology.processes.iter().filter_map(|process| process.get::<MemberStatus>("/v1/status").ok()) {
+            let shard = status.sync.and(status.shard).and_then(|shard| topology.ring.shards.get(&shard));
+            synced.extend(shard.iter().flat_map(|shard| &shard.slots));
+            migrated.extend(status.imports.iter().map(|import| import.slots));
+        }
+        self.cluster.scans.set_slots(Scan::FullSync, synced);
+        self.cluster.scans.set_slots(Scan::SlotMigration, migrated);
     }
 
     pub fn peak_bytes(&self) -> u64 {

@@ -48,6 +48,7 @@ pub fn run(scenario: Scenario, program: Option<&Path>, directory: &Path) -> anyh
         while !running.iter().all(|client| client.is_finished()) {
             cluster.refresh_topology();
             is_healthy = is_healthy && round.check("members", || monitor.poll()).is_some();
+            monitor.sample_scans();
             thread::sleep(POLL_INTERVAL);
         }
     });
@@ -60,8 +61,9 @@ pub fn run(scenario: Scenario, program: Option<&Path>, directory: &Path) -> anyh
     let findings = round.findings.into_inner();
     ensure!(findings.is_empty(), "{}\nEvents:\n{}", findings.join("\n"), history.tail());
     Ok(format!(
-        "{}; peak memory {} of {} MiB; {} s",
+        "{}; renames, moves, copies and swaps: {}; peak memory {} of {} MiB; {} s",
         workloads::summary(&clients),
+        cluster.scans,
         monitor.peak_bytes() >> 20,
         cluster.limit_bytes >> 20,
         started.elapsed().as_secs()

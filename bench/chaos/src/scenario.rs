@@ -71,6 +71,10 @@ enum Eviction {
 }
 
 impl Tenant {
+    pub fn is_bucket(&self) -> bool {
+        BUCKETS.iter().any(|(name, ..)| *name == self.name)
+    }
+
     pub fn may_evict_any_key(&self) -> bool {
         self.eviction == Eviction::AllKeys
     }

@@ -10,7 +10,7 @@ use ringmaster_differential::generate::keys_of;
 use ringmaster_differential::reply::Reply;
 use ringmaster_differential::target::{Command, encode};
 use ringmaster_engine::Protocol;
-use ringmaster_ring::{Bucket, Database, Shard, Slot};
+use ringmaster_ring::{Shard, Slot};
 
 use crate::cluster::{Connection, HANG_TIMEOUT, Topology, unless_disconnected, wait_for};
 use crate::history::{short_list, short_reply};
@@ -69,6 +69,11 @@ impl<'a> Session<'a> {
     /// Whether the session has one connection per shard, so that requests are ordered only within a slot.
     pub fn is_cluster_client(&self) -> bool {
         self.client.cluster.scenario.cluster_mode && matches!(self.route, Route::ClientPort | Route::Replica)
+    }
+
+    /// The slot of all keys, if the tenant is a bucket on one shard.
+    pub fn bucket_slot(&self) -> Option<Slot> {
+        self.topology.ring.buckets.buckets.get(self.client.tenant.name)?.database().slot()
     }
 
     pub fn call(&mut self, request: Request) -> anyhow::Result<Outcome> {
@@ -169,12 +174,11 @@ impl<'a> Session<'a> {
             let member = replica.filter(|_| self.route == Route::Replica).unwrap_or(&shard.primary.member);
             self.topology.process(*member).map(|process| process.client_port)
         };
-        let database = ring.buckets.buckets.get(self.client.tenant.name).map_or(Database::ZERO, Bucket::database);
-        if request.commands()[0][0] == b"FLUSHDB" && database.slot().is_none() {
+        if request.commands()[0][0] == b"FLUSHDB" && self.bucket_slot().is_none() {
             return Ok(ring.shards.values().filter(|shard| !shard.slots.is_empty()).map(port_in).collect());
         }
         let key = request.commands().iter().flat_map(keys_of).next();
-        self.slot = database.slot().or(key.map(Slot::of_key)).unwrap_or(self.slot);
+        self.slot = self.bucket_slot().or(key.map(Slot::of_key)).unwrap_or(self.slot);
         Ok(vec![ring.shard_of_slot(self.slot).and_then(|(_, shard)| port_in(shard))])
     }
 

@@ -10,6 +10,9 @@ mod filler;
 mod notifications;
 mod refill;
 mod registers;
+mod renames;
+mod scripts;
+mod snapshots;
 mod usage;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -55,13 +58,16 @@ enum Tenants {
 }
 
 /// Name, database, tenants and constructor. A workload that flushes has a database to itself.
-const KINDS: [(&str, u8, Tenants, Constructor); 15] = [
+const KINDS: [(&str, u8, Tenants, Constructor); 18] = [
     ("copy-checks", 0, Tenants::Ordinary, copy_checks::start),
     ("filler", 0, Tenants::All, filler::start_writer),
     ("reader", 0, Tenants::Random, filler::start_reader),
     ("commands", 1, Tenants::All, commands::start),
     ("refill", 2, Tenants::All, refill::start),
     ("collections", 0, Tenants::Random, collections::start),
+    ("renames", renames::DATABASES[0], Tenants::All, renames::start),
+    ("scripts", 0, Tenants::All, scripts::start),
+    ("snapshots", 0, Tenants::Ordinary, snapshots::start),
     ("blocking", 3, Tenants::Random, blocking::start),
     ("tracking", 0, Tenants::Random, notifications::start_tracking),
     ("publishing", 0, Tenants::Random, notifications::start_publishing),
@@ -143,6 +149,11 @@ impl Client<'_> {
     /// A session whose keyless commands cover all shards.
     fn proxy_session(&self) -> Session<'_> {
         Session::new(self, Route::ProxyPort, Protocol::Resp2)
+    }
+
+    /// A prefix for keys that one request may combine: a random hash tag in cluster mode, and otherwise nothing.
+    fn key_prefix(&self, rng: &mut StdRng) -> String {
+        if self.cluster.scenario.cluster_mode { format!("{{{}}}", rng.r#gen::<u32>()) } else { String::new() }
     }
 
     /// Waits until requests that are in doubt can no longer take effect.
