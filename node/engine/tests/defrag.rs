@@ -54,7 +54,7 @@ fn every_element_of_a_large_collection_moves_in_small_steps_even_in_a_bucket() {
         ("SADD k m#", "SISMEMBER k m77"),
         ("ZADD k # m#", "ZRANK k m77"),
         (&format!("RPUSH k {long}#"), "LINDEX k 77"),
-        ("XADD k #-1 f v", "XRANGE k 77 78"),
+        (&format!("XADD k #-1 f {long} g {long}"), "XRANGE k 77 78"),
         ("SET {k}# v", "GET {k}77"),
     ];
     for ((fill, read), db) in fills.into_iter().zip([0, 3, 16].into_iter().cycle()) {
@@ -79,14 +79,15 @@ fn pending_entries_and_cold_values_survive_and_nothing_moves_without_sparse_page
     let engine = engine();
     run(&engine, &format!("SET cold {}", "v".repeat(2_000)));
     let _segment = make_all_cold(&engine);
-    (1..500).for_each(|number| drop(run(&engine, &format!("XADD s {number}-1 f v"))));
+    // Each entry fills a block. An array holds 64 blocks, or 64 pending entries of one group.
+    (1..500).for_each(|number| drop(run(&engine, &format!("XADD s {number}-1 f {}", "v".repeat(3_000)))));
     for group in ["a", "b"] {
         run(&engine, &format!("XGROUP CREATE s {group} 0"));
         run(&engine, &format!("XREADGROUP GROUP {group} c STREAMS s >"));
     }
     let before = (digests(&engine), engine.tier_counts());
     assert_eq!(complete(&engine, DefragPass::new(&SparsePages::default())).iter().sum::<u64>(), 0);
-    assert!(complete(&engine, pass_over_everything()).iter().sum::<u64>() > 4 * 499);
+    assert!(complete(&engine, pass_over_everything()).iter().sum::<u64>() > 499 + 3 * 8);
     assert!((digests(&engine), engine.tier_counts()) == before);
     assert_eq!(run(&engine, "STRLEN cold"), "2000");
 }

@@ -29,7 +29,7 @@ impl Pending {
 
 impl Group {
     pub(super) fn visible_consumers(&self) -> impl Iterator<Item = (&Arc<[u8]>, &Consumer)> {
-        self.consumers.iter().filter(|(name, _)| ***name != *NO_OWNER)
+        self.consumers.iter().filter(|(name, _)| ***name != *NO_OWNER).map(|(name, consumer)| (name, &**consumer))
     }
 }
 
@@ -46,8 +46,8 @@ impl Stream {
         let idle = group.pending.iter().filter(|(_, pending)| pending.is_idle_for(idle_ms, now_ms));
         let mut idle: Vec<_> = idle.collect();
         idle.sort_by_key(|(_, pending)| pending.delivered_ms);
-        let present = idle.into_iter().filter(|(id, _)| self.contains(**id));
-        present.take(count).map(|(id, pending)| (*id, pending.clone())).collect()
+        let present = idle.into_iter().filter(|(id, _)| self.contains(*id));
+        present.take(count).map(|(id, pending)| (id, pending.clone())).collect()
     }
 }
 
@@ -67,7 +67,7 @@ pub(crate) fn xnack(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     let mut released = 0;
     for id in options.ids {
         let (stream, group) = group_of(txn, &key, name, "")?;
-        let deliveries = match group.pending.get(&id) {
+        let deliveries = match group.pending.get(id) {
             Some(pending) => pending.deliveries,
             None if options.force && stream.contains(id) => 0,
             None => continue,
@@ -201,7 +201,7 @@ pub(crate) fn xclaim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let mut claimed = Vec::new();
     for id in ids {
         let (stream, group) = group_of(txn, &key, name, "")?;
-        let pending = group.pending.get(&id);
+        let pending = group.pending.get(id);
         if !stream.contains(id) {
             if pending.is_some() {
                 change(txn, &key, StreamChange::PendingDelete { group: name, id });
@@ -235,9 +235,9 @@ fn reply_claimed(
     let stream = txn.stream(key)?;
     reply.array(ids.len());
     for &id in ids {
-        match stream.and_then(|stream| stream.range(id, id).next()) {
-            Some((id, fields)) if !only_ids => reply_entry(id, fields, reply),
-            _ => reply_id(id, reply),
+        match stream.filter(|_| !only_ids).and_then(|stream| stream.get(id)) {
+            Some(fields) => reply_entry(id, fields, reply),
+            None => reply_id(id, reply),
         }
     }
     Ok(())
@@ -278,11 +278,11 @@ pub(crate) fn xautoclaim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     let (stream, group) = group_of(txn, &key, name, "")?;
     let (mut claimed, mut deleted) = (Vec::new(), Vec::new());
     let mut attempts = count.saturating_mul(ATTEMPTS_PER_CLAIM);
-    let mut pending = group.pending.range(start..);
-    let next = loop {
-        let Some((&id, pending)) = pending.next() else { break EntryId::MIN };
+    let mut next = EntryId::MIN;
+    for (id, pending) in group.pending.range(start, EntryId::MAX) {
         if attempts == 0 || claimed.len() + deleted.len() == count {
-            break id;
+            next = id;
+            break;
         }
         attempts -= 1;
         if !stream.contains(id) {
@@ -290,7 +290,7 @@ pub(crate) fn xautoclaim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
         } else if pending.is_idle_for(idle_ms_min, now) {
             claimed.push((id, pending.deliveries + u64::from(!only_ids)));
         }
-    };
+    }
     for &id in &deleted {
         change(txn, &key, StreamChange::PendingDelete { group: name, id });
     }

@@ -50,7 +50,7 @@ fn delete(
     reply.array(ids.len());
     for id in ids {
         if let Some(group) = group {
-            if txn.stream(key)?.and_then(|stream| stream.group(group)?.pending.get(&id)).is_none() {
+            if txn.stream(key)?.and_then(|stream| stream.group(group)?.pending.get(id)).is_none() {
                 reply.integer(NOT_FOUND);
                 continue;
             }
@@ -92,9 +92,10 @@ fn parse<'a, 'b>(mut rest: Words<'a, 'b>) -> Result<(ReferencePolicy, Words<'a, 
 /// first change.
 pub(super) fn trim(txn: &mut Txn<'_>, key: &Key<'_>, by: &Trim) -> Result<usize, CommandError> {
     let Some(stream) = txn.stream(key)? else { return Ok(0) };
-    let Some((index, last)) = by.surplus(stream).enumerate().last() else { return Ok(0) };
-    let (count, &Stream { last_id, added, deleted_max, .. }) = (index + 1, stream);
-    let is_prefix = by.references != ReferencePolicy::OnlyAcked || stream.range(EntryId::MIN, last).count() == count;
+    let Some((count, last)) = by.count_surplus(stream) else { return Ok(0) };
+    let &Stream { last_id, added, deleted_max, .. } = stream;
+    let is_prefix =
+        by.references != ReferencePolicy::OnlyAcked || stream.oldest(usize::MAX, last) == Some((count, last));
     let before = last.next().filter(|_| is_prefix);
     let scattered: Vec<EntryId> = if before.is_none() { by.surplus(stream).collect() } else { Vec::new() };
     if by.references == ReferencePolicy::Delete {
@@ -120,7 +121,7 @@ fn delete_references(
 ) -> CommandResult {
     let Some(stream) = txn.stream(key)? else { return Ok(()) };
     let by_group = stream.groups().filter_map(|(name, group)| {
-        let pending = group.pending.range(range.clone()).map(|(id, _)| *id);
+        let pending = group.pending.range(*range.start(), *range.end()).map(|(id, _)| id);
         let ids: Vec<EntryId> = pending.filter(|id| is_chosen(stream, *id)).collect();
         (!ids.is_empty()).then(|| (name.to_vec(), ids))
     });

@@ -14,7 +14,7 @@ use crate::time::UnixMs;
 impl Stream {
     /// Whether some group has yet to read or to acknowledge an entry.
     pub(super) fn is_referenced(&self, id: EntryId) -> bool {
-        self.groups().any(|(_, group)| id > group.last_id || group.pending.contains_key(&id))
+        self.groups().any(|(_, group)| id > group.last_id || group.pending.contains(id))
     }
 
     /// Whether an entry at or after `from` was deleted. If so, entries cannot be counted from the total number ever
@@ -246,6 +246,7 @@ pub(crate) fn xreadgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     // Buffer the reply, because the number of streams with entries is known only at the end: a stream may be named
     // twice.
     let (mut served, mut streams) = (0, ReplyBuf::new(reply.protocol()));
+    streams.limit(reply.room());
     for (name, mode) in request.keys.iter().zip(modes) {
         let key = txn.key(name);
         txn.count_next_lookup();
@@ -284,8 +285,8 @@ pub(crate) fn xreadgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
 /// wake them.
 fn wake_when_idle(txn: &mut Txn<'_>, key: &Key<'_>, group: &[u8], idle_ms: u64) -> CommandResult {
     let now = txn.now.0;
-    let pending = group_of(txn, key, group, "")?.1.pending.values();
-    let next = pending.map(|pending| pending.delivered_ms.saturating_add(idle_ms)).filter(|at| *at > now).min();
+    let pending = group_of(txn, key, group, "")?.1.pending.iter();
+    let next = pending.map(|(_, pending)| pending.delivered_ms.saturating_add(idle_ms)).filter(|at| *at > now).min();
     // Schedule a retry even if nothing is pending now, because XCLAIM may add a pending entry later.
     txn.retry_waiters_at(key, UnixMs(next.unwrap_or(u64::MAX)));
     Ok(())
@@ -308,14 +309,14 @@ fn deliver(
     reply.array(claimed.len() + entries.len());
     for (id, pending) in &claimed {
         let numbers = [now.saturating_sub(pending.delivered_ms), pending.deliveries];
-        stream.range(*id, *id).for_each(|(id, fields)| reply_entry_with(id, fields, &numbers, reply));
+        stream.get(*id).into_iter().for_each(|fields| reply_entry_with(*id, fields, &numbers, reply));
     }
-    let mut ids = Vec::with_capacity(entries.len());
+    let (mut ids, first_id) = (Vec::with_capacity(entries.len()), stream.first_id());
     for (id, fields) in entries {
         read = match read {
             // The group's read count can be incremented only if its last ID is not before the first entry, and no later
             // entry was deleted.
-            Some(read) if stream.first_id() <= Some(last_id) && !stream.has_tombstone_from(last_id) => Some(read + 1),
+            Some(read) if first_id <= Some(last_id) && !stream.has_tombstone_from(last_id) => Some(read + 1),
             _ if stream.added > 0 => stream.added_up_to(id),
             read => read,
         };
@@ -348,15 +349,19 @@ fn redeliver(
     let now = txn.now.0;
     let (stream, group) = group_of(txn, key, name, "")?;
     let pending = group.consumers.get(consumer).map(|consumer| &consumer.pending);
-    let ids: Vec<EntryId> =
-        pending.into_iter().flat_map(|pending| pending.range(from..)).take(count).copied().collect();
+    let ids: Vec<EntryId> = pending
+        .into_iter()
+        .flat_map(|pending| pending.range(from, EntryId::MAX))
+        .take(count)
+        .map(|(id, _)| id)
+        .collect();
     reply.array(ids.len());
     let mut redelivered = Vec::with_capacity(ids.len());
     for id in ids {
-        match stream.range(id, id).next() {
-            Some((id, fields)) => {
+        match stream.get(id) {
+            Some(fields) => {
                 reply_entry(id, fields, reply);
-                redelivered.push((id, group.pending.get(&id).map_or(1, |pending| pending.deliveries + 1)));
+                redelivered.push((id, group.pending.get(id).map_or(1, |pending| pending.deliveries + 1)));
             }
             None => {
                 reply.array(2);
@@ -384,7 +389,7 @@ pub(crate) fn xack(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     let mut acknowledged = 0;
     for id in ids {
         let group = txn.stream(&key)?.and_then(|stream| stream.group(name));
-        if group.is_some_and(|group| group.pending.contains_key(&id)) {
+        if group.is_some_and(|group| group.pending.contains(id)) {
             change(txn, &key, StreamChange::PendingDelete { group: name, id });
             acknowledged += 1;
         }
@@ -418,16 +423,18 @@ pub(crate) fn xpending(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) 
         reply_pending_summary(group, reply);
         return Ok(());
     };
-    let matches_consumer = |pending: &Pending| consumer.is_none_or(|consumer| *pending.consumer == **consumer);
-    let range = (from <= to).then(|| group.pending.range(from..=to)).into_iter().flatten();
-    let found: Vec<(&EntryId, &Pending)> = range
-        .filter(|(_, pending)| matches_consumer(pending) && pending.is_idle_for(idle_ms_min, now))
-        .take(count)
-        .collect();
+    let is_idle = |(_, pending): &(EntryId, &Pending)| pending.is_idle_for(idle_ms_min, now);
+    let found: Vec<_> = match consumer {
+        None => group.pending.range(from, to).filter(is_idle).take(count).collect(),
+        Some(name) => {
+            let owned = group.consumers.get(*name).into_iter().flat_map(|consumer| consumer.pending.range(from, to));
+            owned.filter_map(|(id, _)| Some((id, group.pending.get(id)?))).filter(is_idle).take(count).collect()
+        }
+    };
     reply.array(found.len());
     for (id, pending) in found {
         reply.array(4);
-        reply_id(*id, reply);
+        reply_id(id, reply);
         reply.bulk(pending.owner().unwrap_or_default());
         let idle_ms = i64::try_from(now.saturating_sub(pending.delivered_ms)).unwrap_or(i64::MAX);
         reply.integer(if pending.owner().is_some() { idle_ms } else { -1 });
@@ -439,13 +446,13 @@ pub(crate) fn xpending(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) 
 fn reply_pending_summary(group: &Group, reply: &mut ReplyBuf) {
     reply.array(4);
     reply.count(group.pending.len());
-    let (Some((first, _)), Some((last, _))) = (group.pending.first_key_value(), group.pending.last_key_value()) else {
+    let (Some((first, _)), Some((last, _))) = (group.pending.first(), group.pending.last()) else {
         reply.null();
         reply.null();
         return reply.null_array();
     };
-    reply_id(*first, reply);
-    reply_id(*last, reply);
+    reply_id(first, reply);
+    reply_id(last, reply);
     let busy: Vec<_> = group.visible_consumers().filter(|(_, consumer)| !consumer.pending.is_empty()).collect();
     reply.array(busy.len());
     for (name, consumer) in busy {

@@ -117,7 +117,7 @@ fn reply_stream_full(stream: &Stream, count: usize, reply: &mut ReplyBuf) {
     reply.bulk(b"groups");
     reply.array(stream.groups().len());
     for (name, group) in stream.groups() {
-        let Group { last_id, read, pending, consumers: _ } = group;
+        let Group { last_id, read, pending, .. } = group;
         reply.map(7);
         reply.bulk(b"name");
         reply.bulk(name);
@@ -136,7 +136,7 @@ fn reply_stream_full(stream: &Stream, count: usize, reply: &mut ReplyBuf) {
         reply.array(pending.len().min(count));
         for (id, entry @ Pending { consumer: _, delivered_ms, deliveries }) in pending.iter().take(count) {
             reply.array(4);
-            reply_id(*id, reply);
+            reply_id(id, reply);
             reply.bulk(entry.owner().unwrap_or_default());
             reply_u64(*delivered_ms, reply);
             reply_u64(*deliveries, reply);
@@ -162,11 +162,11 @@ fn reply_consumer_full(name: &[u8], consumer: &Consumer, group: &Group, count: u
     reply.count(pending.len());
     reply.bulk(b"pending");
     reply.array(pending.len().min(count));
-    for id in pending.iter().take(count) {
+    for id in pending.ids().take(count) {
         let (delivered_ms, deliveries) =
             group.pending.get(id).map_or((0, 0), |pending| (pending.delivered_ms, pending.deliveries));
         reply.array(3);
-        reply_id(*id, reply);
+        reply_id(id, reply);
         reply_u64(delivered_ms, reply);
         reply_u64(deliveries, reply);
     }

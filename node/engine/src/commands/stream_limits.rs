@@ -35,7 +35,7 @@ pub(super) fn check_delivery<'a>(
     if txn.copied_bytes_max().is_none() {
         return Ok(());
     }
-    let entry_bytes = |(_, fields): (EntryId, Fields<'_>)| fields.map(<[u8]>::len).sum::<usize>();
+    let entry_bytes = |fields: Fields<'_>| fields.map(|word| word.text_len()).sum::<usize>();
     let (overhead, mut bytes) = (pending_bytes(names), 0usize);
     for (key, mode) in streams {
         let Some(ValueRef::Stream(stream)) = txn.peek(&txn.key(key)).map(Entry::value) else { continue };
@@ -45,15 +45,19 @@ pub(super) fn check_delivery<'a>(
                 let new = stream.range(group.last_id.next().unwrap_or(EntryId::MAX), EntryId::MAX);
                 let idle = stream.claimable(group, claim_idle_ms, count, txn.now.0);
                 idle.into_iter()
-                    .flat_map(|(id, _)| stream.range(id, id))
-                    .chain(new)
+                    .filter_map(|(id, _)| stream.get(id))
+                    .chain(new.map(|(_, fields)| fields))
                     .take(count)
                     .map(|entry| overhead + entry_bytes(entry))
                     .sum()
             }
             ReadMode::History(from) => {
-                let ids = group.consumers.get(consumer).into_iter().flat_map(|known| known.pending.range(*from..));
-                ids.take(count).map(|id| overhead + stream.range(*id, *id).next().map_or(0, entry_bytes)).sum()
+                let ids = group
+                    .consumers
+                    .get(consumer)
+                    .into_iter()
+                    .flat_map(|known| known.pending.range(*from, EntryId::MAX));
+                ids.take(count).map(|(id, _)| overhead + stream.get(id).map_or(0, entry_bytes)).sum()
             }
         };
         bytes = bytes.saturating_add(overhead).saturating_add(delivered);

@@ -118,7 +118,7 @@ enum Threshold {
     IdMin(EntryId),
 }
 
-/// A MAXLEN or MINID option. Entries are not grouped into nodes as in Redis, so `~` trims as exactly as `=`, but
+/// A MAXLEN or MINID option. Copies may divide a stream into blocks differently, so `~` trims as exactly as `=`, but
 /// removes at most `limit` entries per call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Trim {
@@ -130,16 +130,28 @@ pub(super) struct Trim {
 impl Trim {
     /// The entries to remove, oldest first.
     pub(super) fn surplus(self, stream: &Stream) -> impl Iterator<Item = EntryId> {
-        let (count, min) = match self.threshold {
-            Threshold::EntriesMax(max) => (stream.len().saturating_sub(max).min(self.limit), None),
-            Threshold::IdMin(min) => (self.limit, Some(min)),
-        };
         let only_acked = self.references == ReferencePolicy::OnlyAcked;
-        let read_by_all = if only_acked { stream.groups().map(|(_, group)| group.last_id).min() } else { None };
-        let ids = stream.range(EntryId::MIN, read_by_all.unwrap_or(EntryId::MAX)).map(|(id, _)| id);
-        ids.take_while(move |id| min.is_none_or(|min| *id < min))
-            .filter(move |id| !only_acked || !stream.is_referenced(*id))
-            .take(count)
+        let (count, to) = self.bounds(stream);
+        let read_by_all = stream.groups().filter(|_| only_acked).map(|(_, group)| group.last_id).fold(to, EntryId::min);
+        let ids = stream.range(EntryId::MIN, read_by_all).map(|(id, _)| id);
+        ids.filter(move |id| !only_acked || !stream.is_referenced(*id)).take(count)
+    }
+
+    /// How many entries to remove, and the last of them. `None` if there are none.
+    pub(super) fn count_surplus(self, stream: &Stream) -> Option<(usize, EntryId)> {
+        if self.references == ReferencePolicy::OnlyAcked {
+            return (1..).zip(self.surplus(stream)).last();
+        }
+        let (count, to) = self.bounds(stream);
+        stream.oldest(count, to)
+    }
+
+    /// The most entries, and the highest ID, that may be removed.
+    fn bounds(self, stream: &Stream) -> (usize, EntryId) {
+        match self.threshold {
+            Threshold::EntriesMax(max) => (stream.len().saturating_sub(max).min(self.limit), EntryId::MAX),
+            Threshold::IdMin(min) => min.previous().map_or((0, min), |to| (self.limit, to)),
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use super::{CommandError, CommandResult};
 use crate::engine::{Txn, WaitSpec};
 use crate::keyspace::{Entry, EntryId, Fields, Key, Kind, Stream, StreamChange, ValueRef};
 use crate::record::{Change, write_bytes};
-use crate::resp::ReplyBuf;
+use crate::resp::{ReplyBuf, write_int};
 
 pub(crate) fn xadd(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, rest @ ..] = args else { return Err(CommandError::Syntax) };
@@ -337,7 +337,10 @@ pub(super) fn begin_stream(name: &[u8], reply: &mut ReplyBuf) {
 }
 
 pub(super) fn reply_id(id: EntryId, reply: &mut ReplyBuf) {
-    reply.bulk(id.to_string().as_bytes());
+    match (i64::try_from(id.ms), i64::try_from(id.seq)) {
+        (Ok(ms), Ok(seq)) => reply.bulk_of([write_int(ms, &mut [0; 20]), b"-", write_int(seq, &mut [0; 20])]),
+        _ => reply.bulk(id.to_string().as_bytes()),
+    }
 }
 
 pub(super) fn reply_entry(id: EntryId, fields: Fields<'_>, reply: &mut ReplyBuf) {
@@ -350,7 +353,7 @@ pub(super) fn reply_entry_with(id: EntryId, fields: Fields<'_>, numbers: &[u64],
     reply.array(2 + numbers.len());
     reply_id(id, reply);
     reply.array(fields.clone().count());
-    fields.for_each(|word| reply.bulk(word));
+    fields.for_each(|word| word.with_text(|text| reply.bulk(text)));
     numbers.iter().for_each(|number| reply.integer(i64::try_from(*number).unwrap_or(i64::MAX)));
 }
 

@@ -74,12 +74,6 @@ impl Relocator {
         }
     }
 
-    pub(super) fn bytes(&mut self, bytes: &mut Box<[u8]>) {
-        if self.must_move(bytes.as_ptr(), || bytes.len()) {
-            *bytes = Box::from(&**bytes);
-        }
-    }
-
     pub(super) fn boxed<T: Default>(&mut self, stored: &mut Box<T>) {
         if self.must_move(from_ref(&**stored), size_of::<T>) {
             let moved = Box::new(std::mem::take(&mut **stored));

@@ -2,78 +2,52 @@
 //!
 //! All of a stream's state is modified through [`StreamChange`], and can be described as a series of such changes.
 
+mod block;
 pub(crate) mod change;
+mod entries;
+mod fields;
+mod group;
+mod id_map;
 mod parts;
 mod position;
 mod rdb;
 mod undo;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Bound::{Included, Unbounded};
-use std::sync::Arc;
 
 pub(crate) use self::change::{EntryId, NO_OWNER, StreamChange};
+use self::entries::Entries;
+pub(crate) use self::fields::Fields;
+use self::fields::{Text, Word};
+pub(crate) use self::group::{Consumer, Group, Pending};
+use self::id_map::IdMap;
 use self::position::GroupPosition;
 pub(crate) use self::position::StreamPosition;
 use super::digest::digest_of;
 use super::{DataType, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, ValueScan};
 use crate::keyspace::Seed;
 use crate::keyspace::relocator::{DefragCursor, Relocator};
-use crate::record::{Change, take_bytes};
+use crate::keyspace::size_class::allocated;
+use crate::record::Change;
 
-/// The overhead accounted for an entry, a pending entry, a consumer and a group.
-const ENTRY_OVERHEAD_BYTES: usize = 56;
-const PENDING_OVERHEAD_BYTES: usize = 96;
-const CONSUMER_OVERHEAD_BYTES: usize = 96;
-const GROUP_OVERHEAD_BYTES: usize = 160;
+/// What a member at feature level 13 counts for an entry, apart from its fields.
+const ENTRY_BYTES_AT_LEVEL_13: usize = 56;
+/// The smallest difference between two size classes of the global allocator.
+const ALLOCATION_STEP_BYTES: usize = 16;
 
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Stream {
-    entries: BTreeMap<EntryId, Box<[u8]>>,
+    entries: Entries,
     pub(crate) last_id: EntryId,
     /// How many entries were ever added.
     pub(crate) added: u64,
     /// The highest id that was deleted, other than by trimming.
     pub(crate) deleted_max: EntryId,
-    groups: BTreeMap<Box<[u8]>, Group>,
-    heap_bytes: usize,
-}
-
-#[derive(Debug, Default, Clone)]
-pub(crate) struct Group {
-    /// The last entry that was delivered.
-    pub(crate) last_id: EntryId,
-    /// How many entries were ever added up to `last_id`, if that is known.
-    pub(crate) read: Option<u64>,
-    pub(crate) pending: BTreeMap<EntryId, Pending>,
-    pub(crate) consumers: BTreeMap<Arc<[u8]>, Consumer>,
-}
-
-/// An entry that was delivered and not acknowledged.
-#[derive(Debug, Clone)]
-pub(crate) struct Pending {
-    pub(crate) consumer: Arc<[u8]>,
-    pub(crate) delivered_ms: u64,
-    pub(crate) deliveries: u64,
-}
-
-#[derive(Debug, Default, Clone)]
-pub(crate) struct Consumer {
-    /// When the consumer last tried to read, and when it last received an entry.
-    pub(crate) seen_ms: u64,
-    pub(crate) active_ms: Option<u64>,
-    pub(crate) pending: BTreeSet<EntryId>,
-}
-
-/// The field names and values of an entry, alternating.
-#[derive(Debug, Clone)]
-pub(crate) struct Fields<'a>(pub(crate) &'a [u8]);
-
-impl<'a> Iterator for Fields<'a> {
-    type Item = &'a [u8];
-    fn next(&mut self) -> Option<&'a [u8]> {
-        take_bytes(&mut self.0)
-    }
+    groups: BTreeMap<Box<[u8]>, Box<Group>>,
+    /// The sums over all groups.
+    group_bytes: usize,
+    group_bytes_at_level_13: usize,
 }
 
 impl Stream {
@@ -81,75 +55,92 @@ impl Stream {
         self.entries.len()
     }
 
+    pub(crate) fn get(&self, id: EntryId) -> Option<Fields<'_>> {
+        self.entries.get(id)
+    }
+
     pub(crate) fn contains(&self, id: EntryId) -> bool {
-        self.entries.contains_key(&id)
+        self.get(id).is_some()
     }
 
     /// The entries from one id to another, both included.
     pub(crate) fn range(&self, from: EntryId, to: EntryId) -> impl DoubleEndedIterator<Item = (EntryId, Fields<'_>)> {
-        let entries = (from <= to).then(|| self.entries.range(from..=to)).into_iter().flatten();
-        entries.map(|(id, fields)| (*id, Fields(fields)))
+        self.entries.range(from, to)
+    }
+
+    /// Counts up to `count_max` of the oldest entries, none after `to`, in time proportional to their blocks. Returns
+    /// the count and the last of their IDs, or `None` if there are none.
+    pub(crate) fn oldest(&self, count_max: usize, to: EntryId) -> Option<(usize, EntryId)> {
+        self.entries.oldest(count_max, to)
     }
 
     pub(crate) fn first_id(&self) -> Option<EntryId> {
-        self.entries.first_key_value().map(|(id, _)| *id)
+        self.entries.first().map(|(id, _)| id)
     }
 
     /// The id of the last entry that still exists. The entry at [`last_id`](Self::last_id) may have been deleted.
     pub(crate) fn last_entry_id(&self) -> Option<EntryId> {
-        self.entries.last_key_value().map(|(id, _)| *id)
+        self.entries.last().map(|(id, _)| id)
+    }
+
+    /// The memory that a member at feature level 13 counts for the same stream, outside its box. Such a member stores
+    /// each entry's fields as a record does, so this also bounds the size of the entries in a record.
+    pub(crate) fn heap_bytes_at_level_13(&self) -> usize {
+        self.entries.text_bytes() + self.len() * ENTRY_BYTES_AT_LEVEL_13 + self.group_bytes_at_level_13
     }
 
     pub(crate) fn groups(&self) -> impl ExactSizeIterator<Item = (&[u8], &Group)> {
-        self.groups.iter().map(|(name, group)| (&**name, group))
+        self.groups.iter().map(|(name, group)| (&**name, &**group))
     }
 
     pub(crate) fn group(&self, name: &[u8]) -> Option<&Group> {
-        self.groups.get(name)
+        self.groups.get(name).map(Box::as_ref)
     }
 
     /// Applies a change. `None` if it does not match the stream's state.
     pub(crate) fn apply(&mut self, change: &StreamChange<'_>) -> Option<()> {
         match *change {
             StreamChange::Add { id, fields } => {
-                self.heap_bytes += fields.len() + ENTRY_OVERHEAD_BYTES;
-                if let Some(old) = self.entries.insert(id, fields.into()) {
-                    self.heap_bytes -= old.len() + ENTRY_OVERHEAD_BYTES;
-                }
+                self.entries.insert(id, Text::parse(fields)?);
                 self.last_id = self.last_id.max(id);
                 self.added += 1;
             }
             StreamChange::Delete { id } => {
-                let fields = self.entries.remove(&id)?;
-                self.heap_bytes -= fields.len() + ENTRY_OVERHEAD_BYTES;
+                self.entries.remove(id).then_some(())?;
                 self.deleted_max = self.deleted_max.max(id);
             }
             StreamChange::Trim { before } => {
-                while let Some(entry) = self.entries.first_entry().filter(|entry| *entry.key() < before) {
-                    self.heap_bytes -= entry.remove().len() + ENTRY_OVERHEAD_BYTES;
+                if let Some(last) = before.previous() {
+                    self.entries.remove_up_to(last);
                 }
             }
             StreamChange::Meta { last_id, added, deleted_max } => {
                 (self.last_id, self.added, self.deleted_max) = (last_id, added, deleted_max);
             }
-            StreamChange::Group { group, last_id, read } => {
-                if !self.groups.contains_key(group) {
-                    self.heap_bytes += group.len() + GROUP_OVERHEAD_BYTES;
-                }
-                let group = self.groups.entry(group.into()).or_default();
+            StreamChange::Group { group: name, last_id, read } if !self.groups.contains_key(name) => {
+                let mut group = Box::<Group>::default();
                 (group.last_id, group.read) = (last_id, read);
+                self.group_bytes += group.heap_bytes(name);
+                self.group_bytes_at_level_13 += group.heap_bytes_at_level_13(name);
+                self.groups.insert(name.into(), group);
             }
             StreamChange::GroupDelete { group: name } => {
-                let group = self.groups.remove(name)?;
-                self.heap_bytes -= name.len() + GROUP_OVERHEAD_BYTES + group.heap_bytes();
+                let group = group::remove_named(&mut self.groups, name)?;
+                self.group_bytes -= group.heap_bytes(name);
+                self.group_bytes_at_level_13 -= group.heap_bytes_at_level_13(name);
             }
-            StreamChange::Consumer { group, .. }
-            | StreamChange::ConsumerDelete { group, .. }
-            | StreamChange::Pending { group, .. }
-            | StreamChange::PendingDelete { group, .. } => {
-                let group = self.groups.get_mut(group)?;
-                let delta = group.apply(change)?;
-                self.heap_bytes = self.heap_bytes.checked_add_signed(delta)?;
+            StreamChange::Group { group: name, .. }
+            | StreamChange::Consumer { group: name, .. }
+            | StreamChange::ConsumerDelete { group: name, .. }
+            | StreamChange::Pending { group: name, .. }
+            | StreamChange::PendingDelete { group: name, .. } => {
+                let group = self.groups.get_mut(name)?;
+                self.group_bytes -= group.heap_bytes(name);
+                self.group_bytes_at_level_13 -= group.heap_bytes_at_level_13(name);
+                let applied = group.apply(change);
+                self.group_bytes += group.heap_bytes(name);
+                self.group_bytes_at_level_13 += group.heap_bytes_at_level_13(name);
+                applied?;
             }
         }
         Some(())
@@ -160,26 +151,49 @@ impl Stream {
         StreamChange::Meta { last_id: self.last_id, added: self.added, deleted_max: self.deleted_max }
     }
 
-    /// The changes that would build the stream from a position on, in the order of their positions.
-    pub(crate) fn describe_from<'s>(&'s self, from: &'s StreamPosition<'s>) -> impl Iterator<Item = StreamChange<'s>> {
-        let counters = self.describe_counters();
-        let (entries, counters, first_group) = match from {
-            StreamPosition::Entry(id) => (Some(self.entries.range(*id..)), Some(counters), Unbounded),
-            StreamPosition::Counters => (None, Some(counters), Unbounded),
-            StreamPosition::Group(name, _) => (None, None, Included(&**name)),
+    /// Visits the changes that would build the stream from a position on, in the order of their positions, until
+    /// `visit` returns something.
+    fn describe_from<R>(
+        &self,
+        from: &StreamPosition<'_>,
+        mut visit: impl FnMut(StreamChange<'_>) -> Option<R>,
+    ) -> Option<R> {
+        if let StreamPosition::Entry(first) = *from {
+            let mut buffer = Vec::new();
+            for (id, fields) in self.range(first, EntryId::MAX) {
+                if let result @ Some(_) = visit(StreamChange::Add { id, fields: fields.text(&mut buffer) }) {
+                    return result;
+                }
+            }
+        }
+        let (counters, first_group) = match from {
+            StreamPosition::Group(name, _) => (None, Included(&**name)),
+            _ => (Some(self.describe_counters()), Unbounded),
         };
-        let entries = entries.into_iter().flatten().map(|(&id, fields)| StreamChange::Add { id, fields });
-        let groups = self.groups.range::<[u8], _>((first_group, Unbounded)).flat_map(move |(name, group)| match from {
+        let groups = self.groups.range::<[u8], _>((first_group, Unbounded)).flat_map(|(name, group)| match from {
             StreamPosition::Group(first, part) if **first == **name => group.describe_from(name, part),
             _ => group.describe_from(name, &GroupPosition::Header),
         });
-        entries.chain(counters).chain(groups)
+        counters.into_iter().chain(groups).find_map(visit)
     }
+
+    /// Visits all the changes that would build the stream from a position on.
+    fn describe_all_from(&self, from: &StreamPosition<'_>, mut visit: impl FnMut(StreamChange<'_>)) {
+        self.describe_from(from, |change| {
+            visit(change);
+            None::<()>
+        });
+    }
+}
+
+/// The memory that the global allocator uses for an allocation.
+fn allocation_bytes(bytes: usize) -> usize {
+    allocated(bytes.next_multiple_of(ALLOCATION_STEP_BYTES))
 }
 
 impl Stored for Stream {
     fn heap_bytes(&self) -> usize {
-        self.heap_bytes
+        self.entries.heap_bytes() + group::root_bytes(&self.groups) + self.group_bytes
     }
 
     fn element_count(&self) -> usize {
@@ -191,22 +205,28 @@ impl Stored for Stream {
         false
     }
 
-    /// Drops up to `count` entries. Returns how many it dropped.
     fn drop_some(&mut self, count: usize) -> usize {
-        (0..count).take_while(|_| self.entries.pop_last().is_some()).count()
+        let mut dropped = 0;
+        while dropped < count
+            && let Some(entries) = self.entries.pop_block()
+        {
+            dropped += entries;
+        }
+        dropped
     }
 
     /// `from.part` is 0 for the entries, and `n` for the pending entries of the `n`th consumer group. Only the first
     /// few dozen groups and consumers are moved, since they are small compared with their entries.
     fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
-        let id = Some(EntryId { ms: from.at.0, seq: from.at.1 });
+        let id = EntryId { ms: from.at.0, seq: from.at.1 };
         let next = match from.part.checked_sub(1) {
-            None => relocator.map(&mut self.entries, id, |fields, relocator| relocator.bytes(fields)),
-            Some(number) => relocator.map(&mut self.groups.values_mut().nth(number)?.pending, id, |_, _| {}),
+            None => self.entries.defragment(id, relocator),
+            Some(number) => self.groups.values_mut().nth(number)?.pending.defragment(id, relocator, |_, _| {}),
         };
         if from == DefragCursor::default() {
             relocator.map(&mut self.groups, None, |group, relocator| {
-                relocator.map(&mut group.consumers, None, |_, _| {});
+                relocator.boxed(group);
+                relocator.map(&mut group.consumers, None, |consumer, relocator| relocator.boxed(consumer));
             });
         }
         match next {
@@ -220,7 +240,8 @@ impl<'a> DataType<'a> for &'a Stream {
     const KIND: Kind = Kind::Stream;
     const NAME: &'static str = "stream";
     const VALKEY_NUMBER: u32 = 6;
-    /// The changes that recreate a stream repeat the group's and the consumer's name for each pending entry.
+    /// The changes that recreate a stream repeat the field names for each entry, and the group's and the consumer's
+    /// name for each pending entry.
     const HAS_LONG_DESCRIPTION: bool = true;
 
     fn length(self) -> usize {
@@ -232,7 +253,7 @@ impl<'a> DataType<'a> for &'a Stream {
     }
 
     fn describe(self, mut visit: impl FnMut(Change<'_>)) {
-        self.describe_from(&StreamPosition::START).for_each(|change| visit(Change::Stream(change)));
+        self.describe_all_from(&StreamPosition::START, |change| visit(Change::Stream(change)));
     }
 
     fn invert(self, _: Seed, change: Change<'_>, mut emit: impl FnMut(Change<'_>)) -> Option<()> {
@@ -248,21 +269,34 @@ impl<'a> DataType<'a> for &'a Stream {
             // had not reached, and that group may have been deleted since. Sending the counters creates the key.
             scan.push(Change::Stream(self.describe_counters()));
         }
-        let parts = self.describe_from(&start).map(|part| (StreamPosition::of(&part), Change::Stream(part)));
-        let next = scan.add_elements(from.stream.is_none(), parts)?;
-        Some(ScanPosition { stream: Some(next.into_owned()), ..ScanPosition::default() })
+        if from.stream.is_none() {
+            // The receiver may hold this key from an interrupted attempt.
+            scan.push(Change::Del);
+        }
+        let mut is_first = true;
+        let next = self.describe_from(&start, |part| {
+            if !std::mem::take(&mut is_first) && scan.writer.content().len() >= scan.full_at {
+                return Some(StreamPosition::of(&part).into_owned());
+            }
+            scan.push(Change::Stream(part));
+            None
+        });
+        if let (None, at @ Some(_)) = (&next, scan.entry.expires_at()) {
+            scan.push(Change::Expire { at });
+        }
+        Some(ScanPosition { stream: Some(next?), ..ScanPosition::default() })
     }
 
     fn digest(self) -> u64 {
-        let mut sum = 0u64;
-        for (id, fields) in &self.entries {
-            sum = sum.wrapping_add(digest_of(6, &[&id.ms.to_le_bytes(), &id.seq.to_le_bytes(), fields]));
-        }
-        let mut text = Vec::new();
-        self.describe_from(&StreamPosition::Counters).for_each(|change| {
-            text.clear();
-            change.write(&mut text);
-            sum = sum.wrapping_add(digest_of(7, &[&text]));
+        let (mut sum, mut text) = (0u64, Vec::new());
+        self.describe_all_from(&StreamPosition::START, |change| {
+            sum = sum.wrapping_add(if let StreamChange::Add { id, fields } = change {
+                digest_of(6, &[&id.ms.to_le_bytes(), &id.seq.to_le_bytes(), fields])
+            } else {
+                text.clear();
+                change.write(&mut text);
+                digest_of(7, &[&text])
+            });
         });
         sum
     }
@@ -270,7 +304,7 @@ impl<'a> DataType<'a> for &'a Stream {
     fn add_to_debug_digest(self, sum: &mut Sha1Sum) {
         for (id, fields) in self.range(EntryId::MIN, EntryId::MAX) {
             sum.mix(format!("{}.{}", id.ms, id.seq).as_bytes());
-            fields.for_each(|part| sum.mix(part));
+            fields.for_each(|word| word.with_text(|text| sum.mix(text)));
         }
     }
 
@@ -288,72 +322,68 @@ impl<'a> DataType<'a> for &'a Stream {
     }
 }
 
-impl Group {
-    fn describe_from<'s>(
-        &'s self,
-        group: &'s [u8],
-        from: &GroupPosition<'_>,
-    ) -> impl Iterator<Item = StreamChange<'s>> + use<'s> {
-        let header = StreamChange::Group { group, last_id: self.last_id, read: self.read };
-        let (header, first_consumer, first_pending) = match from {
-            GroupPosition::Header => (Some(header), Some(Unbounded), EntryId::MIN),
-            GroupPosition::Consumer(name) => (None, Some(Included(&**name)), EntryId::MIN),
-            GroupPosition::Pending(id) => (None, None, *id),
-        };
-        let consumers = first_consumer.map(|first| self.consumers.range::<[u8], _>((first, Unbounded)));
-        let consumers = consumers.into_iter().flatten().map(move |(consumer, state)| {
-            let Consumer { seen_ms, active_ms, pending: _ } = *state;
-            StreamChange::Consumer { group, consumer, seen_ms, active_ms }
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::keyspace::Rng;
+
+    /// The sum that a member at feature level 13 keeps, computed from the stream's description.
+    fn counted_at_level_13(stream: &Stream) -> usize {
+        let mut bytes = 0;
+        stream.describe_all_from(&StreamPosition::START, |change| {
+            bytes += match change {
+                StreamChange::Add { fields, .. } => fields.len() + 56,
+                StreamChange::Group { group, .. } => group.len() + 160,
+                StreamChange::Consumer { consumer, .. } => consumer.len() + 96,
+                StreamChange::Pending { .. } => 96,
+                _ => 0,
+            };
         });
-        let pending = self.pending.range(first_pending..).map(move |(&id, pending)| {
-            let Pending { ref consumer, delivered_ms, deliveries } = *pending;
-            StreamChange::Pending { group, consumer, id, delivered_ms, deliveries }
-        });
-        header.into_iter().chain(consumers).chain(pending)
+        bytes
     }
 
-    fn heap_bytes(&self) -> usize {
-        let consumers = self.consumers.keys().map(|name| name.len() + CONSUMER_OVERHEAD_BYTES).sum::<usize>();
-        consumers + self.pending.len() * PENDING_OVERHEAD_BYTES
-    }
-
-    /// Applies a change, and returns the difference in the group's memory use.
-    fn apply(&mut self, change: &StreamChange<'_>) -> Option<isize> {
-        let pending_bytes = PENDING_OVERHEAD_BYTES.cast_signed();
-        match *change {
-            StreamChange::Consumer { consumer, seen_ms, active_ms, .. } => {
-                let grown = if self.consumers.contains_key(consumer) {
-                    0
-                } else {
-                    (consumer.len() + CONSUMER_OVERHEAD_BYTES).cast_signed()
-                };
-                let consumer = self.consumers.entry(consumer.into()).or_default();
-                (consumer.seen_ms, consumer.active_ms) = (seen_ms, active_ms);
-                Some(grown)
-            }
-            StreamChange::ConsumerDelete { consumer: name, .. } => {
-                let consumer = self.consumers.remove(name)?;
-                consumer.pending.iter().for_each(|id| drop(self.pending.remove(id)));
-                let freed = name.len() + CONSUMER_OVERHEAD_BYTES + consumer.pending.len() * PENDING_OVERHEAD_BYTES;
-                Some(-freed.cast_signed())
-            }
-            StreamChange::Pending { consumer, id, delivered_ms, deliveries, .. } => {
-                let (name, _) = self.consumers.get_key_value(consumer)?;
-                let consumer = Arc::clone(name);
-                let old =
-                    self.pending.insert(id, Pending { consumer: Arc::clone(&consumer), delivered_ms, deliveries });
-                if let Some(owner) = old.as_ref().and_then(|old| self.consumers.get_mut(&old.consumer)) {
-                    owner.pending.remove(&id);
+    #[test]
+    fn sizes_and_owners_stay_consistent_through_changes_and_clones() {
+        let (mut rng, mut stream) = (Rng::new(1), Stream::default());
+        for step in 0..20_000 {
+            let id = EntryId { ms: rng.below(500) as u64, seq: 0 };
+            let [group, consumer] = [(); 2].map(|()| [&b"a"[..], b"other", b""][rng.below(3)]);
+            stream.apply(&match rng.below(2_000) {
+                0 => StreamChange::GroupDelete { group },
+                1..3 => StreamChange::ConsumerDelete { group, consumer },
+                3..6 => StreamChange::Trim { before: id },
+                6..50 => StreamChange::Group { group, last_id: id, read: None },
+                50..150 => StreamChange::Consumer { group, consumer, seen_ms: step, active_ms: None },
+                150..600 => StreamChange::Add { id, fields: b"\x01f\x03-12" },
+                600..800 => StreamChange::Delete { id },
+                800..1_600 => StreamChange::Pending { group, consumer, id, delivered_ms: step, deliveries: 1 },
+                _ => StreamChange::PendingDelete { group, id },
+            });
+            if step % 100 == 0 {
+                let clone = stream.clone();
+                assert_eq!((clone.digest(), clone.heap_bytes()), (stream.digest(), stream.heap_bytes()));
+                assert_eq!(clone.heap_bytes_at_level_13(), counted_at_level_13(&stream));
+                stream = clone;
+                for (_, group) in stream.groups() {
+                    for (name, consumer) in &group.consumers {
+                        let owned = group.pending.iter().filter(|(_, pending)| pending.consumer == *name);
+                        assert!(consumer.pending.ids().eq(owned.map(|(id, _)| id)));
+                    }
                 }
-                self.consumers.get_mut(&consumer)?.pending.insert(id);
-                Some(if old.is_none() { pending_bytes } else { 0 })
             }
-            StreamChange::PendingDelete { id, .. } => {
-                let old = self.pending.remove(&id)?;
-                self.consumers.get_mut(&old.consumer)?.pending.remove(&id);
-                Some(-pending_bytes)
-            }
-            _ => None,
         }
+        [&b"a"[..], b"other", b""].into_iter().for_each(|group| _ = stream.apply(&StreamChange::GroupDelete { group }));
+        assert_eq!((stream.group_bytes, stream.group_bytes_at_level_13), (0, 0));
+    }
+
+    #[test]
+    fn a_pending_entry_takes_few_bytes() {
+        let (mut stream, group, consumer) = (Stream::default(), &b"g"[..], &b"c"[..]);
+        stream.apply(&StreamChange::Group { group, last_id: EntryId::MIN, read: None }).unwrap();
+        stream.apply(&StreamChange::Consumer { group, consumer, seen_ms: 0, active_ms: None }).unwrap();
+        for id in (0..10_000).map(|ms| EntryId { ms, seq: 0 }) {
+            stream.apply(&StreamChange::Pending { group, consumer, id, delivered_ms: 1, deliveries: 1 }).unwrap();
+        }
+        assert!(stream.heap_bytes() < 10_000 * 67, "{}", stream.heap_bytes());
     }
 }

@@ -19,6 +19,11 @@ impl EntryId {
     pub(crate) const MIN: Self = Self { ms: 0, seq: 0 };
     pub(crate) const MAX: Self = Self { ms: u64::MAX, seq: u64::MAX };
 
+    /// The ID as one number with the same order.
+    pub(super) fn number(self) -> u128 {
+        u128::from(self.ms) << 64 | u128::from(self.seq)
+    }
+
     pub(crate) fn next(self) -> Option<Self> {
         match self.seq.checked_add(1) {
             Some(seq) => Some(Self { seq, ..self }),

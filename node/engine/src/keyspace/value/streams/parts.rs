@@ -30,7 +30,7 @@ fn group_parts<'a>(group: &'a [u8], state: &'a Group, from: Part<'a>) -> impl It
     };
     let consumers = first_consumer.map(|first| state.consumers.range::<[u8], _>((first, Bound::Unbounded)));
     let consumers = consumers.into_iter().flatten().map(move |(name, _)| Part::Consumer { group, name });
-    let pending = state.pending.range(..=last_pending).rev().map(move |(&id, _)| Part::Pending { group, id });
+    let pending = state.pending.range(EntryId::MIN, last_pending).rev().map(move |(id, _)| Part::Pending { group, id });
     itself.into_iter().chain(consumers).chain(pending)
 }
 
@@ -38,9 +38,9 @@ fn group_parts<'a>(group: &'a [u8], state: &'a Group, from: Part<'a>) -> impl It
 pub(super) fn digest(stream: &Stream, part: Part<'_>) -> Option<PartDigest> {
     let digest = PartDigest::default();
     Some(match part {
-        Part::StreamEntry(id) => stream.range(id, id).next()?.1.fold(digest, PartDigest::with),
+        Part::StreamEntry(id) => stream.get(id)?.fold(digest, |digest, word| word.with_text(|text| digest.with(text))),
         Part::Group(group) => {
-            let Group { last_id, read, pending, consumers } = stream.group(group)?;
+            let Group { last_id, read, pending, consumers, .. } = stream.group(group)?;
             let numbers = [last_id.ms, last_id.seq, pending.len() as u64, consumers.len() as u64];
             digest.with(group).with_numbers(numbers).with_numbers(*read)
         }
@@ -49,7 +49,7 @@ pub(super) fn digest(stream: &Stream, part: Part<'_>) -> Option<PartDigest> {
             digest.with(group).with(name).with_numbers([consumer.seen_ms]).with_numbers(consumer.active_ms)
         }
         Part::Pending { group, id } => {
-            let pending = stream.group(group)?.pending.get(&id)?;
+            let pending = stream.group(group)?.pending.get(id)?;
             digest.with(group).with(&pending.consumer).with_numbers([pending.delivered_ms, pending.deliveries])
         }
         _ => return None,

@@ -2,8 +2,7 @@
 
 mod read;
 
-use super::{Consumer, EntryId, Fields, Group, Pending, Stream};
-use crate::keyspace::value::Stored;
+use super::{Consumer, EntryId, Fields, Group, Pending, Stream, Word};
 use crate::rdb::compact::ListpackWriter;
 use crate::rdb::input::Input;
 use crate::rdb::read::{Buffers, Visit};
@@ -51,15 +50,16 @@ impl RdbType for &Stream {
     }
 
     fn write_rdb(self, piece: Piece, out: &mut Vec<u8>) -> Option<Offset> {
-        let per_node = (NODE_BYTES * self.len() / self.heap_bytes().max(1)).clamp(1, ENTRIES_PER_NODE);
+        // The size in memory would not do: it depends on the history of the stream, and counts shared names only once.
+        let per_node = (NODE_BYTES * self.len() / self.heap_bytes_at_level_13().max(1)).clamp(1, ENTRIES_PER_NODE);
         piece.count(self.len().div_ceil(per_node), out);
         let mut entries = self.range(id_at(piece.from), EntryId::MAX).peekable();
         while let Some((first_id, first)) = entries.peek().cloned() {
             let node: Vec<_> = entries.by_ref().take(per_node).collect();
-            write::string(&offset_of(first_id).to_be_bytes(), out);
+            write::string(&first_id.number().to_be_bytes(), out);
             write::string(&write_node(first_id, &first, &node, piece.pads_lengths), out);
             if let Some((next, _)) = entries.peek().filter(|_| out.len() >= piece.full_at) {
-                return Some(offset_of(*next));
+                return Some(next.number());
             }
         }
         let &Stream { last_id, added, deleted_max, .. } = self;
@@ -83,7 +83,7 @@ impl RdbType for &Stream {
     /// its header of 5 bytes, such a string is 2^14-1, 2^21-1 or 2^28-1 bytes long.
     fn depends_on_padding(self, from: Offset, next: Option<Offset>) -> bool {
         let entries = self.range(id_at(from), next.map_or(EntryId::MAX, id_at));
-        entries.flat_map(|(_, fields)| fields).any(|word| matches!(word.len(), 16_378 | 2_097_146 | 268_435_450))
+        entries.flat_map(|(_, fields)| fields).any(|word| matches!(word.text_len(), 16_378 | 2_097_146 | 268_435_450))
     }
 }
 
@@ -91,61 +91,64 @@ fn id_at(offset: Offset) -> EntryId {
     EntryId { ms: (offset >> 64) as u64, seq: offset as u64 }
 }
 
-fn offset_of(id: EntryId) -> Offset {
-    Offset::from(id.ms) << 64 | Offset::from(id.seq)
-}
-
 fn write_node(first_id: EntryId, first: &Fields<'_>, entries: &[(EntryId, Fields<'_>)], pads_lengths: bool) -> Vec<u8> {
-    let names = |fields: &Fields<'_>| fields.clone().step_by(2).map(<[u8]>::to_vec).collect::<Vec<_>>();
-    let shared = names(first);
+    let shared: Vec<_> = first.clone().step_by(2).collect();
     let count = |len: usize| i64::try_from(len).unwrap_or(i64::MAX);
     let mut node = ListpackWriter::new();
     node.pads_lengths = pads_lengths;
     node.push_int(count(entries.len()));
     node.push_int(0);
     node.push_int(count(shared.len()));
-    shared.iter().for_each(|name| node.push(name));
+    shared.iter().for_each(|name| push_word(*name, &mut node));
     node.push_int(0);
     for (id, fields) in entries {
-        let same = fields.clone().step_by(2).eq(shared.iter().map(Vec::as_slice));
+        let same = fields.clone().step_by(2).eq(shared.iter().copied());
         node.push_int(if same { SAME_FIELDS } else { 0 });
         // IDs are written as differences from the first ID. The difference in sequence may be negative.
         node.push_int(id.ms.wrapping_sub(first_id.ms).cast_signed());
         node.push_int(id.seq.wrapping_sub(first_id.seq).cast_signed());
         let words = fields.clone().count();
         if same {
-            fields.clone().skip(1).step_by(2).for_each(|value| node.push(value));
+            fields.clone().skip(1).step_by(2).for_each(|value| push_word(value, &mut node));
             node.push_int(count(words / 2 + 3));
         } else {
             node.push_int(count(words / 2));
-            fields.clone().for_each(|word| node.push(word));
+            fields.clone().for_each(|word| push_word(word, &mut node));
             node.push_int(count(words + 4));
         }
     }
     node.finish()
 }
 
+fn push_word(word: Word<'_>, node: &mut ListpackWriter) {
+    match word {
+        Word::Bytes(bytes) => node.push(bytes),
+        Word::Integer(integer) => node.push_int(integer),
+    }
+}
+
 fn write_group(name: &[u8], group: &Group, version: RdbVersion, out: &mut Vec<u8>) {
-    let Group { last_id, read, pending, consumers } = group;
+    let Group { last_id, read, pending, consumers, .. } = group;
     write::string(name, out);
     for number in [last_id.ms, last_id.seq, read.unwrap_or(UNKNOWN)] {
         write::length(number, out);
     }
     write::length(pending.len() as u64, out);
-    for (id, Pending { consumer: _, delivered_ms, deliveries }) in pending {
-        write_id(*id, out);
+    for (id, Pending { consumer: _, delivered_ms, deliveries }) in pending.iter() {
+        write_id(id, out);
         out.extend_from_slice(&delivered_ms.to_le_bytes());
         write::length(*deliveries, out);
     }
     write::length(consumers.len() as u64, out);
-    for (name, Consumer { seen_ms, active_ms, pending }) in consumers {
+    for (name, consumer) in consumers {
+        let Consumer { seen_ms, active_ms, pending } = &**consumer;
         write::string(name, out);
         out.extend_from_slice(&seen_ms.to_le_bytes());
         if version != RdbVersion::Redis10 {
             out.extend_from_slice(&active_ms.map_or(-1, u64::cast_signed).to_le_bytes());
         }
         write::length(pending.len() as u64, out);
-        pending.iter().for_each(|id| write_id(*id, out));
+        pending.ids().for_each(|id| write_id(id, out));
     }
 }
 

@@ -3,14 +3,15 @@
 use super::{Consumer, EntryId, Group, Pending, Stream, StreamChange};
 
 pub(super) fn invert_stream(stream: &Stream, change: StreamChange<'_>, emit: &mut dyn FnMut(StreamChange<'_>)) {
+    let mut buffer = Vec::new();
     match change {
-        StreamChange::Add { id, .. } | StreamChange::Delete { id } => emit(match stream.range(id, id).next() {
-            Some((id, fields)) => StreamChange::Add { id, fields: fields.0 },
+        StreamChange::Add { id, .. } | StreamChange::Delete { id } => emit(match stream.get(id) {
+            Some(fields) => StreamChange::Add { id, fields: fields.text(&mut buffer) },
             None => StreamChange::Delete { id },
         }),
         StreamChange::Trim { before } => {
             let trimmed = stream.range(EntryId::MIN, before).filter(|(id, _)| *id < before);
-            trimmed.for_each(|(id, fields)| emit(StreamChange::Add { id, fields: fields.0 }));
+            trimmed.for_each(|(id, fields)| emit(StreamChange::Add { id, fields: fields.text(&mut buffer) }));
         }
         StreamChange::Meta { .. } => {}
         StreamChange::Group { group, .. }
@@ -27,11 +28,11 @@ pub(super) fn invert_stream(stream: &Stream, change: StreamChange<'_>, emit: &mu
 }
 
 fn invert_group<'a>(group: &'a [u8], old: &'a Group, change: StreamChange<'a>, emit: &mut dyn FnMut(StreamChange<'_>)) {
-    let old_consumer = |consumer: &'a [u8]| match old.consumers.get(consumer) {
+    let old_consumer = |consumer: &'a [u8]| match old.consumers.get(consumer).map(Box::as_ref) {
         Some(&Consumer { seen_ms, active_ms, .. }) => StreamChange::Consumer { group, consumer, seen_ms, active_ms },
         None => StreamChange::ConsumerDelete { group, consumer },
     };
-    let old_pending = |id: EntryId| match old.pending.get(&id) {
+    let old_pending = |id: EntryId| match old.pending.get(id) {
         Some(&Pending { ref consumer, delivered_ms, deliveries }) => {
             StreamChange::Pending { group, consumer, id, delivered_ms, deliveries }
         }
@@ -41,13 +42,13 @@ fn invert_group<'a>(group: &'a [u8], old: &'a Group, change: StreamChange<'a>, e
     match change {
         StreamChange::GroupDelete { .. } => {
             old.consumers.keys().for_each(|consumer| emit(old_consumer(consumer)));
-            old.pending.keys().for_each(|id| emit(old_pending(*id)));
+            old.pending.ids().for_each(|id| emit(old_pending(id)));
         }
         StreamChange::Consumer { consumer, .. } => emit(old_consumer(consumer)),
         StreamChange::ConsumerDelete { consumer, .. } => {
             emit(old_consumer(consumer));
-            let pending = old.consumers.get(consumer).into_iter().flat_map(|consumer| &consumer.pending);
-            pending.for_each(|id| emit(old_pending(*id)));
+            let pending = old.consumers.get(consumer).into_iter().flat_map(|consumer| consumer.pending.ids());
+            pending.for_each(|id| emit(old_pending(id)));
         }
         StreamChange::Pending { id, .. } | StreamChange::PendingDelete { id, .. } => emit(old_pending(id)),
         _ => {}
