@@ -595,7 +595,11 @@ fn start_housekeeper(
             let now = ringmaster_engine::UnixMs(wall_now_ms());
             // During a restore, do not remove keys: later pieces depend on the keys from earlier pieces.
             let is_restored = control.view().ring().is_some_and(|ring| ring.settings.restoring.is_none());
-            let permit = |access| is_restored && serve::permits(gate, access, ringmaster_runtime::env::boot_now());
+            // CLIENT PAUSE does not stop the evictions that keep a copy within its container's memory.
+            let is_paused = || limit == configured && server.is_paused_by_client();
+            let permit = |access| {
+                is_restored && !is_paused() && serve::permits(gate, access, ringmaster_runtime::env::boot_now())
+            };
             // If many keys expire at once, spend up to a quarter of the interval on them.
             let until = Instant::now() + HOUSEKEEPING_INTERVAL / 4;
             while driver.engine().expire_cycle(now, HOUSEKEEPING_KEYS, &permit) > HOUSEKEEPING_KEYS / 10

@@ -9,6 +9,7 @@
 )]
 
 mod container;
+mod housekeeper;
 mod pod;
 mod process;
 mod recover;

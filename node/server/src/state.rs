@@ -241,6 +241,11 @@ impl Shared {
         self.pause.begin(self.clock.ms_of(now.plus(duration)), true, self.clock.ms_of(now));
     }
 
+    /// Whether a CLIENT PAUSE is active. The data must then stay as it is, so no key may be expired or evicted.
+    pub fn is_paused_by_client(&self) -> bool {
+        self.pause.is_requested(self.clock.now_ms())
+    }
+
     /// The setting `activedefrag`.
     pub fn defragments(&self) -> bool {
         self.stored_settings.defragments()

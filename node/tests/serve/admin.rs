@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use ringmaster_engine::{Ctx, ReplyBuf, UnixMs, lookup};
 use ringmaster_node::serve::{DebugCommand, Watchdog};
-use ringmaster_ring::Database;
+use ringmaster_ring::{Database, FeatureLevel};
 use ringmaster_testkit::wait::Wait;
 
 use super::control_plane::FakeDeparture;
@@ -36,6 +36,55 @@ fn client_pause_delays_commands_until_it_ends() {
 }
 
 #[test]
+fn client_pause_write_delays_a_transaction_only_for_its_writes() {
+    let node = Node::primary();
+    node.engine.set_feature_level(FeatureLevel::SUPPORTED);
+    let (mut admin, mut client) = (node.connect(), node.connect());
+    let library = "#!lua name=l\nredis.register_function('writes', function() return 2 end) \
+        redis.register_function{function_name='reads', callback=function() return 1 end, flags={'no-writes'}}";
+    assert_eq!(admin.send_args(&[b"FUNCTION", b"LOAD", library.as_bytes()]).reply(), "l");
+    for (request, waits, reply) in [
+        ("EVAL|#!lua flags=no-writes\nreturn 1|0", false, "1"),
+        ("EVAL_RO|return 1|0", false, "1"),
+        ("FCALL|reads|0", false, "1"),
+        ("FCALL_RO|reads|0", false, "1"),
+        ("PUBSUB|CHANNELS", false, "[]"),
+        ("SCRIPT|FLUSH", false, "OK"),
+        ("EVAL|return 1|0", true, "1"),
+        ("FCALL|writes|0", true, "2"),
+        ("PUBLISH|news|x", true, "0"),
+        ("DEL|b", true, "0"),
+        ("FUNCTION|DELETE|l", true, "OK"),
+    ] {
+        let args: Vec<&[u8]> = request.split('|').map(str::as_bytes).collect();
+        assert_eq!(
+            [client.ask("MULTI"), client.ask("GET b"), client.send_args(&args).reply()],
+            ["OK", "QUEUED", "QUEUED"]
+        );
+        assert_eq!(admin.ask("CLIENT PAUSE 600000 WRITE"), "OK");
+        client.send("EXEC");
+        if waits {
+            client.expect_silence();
+            admin.ask("CLIENT UNPAUSE");
+        }
+        assert_eq!(client.reply(), format!("[nil {reply}]"), "{request}");
+        admin.ask("CLIENT UNPAUSE");
+    }
+}
+
+/// Otherwise a busy primary with a slow replica would never remove its expired keys.
+#[test]
+fn only_a_pause_that_a_client_requests_stops_expiry() {
+    let node = Node::primary();
+    node.shared.hold_writes(Duration::from_secs(600));
+    assert!(!node.shared.is_paused_by_client());
+    for (request, is_paused) in [("CLIENT PAUSE 600000 WRITE", true), ("CLIENT UNPAUSE", false)] {
+        assert_eq!(node.connect().ask(request), "OK");
+        assert_eq!(node.shared.is_paused_by_client(), is_paused);
+    }
+}
+
+#[test]
 fn client_list_and_client_kill_apply_their_filters() {
     let node = Node::primary();
     let (mut admin, mut subscriber, mut worker) = (node.connect(), node.connect(), node.connect());
@@ -54,6 +103,7 @@ fn client_list_and_client_kill_apply_their_filters() {
     assert_eq!(admin.ask("CLIENT KILL TYPE pubsub"), "1");
     subscriber.expect_closed();
     assert_eq!(admin.ask("CLIENT KILL MAXAGE 1000"), "0");
+    assert_eq!(admin.ask("CLIENT KILL MAXAGE 0"), "-ERR maxage should be greater than 0");
     assert_eq!(admin.ask("CLIENT KILL NAME worker NAME other"), "0", "the last of a repeated filter counts");
     assert_eq!(admin.ask("CLIENT KILL NAME worker NOT-NAME worker"), "0");
     assert_eq!(admin.ask("CLIENT KILL NAME other NAME worker"), "1");

@@ -5,7 +5,9 @@
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
-use ringmaster_engine::{CommandSpec, Flags, Group, Handler, KeyLocation, Protocol, ReplyBuf, SessionCommand, lookup};
+use ringmaster_engine::{
+    CommandSpec, Flags, Group, Handler, KeyLocation, Protocol, ReplyBuf, SessionCommand, TxnCommand, lookup,
+};
 use ringmaster_replica::{Access, Mono};
 use ringmaster_runtime::env::boot_now;
 
@@ -16,11 +18,10 @@ use super::logging::{feed_monitors, log_duration, log_sizes};
 use super::moment::Moment;
 use super::proxying::{self, PooledPlan};
 use super::session::following::{self, SourceRequest};
-use super::session::script::is_exempt_from_pause;
 use super::session::{
     Call, NEEDS_AUTH, RequestOutcome, Session, is_immediate, is_internal, queue_command, unknown_command,
 };
-use super::{rate_limit, sentinel};
+use super::{pausing, rate_limit, sentinel};
 use crate::proxy::upstream::DONE;
 use crate::routing::needs_primary;
 use crate::state::acl::{Acl, CommandId};
@@ -123,8 +124,8 @@ impl<'a> Request<'a> {
             return Break(refuse(thread, session, id, &error, reply));
         }
         let now_ms = || thread.shared.clock.ms_of(moment.now);
-        if let Some(until_ms) = thread.shared.pause.holds((spec, args), session.is_writing_exec(spec), now_ms)
-            && !is_exempt_from_pause(thread, session, spec, args)
+        if let Some(until_ms) = thread.shared.pause.active_until_ms(now_ms)
+            && pausing::must_wait(thread, session, TxnCommand { spec, args })
         {
             session.request.paused_until_ms = until_ms;
             return Break(RequestOutcome::Parked);

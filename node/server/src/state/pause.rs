@@ -2,14 +2,14 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use ringmaster_engine::{CommandSpec, Flags, Handler, SessionCommand};
-
 /// CLIENT PAUSE.
 #[derive(Debug, Default)]
 pub(crate) struct Pause {
     /// The end of the pause, in ms since startup. 0 if nothing is paused.
     until_ms: AtomicU64,
     writes_only: AtomicBool,
+    /// The end of the pauses that clients have requested. The member also pauses writes when its replicas lag.
+    requested_until_ms: AtomicU64,
     /// Clients' writes get `NOREPLICAS`.
     pub(crate) is_fenced: AtomicBool,
 }
@@ -27,6 +27,16 @@ impl Pause {
         }
     }
 
+    /// Starts a pause for CLIENT PAUSE.
+    pub(crate) fn request(&self, until_ms: u64, writes_only: bool, now_ms: u64) {
+        self.requested_until_ms.fetch_max(until_ms, Ordering::Relaxed);
+        self.begin(until_ms, writes_only, now_ms);
+    }
+
+    pub(super) fn is_requested(&self, now_ms: u64) -> bool {
+        self.requested_until_ms.load(Ordering::Relaxed) > now_ms
+    }
+
     pub(crate) fn allows_reads(&self) -> bool {
         self.writes_only.load(Ordering::Relaxed)
     }
@@ -40,38 +50,14 @@ impl Pause {
     }
 
     pub(crate) fn end(&self) {
+        self.requested_until_ms.store(0, Ordering::Relaxed);
         self.until_ms.store(0, Ordering::Release);
     }
 
-    /// If a pause blocks this command, returns its end in ms since startup. Costs one atomic load if nothing is paused.
-    pub(crate) fn holds(
-        &self,
-        (spec, args): (&CommandSpec, &[&[u8]]),
-        writes_queued: bool,
-        now_ms: impl FnOnce() -> u64,
-    ) -> Option<u64> {
+    /// The end of the active pause, in ms since startup. Costs one atomic load if nothing is paused.
+    #[inline]
+    pub(crate) fn active_until_ms(&self, now_ms: impl FnOnce() -> u64) -> Option<u64> {
         let until_ms = self.until_ms.load(Ordering::Acquire);
-        if until_ms == 0 || until_ms <= now_ms() {
-            return None;
-        }
-        // CLIENT UNPAUSE must get through, even when another member forwards it.
-        let is_exempt = |word: &&[u8]| word.eq_ignore_ascii_case(b"unpause") || word.eq_ignore_ascii_case(b"forwarded");
-        if matches!(spec.handler, Handler::Session(SessionCommand::Client)) && args.get(1).is_some_and(is_exempt) {
-            return None;
-        }
-        let may_write = || {
-            let scripted = spec.flags.has(Flags::SCRIPT) && !spec.flags.has(Flags::READONLY);
-            let published = matches!(
-                spec.handler,
-                Handler::Session(
-                    SessionCommand::Publish
-                        | SessionCommand::Spublish
-                        | SessionCommand::Script
-                        | SessionCommand::Function
-                )
-            );
-            spec.flags.has(Flags::WRITE) || scripted || published || writes_queued
-        };
-        (!self.writes_only.load(Ordering::Relaxed) || may_write()).then_some(until_ms)
+        (until_ms > 0 && until_ms > now_ms()).then_some(until_ms)
     }
 }

@@ -265,7 +265,7 @@ fn pause(call: &Call<'_>, reply: &mut ReplyBuf) {
     };
     let Ok(timeout_ms) = u64::try_from(timeout_ms) else { return reply.error("ERR timeout is negative") };
     let now_ms = call.shared().clock.ms_of(call.now);
-    call.shared().pause.begin(now_ms.saturating_add(timeout_ms), writes_only, now_ms);
+    call.shared().pause.request(now_ms.saturating_add(timeout_ms), writes_only, now_ms);
     reply.ok();
 }
 

@@ -89,7 +89,7 @@ fn parse_filter(call: &Call<'_>, option: &str, value: &[u8]) -> Result<Filter, S
             _ => return Err(format!("ERR Unknown client type '{text}'")),
         },
         "MAXAGE" if !is_negated => {
-            let seconds = u64::try_from(number("maxage")?).map_err(|_| "ERR maxage should be greater than 0")?;
+            let seconds = positive("maxage", number("maxage")?)?;
             Box::new(move |client| client.age_ms(now_ms) / 1_000 >= seconds)
         }
         "IDLE" if !is_negated => {

@@ -568,23 +568,13 @@ pub(super) fn run_queued(
         effects.flushed.map(|flush| flush.and(session.request.flushed)).or(session.request.flushed);
 }
 
-/// Whether only writes are paused, and this is a scripting request that Valkey does not count as a write.
-#[cold]
-pub(in crate::commands) fn is_exempt_from_pause(
+/// Whether a request runs a known script or function that has the flag `no-writes`.
+pub(in crate::commands) fn declares_no_writes(
     thread: &Thread,
     session: &Session,
-    spec: &'static CommandSpec,
+    spec: &CommandSpec,
     args: &[&[u8]],
 ) -> bool {
-    match spec.handler {
-        _ if !thread.shared.pause.allows_reads() => false,
-        Handler::Session(SessionCommand::Script) => true,
-        Handler::Session(SessionCommand::Function) => !TxnCommand { spec, args }.changes_scripts(),
-        _ if spec.flags.has(Flags::SCRIPT) => {
-            let request =
-                ScriptRequest::parse(thread, spec, args, (None, None), session, &mut TimeSlices::new(&thread.shared));
-            request.is_ok_and(|request| request.read_only)
-        }
-        _ => false,
-    }
+    let request = ScriptRequest::parse(thread, spec, args, (None, None), session, &mut TimeSlices::new(&thread.shared));
+    request.is_ok_and(|request| request.read_only)
 }

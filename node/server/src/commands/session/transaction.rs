@@ -104,15 +104,10 @@ impl Session {
         thread.shared.engine.select(self.db, args.get(1).filter(|_| selects)?).ok()
     }
 
-    /// Whether a command is EXEC of a transaction that may write.
-    pub(crate) fn is_writing_exec(&self, spec: &CommandSpec) -> bool {
-        let writes = |command: &QueuedCommand| {
-            command.spec.flags.has(Flags::WRITE)
-                || command.spec.flags.has(Flags::SCRIPT)
-                || command.spec.flags.has(Flags::PUBSUB)
-        };
-        matches!(spec.handler, Handler::Session(SessionCommand::Exec))
-            && self.transaction.as_ref().is_some_and(|transaction| transaction.commands.iter().any(writes))
+    /// Whether the transaction has a command for which `holds` is true.
+    pub(crate) fn any_queued(&self, holds: impl FnMut(TxnCommand<'_>) -> bool) -> bool {
+        let Some(transaction) = &self.transaction else { return false };
+        transaction.queued(&transaction.args()).into_iter().any(holds)
     }
 
     /// Discards the transaction, because EXEC itself may not be executed.
