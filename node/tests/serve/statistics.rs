@@ -205,3 +205,25 @@ fn the_availability_zone_is_shown_once_it_is_set() {
     assert!(client.ask("HELLO").ends_with(" availability_zone a]"));
     expect_info(&mut client, "availability_zone:a");
 }
+
+#[test]
+fn an_expiry_in_the_past_counts_as_an_expiration() {
+    let node = node();
+    let mut client = node.connect();
+    for (request, keys, fields) in [
+        ("EXPIRE k -1", 1, 0),
+        ("PEXPIREAT k 1", 1, 0),
+        ("EXPIRE k -1 GT", 0, 0),
+        ("EXPIRE none -1", 0, 0),
+        ("SET k 2 PXAT 1", 1, 0),
+        ("SET none 2 PXAT 1", 0, 0),
+        ("GETEX k PXAT 1", 1, 0),
+        ("HEXPIRE h 0 FIELDS 2 f none", 0, 1),
+        ("HPEXPIREAT h 1 FIELDS 2 f g", 0, 2),
+        ("HGETEX h PXAT 1 FIELDS 2 f none", 0, 1),
+        ("HSETEX h PXAT 1 FIELDS 2 f 1 none 1", 0, 2),
+    ] {
+        run(&mut client, &format!("SET k 1; HSET h f 1 g 1; CONFIG RESETSTAT; {request}"));
+        expect_info(&mut client, &format!("expired_keys:{keys} expired_fields:{fields}"));
+    }
+}

@@ -24,7 +24,7 @@ pub(crate) fn increx(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let sum = if options.is_float { options.add_float(old, reply)? } else { options.add_integer(old, reply)? };
     match (sum, expiry.filter(|_| !keeps_expiry)) {
         (None, _) => txn.void_tokens(&key),
-        (_, Some(Some(at))) if at <= txn.now => _ = txn.delete(&key),
+        (_, Some(Some(at))) if at <= txn.now => txn.expire_now(&key),
         (Some(sum), expiry) => {
             txn.set_command_name(if options.is_float { "incrbyfloat" } else { "incrby" });
             txn.replace_string(&key, &sum);

@@ -62,6 +62,7 @@ impl Expiry {
             Self::Never => txn.apply(key, &Change::HashExpire { field, at: None }),
             Self::Past => {
                 txn.set_command_name("hexpired");
+                txn.count_expired_field();
                 txn.apply(key, &Change::HashDel { field });
             }
         }
@@ -336,6 +337,8 @@ pub(crate) fn hsetex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         for [field, _] in pairs {
             if txn.hash(&key)?.is_some_and(|hash| hash.get(seed, field).is_some()) {
                 Expiry::Past.apply(txn, &key, field);
+            } else {
+                txn.count_expired_field();
             }
         }
         reply.integer(1);

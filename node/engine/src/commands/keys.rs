@@ -86,7 +86,7 @@ fn expire_at(
     if holds {
         match u64::try_from(at) {
             Ok(at) if at > txn.now.0 => txn.apply(&key, &Change::Expire { at: Some(UnixMs(at)) }),
-            _ => txn.apply(&key, &Change::Del),
+            _ => txn.expire_now(&key),
         }
     }
     reply.integer(i64::from(holds));

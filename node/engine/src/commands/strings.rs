@@ -133,7 +133,7 @@ pub(crate) fn getex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     }
     let Some(before) = txn.peek(&key).map(|entry| entry.expires_at()) else { return Ok(()) };
     match expiry {
-        Some(Some(at)) if at <= txn.now => txn.apply(&key, &Change::Del),
+        Some(Some(at)) if at <= txn.now => txn.expire_now(&key),
         Some(at) if at != before => txn.apply(&key, &Change::Expire { at }),
         _ => {}
     }
@@ -378,9 +378,7 @@ fn split_tags<'a, 'b>(words: Words<'a, 'b>) -> Result<(Words<'a, 'b>, Words<'a, 
 /// Sets a string. If its expiry has already passed, deletes the key instead.
 fn put(txn: &mut Txn<'_>, key: &Key<'_>, value: &[u8], expires_at: Option<UnixMs>) {
     match expires_at {
-        Some(at) if at <= txn.now => {
-            txn.delete(key);
-        }
+        Some(at) if at <= txn.now => txn.expire_now(key),
         _ => txn.apply(key, &Change::Put { value, expires_at }),
     }
 }

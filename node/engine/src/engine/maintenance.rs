@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use ringmaster_ring::Position;
 
-use super::{Cause, Engine, GarbageBatch, KeyChange, LaneGuard};
+use super::{Cause, Engine, GarbageBatch, KeyChange, LaneGuard, Txn};
 use crate::keyspace::{Garbage, Key, KeyEvent, KeyNames, LANE_COUNT};
 use crate::permit::{Permit, WritePermit};
 use crate::record::{Change, Effect, RecordWriter};
@@ -24,6 +24,20 @@ impl ExpiryCycle {
     /// Enables or disables [`Engine::expire_cycle`], for `DEBUG SET-ACTIVE-EXPIRE`.
     pub fn set_active(&self, on: bool) {
         self.is_paused.store(!on, Ordering::Relaxed);
+    }
+}
+
+impl Txn<'_> {
+    /// Deletes a key because a command gave it an expiry in the past. An existing key counts as expired, as in Valkey.
+    pub(crate) fn expire_now(&mut self, key: &Key<'_>) {
+        if self.delete(key) {
+            self.engine.removals.expired.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Counts a hash field to which a command gave an expiry in the past.
+    pub(crate) fn count_expired_field(&self) {
+        self.engine.removals.expired_fields.fetch_add(1, Ordering::Relaxed);
     }
 }
 
