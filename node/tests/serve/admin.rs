@@ -11,7 +11,7 @@ use ringmaster_ring::{Database, FeatureLevel};
 use ringmaster_testkit::wait::Wait;
 
 use super::control_plane::FakeDeparture;
-use super::harness::{Node, TIMEOUT, until};
+use super::harness::{Client, Node, TIMEOUT, until};
 
 #[test]
 fn client_pause_delays_commands_until_it_ends() {
@@ -148,6 +148,41 @@ fn the_slow_log_has_every_command_of_every_client_once_its_threshold_is_zero() {
     assert!(!log.contains("[EXEC]"), "its commands are there");
     assert_eq!(admin.ask("SLOWLOG RESET"), "OK");
     assert_eq!(admin.ask("COMMANDLOG LEN slow"), "1", "that request");
+}
+
+#[test]
+fn the_command_logs_have_a_blocking_command_once_its_wait_has_ended() {
+    let node = Node::primary();
+    let (mut admin, mut client) = (node.connect(), node.connect());
+    let id = client.ask("CLIENT ID");
+    assert_eq!(admin.ask("CONFIG SET slowlog-log-slower-than 0 commandlog-request-larger-than 0"), "OK");
+    let counts = |admin: &mut Client, words: &str| {
+        ["slow", "large-request"].map(|log| admin.ask(&format!("COMMANDLOG GET -1 {log}")).matches(words).count())
+    };
+    for (timeout, end) in [(1_001, "RPUSH b 1"), (1_002, "CLIENT UNBLOCK ID"), (1_003, "CLIENT UNBLOCK ID ERROR")] {
+        let request = format!("BLPOP b {timeout}");
+        client.send(&request);
+        until("it waits", || admin.ask(&format!("CLIENT LIST ID {id}")).contains("flags=b"));
+        assert_eq!(counts(&mut admin, &request), [0, 0], "{end}");
+        assert_eq!(admin.ask(&end.replace("ID", &id)), "1");
+        client.reply();
+        assert_eq!(counts(&mut admin, &request), [1, 1], "{end}");
+    }
+    for request in ["BLPOP b 0.01", "WAIT 5 10"] {
+        client.ask(request);
+        assert_eq!(counts(&mut admin, request), [1, 1], "{request}");
+    }
+}
+
+#[test]
+fn the_slow_log_has_the_commands_that_a_script_has_executed() {
+    let node = Node::primary();
+    let mut client = node.connect();
+    assert_eq!(client.ask("CONFIG SET slowlog-log-slower-than 0"), "OK");
+    client.ask("EVAL redis.call('get','b');redis.pcall('get');redis.pcall('multi');redis.call('ping') 1 b");
+    let log = client.ask("SLOWLOG GET -1");
+    let [script, ping, get] = ["[EVAL ", "[ping]", "[get b]"].map(|words| log.find(words).unwrap());
+    assert!(script < ping && ping < get && !log.contains("[get]") && !log.contains("[multi]"), "{log}");
 }
 
 /// A normally fast command may have to wait for a lock, and the server cannot know in advance that it should time that

@@ -6,7 +6,7 @@
 use std::ops::ControlFlow::{self, Break, Continue};
 
 use ringmaster_engine::{
-    CommandSpec, Flags, Group, Handler, KeyLocation, Protocol, ReplyBuf, SessionCommand, TxnCommand, lookup,
+    CommandSpec, Flags, Handler, KeyLocation, Protocol, ReplyBuf, SessionCommand, TxnCommand, lookup,
 };
 use ringmaster_replica::{Access, Mono};
 use ringmaster_runtime::env::boot_now;
@@ -14,7 +14,7 @@ use ringmaster_runtime::env::boot_now;
 use super::counting::{DispatchResult, count_error, count_refusal};
 use super::data::execute_data;
 use super::diversion::Diversion;
-use super::logging::{feed_monitors, log_duration, log_sizes};
+use super::logging::{feed_monitors, log_duration, log_sizes, may_be_slow};
 use super::moment::Moment;
 use super::proxying::{self, PooledPlan};
 use super::session::following::{self, SourceRequest};
@@ -151,12 +151,10 @@ impl<'a> Request<'a> {
     #[inline(always)]
     fn begin_measurement(self, mark: usize) -> Measurement {
         let Self { thread, id, spec, .. } = self;
-        // Fast commands and string commands are usually so short that reading the clock would be much of their cost.
-        let may_be_slow = !spec.flags.has(Flags::FAST) && spec.group != Group::String;
         let is_sampled = thread.counters.of_command(id).is_some_and(|command| command.is_sampled());
         let is_observed = thread.shared.traffic.is_observed();
         let times_all = thread.shared.command_logs.times_all() || is_observed && thread.shared.traffic.has_slot_stats();
-        Measurement { mark, timed_from: (may_be_slow || is_sampled || times_all).then(boot_now), is_observed }
+        Measurement { mark, timed_from: (may_be_slow(spec) || is_sampled || times_all).then(boot_now), is_observed }
     }
 
     /// Decides where the request is executed. Writes no reply.
@@ -224,19 +222,27 @@ impl<'a> Request<'a> {
             Some(began) => Some(thread.stopwatch.end(began)),
             None => thread.stopwatch.lap(moment.now),
         };
+        // A request that waits is logged when its wait ends.
+        let waits = matches!(outcome, RequestOutcome::Blocked(_) | RequestOutcome::WaitReplicas { .. });
+        if waits {
+            session.request.took_before_wait = took.unwrap_or_default();
+        }
         if let Some(took) = took {
             session.turn.time = session.turn.time.saturating_add(took);
             // The commands of a transaction are logged individually.
-            if thread.shared.command_logs.wants(took) && !matches!(spec.handler, Handler::Session(SessionCommand::Exec))
+            if thread.shared.command_logs.wants(took)
+                && !waits
+                && !matches!(spec.handler, Handler::Session(SessionCommand::Exec))
             {
                 log_duration(thread, &session.client, (spec, args), took, moment);
             }
         }
         let replied = reply.as_bytes().get(mark..).unwrap_or_default();
         if thread.shared.command_logs.may_be_long(session.request.bytes.max(replied.len()))
+            && !waits
             && !matches!(outcome, RequestOutcome::Proxied(_) | RequestOutcome::Forward(_))
         {
-            log_sizes(thread, session, (spec, args), replied.len(), moment);
+            log_sizes(thread, &session.client, (spec, args), (session.request.bytes, replied.len()), moment);
         }
         let took = took.filter(|_| timed_from.is_some());
         DispatchResult { id, spec, args, outcome, replied, lookups, took, is_observed }.count(thread, session);

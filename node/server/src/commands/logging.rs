@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use ringmaster_engine::{CommandSpec, Flags};
+use ringmaster_engine::{CommandSpec, Flags, Group, lookup};
+use ringmaster_replica::Mono;
+use ringmaster_runtime::env::boot_now;
 
 use super::moment::Moment;
 use super::session::{Session, is_internal};
@@ -35,16 +37,59 @@ pub(crate) fn log_duration(
 #[cold]
 pub(super) fn log_sizes(
     thread: &Thread,
-    session: &Session,
+    client: &Client,
     (spec, args): (&CommandSpec, &[&[u8]]),
-    reply_bytes: usize,
+    (request_bytes, reply_bytes): (usize, usize),
     moment: Moment,
 ) {
-    for (measure, bytes) in [(Measure::Request, session.request.bytes), (Measure::Reply, reply_bytes)] {
+    for (measure, bytes) in [(Measure::Request, request_bytes), (Measure::Reply, reply_bytes)] {
         let log = thread.shared.command_logs.of(measure);
         if log.wants(bytes as u64) {
-            log.add(bytes as u64, spec, args, origin(&session.client, moment));
+            log.add(bytes as u64, spec, args, origin(client, moment));
         }
+    }
+}
+
+/// Logs a request whose wait for data or replicas has ended. Its duration excludes the wait.
+pub(crate) fn log_end_of_wait<'a>(
+    thread: &Thread,
+    session: &Session,
+    args: impl Iterator<Item = &'a [u8]>,
+    reply_bytes: usize,
+) {
+    let (logs, request) = (&thread.shared.command_logs, &session.request);
+    if !logs.wants(request.took_before_wait) && !logs.may_be_long(request.bytes.max(reply_bytes)) {
+        return;
+    }
+    let (args, moment) = (args.collect::<Vec<_>>(), Moment::read());
+    let Some(spec) = args.first().and_then(|name| lookup(name)) else { return };
+    log_duration(thread, &session.client, (spec, &args), request.took_before_wait, moment);
+    log_sizes(thread, &session.client, (spec, &args), (request.bytes, reply_bytes), moment);
+}
+
+/// Whether a command is always timed. Fast commands and string commands are usually so short that reading the clock
+/// would be much of their cost.
+#[inline]
+pub(super) fn may_be_slow(spec: &CommandSpec) -> bool {
+    !spec.flags.has(Flags::FAST) && spec.group != Group::String
+}
+
+/// Logs a command that a script has called. `timed_from` is `None` if it was not timed.
+#[inline]
+pub(super) fn log_script_call(
+    thread: &Thread,
+    client: &Client,
+    command: (&CommandSpec, &[&[u8]]),
+    timed_from: Option<Mono>,
+    reply_bytes: usize,
+) {
+    let logs = &thread.shared.command_logs;
+    if let Some(took) = timed_from.map(|began| boot_now().since(began)).filter(|took| logs.wants(*took)) {
+        log_duration(thread, client, command, took, Moment::read());
+    }
+    if logs.may_be_long(reply_bytes) {
+        // The command's arguments were not read from the network.
+        log_sizes(thread, client, command, (0, reply_bytes), Moment::read());
     }
 }
 

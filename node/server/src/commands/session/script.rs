@@ -14,7 +14,7 @@ use ringmaster_engine::{
 use ringmaster_replica::{Access, Admission};
 use ringmaster_ring::Slot;
 use ringmaster_runtime::bus::{Message, Scope};
-use ringmaster_runtime::env::wall_now_us;
+use ringmaster_runtime::env::{boot_now, wall_now_us};
 use ringmaster_script::{Host, HostReply, Script, Tick, is_on_fiber};
 
 use self::cache::{answer_or_change, bucket_of, compile};
@@ -26,6 +26,7 @@ use super::{Call, RequestOutcome, Session};
 use crate::commands::counting::ScriptCalls;
 use crate::commands::diversion::Diversion;
 use crate::commands::gated::{self, GatedOutcome};
+use crate::commands::logging::{log_script_call, may_be_slow};
 use crate::commands::moment::Moment;
 use crate::routing;
 use crate::state::acl::{AccessRequest, User};
@@ -266,8 +267,12 @@ impl ScriptHost<'_, '_, '_, '_> {
         if shared.monitors.is_active() {
             shared.monitors.show(spec, args, (self.txn.db(), "lua"), self.thread.limits().messages.hard_bytes());
         }
+        if spec.flags.has(Flags::NOSCRIPT) {
+            reply.error("ERR This Valkey command is not allowed from script");
+            return HostReply::Replied;
+        }
+        let (mark, timed_from) = (reply.len(), (may_be_slow(spec) || shared.command_logs.times_all()).then(boot_now));
         match spec.handler {
-            _ if spec.flags.has(Flags::NOSCRIPT) => reply.error("ERR This Valkey command is not allowed from script"),
             Handler::Data(_) if !self.confinement.admits(spec, args) => return HostReply::Abandon,
             _ if self.thread.config.cluster_mode && self.uses_foreign_slot(spec, args) => {
                 reply.error("ERR Script attempted to access a non local key in a cluster node");
@@ -279,7 +284,6 @@ impl ScriptHost<'_, '_, '_, '_> {
                     }
                 };
                 track_reads(false);
-                let mark = reply.len();
                 let called = self.txn.call(spec, args, reply);
                 if is_flush(spec, args) && reply.as_bytes().get(mark) == Some(&b'+') {
                     // Slots migrate only in cluster mode, where a script cannot select another database.
@@ -302,6 +306,13 @@ impl ScriptHost<'_, '_, '_, '_> {
                 None => self.call_session_command(command, args, reply),
             },
         }
+        log_script_call(
+            self.thread,
+            self.supervisor.client(),
+            (spec, args),
+            timed_from,
+            reply.len().saturating_sub(mark),
+        );
         if self.confinement.is_violated() { HostReply::Abandon } else { HostReply::Replied }
     }
 }

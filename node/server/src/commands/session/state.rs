@@ -90,6 +90,8 @@ pub(crate) struct CurrentRequest {
     pub(crate) may_wait: bool,
     /// The current request has blocked before, and was counted in the statistics then.
     pub(crate) has_blocked: bool,
+    /// How long the current request ran before it began to wait for data or replicas.
+    pub(crate) took_before_wait: Duration,
     /// The current request is being executed again, because its first reply could not be sent.
     pub(crate) is_rerun: bool,
     /// The current request touches no key, so it may run while the cluster migrates from a source.

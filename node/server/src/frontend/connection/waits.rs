@@ -12,6 +12,7 @@ use super::request::is_silent;
 use super::{ALARM_SLACK, Connection, Front, WaitCommand};
 use crate::commands::blocked::{BlockedRequest, UNBLOCKED_BY_CLIENT, WaitStatus};
 use crate::commands::counting::count_end_of_wait;
+use crate::commands::logging::log_end_of_wait;
 use crate::commands::moment::Moment;
 use crate::commands::pending::{HoldStatus, RerunSource};
 use crate::commands::session::{RequestOutcome, replicas_with_write};
@@ -67,6 +68,7 @@ impl Connection {
             },
             WaitStatus::Served(WaiterReply { reply, after, wrote }) => {
                 count_end_of_wait(&self.thread, &self.session.client, &reply);
+                log_end_of_wait(&self.thread, &self.session, self.input.args(), reply.len());
                 // `wrote` describes the whole execution that served this request. If this request is a read, the write
                 // was not its own.
                 let wrote = wrote && wait.ticket.kind == TicketKind::Write;
@@ -90,6 +92,7 @@ impl Connection {
             &self.session.client,
             self.replies.buf().as_bytes().get(mark..).unwrap_or_default(),
         );
+        log_end_of_wait(&self.thread, &self.session, self.input.args(), self.replies.mark() - mark);
         if silent {
             self.replies.buf().truncate(mark);
         }
@@ -155,6 +158,7 @@ impl Connection {
             Ok(holding) => self.replies.buf().count(holding),
             Err(error) => self.replies.buf().error(error),
         }
+        log_end_of_wait(&self.thread, &self.session, self.input.args(), self.replies.mark() - mark);
         self.replies.hold_for_order(mark);
         self.input.consume(len);
         self.front = Front::Free;
