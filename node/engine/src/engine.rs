@@ -63,7 +63,7 @@ use crate::table::{CommandSpec, Flags, Handler};
 use crate::time::UnixMs;
 
 pub(crate) use blocking::WaitSpec;
-pub use blocking::{BlockingOutcome, Waiter, WaiterReply};
+pub use blocking::{AwaitedKeys, BlockingOutcome, Waiter, WaiterReply};
 pub use buckets::{BucketLimits, BucketStates};
 pub(crate) use cas::ItemKind;
 pub use check::{CheckCursor, Comparison, Probe};

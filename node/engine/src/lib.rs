@@ -42,9 +42,10 @@ pub use commands::{
     sort_refusal_in_cluster,
 };
 pub use engine::{
-    BadPiece, BlockingOutcome, BucketLimits, CallOutcome, Cause, Ctx, Engine, EngineConfig, ExecOutcome, GarbageBatch,
-    KeyChange, KeyLocation, LaneBusy, PREFETCH_MAX, PieceBuilder, QueuedScript, QueuedScriptFn, RefillCounts,
-    ScriptCall, ScriptFn, ScriptTxn, SessionFn, SuspendFn, TransactionHooks, TxnCommand, Waiter, WaiterReply, Watch,
+    AwaitedKeys, BadPiece, BlockingOutcome, BucketLimits, CallOutcome, Cause, Ctx, Engine, EngineConfig, ExecOutcome,
+    GarbageBatch, KeyChange, KeyLocation, LaneBusy, PREFETCH_MAX, PieceBuilder, QueuedScript, QueuedScriptFn,
+    RefillCounts, ScriptCall, ScriptFn, ScriptTxn, SessionFn, SuspendFn, TransactionHooks, TxnCommand, Waiter,
+    WaiterReply, Watch,
 };
 pub use engine::{
     BucketStates, ChangeNotifier, DiskTier, ExpiryCycle, HitCurves, Imports, LaneLocks, MemoryLimits, MemoryUse,

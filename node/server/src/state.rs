@@ -3,6 +3,7 @@
 pub(crate) mod acl;
 pub(crate) mod buckets;
 pub(crate) mod client_quirks;
+pub(crate) mod client_totals;
 mod clock;
 pub(crate) mod command_log;
 pub(crate) mod config;

@@ -227,3 +227,25 @@ fn an_expiry_in_the_past_counts_as_an_expiration() {
         expect_info(&mut client, &format!("expired_keys:{keys} expired_fields:{fields}"));
     }
 }
+
+#[test]
+fn info_counts_each_awaited_key_once() {
+    let node = node();
+    let (mut admin, mut clients) = (node.connect(), Vec::new());
+    run(&mut admin, "XGROUP CREATE s g $ MKSTREAM");
+    expect_info(&mut admin, "total_blocking_keys:0 total_blocking_keys_on_nokey:0");
+    for (request, keys, on_nokey, timeouts) in [
+        ("BLPOP q r 0", 2, 0, 0),
+        ("BLPOP q 0", 2, 0, 0),
+        ("XREAD BLOCK 0 STREAMS s $", 3, 0, 0),
+        ("XREADGROUP GROUP g c BLOCK 0 STREAMS s >", 3, 1, 0),
+        ("XREADGROUP GROUP g d BLOCK 600000 STREAMS s >", 3, 1, 1),
+    ] {
+        let mut client = node.connect();
+        client.send(request);
+        clients.push(client);
+        until("it waits", || admin.ask("CLIENT LIST").matches("flags=b").count() == clients.len());
+        expect_info(&mut admin, &format!("total_blocking_keys:{keys} total_blocking_keys_on_nokey:{on_nokey}"));
+        expect_info(&mut admin, &format!("clients_in_timeout_table:{timeouts}"));
+    }
+}

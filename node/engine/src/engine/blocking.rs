@@ -96,6 +96,14 @@ pub struct WaiterReply {
     pub wrote: bool,
 }
 
+/// How many keys have waiters.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct AwaitedKeys {
+    pub all: usize,
+    /// The keys for which an XREADGROUP waits. Deleting such a key ends the wait.
+    pub by_group_readers: usize,
+}
+
 /// The keys and timeout with which a command that found no data would block. Where blocking is not allowed, the reply
 /// that the command has already written is sent instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -428,7 +436,19 @@ impl LaneLocks {
         served
     }
 
-    /// How many requests wait for data, for INFO. A request that waits for several keys counts for each.
+    /// Counts the keys that requests wait for, for INFO.
+    pub fn awaited_keys(&self) -> AwaitedKeys {
+        let mut keys = AwaitedKeys::default();
+        for lane in self.each_unless_busy() {
+            for has_group_reader in lane.waiting.has_group_readers() {
+                keys.all += 1;
+                keys.by_group_readers += usize::from(has_group_reader);
+            }
+        }
+        keys
+    }
+
+    /// How many requests wait for data. A request that waits for several keys counts for each.
     pub fn waiter_count(&self) -> u64 {
         self.each_unless_busy().map(|lane| lane.waiting.len() as u64).sum()
     }

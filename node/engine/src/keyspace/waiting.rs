@@ -54,6 +54,11 @@ impl BlockedQueues {
         self.queues.values().map(|queue| queue.waiters.len()).sum()
     }
 
+    /// For each key with a queue, whether a consumer group's reader waits for it.
+    pub(crate) fn has_group_readers(&self) -> impl Iterator<Item = bool> {
+        self.queues.values().map(|queue| !queue.group_readers.is_empty())
+    }
+
     /// Adds a waiter to a key's queue, unless it is already there.
     pub(crate) fn push(&mut self, key: &Key<'_>, waiter: Arc<dyn BlockedRequest>) {
         let (queue, arrival) = (self.queues.entry((key.db, key.bytes.into())).or_default(), waiter.arrival());

@@ -102,7 +102,7 @@ pub(crate) fn execute(
     });
     match (gated, waiter) {
         (RequestOutcome::Blocked(None), Some(waiter)) => {
-            client.block.begin();
+            client.block.begin(timeout.is_some());
             let held_bytes = args.iter().map(|arg| 2 * arg.len() + QUEUED_BYTES).sum();
             let deadline = timeout.map(|timeout| moment.now.plus(timeout));
             RequestOutcome::Blocked(Some(Box::new(BlockedRequest {

@@ -1,6 +1,21 @@
 //! Process and machine statistics from `/proc`, for INFO.
 
-use std::fs::read_to_string;
+use std::fs::{File, read_to_string};
+use std::os::unix::fs::FileExt as _;
+use std::sync::{LazyLock, OnceLock};
+
+/// The memory of the machine, or 0 if it is unknown.
+pub(crate) static SYSTEM_BYTES: LazyLock<u64> =
+    LazyLock::new(|| kilobytes_of("/proc/meminfo", "MemTotal:").unwrap_or(0));
+
+/// For example `Linux 6.1.0 x86_64`.
+pub(crate) static SYSTEM: LazyLock<String> = LazyLock::new(|| {
+    let release = read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    format!("Linux {} {}", release.trim(), std::env::consts::ARCH)
+});
+
+pub(crate) static EXECUTABLE: LazyLock<String> =
+    LazyLock::new(|| std::env::current_exe().unwrap_or_default().display().to_string());
 
 /// `USER_HZ`: the ticks per second in which the kernel reports CPU times.
 const TICKS_PER_S: f64 = 100.0;
@@ -13,18 +28,35 @@ pub(crate) struct CpuTimes {
 }
 
 pub(crate) fn cpu_times() -> Option<CpuTimes> {
-    parse_stat(&read_to_string("/proc/self/stat").ok()?)
+    static STAT: ProcFile = ProcFile::new("/proc/self/stat");
+    STAT.read(parse_stat)
 }
 
-/// The memory of the machine.
-pub(crate) fn system_bytes() -> Option<u64> {
-    kilobytes_of("/proc/meminfo", "MemTotal:")
+pub(crate) fn resident_bytes() -> Option<u64> {
+    static STATM: ProcFile = ProcFile::new("/proc/self/statm");
+    let pages: u64 = STATM.read(|sizes| sizes.split_ascii_whitespace().nth(1)?.parse().ok())?;
+    pages.checked_mul(rustix::param::page_size() as u64)
 }
 
-/// For example `Linux 6.1.0 x86_64`.
-pub(crate) fn system() -> String {
-    let release = read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    format!("Linux {} {}", release.trim(), std::env::consts::ARCH)
+/// A short file that stays open, so that reading it takes one system call instead of five. The kernel generates the
+/// text again for each read from its start.
+struct ProcFile {
+    path: &'static str,
+    file: OnceLock<File>,
+}
+
+impl ProcFile {
+    const fn new(path: &'static str) -> Self {
+        Self { path, file: OnceLock::new() }
+    }
+
+    /// Parses the file's first KiB.
+    fn read<T>(&self, parse: impl FnOnce(&str) -> Option<T>) -> Option<T> {
+        let file = self.file.get().or_else(|| File::open(self.path).ok().map(|file| self.file.get_or_init(|| file)))?;
+        let mut bytes = [0; 1 << 10];
+        let len = file.read_at(&mut bytes, 0).ok()?;
+        parse(&String::from_utf8_lossy(bytes.get(..len)?))
+    }
 }
 
 fn kilobytes_of(path: &str, field: &str) -> Option<u64> {
@@ -44,8 +76,6 @@ fn parse_stat(stat: &str) -> Option<CpuTimes> {
 
 #[cfg(test)]
 mod tests {
-    use ringmaster_runtime::memory::resident_bytes;
-
     use super::*;
 
     #[test]
@@ -57,7 +87,15 @@ mod tests {
 
     #[test]
     fn the_kernel_answers() {
-        assert!(cpu_times().is_some() && system().starts_with("Linux "));
-        assert!(resident_bytes().is_some_and(|bytes| system_bytes().is_some_and(|all| bytes < all)));
+        assert!(cpu_times().is_some() && SYSTEM.starts_with("Linux "));
+        assert!(resident_bytes().is_some_and(|bytes| 0 < bytes && bytes < *SYSTEM_BYTES));
+    }
+
+    #[test]
+    fn a_file_that_stays_open_has_current_contents() {
+        // Every read adds to the process's count of system calls.
+        let file = ProcFile::new("/proc/self/io");
+        let read = || file.read(|text| Some(text.to_owned())).unwrap();
+        assert_ne!(read(), read());
     }
 }

@@ -16,6 +16,7 @@ use ringmaster_replica::Mono;
 use ringmaster_runtime::env::boot_now;
 
 use super::acl::{CommandId, DEFAULT};
+use super::client_totals::ClientTotals;
 use super::mail::Mail;
 use super::retirement::{ClientPauses, SHORTEST_PAUSE_MS};
 use super::stats::Counter;
@@ -132,6 +133,10 @@ impl Registry {
     /// All clients, in the order in which they connected.
     pub(crate) fn all(&self) -> Vec<Arc<Client>> {
         self.clients.lock().values().cloned().collect()
+    }
+
+    pub(crate) fn totals(&self) -> ClientTotals {
+        ClientTotals::of(self.clients.lock().values().map(Arc::as_ref))
     }
 
     /// Wakes the connections that listen to changes of the member's role.

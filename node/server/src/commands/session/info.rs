@@ -6,9 +6,9 @@
 use std::fmt::{Display, Write as _};
 use std::sync::atomic::Ordering;
 
-use ringmaster_engine::ReplyBuf;
+use ringmaster_engine::{AwaitedKeys, ReplyBuf};
 use ringmaster_ring::Database;
-use ringmaster_runtime::memory::{defrag, resident_bytes};
+use ringmaster_runtime::memory::defrag;
 
 use super::{Call, replication};
 use crate::state::pubsub::Kind;
@@ -55,19 +55,23 @@ pub(super) struct Lines(String);
 
 impl Lines {
     pub(super) fn add(&mut self, name: &str, value: impl Display) {
+        self.0.push_str(name);
+        self.0.push(':');
         // Writing to a string does not fail.
-        let _ = write!(self.0, "{name}:{value}\r\n");
+        let _ = write!(self.0, "{value}");
+        self.0.push_str("\r\n");
     }
 
     /// Adds the same value under each of the space-separated `names`.
     pub(super) fn add_all(&mut self, value: impl Display, names: &str) {
-        names.split_ascii_whitespace().for_each(|name| self.add(name, &value));
+        let value = value.to_string();
+        names.split_ascii_whitespace().for_each(|name| self.0.extend([name, ":", &value, "\r\n"]));
     }
 
     /// Adds a byte count, and its human-readable form as `<name>_human`.
     fn add_bytes(&mut self, name: &str, bytes: u64) {
         self.add(name, bytes);
-        self.add(&format!("{name}_human"), human(bytes));
+        self.0.extend([name, "_human:", &human(bytes), "\r\n"]);
     }
 }
 
@@ -90,7 +94,7 @@ pub(super) fn info(call: &Call<'_>, reply: &mut ReplyBuf) {
             if !lines.0.is_empty() {
                 lines.0.push_str("\r\n");
             }
-            let _ = write!(lines.0, "# {title}\r\n");
+            lines.0.extend(["# ", title, "\r\n"]);
             section(call, &mut lines);
         }
     }
@@ -121,7 +125,7 @@ fn server(call: &Call<'_>, lines: &mut Lines) {
     lines.add("redis_git_sha1", "00000000");
     lines.add_all(0, "redis_git_dirty redis_build_id");
     lines.add("redis_mode", if call.is_cluster_client() { "cluster" } else { "standalone" });
-    lines.add("os", process::system());
+    lines.add("os", &*process::SYSTEM);
     lines.add("arch_bits", usize::BITS);
     lines.add("multiplexing_api", "epoll");
     lines.add("process_id", std::process::id());
@@ -135,7 +139,7 @@ fn server(call: &Call<'_>, lines: &mut Lines) {
     lines.add_all(10, "hz configured_hz");
     // Unix seconds, truncated to 24 bits.
     lines.add("lru_clock", call.wall.0 / 1_000 % (1 << 24));
-    lines.add("executable", std::env::current_exe().unwrap_or_default().display());
+    lines.add("executable", &*process::EXECUTABLE);
     lines.add("config_file", "");
     lines.add("io_threads_active", config.threads);
     lines.add("availability_zone", config::availability_zone(shared).replace(['\r', '\n'], " "));
@@ -143,46 +147,35 @@ fn server(call: &Call<'_>, lines: &mut Lines) {
 
 fn clients(call: &Call<'_>, lines: &mut Lines) {
     let shared = call.shared();
-    let clients = shared.registry.all();
-    let watched = |client: &&_| watched_keys(client) > 0;
-    lines.add("connected_clients", clients.len());
+    let clients = shared.registry.totals();
+    lines.add("connected_clients", clients.connected);
     lines.add("cluster_connections", 0);
     lines.add("maxclients", call.thread.limits().connections_max);
-    lines.add("client_recent_max_input_buffer", largest(&clients, |shown| &shown.query_bytes));
-    lines.add("client_recent_max_output_buffer", largest(&clients, |shown| &shown.reply_bytes));
-    lines.add("blocked_clients", shared.registry.blocked());
+    lines.add("client_recent_max_input_buffer", clients.largest_query_bytes);
+    lines.add("client_recent_max_output_buffer", clients.largest_reply_bytes);
+    lines.add("blocked_clients", clients.blocked);
     lines.add("tracking_clients", shared.tracking.clients());
-    lines.add("pubsub_clients", clients.iter().filter(|client| client.is_subscriber()).count());
-    lines.add("watching_clients", clients.iter().filter(watched).count());
-    lines.add("clients_in_timeout_table", 0);
-    lines.add("total_watched_keys", clients.iter().map(watched_keys).sum::<usize>());
+    lines.add("pubsub_clients", clients.subscribers);
+    lines.add("watching_clients", clients.watching);
+    lines.add("clients_in_timeout_table", clients.awaiting_timeout);
+    lines.add("total_watched_keys", clients.watched_keys);
     let (actions, left_ms) = shared.pause.status(shared.clock.ms_of(call.now));
     lines.add("paused_reason", if left_ms > 0 { "client_pause" } else { "none" });
     lines.add("paused_actions", actions);
     lines.add("paused_timeout_milliseconds", left_ms);
     // Counting these keys locks every lane, and a calling script holds some.
     if !call.session.request.holds_lanes {
-        lines.add("total_blocking_keys", shared.engine.lanes.waiter_count());
+        let keys = if clients.awaiting_data > 0 { shared.engine.lanes.awaited_keys() } else { AwaitedKeys::default() };
+        lines.add("total_blocking_keys", keys.all);
+        lines.add("total_blocking_keys_on_nokey", keys.by_group_readers);
     }
-}
-
-fn watched_keys(client: &std::sync::Arc<crate::state::registry::Client>) -> usize {
-    client.info.watched.load(Ordering::Relaxed)
-}
-
-/// The maximum of one counter over all clients.
-fn largest(
-    clients: &[std::sync::Arc<crate::state::registry::Client>],
-    number: fn(&crate::state::registry::ClientInfo) -> &std::sync::atomic::AtomicUsize,
-) -> usize {
-    clients.iter().map(|client| number(&client.info).load(Ordering::Relaxed)).max().unwrap_or(0)
 }
 
 fn memory(call: &Call<'_>, lines: &mut Lines) {
     let (shared, engine) = (call.shared(), &call.shared().engine);
     let (used, limit) = (engine.used_bytes(), engine.limits.maxmemory_bytes());
     let peak = shared.memory.sample_peak(shared.engine.used_bytes());
-    let resident = resident_bytes().unwrap_or(used);
+    let resident = process::resident_bytes().unwrap_or(used);
     let (scripts, script_bytes) = engine.script_caches.size();
     lines.add_bytes("used_memory", used);
     lines.add_bytes("used_memory_rss", resident);
@@ -201,9 +194,8 @@ fn memory(call: &Call<'_>, lines: &mut Lines) {
     lines.add("allocator_allocated", used);
     lines.add("allocator_active", used.saturating_add(defrag.fragmented_bytes));
     lines.add("allocator_resident", resident);
-    lines.add_bytes("total_system_memory", process::system_bytes().unwrap_or(0));
-    let lua = shared.registry.all().iter().map(|client| client.script_bytes()).sum::<usize>();
-    lines.add_bytes("used_memory_lua", lua as u64);
+    lines.add_bytes("total_system_memory", *process::SYSTEM_BYTES);
+    lines.add_bytes("used_memory_lua", shared.registry.totals().script_bytes as u64);
     lines.add_bytes("used_memory_scripts", script_bytes as u64);
     lines.add("number_of_cached_scripts", scripts);
     lines.add_bytes("maxmemory", limit);

@@ -20,7 +20,7 @@ impl Connection {
             // A blocking request is sent to the source in time slices, and keeps the deadline of the first one.
             let offset = self.input.offset();
             self.waits_until = self.waits_until.filter(|(began, _)| *began == offset).or(Some((offset, deadline)));
-            self.client().block.begin();
+            self.client().block.begin(deadline.is_some());
         }
         self.front = Front::AtSource { len, wait };
     }
