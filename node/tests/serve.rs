@@ -21,6 +21,7 @@ mod http_api;
 mod limits;
 mod memcached;
 mod memcached_binary;
+mod memcached_listing;
 mod moves;
 mod one_server;
 mod proxied_scripts;

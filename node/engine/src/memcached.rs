@@ -8,6 +8,7 @@ pub mod binary;
 mod counters;
 mod framer;
 mod likely_keys;
+mod listing;
 mod meta;
 mod operation;
 
@@ -15,6 +16,7 @@ pub use counters::COUNTER_NAMES;
 pub(crate) use counters::{Counter, Counters};
 pub use framer::{Arrival, FrameLimits, Framer, ValueBlock};
 pub use likely_keys::LikelyKeys;
+pub use listing::{LISTING_LINE, Listing, ListingFormat};
 pub use operation::{Operation, Verb};
 pub(crate) use operation::{StoreMode, instant_of};
 
@@ -52,6 +54,7 @@ pub enum Request<'a> {
     FlushAll,
     /// `stats`, with its argument.
     Stats(Option<&'a [u8]>),
+    List(Listing),
     Verbosity,
     Version,
     /// `mn`.
@@ -108,7 +111,11 @@ impl<'a> Line<'a> {
                 Self { request: meta::parse(Verb::Store, words).map(Request::Keyed), data_bytes, noreply: false }
             }
             b"mn" => plain(Ok(Request::Noop)),
-            b"stats" => plain(Ok(Request::Stats(words.next()))),
+            b"stats" => plain(match words.next() {
+                Some(b"cachedump") => listing::cachedump(words).map(Request::List),
+                kind => Ok(Request::Stats(kind)),
+            }),
+            b"lru_crawler" => plain(listing::crawl(words).map(Request::List)),
             b"version" => plain(Ok(Request::Version)),
             b"quit" => plain(Ok(Request::Quit)),
             _ => with_noreply(name, words.clone()).unwrap_or_else(|| {

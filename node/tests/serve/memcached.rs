@@ -23,24 +23,25 @@ impl Memcached {
         Self(BufReader::new(stream))
     }
 
-    fn of(node: &Node) -> Self {
+    pub fn of(node: &Node) -> Self {
         Self::connect(node.handle.as_ref().unwrap().memcached_port().unwrap())
     }
 
-    fn at(member: &Member) -> Self {
+    pub fn at(member: &Member) -> Self {
         Self::connect(member.serving().memcached_port().unwrap())
     }
 
     /// Sends lines that are separated by `|`.
-    fn send(&mut self, lines: &str) -> &mut Self {
+    pub fn send(&mut self, lines: &str) -> &mut Self {
         self.0.get_mut().write_all(format!("{}\r\n", lines.replace('|', "\r\n")).as_bytes()).unwrap();
         self
     }
 
-    fn line(&mut self) -> String {
+    pub fn line(&mut self) -> String {
         let mut line = String::new();
         assert!(self.0.read_line(&mut line).unwrap() > 0, "the connection was closed");
-        line.strip_suffix("\r\n").unwrap().to_owned()
+        // Only the lines of `lru_crawler metadump` have no carriage return.
+        line.strip_suffix(if line.starts_with("key=") { "\n" } else { "\r\n" }).unwrap().to_owned()
     }
 
     /// Sends `lines`, and returns all reply lines, also separated by `|`.

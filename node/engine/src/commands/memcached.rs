@@ -16,7 +16,7 @@ use super::options::is;
 use super::{CommandError, CommandResult};
 use crate::engine::{ItemKind, Token, Txn};
 use crate::keyspace::{Extension, Key, Marks};
-use crate::memcached::{Counter, Line, Operation, Request, Verb, Words};
+use crate::memcached::{Counter, LISTING_LINE, Line, Operation, Request, Verb, Words};
 use crate::record::Change;
 use crate::resp::ReplyBuf;
 use crate::time::UnixMs;
@@ -30,6 +30,9 @@ pub(crate) fn memcached(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf)
     if *line == b"get" && rest.is_empty() && is(name, "mc.get") {
         read::plain_get(txn, &txn.key(key), reply);
         return Ok(());
+    }
+    if *line == LISTING_LINE && is(name, "mc.get") {
+        return read::list(txn, &txn.key(key), reply);
     }
     let operation = match Line::parse(line).request {
         Ok(Request::Keyed(operation)) => operation,

@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
-pub(crate) use reply::{Refusal, Values};
+pub(crate) use reply::{Refusal, ScanPage, Values};
 use ringmaster_engine::{Flags, KeyLocation, Protocol, ReplyBuf, lookup};
 use ringmaster_replica::{Answer, Mono, Ticket, TicketKind};
 use ringmaster_ring::{Feature, Holder, RingEpoch, Seq, ShardId, Slot};
@@ -305,8 +305,17 @@ impl Adapter {
 
     /// The reply to one request, after [`Self::complete`].
     pub(crate) fn reply(&self, number: usize) -> Result<Values<'_>, Refusal<'_>> {
+        reply::read(self.reply_bytes(number)?)
+    }
+
+    /// Like [`Self::reply`], for SCAN.
+    pub(crate) fn scan_page(&self, number: usize) -> Result<ScanPage, Refusal<'_>> {
+        reply::read_scan_page(self.reply_bytes(number)?)
+    }
+
+    fn reply_bytes(&self, number: usize) -> Result<&[u8], Refusal<'_>> {
         match self.steps.get(number).map(|step| &step.state) {
-            Some(State::Replied(range)) => reply::read(self.replies.as_bytes().get(range.clone()).unwrap_or_default()),
+            Some(State::Replied(range)) => Ok(self.replies.as_bytes().get(range.clone()).unwrap_or_default()),
             _ => Err(Refusal(UNKNOWN.as_bytes())),
         }
     }

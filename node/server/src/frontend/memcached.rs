@@ -5,6 +5,7 @@
 
 mod ahead;
 mod binary;
+mod listing;
 mod replies;
 mod socket;
 mod stats;
@@ -20,7 +21,7 @@ use base64::prelude::BASE64_STANDARD;
 use replies::{PendingReply, RefillTokens, ReplyFormat};
 use ringmaster_engine::memcached::binary::Status;
 use ringmaster_engine::memcached::{
-    Arrival, FrameLimits, Framer, LikelyKeys, Line, Operation, Request, ValueBlock, Words,
+    Arrival, FrameLimits, Framer, LikelyKeys, Line, Listing, Operation, Request, ValueBlock, Words,
 };
 use ringmaster_ring::Database;
 
@@ -71,10 +72,11 @@ enum AfterBatch {
     /// Read at least this many more bytes.
     Read(usize),
     Batch,
-    /// `LogIn`, `FlushAll`, `Stats` and `Quit` run alone: after all earlier requests, and before all later ones.
+    /// `LogIn`, `FlushAll`, `Stats`, `List` and `Quit` run alone: after all earlier requests, and before all later ones.
     LogIn(ReplyFormat, Vec<u8>, Vec<u8>),
     FlushAll(ReplyFormat),
     Stats(ReplyFormat, Vec<u8>),
+    List(Listing),
     Quit,
     /// Send these bytes, and close the connection.
     Refuse(Vec<u8>),
@@ -127,6 +129,7 @@ impl Connection {
                 AfterBatch::Stats(format, kind) => {
                     stats::write(&mut self.adapter, *format, kind, &mut self.output).await?
                 }
+                AfterBatch::List(listing) => self.list(*listing).await?,
                 AfterBatch::Read(_) | AfterBatch::Batch | AfterBatch::Quit | AfterBatch::Refuse(_) => {}
             }
             self.adapter.clear();
@@ -221,6 +224,7 @@ impl Connection {
             Ok(Request::Stats(kind)) => {
                 return Some(AfterBatch::Stats(ReplyFormat::Text, kind.unwrap_or_default().to_vec()));
             }
+            Ok(Request::List(listing)) => return Some(AfterBatch::List(listing)),
             Ok(Request::Quit) => return Some(AfterBatch::Quit),
             Ok(Request::Version) => {
                 self.pending.push(PendingReply::Version);

@@ -1,9 +1,9 @@
-//! The memcached read commands: `get` and its variants, `mg` and `me`.
+//! The memcached read commands: `get` and its variants, `mg` and `me`. It also describes items for listings.
 
 use super::{Item, count_stat, expire, is_expired, push_number, push_ttl, seconds_until, status_code};
 use crate::commands::CommandResult;
 use crate::engine::{ItemKind, Token, Txn};
-use crate::keyspace::{Entry, Key, Marks};
+use crate::keyspace::{Entry, Key, Kind, Marks, UsageKind, lane_of};
 use crate::memcached::{Counter, Operation, instant_of};
 use crate::resp::{ReplyBuf, write_int};
 use crate::time::UnixMs;
@@ -53,7 +53,8 @@ pub(super) fn get(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, r
     // A client that sends the current CAS value already has the value, so omit it.
     let is_unchanged = operation.compare.is_some_and(|cas| item.has_cas(txn, key, cas));
     let operation = if is_unchanged { &operation.without(b'v') } else { operation };
-    let idle_s = if operation.has(b'l') { idle_s(txn, key) } else { 0 };
+    let idle_entry = operation.has(b'l').then(|| txn.peek(key)).flatten();
+    let idle_s = idle_entry.map_or(0, |entry| idle_s(entry, txn.eviction(key).usage_kind(), now));
     let mut expires_at = operation.exptime.map_or(item.expires_at, |exptime| instant_of(exptime, now));
     // If the touch expires the item, the item is returned one last time and then deleted.
     let expires_now = is_expired(expires_at, now);
@@ -164,20 +165,44 @@ pub(super) fn debug(
         reply.null();
         return Ok(());
     };
-    let mut line = [b"ME ", operation.key].concat();
-    match item.expires_at {
-        None => line.extend_from_slice(b" exp=-1"),
-        Some(at) => push_number(&mut line, b" exp=", seconds_until(at, txn.now)),
+    let (cas, kind) = (item.cas(txn, key), txn.eviction(key).usage_kind());
+    match txn.peek(key) {
+        Some(entry) => reply.bulk(&debug_line(operation.key, entry, cas, kind, txn.now)),
+        None => reply.null(),
     }
-    push_number(&mut line, b" la=", idle_s(txn, key));
-    push_number(&mut line, b" cas=", item.cas(txn, key));
-    push_number(&mut line, b" fetch=yes cls=1 size=", txn.peek(key).map_or(0, Entry::bytes) as u64);
-    reply.bulk(&line);
     Ok(())
 }
 
-/// The key's idle time in seconds, or 0 if the eviction policy does not track access times.
-fn idle_s(txn: &Txn<'_>, key: &Key<'_>) -> u64 {
-    let kind = txn.eviction(key).usage_kind();
-    txn.peek(key).filter(|_| kind.has_idle_time()).map_or(0, |entry| entry.usage().idle_ms(kind, txn.now) / 1_000)
+/// Like `me`, but leaves no trace: the lookup is no hit, and an item without a stored CAS value gets no refill token.
+/// The line ends with the value's length, unless the value is on disk.
+pub(super) fn list(txn: &mut Txn<'_>, key: &Key<'_>, reply: &mut ReplyBuf) -> CommandResult {
+    let (now, kind) = (txn.now, txn.eviction(key).usage_kind());
+    txn.visit_lane(lane_of(key.slot), |lane| {
+        let Some(entry) = lane.live(key, now).filter(|entry| entry.value().kind() == Kind::String) else {
+            return reply.null();
+        };
+        let mut line = debug_line(b"-", entry, entry.marks().cas, kind, now);
+        if let Some(len) = entry.value().with_string(<[u8]>::len) {
+            push_number(&mut line, b" len=", len as u64);
+        }
+        reply.bulk(&line);
+    })
+}
+
+/// The reply line of `me`.
+fn debug_line(name: &[u8], entry: &Entry, cas: u64, kind: UsageKind, now: UnixMs) -> Vec<u8> {
+    let mut line = [b"ME ", name].concat();
+    match entry.expires_at() {
+        None => line.extend_from_slice(b" exp=-1"),
+        Some(at) => push_number(&mut line, b" exp=", seconds_until(at, now)),
+    }
+    push_number(&mut line, b" la=", idle_s(entry, kind, now));
+    push_number(&mut line, b" cas=", cas);
+    push_number(&mut line, b" fetch=yes cls=1 size=", entry.data_bytes() as u64);
+    line
+}
+
+/// An entry's idle time in seconds, or 0 if the eviction policy does not track access times.
+fn idle_s(entry: &Entry, kind: UsageKind, now: UnixMs) -> u64 {
+    if kind.has_idle_time() { entry.usage().idle_ms(kind, now) / 1_000 } else { 0 }
 }

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use ringmaster_engine::CommandSpec;
+use ringmaster_engine::{CommandSpec, lookup};
 use ringmaster_ring::Database;
 
 use super::Session;
@@ -233,6 +233,12 @@ impl Session {
             shared.acl.version() == version
                 || current_user().is_some_and(|user| user.check(&AccessRequest { spec, args, db }).is_ok())
         }
+    }
+
+    /// Whether the client may send a request. A denial is neither counted nor logged.
+    pub(crate) fn permits(&mut self, acl: &Acl, args: &[&[u8]]) -> bool {
+        let (Some(spec), db) = (args.first().and_then(|name| lookup(name)), self.db) else { return false };
+        self.rights(acl).is_none_or(|rights| rights.permits(&AccessRequest { spec, args, db }))
     }
 
     /// The permissions that the client's scripts are checked against. `None` if the user is unrestricted.

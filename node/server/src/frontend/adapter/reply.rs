@@ -1,4 +1,4 @@
-//! Parses the RESP2 replies to an adapter's commands: one value, or an array of at most three.
+//! Parses the RESP2 replies to an adapter's commands: one value, an array of at most three, or a page of SCAN.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -6,9 +6,17 @@ use std::time::Duration;
 /// The values of a reply. `None` stands for a null or missing value.
 pub(crate) type Values<'a> = [Option<&'a [u8]>; 3];
 
+/// A reply of SCAN.
+pub(crate) struct ScanPage {
+    pub(crate) cursor: Vec<u8>,
+    pub(crate) keys: Vec<Vec<u8>>,
+}
+
 /// A Redis error reply: a code, followed by a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Refusal<'a>(pub(super) &'a [u8]);
+
+const UNREADABLE: Refusal<'_> = Refusal(b"TRYAGAIN a member sent what is no reply");
 
 impl<'a> Refusal<'a> {
     pub(crate) fn code(self) -> &'a [u8] {
@@ -27,8 +35,7 @@ impl<'a> Refusal<'a> {
 }
 
 pub(super) fn read(reply: &[u8]) -> Result<Values<'_>, Refusal<'_>> {
-    let unreadable = Refusal(b"TRYAGAIN a member sent what is no reply");
-    let (kind, text, tail) = line(reply).ok_or(unreadable)?;
+    let (kind, text, tail) = line(reply).ok_or(UNREADABLE)?;
     let mut rest = match kind {
         b'-' => return Err(Refusal(text)),
         b'*' => tail,
@@ -37,10 +44,26 @@ pub(super) fn read(reply: &[u8]) -> Result<Values<'_>, Refusal<'_>> {
     let mut values = Values::default();
     for target in &mut values {
         if !rest.is_empty() {
-            (*target, rest) = value(rest).ok_or(unreadable)?;
+            (*target, rest) = value(rest).ok_or(UNREADABLE)?;
         }
     }
     Ok(values)
+}
+
+pub(super) fn read_scan_page(reply: &[u8]) -> Result<ScanPage, Refusal<'_>> {
+    let (kind, text, tail) = line(reply).ok_or(UNREADABLE)?;
+    if kind == b'-' {
+        return Err(Refusal(text));
+    }
+    let Some((Some(cursor), tail)) = value(tail) else { return Err(UNREADABLE) };
+    let (_, _, mut rest) = line(tail).ok_or(UNREADABLE)?;
+    let mut keys = Vec::new();
+    while !rest.is_empty() {
+        let (key, tail) = value(rest).ok_or(UNREADABLE)?;
+        keys.extend(key.map(<[u8]>::to_vec));
+        rest = tail;
+    }
+    Ok(ScanPage { cursor: cursor.to_vec(), keys })
 }
 
 /// Parses the value at the start of `bytes`, and returns it with the remaining bytes.

@@ -191,7 +191,7 @@ fn write_line(line: &[u8], output: &mut Vec<u8>) {
     output.extend_from_slice(b"\r\n");
 }
 
-fn write_refusal(refusal: Refusal<'_>, output: &mut Vec<u8>) {
+pub(super) fn write_refusal(refusal: Refusal<'_>, output: &mut Vec<u8>) {
     let line = match refusal.code() {
         b"NOAUTH" => "CLIENT_ERROR unauthenticated".to_owned(),
         b"WRONGPASS" => "CLIENT_ERROR authentication failure".to_owned(),

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 
 use ringmaster_engine::memcached::COUNTER_NAMES;
 use ringmaster_engine::memcached::binary::{Response, Status};
+use ringmaster_engine::parse_int;
 use ringmaster_runtime::env::wall_now_ms;
 
 use super::VERSION;
 use super::replies::ReplyFormat;
-use crate::frontend::adapter::{Adapter, Disconnect, Refusal};
+use crate::frontend::adapter::{Adapter, Disconnect, Refusal, Values};
 
 /// Each statistic, and the `INFO` fields that it sums. If a name is listed twice, the first entry whose fields all
 /// primaries report is used.
@@ -44,8 +45,9 @@ pub(super) async fn write(
     let stats = match kind {
         b"" => general(adapter).await?,
         b"settings" => Ok(settings(adapter)),
+        b"items" => items(adapter).await?,
         // There are no slab classes.
-        b"items" | b"slabs" | b"sizes" => Ok(Vec::new()),
+        b"slabs" | b"sizes" => Ok(Vec::new()),
         _ => {
             format.write(b"ERROR", Status::NotFound.into(), output);
             return Ok(());
@@ -72,6 +74,22 @@ fn settings(adapter: &Adapter) -> Stats {
         ("cas_enabled", "yes".to_owned()),
         ("binding_protocol", "auto-negotiate".to_owned()),
     ]
+}
+
+/// Reports all keys as the items of slab class 1, for the clients that then list each class.
+async fn items(adapter: &mut Adapter) -> Result<Result<Stats, Refusal<'_>>, Disconnect> {
+    adapter.clear();
+    let sizes = adapter.add(&[b"DBSIZE"]);
+    adapter.complete().await?;
+    let adapter = &*adapter;
+    let size = |[size, ..]: Values<'_>| size.and_then(parse_int).unwrap_or(0);
+    Ok(match sizes.map(|step| adapter.reply(step).map(size)).sum::<Result<i64, _>>() {
+        Ok(0) => Ok(Vec::new()),
+        // The age of the oldest item is unknown, but monitoring tools expect the field.
+        Ok(count) => Ok(vec![("items:1:number", count.to_string()), ("items:1:age", "0".to_owned())]),
+        Err(refusal) if refusal.code() == b"NOPERM" => Ok(Vec::new()),
+        Err(refusal) => Err(refusal),
+    })
 }
 
 async fn general(adapter: &mut Adapter) -> Result<Result<Stats, Refusal<'_>>, Disconnect> {
