@@ -284,3 +284,24 @@ fn a_subscriber_that_does_not_read_is_closed_and_others_get_everything() {
     slow.stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
     slow.expect_closed();
 }
+
+/// Released members derive the encoding of a message's payload from `Vec<u8>`.
+#[test]
+fn a_message_between_members_has_the_encoding_of_its_plain_fields() {
+    use ringmaster_runtime::bus::{Message, Scope};
+    use ringmaster_runtime::wire::{decode, encode};
+
+    #[derive(serde::Serialize)]
+    struct Plain {
+        scope: Scope,
+        channel: Vec<u8>,
+        payload: Vec<u8>,
+    }
+
+    for len in [0, 1, 255, 256, 65_535, 65_536] {
+        let payload: Vec<u8> = (0..=u8::MAX).cycle().take(len).collect();
+        let message = Message::new(Scope::Ring, b"news", &payload);
+        let plain = encode(&Plain { scope: Scope::Ring, channel: b"news".to_vec(), payload }).unwrap();
+        assert!(encode(&message).unwrap() == plain && decode::<Message>(&plain).unwrap() == message, "{len}");
+    }
+}
