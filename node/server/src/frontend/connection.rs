@@ -411,6 +411,7 @@ impl Connection {
             // Read the clock again: a lease may have expired during execution.
             let status = self.settle(moment.refreshed())?;
             self.input.forget(self.replies.input_needed_from());
+            self.input.trim_presized();
             self.check_sizes()?;
             if self.session.turn.needs_fiber {
                 return ControlFlow::Continue(());

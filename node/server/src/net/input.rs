@@ -14,6 +14,8 @@ use super::buffer_pool::{self, LONG_BYTES};
 /// The initial and the maximum size of a read. A read may be larger while a large argument is arriving.
 const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
+/// The most that is reserved for a request because the request before it was long.
+const PRESIZED_BYTES_MAX: usize = 1 << 20;
 /// An input that uses more memory than this is freed once it is empty.
 const RETAINED_BYTES_MAX: usize = 16 << 10;
 /// Bytes that are no longer needed are dropped from the front of the buffer once there are this many.
@@ -34,6 +36,10 @@ pub(crate) struct Input {
     /// The offset in the stream at which `buf` begins.
     base: u64,
     read_bytes: usize,
+    /// The length of the last request that was consumed.
+    last_request_bytes: usize,
+    /// Whether `buf` was allocated by [`Self::presize`], and may turn out to be too large.
+    is_presized: bool,
     /// How many bytes have arrived since [`Self::take_arrived_bytes`].
     arrived_bytes: usize,
     /// The complete requests that were parsed ahead, starting with the current one, and their total length in bytes.
@@ -79,6 +85,8 @@ impl Input {
             at: 0,
             base: 0,
             read_bytes: READ_BYTES_MIN,
+            last_request_bytes: 0,
+            is_presized: false,
             arrived_bytes: 0,
             ahead: VecDeque::new(),
             ahead_bytes: 0,
@@ -233,6 +241,7 @@ impl Input {
     /// Advances past the current request, of `len` bytes.
     pub(crate) fn consume(&mut self, len: usize) {
         self.consumed = self.consumed.saturating_add(1);
+        self.last_request_bytes = len;
         self.at = self.at.saturating_add(len).min(self.buf.len());
         if let Some(current) = self.ahead.pop_front() {
             self.ahead_bytes = self.ahead_bytes.saturating_sub(current.len);
@@ -292,13 +301,32 @@ impl Input {
     /// Frees the buffers if they are empty.
     pub(crate) fn shrink(&mut self) {
         if self.buf.is_empty() && self.ahead.is_empty() && self.broken.is_none() {
-            *self = Self { base: self.base, read_bytes: self.read_bytes, consumed: self.consumed, ..Self::new() };
+            let Self { base, read_bytes, last_request_bytes, consumed, .. } = *self;
+            *self = Self { base, read_bytes, last_request_bytes, consumed, ..Self::new() };
         }
     }
 
     /// Whether the next read has to allocate a buffer first.
     pub(crate) fn has_no_buffer(&self) -> bool {
         self.buf.capacity() == 0
+    }
+
+    /// After a long request, allocates a buffer for another one of that length. That request then takes one read, and
+    /// is not copied as the buffer grows. Call [`trim_presized`](Self::trim_presized) before the connection waits.
+    pub(crate) fn presize(&mut self) {
+        if self.has_no_buffer() && self.last_request_bytes > READ_BYTES_MAX {
+            // A read that leaves room shows that the socket is drained, which saves a system call.
+            self.buf.reserve_exact(self.last_request_bytes.min(PRESIZED_BYTES_MAX).saturating_add(READ_BYTES_MIN));
+            self.is_presized = true;
+        }
+    }
+
+    /// Frees the unused part of a presized buffer, unless a request is still arriving.
+    pub(crate) fn trim_presized(&mut self) {
+        if self.is_presized && !self.parser.is_mid_request() {
+            self.is_presized = false;
+            self.buf.shrink_to_fit();
+        }
     }
 
     /// Returns the buffer, with spare capacity for the next read. The read size grows after reads that filled it. While
@@ -309,12 +337,22 @@ impl Input {
             self.buf = buffer_pool::take();
         }
         let parsed_end = self.at.saturating_add(self.ahead_bytes);
-        let wanted = self.parser.bytes_wanted().unwrap_or(0).saturating_add(parsed_end).saturating_sub(self.buf.len());
+        let request_bytes = self.parser.bytes_wanted().unwrap_or(0);
+        let mut wanted = request_bytes.saturating_add(parsed_end).saturating_sub(self.buf.len());
+        let spare = self.buf.capacity().saturating_sub(self.buf.len());
+        if request_bytes > READ_BYTES_MAX {
+            // Growing the buffer would copy the whole request, so do not grow it for an argument that fits.
+            if (1..=spare).contains(&wanted) {
+                return &mut self.buf;
+            }
+            // Short arguments, such as an expiry, may follow.
+            wanted = wanted.saturating_add(READ_BYTES_MIN);
+        }
         // An argument's declared length is untrusted, so reserve no more than has already arrived, or one maximum read.
         let claimed = wanted.min(self.buf.len().max(READ_BYTES_MAX));
         // Grow geometrically, so that a large backlog of requests is rarely copied.
         let room = self.read_bytes.max(claimed).max(self.buf.len() / 4);
-        if self.buf.capacity().saturating_sub(self.buf.len()) < self.read_bytes {
+        if spare < self.read_bytes {
             // Reserve exactly, so that a large argument does not take twice its size.
             self.buf.reserve_exact(room);
         }
@@ -480,5 +518,68 @@ mod tests {
         input.read_buffer().extend_from_slice(b"*1\r\n$4\r\nPING\r\n*1\r\n$4\r\nPING\r\n");
         assert!(!input.parse_ahead(&ParseLimits::default().unauthenticated()));
         assert_eq!(input.request(), Ok(Some(14)));
+    }
+
+    fn set_of(value_bytes: usize) -> Vec<u8> {
+        let value = "v".repeat(value_bytes);
+        format!("*5\r\n$3\r\nSET\r\n$1\r\nk\r\n${value_bytes}\r\n{value}\r\n$2\r\nEX\r\n$1\r\n9\r\n").into_bytes()
+    }
+
+    /// Reads and executes a request as a connection does, in reads of at most `read_bytes_max` bytes. Returns the
+    /// number of reads, and how many bytes were in the buffer each time that it grew.
+    fn receive(input: &mut Input, mut request: &[u8], read_bytes_max: usize) -> (usize, usize) {
+        let (mut reads, mut copied_bytes, mut taken) = (0, 0, 0);
+        while !request.is_empty() {
+            input.presize();
+            let capacity = input.buf.capacity();
+            let buf = input.read_buffer();
+            copied_bytes += if buf.capacity() == capacity { 0 } else { buf.len() };
+            let count = (buf.capacity() - buf.len()).min(read_bytes_max).min(request.len());
+            assert!(count > 0);
+            buf.extend_from_slice(request.split_off(..count).unwrap());
+            input.record_read(count);
+            taken += usize::from(take(input).is_some());
+            input.forget(None);
+            input.trim_presized();
+            reads += 1;
+        }
+        assert_eq!(taken, 1);
+        (reads, copied_bytes)
+    }
+
+    #[test]
+    fn a_long_request_after_a_similar_one_is_not_copied() {
+        for value_bytes in [READ_BYTES_MAX, 100_000, PRESIZED_BYTES_MAX] {
+            let mut input = Input::new();
+            receive(&mut input, &set_of(value_bytes), usize::MAX);
+            assert_eq!(receive(&mut input, &set_of(value_bytes + 100), usize::MAX), (1, 0));
+            assert_eq!(receive(&mut input, &set_of(value_bytes), 1_400).1, 0);
+            assert!(input.has_no_buffer());
+        }
+    }
+
+    #[test]
+    fn a_presized_buffer_is_kept_only_for_a_request_that_is_arriving() {
+        let mut input = Input::new();
+        receive(&mut input, &set_of(4 * PRESIZED_BYTES_MAX), usize::MAX);
+        input.presize();
+        assert_eq!(input.buf.capacity(), PRESIZED_BYTES_MAX + READ_BYTES_MIN);
+        input.trim_presized();
+        assert!(input.has_no_buffer(), "nothing was read");
+        input.presize();
+        input.read_buffer().extend_from_slice(b"BLPOP list 0\r\n");
+        input.parse_ahead(&ParseLimits::default());
+        input.trim_presized();
+        assert!(input.held_bytes() < READ_BYTES_MIN, "a blocked request keeps {} bytes", input.held_bytes());
+        assert_eq!(take(&mut input).unwrap()[1], b"list");
+    }
+
+    #[test]
+    fn a_declared_length_reserves_no_more_than_one_read() {
+        let mut input = Input::new();
+        input.read_buffer().extend_from_slice(b"*2\r\n$4\r\nECHO\r\n$100000000\r\n");
+        assert_eq!(take(&mut input), None);
+        input.presize();
+        assert!(input.read_buffer().capacity() <= READ_BYTES_MAX + READ_BYTES_MIN);
     }
 }

@@ -34,6 +34,7 @@ impl Connection {
         // Allocate a buffer only once the socket is readable, so that thousands of idle connections need none.
         let may_read = self.may_read() && (!self.input.has_no_buffer() || self.stream.poll_read_ready(cx).is_ready());
         if may_read {
+            self.input.presize();
             match self.stream.poll_read_buf(cx, self.input.read_buffer()) {
                 Poll::Ready(Ok(0)) if self.has_pending_replies() => {
                     self.is_input_closed = true;
@@ -48,7 +49,7 @@ impl Connection {
                     self.client().record_progress();
                     return Poll::Ready(Event::Ready);
                 }
-                Poll::Pending => {}
+                Poll::Pending => self.input.trim_presized(),
             }
         }
         if let Some(alarm) = &mut self.alarm
