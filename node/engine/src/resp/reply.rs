@@ -2,12 +2,15 @@
 
 use super::text::push_line;
 use super::{write_double, write_int};
+use crate::keyspace::prefetch_bytes;
 
 /// Buffers of at least this size grow by a quarter instead of doubling.
 const LONG_BYTES: usize = 1 << 20;
 /// A long string is copied in pieces of this size. For longer copies glibc uses an instruction that, on AMD processors,
 /// takes nearly twice as long for uncached bytes.
-const PIECE_BYTES: usize = 2 << 10;
+const PIECE_BYTES: usize = 1 << 10;
+/// How far ahead of the copy a long string is prefetched. The processor's own prefetcher stops at each page boundary.
+const PREFETCH_AHEAD_BYTES: usize = 2 << 10;
 /// The maximum size of a bulk string's header and terminator.
 const FRAME_BYTES_MAX: usize = 25;
 
@@ -208,13 +211,24 @@ impl ReplyBuf {
         }
         reserve_for(&mut self.bytes, bytes.len() + FRAME_BYTES_MAX);
         self.header(b'$', bytes.len());
-        if bytes.len() <= PIECE_BYTES {
+        if bytes.len() <= PREFETCH_AHEAD_BYTES {
             self.bytes.extend_from_slice(bytes);
         } else {
-            self.bytes.reserve(bytes.len() + 2);
-            bytes.chunks(PIECE_BYTES).for_each(|piece| self.bytes.extend_from_slice(piece));
+            self.copy_long(bytes);
         }
         self.bytes.extend_from_slice(b"\r\n");
+    }
+
+    /// Appends a string that is probably not in the CPU cache, and reserves room for the line end after it.
+    fn copy_long(&mut self, bytes: &[u8]) {
+        self.bytes.reserve(bytes.len() + 2);
+        let mut ahead = bytes.get(PREFETCH_AHEAD_BYTES..).unwrap_or_default().as_chunks::<PIECE_BYTES>().0.iter();
+        for piece in bytes.chunks(PIECE_BYTES) {
+            if let Some(later) = ahead.next() {
+                prefetch_bytes(later, PIECE_BYTES);
+            }
+            self.bytes.extend_from_slice(piece);
+        }
     }
 
     /// One bulk string that is the concatenation of `parts`.
@@ -398,6 +412,14 @@ mod tests {
         assert_eq!(both(|r| r.set(2)), ["*2\r\n", "~2\r\n"]);
         assert_eq!(both(|r| r.push(2)), ["*2\r\n", ">2\r\n"]);
         assert_eq!(both(|r| r.verbatim("txt", b"hi")), ["$2\r\nhi\r\n", "=6\r\ntxt:hi\r\n"]);
+    }
+
+    #[test]
+    fn a_long_string_is_copied_whole() {
+        for len in (1..5).flat_map(|pieces| pieces * PIECE_BYTES - 1..=pieces * PIECE_BYTES + 1) {
+            let text: String = ('a'..='w').cycle().take(len).collect();
+            assert_eq!(both(|r| r.bulk(text.as_bytes()))[0], format!("${len}\r\n{text}\r\n"));
+        }
     }
 
     #[test]
