@@ -17,7 +17,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use ringmaster_ring::{Position, Seq, ShardEpoch};
 
-use self::runs::{LONG_DIVISOR, OWN_RUN_BYTES_MIN, RUN_BYTES_MIN, Runs};
+pub(crate) use self::runs::OWN_RUN_BYTES_MIN;
+use self::runs::{LONG_DIVISOR, RUN_BYTES_MIN, Runs};
 use crate::listeners::Listeners;
 use crate::permit::WritePermit;
 use crate::record::BadRecord;

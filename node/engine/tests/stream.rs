@@ -472,3 +472,16 @@ fn a_position_carries_the_epoch_in_which_it_was_appended() {
     run(&engine, "SET a 2");
     assert_eq!(engine.log().end(), Position { epoch: ShardEpoch(7), seq: Seq(2) });
 }
+
+#[test]
+fn records_of_large_values_reach_a_copy_and_count_as_appended() {
+    let (primary, copy) = (engine(), engine());
+    for (byte, len) in (b'a'..).zip([20_000, 20_000, 10, 100_000, 100_000, 63_000, 17_000, 1_000_000, 10]) {
+        let (before, value) = (primary.log().appended_bytes(), vec![byte; len]);
+        execute(&primary, &[b"SET".to_vec(), vec![byte], value], NOW, Protocol::Resp2);
+        // Writers are paced by this count.
+        assert!((len as u64..len as u64 + 20).contains(&(primary.log().appended_bytes() - before)), "{len} bytes");
+    }
+    replicate(&primary, &copy);
+    assert_eq!(digests(&copy), digests(&primary));
+}

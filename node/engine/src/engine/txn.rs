@@ -13,7 +13,7 @@ use crate::commands::CommandError;
 use crate::keyspace::{
     Entry, Eviction, Key, KeyEvent, Lane, Rng, STRING_BYTES_MAX, Usage, is_bucket, lane_of, lanes_of,
 };
-use crate::log::LONG_RECORD_BYTES;
+use crate::log::{LONG_RECORD_BYTES, OWN_RUN_BYTES_MIN};
 use crate::permit::{Access, Permit, WritePermit};
 use crate::record::{Change, Effect};
 use crate::time::UnixMs;
@@ -425,6 +425,9 @@ impl<'e> Txn<'e> {
             let log = &self.engine.log;
             let seq = if first.record.len() > LONG_RECORD_BYTES {
                 log.append_long(permit, first.record.take(), self.can_defer)
+            } else if first.record.len() > OWN_RUN_BYTES_MIN && first.record.fills_buffer() && log.is_kept() {
+                // The log would copy the record into an allocation of the same size.
+                log.append_long(permit, first.record.take(), false)
             } else {
                 first.record.finish(|framed| log.append(permit, framed))
             };

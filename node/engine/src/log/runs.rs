@@ -20,7 +20,7 @@ pub(super) const CHUNK_BYTES: usize = 64 << 10;
 /// its size. Its records are copied for a reader, and so are records that a replica receives in such a short batch.
 pub(super) const RUN_BYTES_MIN: usize = 4 << 10;
 /// A longer record gets an allocation of its own, since it would leave much of the present one empty.
-pub(super) const OWN_RUN_BYTES_MIN: usize = CHUNK_BYTES / 4;
+pub(crate) const OWN_RUN_BYTES_MIN: usize = CHUNK_BYTES / 4;
 /// The approximate overhead of a run: its entry in the queue, and that of its allocation.
 pub(super) const RUN_OVERHEAD_BYTES: usize = size_of::<Batch>() + 64;
 /// A record that is longer than 1/N of the log's byte budget does not count against the budget while a replica lacks

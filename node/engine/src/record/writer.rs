@@ -12,6 +12,8 @@ use crate::time::UnixMs;
 
 /// The largest buffer that a thread keeps for its next record.
 const SPARE_BYTES_MAX: usize = 64 << 10;
+/// A record fills its buffer if the spare capacity is at most 1/N of its length.
+const SLACK_DIVISOR: usize = 64;
 
 thread_local! {
     /// The buffer of this thread's last record. It is still in the CPU cache, unlike a per-lane buffer.
@@ -167,6 +169,11 @@ impl RecordWriter {
         result
     }
 
+    /// Whether the buffer has hardly any spare capacity, so that the record's length is a fair measure of its memory.
+    pub(crate) fn fills_buffer(&self) -> bool {
+        self.bytes.capacity() - self.bytes.len() <= self.bytes.len() / SLACK_DIVISOR
+    }
+
     /// Frames the record and returns it without a copy. The writer is empty afterwards.
     pub(crate) fn take(&mut self) -> Bytes {
         let start = self.write_frame();
@@ -289,4 +296,20 @@ fn write_extension(extension: &Extension<'_>, out: &mut Vec<u8>) {
     write_varint((head.bytes().len() + tags.len()) as u64, out);
     out.extend_from_slice(head.bytes());
     out.extend_from_slice(tags);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_fills_its_buffer_if_it_ends_with_its_only_long_value() {
+        let (mut writer, value) = (RecordWriter::default(), vec![7; 100_000]);
+        let effect = |change| Effect::Keyed { db: Database::ZERO, key: b"key", change };
+        drop(SPARE.take());
+        writer.push(&effect(Change::Put { value: &value, expires_at: Some(UnixMs(1)) }));
+        assert!(writer.fills_buffer());
+        writer.push(&effect(Change::Del));
+        assert!(!writer.fills_buffer(), "the buffer has doubled");
+    }
 }
