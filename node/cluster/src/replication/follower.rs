@@ -17,6 +17,7 @@ use super::disk::{await_disk, await_tier, read_ahead};
 use super::frame::{PIECE_BYTES, PrimaryFrame, ReplicaFrame};
 use super::hints::HintFeed;
 use super::receive::{ReceiveError, connect_to, read_with_payload};
+use super::sender::RECORDS_BYTES_MAX;
 use crate::control::{Driver, Upstream};
 use crate::peer::{Identity, Purpose, write_frame};
 
@@ -24,8 +25,14 @@ use crate::peer::{Identity, Purpose, write_frame};
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a replica that is out of memory checks whether it can continue.
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The size of the read buffer. A frame and its records take one system call if they fit.
-const READ_BYTES: usize = 64 << 10;
+/// The size of the read buffer. A frame and its records take one system call if they fit. Most of a longer payload
+/// bypasses the buffer, and is not copied.
+const READ_BYTES: usize = 16 << 10;
+/// After a payload of this size, more frames have probably arrived.
+const BACKLOG_BYTES: usize = 32 << 10;
+/// A replica that is behind may apply this many bytes of large records, each in its own frame, before it acknowledges
+/// them together. A frame of small records is as long.
+const UNACKNOWLEDGED_BYTES_MAX: usize = RECORDS_BYTES_MAX;
 /// The largest size of a lease renewal request. Such a request in the read buffer does not count as a backlog.
 const GRANT_REQUEST_BYTES_MAX: usize = 17;
 
@@ -124,16 +131,20 @@ impl<E: Env> Session<E> {
             PrimaryFrame::Refused { reason } => return Err(StreamError::Refused(reason)),
             _ => return Err(StreamError::Unexpected),
         }
-        let mut feed = HintFeed::default();
+        let (mut feed, mut unacknowledged_bytes) = (HintFeed::default(), 0);
         loop {
             let (frame, payload) = self.read(&mut reading).await?;
-            let has_backlog = payload.len() >= READ_BYTES / 2 || reading.buffer().len() > GRANT_REQUEST_BYTES_MAX;
+            let has_backlog = payload.len() >= BACKLOG_BYTES || reading.buffer().len() > GRANT_REQUEST_BYTES_MAX;
+            let is_large_record = payload.len() >= BACKLOG_BYTES
+                && matches!(frame, PrimaryFrame::Records { first, last, .. } if first == last);
+            unacknowledged_bytes += if is_large_record { payload.len() } else { 0 };
             let hints = feed.poll(self.driver.env(), self.driver.engine());
             self.receive(frame, payload).await?;
             hints.into_iter().for_each(|hints| self.driver.reply(id, ReplicaFrame::Hints(hints.into())));
             // Acknowledgements are sent between two frames. Without a backlog the next read yields, and a yield here
             // would only add a system call.
-            if has_backlog {
+            if has_backlog && (!is_large_record || unacknowledged_bytes >= UNACKNOWLEDGED_BYTES_MAX) {
+                unacknowledged_bytes = 0;
                 tokio::task::yield_now().await;
             }
         }

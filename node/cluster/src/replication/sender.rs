@@ -31,7 +31,7 @@ use crate::control::Driver;
 use crate::peer::{FrameError, Peer, read_frame};
 
 /// About how many bytes of records go into one frame.
-const RECORDS_BYTES_MAX: usize = 256 << 10;
+pub(super) const RECORDS_BYTES_MAX: usize = 256 << 10;
 /// The bounds of a scan chunk's size. Within them, a chunk is as large as the log data sent since the previous chunk,
 /// so that writers cannot starve the scan.
 const CHUNK_BYTES_MIN: usize = 128 << 10;
