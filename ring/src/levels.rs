@@ -123,6 +123,8 @@ pub enum Feature {
     /// This cluster can be the source for another cluster: `INFO follow`, and `min-replicas-to-write 99` to block
     /// writes.
     Followed,
+    /// A primary receives the next pieces of a restore or an import while it applies one, and puts them in order.
+    PipelinedRestores,
 }
 
 impl Feature {
@@ -148,6 +150,7 @@ impl Feature {
             Self::Following => FeatureLevel(12),
             Self::ReplicaLeases | Self::LargeRings | Self::ClientCertificates | Self::QuickLinger => FeatureLevel(13),
             Self::CopyChecks | Self::UsageHints | Self::AdoptedBuckets | Self::Followed => FeatureLevel(14),
+            Self::PipelinedRestores => FeatureLevel(14),
         }
     }
 }

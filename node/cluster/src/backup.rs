@@ -21,6 +21,10 @@ pub const FRAMED: &str = "application/vnd.ringmaster.snapshot-frames";
 /// failed.
 pub const OUTCOME: &str = "ringmaster-outcome";
 pub const WHOLE: &str = "whole";
+/// How many consecutive pieces of a restore may be in flight to one primary: one that it receives, one that it applies,
+/// and one that its replicas apply. More than one requires
+/// [`Feature::PipelinedRestores`](ringmaster_ring::Feature::PipelinedRestores).
+pub const PIECES_IN_FLIGHT_MAX: usize = 3;
 
 /// The body of `POST /v1/snapshot`. The snapshot fails unless the member's shard owns exactly these slots for the whole
 /// transfer.

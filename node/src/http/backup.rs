@@ -7,13 +7,13 @@ use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::Json;
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use axum::extract::{Query, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use axum::{BoxError, Json};
 use bytes::Bytes;
-use http_body_util::StreamBody;
+use http_body_util::{BodyExt, Limited, StreamBody};
 use hyper::body::Frame;
 use ringmaster_cluster::backup::{
     self, FRAMED, OUTCOME, PieceError, PieceFence, PieceId, RestoreState, Snapshot, SnapshotSpec, WHOLE,
@@ -178,8 +178,7 @@ async fn apply_piece(
     if let Some(refused) = check_token(http, headers) {
         return Err(refused);
     }
-    let piece = axum::body::to_bytes(body, PIECE_BYTES_MAX).await;
-    let piece = piece.map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()).into_response())?;
+    let piece = read_piece(body).await.map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()).into_response())?;
     let result = http.blocking(move |reporter| {
         let result = apply(reporter, &piece);
         // Other requests may keep this thread alive, and it would never reuse or defragment the memory of the restored
@@ -192,6 +191,17 @@ async fn apply_piece(
         result
     });
     result.await?.map(|()| StatusCode::NO_CONTENT).map_err(error_response)
+}
+
+/// Copies each part of the body as it arrives. Collecting the parts first would take twice the memory, and keep the
+/// connection from reusing its read buffer.
+async fn read_piece(body: Body) -> Result<Vec<u8>, BoxError> {
+    let mut body = Limited::new(body, PIECE_BYTES_MAX);
+    let mut piece = Vec::with_capacity(usize::try_from(body.size_hint().lower())?);
+    while let Some(frame) = body.frame().await {
+        piece.extend_from_slice(&frame?.into_data().unwrap_or_default());
+    }
+    Ok(piece)
 }
 
 fn error_response(error: PieceError) -> Response {

@@ -3,15 +3,15 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use ringmaster_engine::{BadPiece, Engine, FollowError};
 use ringmaster_ring::Seq;
 use ringmaster_runtime::env::RealEnv;
 
-use super::{PieceFence, PieceId};
+use super::{PIECES_IN_FLIGHT_MAX, PieceFence, PieceId};
 use crate::control::Driver;
 
-/// How long a batch of data may wait for a lease, for free memory, or for the replicas.
+/// How long a batch of data may wait for the one before it, for a lease, for free memory, or for the replicas.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY_MIN: Duration = Duration::from_micros(50);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(1);
@@ -37,25 +37,61 @@ pub enum PieceError {
     Follow(#[from] FollowError),
 }
 
-/// Tracks the last batch of data that this member restored.
+/// Puts the pieces of a restore in order.
 #[derive(Debug, Default)]
-pub struct RestoreState(Mutex<Option<PieceId>>);
+pub struct RestoreState {
+    /// The last piece that this member wrote. Locked while a piece is being written.
+    last: Mutex<Option<PieceId>>,
+    has_advanced: Condvar,
+}
 
 impl RestoreState {
     /// Applies a batch of restored data, and blocks until every in-sync copy holds it. After an error, the restore can
     /// only continue with a new attempt.
     pub fn apply(&self, driver: &Driver<RealEnv>, id: PieceId, piece: &[u8]) -> Result<(), PieceError> {
-        let mut last = self.0.lock();
-        let follows = match id.piece.checked_sub(1) {
-            None => last.is_none_or(|last| (last.run, last.attempt) < (id.run, id.attempt)),
-            Some(before) => *last == Some(PieceId { piece: before, ..id }),
-        };
-        if !follows {
-            return Err(PieceError::OutOfOrder);
-        }
-        let seq = with_retries(driver, id.fence(), || write(driver, id, piece))?;
-        *last = Some(id);
+        let seq = self.in_order(id, PIECE_TIMEOUT, || {
+            let log = driver.engine().log();
+            // The log must not drop earlier pieces that a replica still lacks.
+            if piece.len() > log.lag_after(driver.committed()).room_bytes {
+                await_commit(driver, id.fence(), log.end().seq)?;
+            }
+            with_retries(driver, id.fence(), || write(driver, id, piece))
+        })?;
         await_commit(driver, id.fence(), seq)
+    }
+
+    /// Calls `write` once the piece before `id` is written. Pieces in flight may overtake each other, so an early piece
+    /// waits, until no piece has been written for `timeout`.
+    fn in_order<T>(
+        &self,
+        id: PieceId,
+        timeout: Duration,
+        write: impl FnOnce() -> Result<T, PieceError>,
+    ) -> Result<T, PieceError> {
+        let mut last = self.last.lock();
+        while !follows(id, *last, 1) {
+            let before = *last;
+            if !follows(id, before, PIECES_IN_FLIGHT_MAX as u64)
+                || self.has_advanced.wait_for(&mut last, timeout).timed_out() && *last == before
+            {
+                return Err(PieceError::OutOfOrder);
+            }
+        }
+        let written = write()?;
+        *last = Some(id);
+        self.has_advanced.notify_all();
+        Ok(written)
+    }
+}
+
+/// Whether `id` begins a later attempt than `last`, or is one of the next `distance_max` pieces of the same attempt.
+fn follows(id: PieceId, last: Option<PieceId>, distance_max: u64) -> bool {
+    match id.piece {
+        0 => last.is_none_or(|last| (last.run, last.attempt) < (id.run, id.attempt)),
+        piece => last.is_some_and(|last| {
+            last == PieceId { piece: last.piece, ..id }
+                && (1..=distance_max).contains(&piece.saturating_sub(last.piece))
+        }),
     }
 }
 
@@ -116,4 +152,65 @@ fn check_ring(driver: &Driver<RealEnv>, fence: PieceFence) -> Result<(), PieceEr
     let ring = ring.ok_or(PieceError::NotRestoring)?;
     let shard = ring.shard_of_member(driver.holder().member).map(|(_, shard)| (shard.primary, shard.epoch));
     if shard == Some((driver.holder(), fence.epoch)) { Ok(()) } else { Err(PieceError::NotPrimary) }
+}
+
+#[cfg(test)]
+mod tests {
+    use ringmaster_ring::ShardEpoch;
+
+    use super::*;
+
+    /// No test waits for this long.
+    const PATIENT: Duration = Duration::from_secs(3_600);
+
+    fn id(attempt: u32, piece: u64) -> PieceId {
+        PieceId { run: 1, attempt, epoch: ShardEpoch(1), piece }
+    }
+
+    fn is_written(state: &RestoreState, id: PieceId, timeout: Duration) -> bool {
+        state.in_order(id, timeout, || Ok(())).is_ok()
+    }
+
+    #[test]
+    fn pieces_that_overtake_each_other_are_written_in_order() {
+        let (state, written) = (&RestoreState::default(), &Mutex::new(Vec::new()));
+        let window = PIECES_IN_FLIGHT_MAX as u64;
+        assert!(is_written(state, id(0, 0), PATIENT));
+        for round in 0..100 {
+            thread::scope(|scope| {
+                for piece in (round * window + 1..=(round + 1) * window).rev() {
+                    let write = move || {
+                        written.lock().push(piece);
+                        Ok(())
+                    };
+                    scope.spawn(move || state.in_order(id(0, piece), PATIENT, write).unwrap());
+                }
+            });
+        }
+        assert!(written.lock().iter().copied().eq(1..=100 * window));
+    }
+
+    #[test]
+    fn a_piece_that_cannot_become_the_next_one_is_refused_at_once() {
+        let state = RestoreState::default();
+        assert!(!is_written(&state, id(1, 1), PATIENT));
+        assert!(is_written(&state, id(1, 0), PATIENT) && is_written(&state, id(1, 1), PATIENT));
+        let (too_early, other_epoch) = (2 + PIECES_IN_FLIGHT_MAX as u64, PieceId { epoch: ShardEpoch(2), ..id(1, 2) });
+        for refused in [id(1, 0), id(1, 1), id(1, too_early), id(0, 0), id(0, 2), id(2, 2), other_epoch] {
+            assert!(!is_written(&state, refused, PATIENT), "{refused:?}");
+        }
+        assert!(is_written(&state, id(1, 2), PATIENT));
+    }
+
+    #[test]
+    fn no_piece_is_written_after_a_failed_one_or_after_a_later_attempt_has_begun() {
+        let state = RestoreState::default();
+        assert!(is_written(&state, id(0, 0), PATIENT));
+        assert!(state.in_order(id(0, 1), PATIENT, || Err::<(), _>(PieceError::NoRoom(1))).is_err());
+        assert!(!is_written(&state, id(0, 2), Duration::ZERO));
+        thread::scope(|scope| {
+            scope.spawn(|| assert!(!is_written(&state, id(0, 2), PATIENT)));
+            assert!(is_written(&state, id(1, 0), PATIENT) && is_written(&state, id(1, 1), PATIENT));
+        });
+    }
 }

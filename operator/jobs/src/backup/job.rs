@@ -140,7 +140,7 @@ async fn restore_or_import(
             let at = at.parse::<Location>().map_err(missing)?;
             let renamed = bucket.iter().filter_map(|pair| pair.split_once('='));
             let renamed = renamed.map(|(old, new)| (old.to_owned(), new.to_owned())).collect();
-            return restore(&client, &credentials, &at, &renamed).await;
+            return restore(&Arc::new(client), &credentials, &at, &renamed).await;
         }
     };
     if !bucket.is_empty() {

@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Restores the backup in the folder `location`. `renamed` maps a bucket of the backup to the bucket that gets its
 /// keys. An empty name skips the bucket.
 pub(crate) async fn restore(
-    client: &RingClient,
+    client: &Arc<RingClient>,
     credentials: &Credentials,
     location: &Location,
     renamed: &BTreeMap<String, String>,
@@ -108,7 +108,7 @@ fn map_databases(
 }
 
 struct Run<'a> {
-    client: &'a RingClient,
+    client: &'a Arc<RingClient>,
     folder: &'a Folder,
     index: &'a BackupIndex,
     renamed: &'a BTreeMap<String, String>,
@@ -178,7 +178,9 @@ impl Run<'_> {
                 parts::read(self.folder, source.shard, &source.parts, PieceBuilder::new(common, buckets), Some(sender));
             let send = async {
                 while let Some(piece) = pieces.recv().await {
-                    writer.send(self.client, piece).await?;
+                    writer.send(piece).await?;
+                    // Otherwise a second long piece would wait here while the reader builds further ones.
+                    writer.await_room(0).await?;
                 }
                 Ok(())
             };
@@ -190,6 +192,7 @@ impl Run<'_> {
                 )));
             }
         }
+        writer.flush().await?;
         Ok((id, layout))
     }
 }

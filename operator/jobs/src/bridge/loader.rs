@@ -1,4 +1,4 @@
-//! Empties all shards and fills them in parallel. Each shard has one piece in flight while its next one is built.
+//! Empties all shards and fills them in parallel. Each shard has a few pieces in flight while its next one is built.
 //!
 //! A new primary may lack pieces that were already sent, so the loader fails with `MEMBER_FAILED` when an epoch
 //! changes.
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use ringmaster_engine::{BadRdb, Library, Pieces, UnixMs};
 use ringmaster_ring::{Ring, ShardId};
-use tokio::task::{JoinError, JoinSet};
+use tokio::task::JoinError;
 
 use super::Bridge;
 use crate::backup::{Failure, ShardWriter};
@@ -20,8 +20,7 @@ pub(super) struct Loader {
     /// The ring whose primaries the loader writes to.
     pub(super) ring: Arc<Ring>,
     pieces: Pieces,
-    idle: BTreeMap<ShardId, ShardWriter>,
-    sending: JoinSet<Result<ShardWriter, Failure>>,
+    writers: BTreeMap<ShardId, ShardWriter>,
 }
 
 impl Loader {
@@ -30,9 +29,9 @@ impl Loader {
         let writers =
             ring.epochs().into_keys().map(|shard| ShardWriter::begin(&bridge.client, &ring, bridge.run, shard));
         let writers = futures::future::try_join_all(writers).await?;
-        let idle = writers.into_iter().map(|writer| (writer.shard, writer)).collect();
+        let writers = writers.into_iter().map(|writer| (writer.shard, writer)).collect();
         let pieces = Pieces::of_ring(&ring);
-        Ok(Self { bridge: Arc::clone(bridge), ring, pieces, idle, sending: JoinSet::new() })
+        Ok(Self { bridge: Arc::clone(bridge), ring, pieces, writers })
     }
 
     /// Replaces a key of database 0 by a string with memcached's flags.
@@ -50,9 +49,7 @@ impl Loader {
     /// Returns once every shard has committed all pieces. Fails if a shard's primary has changed since `begin`.
     pub(super) async fn flush(&mut self) -> Result<(), Failure> {
         self.send_pieces(Pieces::take_all).await?;
-        while !self.sending.is_empty() {
-            self.await_writer().await?;
-        }
+        futures::future::try_join_all(self.writers.values_mut().map(ShardWriter::flush)).await?;
         let now = self.bridge.client.ring().await?;
         if now.generation != self.ring.generation || now.epochs() != self.ring.epochs() {
             return Err(Failure::of_member(&"a shard has a new primary, so the copy begins again"));
@@ -60,29 +57,16 @@ impl Loader {
         Ok(())
     }
 
-    /// Starts to send a piece, once the shard has committed its previous one.
+    /// Starts to send a piece, once the shard has room for it.
     pub(super) async fn send(&mut self, shard: ShardId, piece: Bytes) -> Result<(), Failure> {
-        loop {
-            if let Some(mut writer) = self.idle.remove(&shard) {
-                let client = Arc::clone(&self.bridge.client);
-                self.sending.spawn(async move { writer.send(&client, piece).await.map(|()| writer) });
-                return Ok(());
-            }
-            self.await_writer().await?;
-        }
+        let writer = self.writers.get_mut(&shard);
+        writer.ok_or_else(|| Failure::of_member(&format!("there is no shard {shard}")))?.send(piece).await
     }
 
     async fn send_pieces(&mut self, take: fn(&mut Pieces) -> Vec<(ShardId, Bytes)>) -> Result<(), Failure> {
         for (shard, piece) in take(&mut self.pieces) {
             self.send(shard, piece).await?;
         }
-        Ok(())
-    }
-
-    async fn await_writer(&mut self) -> Result<(), Failure> {
-        let sent = self.sending.join_next().await.ok_or_else(|| Failure::of_member(&"an earlier piece has failed"))?;
-        let writer = sent.map_err(task_failure)??;
-        self.idle.insert(writer.shard, writer);
         Ok(())
     }
 }
