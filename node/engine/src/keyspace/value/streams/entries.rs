@@ -215,6 +215,11 @@ mod tests {
             entries.oldest(count_max, to),
             (1..).zip(model.range(..=to).map(|(id, _)| *id)).take(count_max).last()
         );
+        let stored: Vec<_> = entries.range(EntryId::MIN, EntryId::MAX).map(|(_, fields)| fields).collect();
+        for (fields, next) in stored.iter().zip(stored.iter().skip(1)) {
+            assert!(fields.values().eq(fields.clone().skip(1).step_by(2)));
+            assert_eq!(fields.has_names_of(next), fields.clone().step_by(2).eq(next.clone().step_by(2)));
+        }
         let heap_bytes = entries.blocks.iter().map(|(_, block)| block.heap_bytes()).sum();
         let text_bytes = model.values().map(Vec::len).sum();
         assert_eq!(entries.totals, Totals { len: model.len(), text_bytes, heap_bytes });

@@ -34,7 +34,12 @@ impl<'a> Word<'a> {
     }
 
     pub(crate) fn text_len(self) -> usize {
-        self.with_text(<[u8]>::len)
+        match self {
+            Self::Bytes(bytes) => bytes.len(),
+            Self::Integer(integer) => {
+                usize::from(integer < 0) + integer.unsigned_abs().checked_ilog10().unwrap_or(0) as usize + 1
+            }
+        }
     }
 
     pub(super) fn stored_bytes(self) -> usize {
@@ -79,6 +84,20 @@ pub(crate) struct Fields<'a> {
 impl<'a> Fields<'a> {
     pub(super) fn new(names: &'a [u8], words: &'a [u8]) -> Self {
         Self { names, words, is_at_name: true }
+    }
+
+    pub(super) fn has_names_of(&self, other: &Self) -> bool {
+        !self.names.is_empty() && self.names == other.names || self.clone().step_by(2).eq(other.clone().step_by(2))
+    }
+
+    pub(super) fn values(&self) -> impl Iterator<Item = Word<'a>> {
+        let (mut words, has_names) = (self.words, self.names.is_empty());
+        std::iter::from_fn(move || {
+            if has_names {
+                Word::take(&mut words)?;
+            }
+            Word::take(&mut words)
+        })
     }
 
     /// Replaces the contents of `buffer` with the entry's text, and returns it.

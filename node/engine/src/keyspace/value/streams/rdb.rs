@@ -54,8 +54,10 @@ impl RdbType for &Stream {
         let per_node = (NODE_BYTES * self.len() / self.heap_bytes_at_level_13().max(1)).clamp(1, ENTRIES_PER_NODE);
         piece.count(self.len().div_ceil(per_node), out);
         let mut entries = self.range(id_at(piece.from), EntryId::MAX).peekable();
+        let mut node = Vec::with_capacity(per_node.min(self.len()));
         while let Some((first_id, first)) = entries.peek().cloned() {
-            let node: Vec<_> = entries.by_ref().take(per_node).collect();
+            node.clear();
+            node.extend(entries.by_ref().take(per_node));
             write::string(&first_id.number().to_be_bytes(), out);
             write::string(&write_node(first_id, &first, &node, piece.pads_lengths), out);
             if let Some((next, _)) = entries.peek().filter(|_| out.len() >= piece.full_at) {
@@ -102,16 +104,16 @@ fn write_node(first_id: EntryId, first: &Fields<'_>, entries: &[(EntryId, Fields
     shared.iter().for_each(|name| push_word(*name, &mut node));
     node.push_int(0);
     for (id, fields) in entries {
-        let same = fields.clone().step_by(2).eq(shared.iter().copied());
+        let same = fields.has_names_of(first);
         node.push_int(if same { SAME_FIELDS } else { 0 });
         // IDs are written as differences from the first ID. The difference in sequence may be negative.
         node.push_int(id.ms.wrapping_sub(first_id.ms).cast_signed());
         node.push_int(id.seq.wrapping_sub(first_id.seq).cast_signed());
-        let words = fields.clone().count();
         if same {
-            fields.clone().skip(1).step_by(2).for_each(|value| push_word(value, &mut node));
-            node.push_int(count(words / 2 + 3));
+            fields.values().for_each(|value| push_word(value, &mut node));
+            node.push_int(count(shared.len() + 3));
         } else {
+            let words = fields.clone().count();
             node.push_int(count(words / 2));
             fields.clone().for_each(|word| push_word(word, &mut node));
             node.push_int(count(words + 4));
