@@ -1,4 +1,6 @@
 //! The engine's support for scripts: the replicated script cache, lanes and memory limits.
+use std::sync::mpsc;
+
 use crate::common::{NOW, always, engine, replicate, run};
 use ringmaster_engine::{
     Access, CacheChange, CallOutcome, Ctx, Cursor, Engine, EngineConfig, Eviction, ExecOutcome, Handler, Keys,
@@ -289,6 +291,147 @@ fn without_cluster_mode_no_script_starts_while_another_is_suspended() {
         assert_eq!(run_other(), ExecOutcome::NotPermitted);
     };
     engine.execute_script(&ScriptCall { keys: &[b"a"], ..CALL }, &ctx(), &mut script, &mut ReplyBuf::default());
+}
+
+/// A call of a script that may write, and computes the names of its keys.
+const COMPUTING: ScriptCall<'_> = ScriptCall { uses_only_declared_keys: false, ..CALL };
+
+/// Runs a command of a script, which is suspended as soon as it has to wait.
+fn call(txn: &mut ScriptTxn<'_, '_>, line: &str, reply: &mut ReplyBuf) -> CallOutcome {
+    let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+    txn.call_or_wait(lookup(args[0]).unwrap(), &args, reply, |txn| {
+        txn.suspend();
+        true
+    })
+}
+
+fn try_run(engine: &Engine, line: &str, reply: &mut ReplyBuf) -> ExecOutcome {
+    let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+    engine.execute(lookup(args[0]).unwrap(), &args, &ctx(), reply)
+}
+
+/// The keys among `a`, `b` and `c` whose lanes the last record's execution held, since reading them waits for it.
+fn keys_locked_for_last_record(engine: &Engine) -> String {
+    let last = ExecOutcome::Replied { after: engine.log().end().seq, wrote: false };
+    let was_locked = |key: &&str| try_run(engine, &format!("EXISTS {key}"), &mut ReplyBuf::default()) == last;
+    ["a", "b", "c"].into_iter().filter(was_locked).collect()
+}
+
+#[test]
+fn without_cluster_mode_a_script_locks_the_lanes_of_other_keys_when_it_uses_them() {
+    // `CALL` stands for a script that the analysis of its keys has misjudged.
+    for kind in [COMPUTING, CALL] {
+        for (first, lines, locked) in [
+            ("a", &["INCR a"][..], "a"),
+            ("a", &["INCR a", "INCR b"], "ab"),
+            ("b", &["INCR b", "RENAME b a", "INCR a"], "ab"),
+            ("c", &["INCR c", "DBSIZE", "INCR a"], "abc"),
+            ("c", &["INCR c", "MEMORY STATS"], "abc"),
+            ("c", &["INCR c", "FLUSHALL", "INCR b"], "abc"),
+        ] {
+            let (primary, copy) = (engine_without_cluster_mode(), engine_without_cluster_mode());
+            let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
+                for line in lines {
+                    reply.clear();
+                    assert_eq!(call(txn, line, reply), CallOutcome::Replied);
+                    assert!(!reply.as_bytes().starts_with(b"-"), "{line}");
+                }
+            };
+            let declared = ScriptCall { keys: &[first.as_bytes()], ..kind };
+            let executed = primary.execute_script(&declared, &ctx(), &mut script, &mut ReplyBuf::default());
+            assert_eq!(executed, ExecOutcome::Replied { after: Seq(1), wrote: true });
+            assert_eq!(keys_locked_for_last_record(&primary), locked, "{lines:?}");
+            replicate(&primary, &copy);
+            assert_eq!(run(&copy, "MGET a b c"), run(&primary, "MGET a b c"));
+        }
+    }
+}
+
+/// Runs `work` while another thread's command holds the lane of `b`. That command ends when `work` calls its argument.
+fn while_b_is_locked(engine: &Engine, work: impl FnOnce(&dyn Fn())) {
+    let ((locked, has_locked), (release, is_released)) = (mpsc::channel(), mpsc::channel::<()>());
+    std::thread::scope(|scope| {
+        scope.spawn(move || {
+            let permit = |_| locked.send(()).is_ok() && is_released.recv().is_ok();
+            let ctx = Ctx { permit: &permit, ..ctx() };
+            engine.execute(lookup(b"incr").unwrap(), &[b"incr", b"b"], &ctx, &mut ReplyBuf::default());
+        });
+        has_locked.recv().unwrap();
+        work(&move || _ = release.send(()));
+    });
+}
+
+#[test]
+fn a_script_that_may_write_waits_for_a_busy_lane_and_the_next_script_starts_with_all_lanes() {
+    let (engine, mut reply) = (engine_without_cluster_mode(), ReplyBuf::default());
+    while_b_is_locked(&engine, |release| {
+        let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
+            call(txn, "INCR a", reply);
+            let incr = lookup(b"incr").unwrap();
+            txn.call_or_wait(incr, &[b"incr", b"b"], reply, |_| false);
+            txn.call_or_wait(incr, &[b"incr", b"b"], reply, |txn| {
+                txn.suspend();
+                release();
+                true
+            });
+            assert!(engine.watch(Database::ZERO, b"b", NOW).is_err(), "the new lane counts as suspended");
+        };
+        engine.execute_script(&COMPUTING, &ctx(), &mut script, &mut reply);
+    });
+    assert_eq!(reply.take(), b":1\r\n-ERR the script was stopped while it waited for a key\r\n:2\r\n");
+    engine.execute_script(&COMPUTING, &ctx(), &mut |txn, reply| _ = call(txn, "INCR a", reply), &mut reply);
+    assert_eq!(keys_locked_for_last_record(&engine), "abc");
+}
+
+#[test]
+fn a_read_only_or_stopped_script_restarts_instead_of_waiting_for_a_busy_lane() {
+    for access in [Access::Read, Access::Write] {
+        let (engine, mut reply, mut called) = (engine_without_cluster_mode(), ReplyBuf::default(), Vec::new());
+        while_b_is_locked(&engine, |release| {
+            let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
+                call(txn, "EXISTS a", reply);
+                called.push(txn.call_or_wait(lookup(b"get").unwrap(), &[b"get", b"b"], reply, |_| {
+                    assert_eq!(access, Access::Write);
+                    false
+                }));
+                release();
+            };
+            engine.execute_script(&ScriptCall { access, ..COMPUTING }, &ctx(), &mut script, &mut reply);
+        });
+        assert_eq!(called, [CallOutcome::NeedsLanes, CallOutcome::Replied]);
+        assert_eq!(reply.take(), b":0\r\n$1\r\n1\r\n");
+    }
+}
+
+#[test]
+fn scripts_that_lock_on_demand_are_atomic_beside_commands_on_other_threads() {
+    const ROUNDS: u64 = 150;
+    let (primary, copy) = (engine_without_cluster_mode(), engine_without_cluster_mode());
+    run(&primary, "MSET a 0 b 0 c 0 d 0");
+    let transfer = |seed: u64| {
+        for round in 0..ROUNDS {
+            let [from, to] = [round * seed % 4, round / 4 % 4].map(|at| ["a", "b", "c", "d"][at as usize]);
+            let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
+                for line in [format!("DECRBY {from} {seed}"), format!("INCRBY {to} {seed}")] {
+                    assert_eq!(call(txn, &line, reply), CallOutcome::Replied);
+                    std::thread::yield_now();
+                }
+            };
+            let mut reply = ReplyBuf::default();
+            while primary.execute_script(&COMPUTING, &ctx(), &mut script, &mut reply) == ExecOutcome::NotPermitted {}
+        }
+    };
+    std::thread::scope(|scope| {
+        let scripts = [1, 3].map(|seed| scope.spawn(move || transfer(seed)));
+        while !scripts.iter().all(|script| script.is_finished()) {
+            let mut reply = ReplyBuf::default();
+            try_run(&primary, "MGET a b c d", &mut reply);
+            let text = String::from_utf8(reply.take()).unwrap();
+            assert_eq!(text.lines().filter_map(|line| line.parse::<i64>().ok()).sum::<i64>(), 0, "{text}");
+        }
+    });
+    replicate(&primary, &copy);
+    assert_eq!(run(&copy, "MGET a b c d"), run(&primary, "MGET a b c d"));
 }
 
 #[test]

@@ -1,10 +1,7 @@
 //! Executes a script as one record, and tracks suspended scripts.
 //!
-//! This file decides which lanes a script holds and what it may do in them ([`ScriptTxn`]); the caller provides the
-//! interpreter. A running script cannot lock more lanes. So a script that may write holds all lanes from start to end,
-//! unless it is known to use only its declared keys: then it holds their lanes. A read-only script is restarted with
-//! all lanes if it accesses a key in another lane; with cluster mode off, where undeclared keys are common, it holds
-//! the same lanes as a script that may write. A single-shard bucket has all its keys in one lane.
+//! This file decides what a script may do in its lanes ([`ScriptTxn`]), and `locking` decides which lanes it holds. The
+//! caller provides the interpreter.
 //!
 //! **A script may be suspended** with its lanes held, while its thread does other work ([`ScriptTxn::suspend`]). So may
 //! a long transaction. Blocking on such a lane could deadlock, because only the thread that suspended the script can
@@ -13,10 +10,14 @@
 //! blocks only while no suspendable execution is running, and such an execution starts only once no thread is blocked
 //! in this way.
 
+mod locking;
+
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
 use ringmaster_ring::{Database, Slot};
 
+use self::locking::Contention;
+pub(super) use self::locking::Locking;
 use super::buckets::stored_bytes;
 use super::quota::BucketSize;
 use super::{ColdStubs, Ctx, Engine, ExecOutcome, Lanes, Txn, access_of, run};
@@ -36,6 +37,7 @@ pub(crate) struct Suspensions {
     /// How many threads are blocked on a lane because they found no suspendable execution running.
     blocked: AtomicUsize,
     suspended: SuspendedLanes,
+    contention: Contention,
 }
 
 /// Which lanes suspended executions hold.
@@ -68,6 +70,14 @@ impl<'e> SuspendGuard<'e> {
             lane.fetch_add(1, Ordering::AcqRel);
         }
         guard
+    }
+
+    /// Marks a lane that the execution has locked since the guard was created.
+    fn add(&mut self, number: usize) {
+        if let Some(lane) = self.suspended.lanes.get(number) {
+            lane.fetch_add(1, Ordering::AcqRel);
+            self.lanes.push(number);
+        }
     }
 
     fn lanes(&self) -> impl Iterator<Item = &AtomicU32> {
@@ -129,6 +139,8 @@ pub enum CallOutcome {
     Replied,
     /// The script must be restarted with more lanes, so abort it at once. It has changed nothing so far.
     NeedsLanes,
+    /// Another execution holds a lane that the command needs. The command has not run: see [`ScriptTxn::call_or_wait`].
+    LaneBusy,
     /// A write ran out of memory after earlier writes had succeeded. The error is in the buffer.
     OutOfMemory,
 }
@@ -152,7 +164,9 @@ pub struct ScriptTxn<'t, 'e> {
     memory_check: Result<(), CommandError>,
     /// The size of its bucket when the script began, if the bucket rejects writes when full.
     size_at_start: Option<BucketSize>,
-    holds_all_lanes: bool,
+    locking: Locking,
+    /// Whether the script runs outside a transaction, so that it can be restarted until it has written.
+    is_standalone: bool,
     wrote: bool,
     needs_lanes: bool,
     suspension: Option<SuspendGuard<'e>>,
@@ -230,6 +244,7 @@ impl ScriptTxn<'_, '_> {
     /// Call this before suspending the script. From then until the script ends, requests that need its lanes return
     /// `NotPermitted` instead of waiting.
     pub fn suspend(&mut self) {
+        self.lock_free_lanes();
         let (engine, txn) = (self.engine, &*self.txn);
         self.suspension.get_or_insert_with(|| SuspendGuard::begin(engine, txn.held_numbers()));
     }
@@ -268,12 +283,8 @@ impl ScriptTxn<'_, '_> {
         // lanes makes it wait until the slot's owner is known.
         let is_in_doubt = |slot: Slot| Some(slot) != self.declared && self.engine.slots.of(slot) == SlotState::Parked;
         let waits = self.txn.slot.is_some_and(is_in_doubt);
-        if !self.holds_all_lanes && (waits || !lanes.numbers().all(|number| self.txn.held_mut(number).is_some())) {
-            if self.wrote {
-                return Err(CommandError::Other("ERR this command must come before the first write of a script"));
-            }
-            self.needs_lanes = true;
-            return Ok(CallOutcome::NeedsLanes);
+        if self.locking != Locking::All && (waits || !lanes.numbers().all(|number| self.lock_lane(number))) {
+            return self.lacks_lane();
         }
         // If the script did not declare the key, the ownership of its slot has not been checked yet.
         if self.cluster_mode && self.txn.slot.is_some_and(|slot| !self.engine.slots.is_own(slot)) {
@@ -307,14 +318,17 @@ impl ScriptTxn<'_, '_> {
         }
         // If a command's keys cannot be extracted, the command replies with an error before it looks up any key.
         let Ok(keys) = spec.keys_of(args) else { return Ok(Lanes::None) };
-        if !self.cluster_mode {
-            return Ok(self.engine.lanes_of(self.txn.db, spec, args).unwrap_or_else(|_| Lanes::all()));
-        }
         // A subcommand that reads data but names no key (MEMORY STATS) reads all data. Any other command without a key
         // replies with an error.
         let reads_all = spec.keys == Keys::Subcommand && access_of(spec).is_some();
-        let mut lanes = if reads_all { Lanes::all() } else { Lanes::None };
-        let mut first = None;
+        let without_keys = || if reads_all { Lanes::all() } else { Lanes::None };
+        if !self.cluster_mode {
+            return Ok(match self.engine.lanes_of(self.txn.db, spec, args) {
+                Ok(Lanes::None) => without_keys(),
+                named => named.unwrap_or_else(|_| Lanes::all()),
+            });
+        }
+        let (mut lanes, mut first) = (None, None);
         let db = self.txn.db;
         for slot in keys.map(|key| db.slot_of(key)) {
             let script_slot = *self.slot.get_or_insert(slot);
@@ -323,10 +337,10 @@ impl ScriptTxn<'_, '_> {
                     "ERR Script attempted to access keys that do not hash to the same slot",
                 ));
             }
-            lanes = Lanes::One(lane_of(slot));
+            lanes = Some(Lanes::One(lane_of(slot)));
             self.txn.slot = Some(slot);
         }
-        Ok(lanes)
+        Ok(lanes.unwrap_or_else(without_keys))
     }
 }
 
@@ -341,15 +355,9 @@ impl Engine {
     ) -> ExecOutcome {
         let _running = RunningGuard::begin(&self.lanes.suspensions);
         let start = reply.len();
-        let mut needs_all_lanes = self.starts_with_all_lanes(call, ctx.db);
+        let mut locking = self.locking_of(call, ctx.db);
         loop {
-            let lanes = match ctx.db.slot() {
-                Some(slot) => Lanes::One(lane_of(slot)),
-                None if needs_all_lanes => Lanes::all(),
-                // With cluster mode off, only the gate sends a script to the primary, and asking the gate takes a lane.
-                None if !self.cluster_mode && call.keys.is_empty() => Lanes::One(0),
-                None => lanes_of_keys(ctx.db, call.keys),
-            };
+            let lanes = locking.first_lanes(ctx.db, call.keys);
             let Ok(mut txn) = self.begin_unless_busy(lanes, ctx) else { return ExecOutcome::NotPermitted };
             if txn.holds_lanes() && !txn.request_access(call.access) {
                 return ExecOutcome::NotPermitted;
@@ -370,7 +378,7 @@ impl Engine {
                 // The script only reads, or it holds no lane and is restarted with lanes when it accesses a key.
                 None => Ok(()),
             };
-            if self.run_script(&mut txn, call, memory_check, needs_all_lanes, script, reply) {
+            if self.run_script(&mut txn, call, memory_check, (locking, true), script, reply) {
                 txn.restore_stubs(stubs);
                 return match call.new_body {
                     // The script touched no data and held no lane, but the record of its body needs a lane.
@@ -382,19 +390,8 @@ impl Engine {
             }
             txn.restore_stubs(stubs);
             reply.truncate(start);
-            needs_all_lanes = true;
+            locking = Locking::All;
         }
-    }
-
-    /// Whether a script locks all lanes for its first run, rather than those of its declared keys.
-    fn starts_with_all_lanes(&self, call: &ScriptCall<'_>, db: Database) -> bool {
-        if self.cluster_mode {
-            return call.access == Access::Write && !call.uses_only_declared_keys;
-        }
-        // A new body is cached before its record is appended, so no other script may find it meanwhile. A bucket's
-        // limits apply to all its lanes together, so other clients' writes could make the script exceed them.
-        // If long scripts could overlap without end, a request that needs all lanes would never get them.
-        !call.uses_only_declared_keys || call.new_body.is_some() || is_bucket(db) || self.lanes.is_any_suspended()
     }
 
     /// Runs a script in an execution whose lanes are held. Returns `false` if the script must be restarted with more
@@ -404,7 +401,7 @@ impl Engine {
         txn: &mut Txn<'e>,
         call: &ScriptCall<'_>,
         memory_check: Result<(), CommandError>,
-        holds_all_lanes: bool,
+        (locking, is_standalone): (Locking, bool),
         script: ScriptFn<'_>,
         reply: &mut ReplyBuf,
     ) -> bool {
@@ -423,7 +420,8 @@ impl Engine {
             read_only: call.access == Access::Read,
             memory_check,
             size_at_start: self.buckets.rejects_when_full(txn.db).then(|| txn.bucket_size()),
-            holds_all_lanes,
+            locking,
+            is_standalone,
             wrote: txn.has_changed() && call.new_body.is_none(),
             needs_lanes: false,
             suspension: None,

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use ringmaster_ring::{Database, Slot};
 
+use super::script::Locking;
 use super::{Engine, ScriptCall, ScriptFn, Txn};
 use crate::keyspace::LANE_COUNT;
 use crate::record::{BucketId, CacheChange};
@@ -70,9 +71,9 @@ impl QueuedScript<'_, '_> {
     /// Runs a script. It cannot lock more lanes, so a command on a key in another lane is an error.
     pub fn run(self, call: &ScriptCall<'_>, script: ScriptFn<'_>, reply: &mut ReplyBuf) {
         let (start, db) = (reply.len(), self.txn.db);
-        let holds_all_lanes = self.txn.held().count() == LANE_COUNT;
+        let locking = if self.txn.held().count() == LANE_COUNT { Locking::All } else { Locking::Fixed };
         let memory_check = self.engine.check_room_for_queued_script(self.txn);
-        if !self.engine.run_script(self.txn, call, memory_check, holds_all_lanes, script, reply) {
+        if !self.engine.run_script(self.txn, call, memory_check, (locking, false), script, reply) {
             reply.truncate(start);
             reply.error("ERR a script in a transaction must declare its keys");
         }

@@ -372,6 +372,16 @@ impl<'e> Txn<'e> {
         Some(write(&mut lane, &|| WritePermit::request(gate)))
     }
 
+    /// Adds a lane that the caller has just locked. The record stays in the lowest lane.
+    pub(super) fn add_lane(&mut self, mut lane: LaneGuard<'e>) {
+        let Some(first) = &mut self.first else { return self.first = Some(lane) };
+        if lane.number < first.number {
+            std::mem::swap(&mut lane.record, &mut first.record);
+            std::mem::swap(&mut lane, first);
+        }
+        self.others.insert(self.others.partition_point(|other| other.number < lane.number), lane);
+    }
+
     pub(super) fn holds_lanes(&self) -> bool {
         self.first.is_some()
     }

@@ -284,7 +284,8 @@ impl ScriptHost<'_, '_, '_, '_> {
                     }
                 };
                 track_reads(false);
-                let called = self.txn.call(spec, args, reply);
+                let called =
+                    self.txn.call_or_wait(spec, args, reply, |txn| self.supervisor.tick(txn, 0) == Tick::Continue);
                 if is_flush(spec, args) && reply.as_bytes().get(mark) == Some(&b'+') {
                     // Slots migrate only in cluster mode, where a script cannot select another database.
                     self.effects.flushed = Some(Flush::of(spec, self.txn.db()).and(self.effects.flushed));
