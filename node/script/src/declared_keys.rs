@@ -292,6 +292,9 @@ fn parse_quoted(quote: u8, body: &[u8]) -> Option<(Option<&[u8]>, usize)> {
 }
 
 #[cfg(test)]
+mod soundness_tests;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 
