@@ -27,7 +27,7 @@ impl Failure {
 
     /// Converts to a Lua error as `luaL_error` and `luaL_argerror` do. If a script called the function, the message
     /// starts with the line of the call.
-    fn into_lua_error(self, lua: &Lua) -> Error {
+    pub(crate) fn into_lua_error(self, lua: &Lua) -> Error {
         let text = match self {
             Self::Lua(error) => return error,
             Self::Message(text) => text,

@@ -1,6 +1,6 @@
 //! The fast path between scripts and commands, written against Lua's C API. It covers running a script with its keys
-//! and arguments ([`run`]), `redis.call` ([`create_call`]), `unpack`, `pcall` and `xpcall`. Rarer cases (errors, RESP3
-//! replies, tables that scripts return) are left to `interpreter` and `reply`.
+//! and arguments ([`run`]), `redis.call` ([`create_call`]), `unpack`, `pcall` and `xpcall`. Rarer cases (errors and
+//! RESP3 replies) are left to `interpreter` and `reply`.
 //!
 //! `mlua` keeps a reference for each value that it passes, and uses a protected call for each string and table that it
 //! creates. For a script with two commands, that overhead costs more than everything else.
@@ -25,10 +25,10 @@ use std::ffi::{c_char, c_int, c_void};
 use std::rc::Rc;
 
 use mlua::{Function, Lua, RegistryKey, Result, Value, ffi};
-use ringmaster_engine::{Protocol, ReplyBuf, parse_int};
+use ringmaster_engine::parse_int;
 
 use crate::interpreter::{State, write_argument};
-use crate::reply::truncated;
+use crate::values::{self, Item, ValueResult};
 
 /// The deepest nesting of replies that the fast path converts.
 const DEPTH_MAX: c_int = 8;
@@ -37,27 +37,16 @@ const ARGS_INLINE: usize = 16;
 /// Room for the text of any number.
 const NUMBER_BYTES: usize = 32;
 
-/// The outcome of running a script.
-pub(crate) enum RunOutcome {
-    /// The reply was written.
-    Replied,
-    /// The script returned this value, which still has to be converted to a reply.
-    Returned(Value),
-    /// The script failed. Holds the error, as converted by `describe`.
-    Failed(Value),
-}
-
-/// Runs a script, and writes the reply if the result is a number, a string, nil or (in RESP2) a boolean.
+/// Runs a script, and calls `write_reply` with its result, under the rules of `values`. If the script fails, returns
+/// its error, as converted by `describe`.
 pub(crate) fn run(
     lua: &Lua,
     script: &Function,
     (globals, describe): (&RegistryKey, &RegistryKey),
     (keys, args): (&[&[u8]], &[&[u8]]),
-    protocol: impl Fn() -> Protocol,
-    reply: &mut ReplyBuf,
-) -> Result<RunOutcome> {
-    let mut status = ffi::LUA_OK;
-    let mut replied = false;
+    mut write_reply: impl FnMut(Item<'_>) -> ValueResult<()>,
+) -> Result<Option<Value>> {
+    let (mut status, mut failure) = (ffi::LUA_OK, None);
     let protected = |lua: *mut ffi::lua_State| {
         // SAFETY: `exec_raw` protects this call, and no local here needs dropping (1). The script is the only value on
         // the stack.
@@ -70,20 +59,20 @@ pub(crate) fn run(
             ffi::lua_rawgeti(lua, ffi::LUA_REGISTRYINDEX, describe.id().into());
             ffi::lua_pushvalue(lua, 1);
             status = ffi::lua_pcall(lua, 0, 1, 3);
-            replied = status == ffi::LUA_OK && write_reply(lua, protocol() == Protocol::Resp3, reply);
             // `exec_raw` returns the values that remain on the stack.
-            ffi::lua_replace(lua, 1);
-            ffi::lua_settop(lua, if replied { 0 } else { 1 });
+            if status == ffi::LUA_OK {
+                values::read_top(lua, &mut write_reply, &mut failure);
+                ffi::lua_settop(lua, 0);
+            } else {
+                ffi::lua_replace(lua, 1);
+                ffi::lua_settop(lua, 1);
+            }
         }
     };
     // SAFETY: `exec_raw` requires this module's invariants: the closure does not panic (2), and has nothing to drop
     // (1).
-    let value: Value = unsafe { lua.exec_raw(script, protected)? };
-    Ok(match status {
-        _ if replied => RunOutcome::Replied,
-        ffi::LUA_OK => RunOutcome::Returned(value),
-        _ => RunOutcome::Failed(value),
-    })
+    let error: Value = unsafe { lua.exec_raw(script, protected)? };
+    failure.map_or(Ok((status != ffi::LUA_OK).then_some(error)), |failure| Err(failure.into_lua_error(lua)))
 }
 
 /// Creates `redis.call` or `redis.pcall`. It calls `finish` for replies that the fast path does not convert.
@@ -363,23 +352,4 @@ fn take_line<'a>(rest: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
     let (line, tail) = body.split_at_checked(end)?;
     *rest = tail.get(2..)?;
     Some((kind, line))
-}
-
-/// Writes the value on top of the stack as a reply if it is a simple one, and returns whether it did. Calls no Lua
-/// function that can fail.
-extern "C" fn write_reply(lua: *mut ffi::lua_State, is_resp3: bool, reply: &mut ReplyBuf) -> bool {
-    // SAFETY: the caller has pushed a value.
-    unsafe {
-        match ffi::lua_type(lua, -1) {
-            ffi::LUA_TNUMBER => reply.integer(truncated(ffi::lua_tonumber(lua, -1))),
-            ffi::LUA_TSTRING => reply.bulk(text(lua, -1)),
-            ffi::LUA_TBOOLEAN if !is_resp3 => match ffi::lua_toboolean(lua, -1) {
-                0 => reply.null(),
-                _ => reply.integer(1),
-            },
-            ffi::LUA_TNIL => reply.null(),
-            _ => return false,
-        }
-    }
-    true
 }

@@ -99,8 +99,8 @@ unsafe fn shift(lua: *mut ffi::lua_State, has_position: bool) -> c_int {
         if resolve_proxy(lua) {
             return ffi::luaL_error(lua, c"Attempt to modify a readonly table".as_ptr());
         }
-        let position = i64::from(ffi::lua_tointeger_(lua, 2) as c_int);
-        if has_position && ffi::lua_objlen(lua, 1) as i64 - position > SHIFTED_MAX {
+        let position = || i64::from(ffi::lua_tointeger_(lua, 2) as c_int);
+        if has_position && ffi::lua_objlen(lua, 1) as i64 - position() > SHIFTED_MAX {
             return ffi::luaL_argerror(lua, 2, c"position out of bounds".as_ptr());
         }
         call_original(lua)

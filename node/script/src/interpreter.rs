@@ -8,10 +8,10 @@ use mlua::{Error, Function, Lua, LuaOptions, RegistryKey, Result, StdLib, Table,
 use ringmaster_engine::{Protocol, ReplyBuf, ScriptId, text_of, write_double};
 
 use crate::current::CurrentHost;
-use crate::direct::{self, RunOutcome};
 use crate::random::Random;
+use crate::values::Item;
 use crate::work::WorkMeter;
-use crate::{declared_keys, guards, interrupt, patterns, reply};
+use crate::{declared_keys, direct, guards, interrupt, patterns, reply};
 use library::Library;
 pub use library::{Function as LibraryFunction, library_name};
 
@@ -328,24 +328,18 @@ impl Interpreter {
     ) -> Result<()> {
         let (state, start) = (&self.state, reply.len());
         let registry_keys = (&self.globals, &self.describe);
-        let protocol = || state.protocol.get();
-        let result =
-            state.host.scope(host, || match direct::run(&self.lua, function, registry_keys, lists, protocol, reply)? {
-                RunOutcome::Returned(value) => {
-                    reply::write(&value, protocol(), WorkMeter::new(&self.lua, state), reply)
-                        .map(|()| RunOutcome::Replied)
-                }
-                outcome => Ok(outcome),
-            });
+        let write_reply =
+            |value: Item<'_>| reply::write(value, state.protocol.get(), WorkMeter::new(&self.lua, state), reply);
+        let result = state.host.scope(host, || direct::run(&self.lua, function, registry_keys, lists, write_reply));
         if state.abandoned.get() {
             reply.truncate(start);
             return Ok(());
         }
         let error = match result? {
-            RunOutcome::Replied | RunOutcome::Returned(_) => return Ok(()),
-            RunOutcome::Failed(Value::Table(error)) => error,
+            None => return Ok(()),
+            Some(Value::Table(error)) => error,
             // The error handler could not build its table, because memory ran out.
-            RunOutcome::Failed(other) => return Err(Error::runtime(other.to_string()?)),
+            Some(other) => return Err(Error::runtime(other.to_string()?)),
         };
         let text: mlua::LuaString = error.raw_get("err")?;
         state.record_error(&text.as_bytes());

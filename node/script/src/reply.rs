@@ -1,12 +1,15 @@
 //! Converts between RESP replies and Lua values, as Redis does.
 
-use mlua::{Error, Lua, Result, Table, Value};
+use mlua::{Error, Lua, Result, Value};
 use ringmaster_engine::{Protocol, ReplyBuf, text_of};
 
+use crate::values::{Item, Table, ValueResult};
 use crate::work::WorkMeter;
 
 /// How deep replies may nest.
 const DEPTH_MAX: usize = 200;
+/// The fields that make a table stand for a reply other than an array, in the order of their precedence.
+const TAGS: [&str; 7] = ["err", "ok", "double", "map", "set", "big_number", "verbatim_string"];
 
 /// Converts one encoded reply to a Lua value.
 pub(crate) fn read(lua: &Lua, bytes: &[u8]) -> Result<Value> {
@@ -86,9 +89,11 @@ fn read_one(lua: &Lua, rest: &mut &[u8], depth: usize) -> Result<Value> {
 
 /// Writes a Lua value as a reply. `protocol` is the RESP version that the script selected.
 ///
+/// It runs inside a protected call, so it holds no value that needs dropping while it reads a table: see `values`.
+///
 /// # Errors
 /// As [`WorkMeter::begin_value`].
-pub(crate) fn write(value: &Value, protocol: Protocol, work: WorkMeter<'_>, reply: &mut ReplyBuf) -> Result<()> {
+pub(crate) fn write(value: Item<'_>, protocol: Protocol, work: WorkMeter<'_>, reply: &mut ReplyBuf) -> ValueResult<()> {
     let start = reply.len();
     Writer { protocol, work, start, reply }.write(value, 0)
 }
@@ -102,90 +107,66 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    fn write(&mut self, value: &Value, depth: usize) -> Result<()> {
+    fn write(&mut self, value: Item<'_>, depth: usize) -> ValueResult<()> {
         if self.reply.is_too_long() {
             // The client will be disconnected anyway.
             return Ok(());
         }
         self.work.begin_value(self.reply.len().saturating_sub(self.start))?;
-        if depth > DEPTH_MAX {
-            self.reply.error("ERR reached lua stack limit");
-            return Ok(());
-        }
         match value {
-            Value::String(text) => self.reply.bulk(&text.as_bytes()),
-            Value::Integer(number) => self.reply.integer(*number),
-            Value::Number(number) => self.reply.integer(truncated(*number)),
-            Value::Boolean(boolean) if self.protocol == Protocol::Resp3 => self.reply.boolean(*boolean),
-            Value::Boolean(true) => self.reply.integer(1),
-            Value::Table(table) => return self.write_table(table, depth),
+            _ if depth > DEPTH_MAX => self.reply.error("ERR reached lua stack limit"),
+            Item::Text(text) => self.reply.bulk(text),
+            Item::Number(number) => self.reply.integer(truncated(number)),
+            Item::Boolean(boolean) if self.protocol == Protocol::Resp3 => self.reply.boolean(boolean),
+            Item::Boolean(true) => self.reply.integer(1),
+            Item::Table(table) => return self.write_table(table, depth + 1),
             _ => self.reply.null(),
         }
         Ok(())
     }
 
-    fn write_table(&mut self, table: &Table, depth: usize) -> Result<()> {
-        let text = |name: &str| {
-            Ok::<_, Error>(match table.raw_get::<Value>(name)? {
-                Value::String(text) => Some(text.as_bytes().to_vec()),
-                _ => None,
-            })
-        };
-        if let Some(error) = text("err")? {
-            self.reply.error(&text_of(&error));
-            return Ok(());
-        }
-        if let Some(status) = text("ok")? {
-            self.reply.status(&text_of(&status));
-            return Ok(());
-        }
-        match table.raw_get::<Value>("double")? {
-            Value::Number(number) => {
-                self.reply.double(number);
+    /// `depth` is that of the table's contents.
+    fn write_table(&mut self, table: Table<'_>, depth: usize) -> ValueResult<()> {
+        for tag in TAGS {
+            if table.with_field(tag, |value| self.write_tagged(tag, value, depth))? {
                 return Ok(());
             }
-            Value::Integer(number) => {
-                self.reply.double(number as f64);
-                return Ok(());
+        }
+        let len = table.sequence_len()?;
+        self.reply.array(len as usize);
+        table.for_each_element(len, |value| self.write(value, depth))
+    }
+
+    /// Writes the reply that a table with this field stands for. Returns false if the value has the wrong type.
+    fn write_tagged(&mut self, tag: &str, value: Item<'_>, depth: usize) -> ValueResult<bool> {
+        match (value, tag) {
+            (Item::Text(error), "err") => self.reply.error(&text_of(error)),
+            (Item::Text(status), "ok") => self.reply.status(&text_of(status)),
+            (Item::Number(number), "double") => self.reply.double(number),
+            (Item::Table(map), "map") => {
+                self.reply.map(count_pairs(map)?);
+                map.for_each_pair(|key, value| self.write(key, depth).and_then(|()| self.write(value, depth)))?;
             }
-            _ => {}
-        }
-        if let Value::Table(map) = table.raw_get::<Value>("map")? {
-            self.reply.map(pairs(&map).count());
-            for pair in pairs(&map) {
-                let (key, value) = pair?;
-                self.write(&key, depth + 1)?;
-                self.write(&value, depth + 1)?;
+            (Item::Table(set), "set") => {
+                self.reply.set(count_pairs(set)?);
+                set.for_each_pair(|member, _| self.write(member, depth))?;
             }
-            return Ok(());
-        }
-        if let Value::Table(set) = table.raw_get::<Value>("set")? {
-            self.reply.set(pairs(&set).count());
-            for pair in pairs(&set) {
-                self.write(&pair?.0, depth + 1)?;
+            (Item::Text(digits), "big_number") => {
+                let one_line = |byte: &u8| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte };
+                self.reply.big_number(&up_to_zero(digits).iter().map(one_line).collect::<Vec<u8>>());
             }
-            return Ok(());
+            (Item::Table(parts), "verbatim_string") => {
+                return parts.with_field("format", |format| {
+                    parts.with_field("string", |string| {
+                        let (Item::Text(format), Item::Text(string)) = (format, string) else { return Ok(false) };
+                        self.reply.verbatim(up_to_zero(format), string);
+                        Ok(true)
+                    })
+                });
+            }
+            _ => return Ok(false),
         }
-        if let Some(digits) = text("big_number")? {
-            let one_line = |byte: &u8| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte };
-            let digits: Vec<u8> = up_to_zero(&digits).iter().map(one_line).collect();
-            self.reply.big_number(&digits);
-            return Ok(());
-        }
-        if let Value::Table(parts) = table.raw_get::<Value>("verbatim_string")?
-            && let (Value::String(format), Value::String(string)) = (parts.raw_get("format")?, parts.raw_get("string")?)
-        {
-            self.reply.verbatim(up_to_zero(&format.as_bytes()), &string.as_bytes());
-            return Ok(());
-        }
-        // The array ends at the first nil. The elements are read twice instead of collected, because `mlua` can hold
-        // only a few thousand Lua values at once.
-        let mut len = 0;
-        while !matches!(table.raw_get::<Value>(len + 1)?, Value::Nil) {
-            len += 1;
-        }
-        self.reply.array(len);
-        (1..=len).try_for_each(|at| self.write(&table.raw_get(at)?, depth + 1))
+        Ok(true)
     }
 }
 
@@ -200,6 +181,11 @@ fn up_to_zero(text: &[u8]) -> &[u8] {
     text.split(|byte| *byte == 0).next().unwrap_or_default()
 }
 
-fn pairs(table: &Table) -> impl Iterator<Item = Result<(Value, Value)>> {
-    table.pairs::<Value, Value>()
+fn count_pairs(table: Table<'_>) -> ValueResult<usize> {
+    let mut count = 0;
+    table.all_keys(|_| {
+        count += 1;
+        true
+    })?;
+    Ok(count)
 }

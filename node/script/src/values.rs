@@ -1,4 +1,4 @@
-//! Reads and builds nested Lua values on Lua's stack, for `cjson` and `cmsgpack`.
+//! Reads and builds nested Lua values on Lua's stack, for `cjson`, `cmsgpack` and the replies of scripts.
 //!
 //! `mlua` makes a protected call for each string, table and field that it creates, and keeps a reference for each
 //! string and table that it reads. [`read`] and [`build`] make one protected call for a whole document.
@@ -19,7 +19,7 @@ use crate::direct::{push_text, text};
 use crate::interpreter::State;
 use crate::work::WorkMeter;
 
-type ValueResult<T> = Result<T, Failure>;
+pub(crate) type ValueResult<T> = Result<T, Failure>;
 
 /// A Lua value that stays on the stack for `'a`.
 #[derive(Clone, Copy)]
@@ -67,22 +67,34 @@ fn protect<R: FromLuaMulti>(
     args: impl IntoLuaMulti,
     work: &mut impl FnMut(*mut ffi::lua_State) -> ValueResult<()>,
 ) -> ValueResult<R> {
-    /// A panic in `work` aborts the process here, before it can unwind into Lua (2).
-    extern "C" fn run<F: FnMut(*mut ffi::lua_State) -> ValueResult<()>>(
-        lua: *mut ffi::lua_State,
-        work: &mut F,
-        failure: &mut Option<Failure>,
-    ) {
-        if let Err(error) = work(lua) {
-            *failure = Some(error);
-            // SAFETY: emptying the stack cannot fail, and `work` no longer borrows from it.
-            unsafe { ffi::lua_settop(lua, 0) };
-        }
-    }
     let mut failure = None;
     // SAFETY: the closure owns only references (1), and does not unwind (2).
     let values = unsafe { lua.exec_raw(args, |lua| run(lua, work, &mut failure))? };
     failure.map_or(Ok(values), Err)
+}
+
+/// Calls `visit` with the value on top of the stack, and stores its error in `failure`. The caller is in a protected
+/// call, and has nothing to drop (1).
+pub(crate) unsafe fn read_top(
+    lua: *mut ffi::lua_State,
+    visit: &mut impl FnMut(Item<'_>) -> ValueResult<()>,
+    failure: &mut Option<Failure>,
+) {
+    // SAFETY: the caller has pushed a value, which stays on the stack during the visit.
+    run(lua, &mut |lua| visit(unsafe { Item::at(lua, ffi::lua_gettop(lua)) }), failure);
+}
+
+/// A panic in `work` aborts the process here, before it can unwind into Lua (2).
+extern "C" fn run<F: FnMut(*mut ffi::lua_State) -> ValueResult<()>>(
+    lua: *mut ffi::lua_State,
+    work: &mut F,
+    failure: &mut Option<Failure>,
+) {
+    if let Err(error) = work(lua) {
+        *failure = Some(error);
+        // SAFETY: emptying the stack cannot fail, and `work` no longer borrows from it.
+        unsafe { ffi::lua_settop(lua, 0) };
+    }
 }
 
 /// Makes room for `count` more values on the stack.
@@ -144,6 +156,35 @@ impl Table<'_> {
         // SAFETY: as in `all_keys`; the value is above its key.
         self.walk(|key| unsafe { visit(Item::at(self.lua, key), Item::at(self.lua, key + 1)) }.map(|()| true))?;
         Ok(())
+    }
+
+    /// Calls `visit` with the value of a field.
+    #[inline]
+    pub(crate) fn with_field<T>(self, name: &str, visit: impl FnOnce(Item<'_>) -> ValueResult<T>) -> ValueResult<T> {
+        // SAFETY: the table is on the stack, room is reserved, and the value stays on the stack during its visit.
+        unsafe {
+            reserve(self.lua, 1)?;
+            let top = ffi::lua_gettop(self.lua);
+            push_text(self.lua, name.as_bytes());
+            ffi::lua_rawget_(self.lua, self.index);
+            let result = visit(Item::at(self.lua, top + 1));
+            ffi::lua_settop(self.lua, top);
+            result
+        }
+    }
+
+    /// Counts the values at the keys from 1 up to the first nil.
+    pub(crate) fn sequence_len(self) -> ValueResult<c_int> {
+        // SAFETY: the table is on the stack, and room is reserved.
+        unsafe {
+            reserve(self.lua, 1)?;
+            let has_value = |at: &c_int| {
+                let kind = ffi::lua_rawgeti(self.lua, self.index, (*at).into());
+                ffi::lua_pop(self.lua, 1);
+                kind != ffi::LUA_TNIL
+            };
+            Ok((1..c_int::MAX).take_while(has_value).last().unwrap_or(0))
+        }
     }
 
     /// Calls `visit` with the values at the keys from 1 to `len`.
