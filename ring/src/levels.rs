@@ -125,6 +125,8 @@ pub enum Feature {
     Followed,
     /// A primary receives the next pieces of a restore or an import while it applies one, and puts them in order.
     PipelinedRestores,
+    /// The first line of a function library may have quotes, as in `#!lua name="q"`.
+    QuotedHeaders,
 }
 
 impl Feature {
@@ -151,6 +153,7 @@ impl Feature {
             Self::ReplicaLeases | Self::LargeRings | Self::ClientCertificates | Self::QuickLinger => FeatureLevel(13),
             Self::CopyChecks | Self::UsageHints | Self::AdoptedBuckets | Self::Followed => FeatureLevel(14),
             Self::PipelinedRestores => FeatureLevel(14),
+            Self::QuotedHeaders => FeatureLevel(14),
         }
     }
 }

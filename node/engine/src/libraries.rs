@@ -5,6 +5,7 @@
 //! list with the code.
 
 use std::collections::BTreeMap;
+use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -35,6 +36,32 @@ impl Library {
     }
 }
 
+/// A loaded library and its ID, which every call of a function needs.
+#[derive(Clone, Debug)]
+pub struct LoadedLibrary {
+    library: Arc<Library>,
+    id: ScriptId,
+}
+
+impl LoadedLibrary {
+    fn new(library: Library) -> Self {
+        Self { id: library.id(), library: Arc::new(library) }
+    }
+
+    /// Like [`Library::id`], without computing it.
+    #[must_use]
+    pub fn id(&self) -> ScriptId {
+        self.id
+    }
+}
+
+impl Deref for LoadedLibrary {
+    type Target = Library;
+    fn deref(&self) -> &Library {
+        &self.library
+    }
+}
+
 /// A change to the set of loaded libraries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LibraryChange {
@@ -52,6 +79,15 @@ pub enum LibraryChange {
 }
 
 impl LibraryChange {
+    /// Whether the change adds a library whose first line has to be split like an inline request: the line has quotes,
+    /// or a vertical tab.
+    pub(crate) fn has_quoted_header(&self) -> bool {
+        let is_quoted = |library: &Library| {
+            library.code.iter().take_while(|byte| **byte != b'\n').any(|byte| matches!(byte, b'"' | b'\'' | 0x0b))
+        };
+        matches!(self, Self::Put { libraries, .. } if libraries.iter().any(is_quoted))
+    }
+
     /// Encodes the change as the operations that a record stores.
     pub(crate) fn encode(&self) -> Vec<Vec<u8>> {
         match self {
@@ -71,7 +107,7 @@ impl LibraryChange {
 /// The loaded libraries.
 #[derive(Debug, Default)]
 pub struct Libraries {
-    by_name: RwLock<BTreeMap<String, Arc<Library>>>,
+    by_name: RwLock<BTreeMap<String, LoadedLibrary>>,
     bytes: AtomicU64,
 }
 
@@ -91,13 +127,18 @@ impl Libraries {
     }
 
     pub fn all(&self) -> Vec<Arc<Library>> {
-        self.by_name.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+        self.by_name
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .values()
+            .map(|loaded| Arc::clone(&loaded.library))
+            .collect()
     }
 
     /// The library that defines a function. The name is case-insensitive.
-    pub fn defining(&self, function: &[u8]) -> Option<Arc<Library>> {
+    pub fn defining(&self, function: &[u8]) -> Option<LoadedLibrary> {
         let libraries = self.by_name.read().unwrap_or_else(PoisonError::into_inner);
-        let has = |library: &&Arc<Library>| {
+        let has = |library: &&LoadedLibrary| {
             library.functions.iter().any(|known| known.name.as_bytes().eq_ignore_ascii_case(function))
         };
         libraries.values().find(has).cloned()
@@ -127,15 +168,15 @@ impl Libraries {
                 self.modify(|libraries| drop(libraries.remove(&name)));
             }
             op::PUT => {
-                let library = take_library(rest).ok_or(BadRecord::Short)?;
-                self.modify(|libraries| drop(libraries.insert(library.name.clone(), Arc::new(library))));
+                let library = LoadedLibrary::new(take_library(rest).ok_or(BadRecord::Short)?);
+                self.modify(|libraries| drop(libraries.insert(library.name.clone(), library)));
             }
             other => return Err(BadRecord::Operation(other)),
         }
         Ok(())
     }
 
-    fn modify(&self, modify: impl FnOnce(&mut BTreeMap<String, Arc<Library>>)) {
+    fn modify(&self, modify: impl FnOnce(&mut BTreeMap<String, LoadedLibrary>)) {
         let mut libraries = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
         modify(&mut libraries);
         let bytes = libraries.values().map(|library| library.code.len() as u64).sum();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use mlua::{Error, Function, Lua, LuaOptions, RegistryKey, Result, StdLib, Table, Value};
-use ringmaster_engine::{Protocol, ReplyBuf, ScriptId, text_of, write_double};
+use ringmaster_engine::{ParseLimits, ParseStatus, Protocol, ReplyBuf, RequestParser, ScriptId, text_of, write_double};
 
 use crate::current::CurrentHost;
 use crate::random::Random;
@@ -362,10 +362,10 @@ fn parse_shebang(body: &[u8]) -> std::result::Result<(ScriptFlags, &[u8]), Strin
     let mut declared = ScriptFlags { has_shebang: true, no_writes: false, allows_oom: false, one_slot: true };
     let end = body.iter().position(|byte| *byte == b'\n').ok_or("ERR Invalid script shebang")?;
     let (line, rest) = body.split_at(end);
-    let line = String::from_utf8_lossy(line);
-    let mut words = line.trim_start_matches("#!").split_whitespace();
+    let words = header_words(line.get(2..).unwrap_or_default()).ok_or("ERR Invalid engine in script shebang")?;
+    let mut words = words.iter().map(String::as_str);
     match words.next() {
-        Some("lua") => {}
+        Some(engine) if engine.eq_ignore_ascii_case("lua") => {}
         other => return Err(format!("ERR Could not find scripting engine '{}'", other.unwrap_or_default())),
     }
     for word in words {
@@ -383,6 +383,17 @@ fn parse_shebang(body: &[u8]) -> std::result::Result<(ScriptFlags, &[u8]), Strin
         }
     }
     Ok((declared, rest))
+}
+
+/// Splits the text after `#!` into words, and unquotes them as in an inline request. Returns `None` if a quote is not
+/// closed, or the line has a zero byte.
+fn header_words(line: &[u8]) -> Option<Vec<String>> {
+    // The space keeps the parser from taking the line for an array.
+    let (mut parser, request) = (RequestParser::new(), [b" ", line, b"\n"].concat());
+    match parser.advance(&request, &ParseLimits::default()) {
+        Ok(ParseStatus::Complete { .. }) if !line.contains(&0) => Some(parser.args(&request).map(text_of).collect()),
+        _ => None,
+    }
 }
 
 /// An error reply of a command, raised as a Lua error. It can quote client input, so it need not be UTF-8.

@@ -10,7 +10,7 @@ use mlua::chunk::ChunkMode;
 use mlua::{Function as LuaFunction, Result, Table};
 use ringmaster_engine::{ScriptId, text_of};
 
-use super::{Host, Interpreter, Script, ScriptFlags, ScriptName, USER_FUNCTION, describe};
+use super::{Host, Interpreter, Script, ScriptFlags, ScriptName, USER_FUNCTION, describe, header_words};
 
 /// How many loaded libraries an interpreter caches.
 const LIBRARIES_MAX: usize = 1_000;
@@ -34,8 +34,8 @@ pub(super) type Library = Vec<Function>;
 pub fn library_name(code: &[u8]) -> std::result::Result<String, String> {
     let line = code.strip_prefix(b"#!").ok_or("ERR Missing library metadata")?;
     let end = line.iter().position(|byte| *byte == b'\n').ok_or("ERR Invalid library metadata")?;
-    let line = text_of(line.get(..end).unwrap_or_default());
-    let mut words = line.split_ascii_whitespace();
+    let words = header_words(line.get(..end).unwrap_or_default()).ok_or("ERR Invalid library metadata")?;
+    let mut words = words.iter().map(String::as_str);
     let engine = words.next().unwrap_or_default();
     if !engine.eq_ignore_ascii_case("lua") {
         return Err(format!("ERR Engine '{engine}' not found"));

@@ -595,10 +595,26 @@ fn a_library_registers_functions_and_sees_little_else() {
 }
 
 #[test]
+fn the_words_of_a_shebang_may_be_quoted() {
+    let no_writes = |line: &str| parse_shebang(format!("{line}\n").as_bytes()).map(|(flags, _)| flags.no_writes);
+    assert_eq!(no_writes(r#"#!lua flags="no-writes""#), Ok(true));
+    assert_eq!(no_writes("#!LUA 'flags=allow-oom,no-writes'"), Ok(true));
+    assert_eq!(no_writes(r#"#!"lua" flags="""#), Ok(false));
+    assert_eq!(no_writes(r#"#!lua flags="a b""#), Err("ERR Unexpected flag in script shebang: a b".into()));
+    assert_eq!(no_writes(r#"#!lua flags="no-writes"#), Err("ERR Invalid engine in script shebang".into()));
+    assert_eq!(no_writes("#!"), Err("ERR Could not find scripting engine ''".into()));
+}
+
+#[test]
 fn a_library_is_named_by_its_first_line() {
     for (line, name) in [
         ("#!lua name=lib_1", Ok("lib_1")),
         ("#!LUA NAME=a", Ok("a")),
+        (r#"#!lua name="q""#, Ok("q")),
+        (r#"#!"lua" 'name=a'"\x71"b"#, Ok("aqb")),
+        (r#"#!lua name="q"#, Err("Invalid library metadata")),
+        ("#!lua name=q\0", Err("Invalid library metadata")),
+        (r#"#!lua name=q """#, Err("Invalid metadata value given: ")),
         ("return 1", Err("Missing library metadata")),
         ("#!lua", Err("Library name was not given")),
         ("#!js name=x", Err("Engine 'js' not found")),
