@@ -3,6 +3,8 @@
 //! Sorted sets keep one in score order, where [`Sequence::partition_point`] turns a score into a rank. All operations
 //! on one element take logarithmic time.
 
+use std::vec::Drain;
+
 use super::relocator::Relocator;
 use super::size_class::shrink;
 
@@ -18,13 +20,13 @@ pub(super) const HANDLE_BYTES: usize = 8 + 2;
 /// Into how many parts each round of a search divides a node.
 const SEARCH_PARTS: usize = 8;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Sequence<T> {
     root: Node<T>,
     len: usize,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 enum Node<T> {
     Leaf(Vec<T>),
     Inner(Vec<Child<T>>),
@@ -50,7 +52,7 @@ impl InsertPosition {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Child<T> {
     /// The number of items in this subtree.
     count: usize,
@@ -66,6 +68,20 @@ impl<T> Default for Sequence<T> {
 impl<T> Sequence<T> {
     pub(crate) fn len(&self) -> usize {
         self.len
+    }
+
+    pub(crate) fn get(&self, rank: usize) -> Option<&T> {
+        self.root.leaf(rank).and_then(|(items, offset)| items.get(offset))
+    }
+
+    pub(crate) fn last(&self) -> Option<&T> {
+        let mut node = &self.root;
+        loop {
+            match node {
+                Node::Leaf(items) => return items.last(),
+                Node::Inner(children) => node = &children.last()?.node,
+            }
+        }
     }
 
     /// Inserts an item before the one at `rank`, or at the end.
@@ -84,14 +100,22 @@ impl<T> Sequence<T> {
     }
 
     pub(crate) fn remove(&mut self, rank: usize) -> Option<T> {
-        let item = self.root.remove(rank)?;
-        self.len -= 1;
+        let mut item = None;
+        self.remove_some(rank, 1, |mut items| item = items.next());
+        item
+    }
+
+    /// Removes up to `count` items from `rank` on, all from one leaf, and passes them to `take`. Returns how many it
+    /// removed.
+    pub(crate) fn remove_some(&mut self, rank: usize, count: usize, take: impl FnOnce(Drain<'_, T>)) -> usize {
+        let removed = self.root.remove_some(rank, count, take);
+        self.len -= removed;
         while let Node::Inner(children) = &mut self.root
             && children.len() <= 1
         {
             self.root = children.pop().map_or(Node::Leaf(Vec::new()), |child| child.node);
         }
-        Some(item)
+        removed
     }
 
     /// Replaces the item at `rank`.
@@ -109,9 +133,9 @@ impl<T> Sequence<T> {
         Some(rank - offset + items.len()).filter(|next| (rank + 1..self.len).contains(next))
     }
 
-    /// Drops up to `count` items from the end. Returns how many it dropped.
+    /// Drops up to `count` items from the start. Returns how many it dropped.
     pub(crate) fn drop_some(&mut self, count: usize) -> usize {
-        (0..count).take_while(|_| self.len > 0 && self.remove(self.len - 1).is_some()).count()
+        self.remove_some(0, count, |_| {})
     }
 
     /// The number of items that satisfy the predicate, which must all come first.
@@ -237,18 +261,25 @@ impl<T> Node<T> {
         }
     }
 
-    fn remove(&mut self, rank: usize) -> Option<T> {
+    fn remove_some(&mut self, rank: usize, count: usize, take: impl FnOnce(Drain<'_, T>)) -> usize {
         match self {
-            Self::Leaf(items) => (rank < items.len()).then(|| items.remove(rank)),
+            Self::Leaf(items) => {
+                let range = rank.min(items.len())..rank.saturating_add(count).min(items.len());
+                take(items.drain(range.clone()));
+                range.len()
+            }
             Self::Inner(children) => {
                 let (at, inside) = find_child(children, rank);
-                let child = children.get_mut(at)?;
-                let item = child.node.remove(inside)?;
-                child.count -= 1;
-                if child.node.is_sparse() {
+                let Some(child) = children.get_mut(at) else { return 0 };
+                let removed = child.node.remove_some(inside, count, take);
+                child.count -= removed;
+                if child.count == 0 {
+                    // A search compares the first item of each child, so no child may be empty.
+                    children.remove(at);
+                } else if child.node.is_sparse() {
                     join_neighbours(children, at.saturating_sub(1));
                 }
-                Some(item)
+                removed
             }
         }
     }
@@ -296,8 +327,7 @@ fn find_child_to_insert<T>(children: &[Child<T>], mut rank: usize) -> (usize, us
     (children.len().saturating_sub(1), rank)
 }
 
-/// Merges the child at `at` with the next one, and splits them evenly again if they do not fit in one node. An empty
-/// child is always removed.
+/// Merges the child at `at` with the next one, and splits them evenly again if they do not fit in one node.
 fn join_neighbours<T>(children: &mut Vec<Child<T>>, at: usize) {
     if at + 1 >= children.len() {
         return;
@@ -358,6 +388,18 @@ mod tests {
             5 => any::<prop::sample::Index>().prop_map(Step::Remove),
             1 => any::<(prop::sample::Index, prop::sample::Index)>().prop_map(|(a, b)| Step::Range(a, b)),
         ]
+    }
+
+    #[test]
+    fn a_search_is_right_after_the_only_item_of_a_subtree_is_removed() {
+        let mut sequence = Sequence::default();
+        for item in (1..5_000usize).rev() {
+            sequence.insert(0, item);
+            // A split at the start leaves a single item in the first subtree.
+            let mut shorter = sequence.clone();
+            shorter.remove(0);
+            assert_eq!(shorter.partition_point(|_| true), shorter.len(), "{item}");
+        }
     }
 
     proptest! {
