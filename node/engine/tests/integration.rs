@@ -12,6 +12,7 @@ mod blocking;
 mod bloom_filters;
 mod bucket_scripts;
 mod buckets;
+mod collections;
 mod commands;
 mod common;
 mod copy_checks;

@@ -372,7 +372,7 @@ fn keys_are_evicted_only_once_the_tier_is_full_too() {
 #[test]
 fn memory_is_the_limit_if_no_value_is_eligible_or_the_tier_is_stopped() {
     let (engine, client) = small_engine(Eviction::NoEviction);
-    assert!(fill(&engine, &client, 0..2_000, |number| format!("RPUSH k{number} {}", text(number))) < 1_000);
+    assert!(fill(&engine, &client, 0..2_000, |number| format!("RPUSH k{number} {0} {0}", text(number))) < 500);
     assert!(counts(&engine).is_exhausted && !engine.is_tier_overloaded());
 
     let (engine, client) = small_engine(Eviction::AllKeysLru);

@@ -6,7 +6,7 @@ use super::sorted_set_ranges::store;
 use super::sorted_sets::zadd;
 use super::{CommandError, CommandResult};
 use crate::engine::{CopyBudget, Txn};
-use crate::keyspace::SortedSet;
+use crate::keyspace::{Item, SortedSetRef};
 use crate::resp::{ReplyBuf, parse_double, text_of, write_int};
 
 pub(crate) fn geoadd(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
@@ -320,7 +320,7 @@ impl<'a> Search<'a> {
     }
 
     /// Returns the matching members of `set`, in the order of the reply.
-    fn find<'s>(&self, set: &'s SortedSet) -> Vec<SearchMatch<'s>> {
+    fn find<'s>(&self, set: SortedSetRef<'s>) -> Vec<SearchMatch<'s>> {
         let (Some(centre), Some(shape)) = (self.centre, self.shape.clone()) else { return Vec::new() };
         let area = Area { centre, shape };
         let enough = if self.any { self.count } else { None }.unwrap_or(usize::MAX);
@@ -349,7 +349,7 @@ impl<'a> Search<'a> {
 
 #[derive(Debug)]
 struct SearchMatch<'a> {
-    member: &'a [u8],
+    member: Item<'a>,
     score: f64,
     point: Point,
     distance_m: f64,
@@ -374,7 +374,7 @@ fn search(txn: &mut Txn<'_>, args: &[&[u8]], form: SearchForm, reply: &mut Reply
         let score = |found: &SearchMatch<'_>| {
             if search.stores_distance { found.distance_m / search.unit_m } else { found.score }
         };
-        let members = found.iter().map(|found| Ok((budget.copy(found.member)?, score(found))));
+        let members = found.iter().map(|found| Ok((budget.copy(&found.member.text())?, score(found))));
         let members = members.collect::<Result<_, CommandError>>()?;
         txn.set_command_name(if form == SearchForm::SearchStore { "geosearchstore" } else { "georadiusstore" });
         let to = txn.key(to);
@@ -386,7 +386,7 @@ fn search(txn: &mut Txn<'_>, args: &[&[u8]], form: SearchForm, reply: &mut Reply
         if search.has_details() {
             reply.array(parts + 1);
         }
-        reply.bulk(member);
+        reply.bulk(&member.text());
         if search.with_distance {
             reply_distance(distance_m / search.unit_m, reply);
         }

@@ -232,7 +232,7 @@ pub(crate) fn hgetex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
             reply.null();
             continue;
         };
-        reply.bulk(value);
+        reply.bulk(&value.text());
         let before = expiry_of(hash, field, now);
         match expiry {
             None => {}
@@ -253,7 +253,7 @@ pub(crate) fn hgetdel(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
         match txn.hash(&key)?.and_then(|hash| hash.get(seed, field)) {
             None => reply.null(),
             Some(value) => {
-                reply.bulk(value);
+                reply.bulk(&value.text());
                 txn.apply(&key, &Change::HashDel { field });
             }
         }

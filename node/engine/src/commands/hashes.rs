@@ -3,9 +3,9 @@
 use super::options::{int, is, signed_count, signed_pair_count};
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
-use crate::keyspace::{Entry, HashRef, Key, ValueRef};
+use crate::keyspace::{Entry, HashRef, Item, Key, ValueRef};
 use crate::record::Change;
-use crate::resp::{Protocol, ReplyBuf, fixed_add, parse_double, parse_int, write_int};
+use crate::resp::{Protocol, ReplyBuf, fixed_add, parse_double, write_int};
 use crate::time::UnixMs;
 
 pub(crate) fn hset(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
@@ -53,7 +53,7 @@ pub(crate) fn hget(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     let key = txn.key(key);
     let seed = txn.engine.seed;
     match txn.hash(&key)?.and_then(|hash| hash.get(seed, field)) {
-        Some(value) => reply.bulk(value),
+        Some(value) => reply.bulk(&value.text()),
         None => reply.null(),
     }
     Ok(())
@@ -67,7 +67,7 @@ pub(crate) fn hmget(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     reply.array(fields.len());
     for field in fields {
         match hash.and_then(|hash| hash.get(seed, field)) {
-            Some(value) => reply.bulk(value),
+            Some(value) => reply.bulk(&value.text()),
             None => reply.null(),
         }
     }
@@ -80,8 +80,8 @@ pub(crate) fn hgetall(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
     let hash = txn.hash(&key)?;
     reply.map(hash.map_or(0, |hash| hash.len()));
     for (field, value) in hash.into_iter().flat_map(|hash| hash.iter()) {
-        reply.bulk(field);
-        reply.bulk(value);
+        reply.bulk(&field.text());
+        reply.bulk(&value.text());
     }
     Ok(())
 }
@@ -91,7 +91,7 @@ pub(crate) fn hkeys(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     let key = txn.key(key);
     let hash = txn.hash(&key)?;
     reply.array(hash.map_or(0, |hash| hash.len()));
-    hash.into_iter().flat_map(|hash| hash.iter()).for_each(|(field, _)| reply.bulk(field));
+    hash.into_iter().flat_map(|hash| hash.iter()).for_each(|(field, _)| reply.bulk(&field.text()));
     Ok(())
 }
 
@@ -100,7 +100,7 @@ pub(crate) fn hvals(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     let key = txn.key(key);
     let hash = txn.hash(&key)?;
     reply.array(hash.map_or(0, |hash| hash.len()));
-    hash.into_iter().flat_map(|hash| hash.iter()).for_each(|(_, value)| reply.bulk(value));
+    hash.into_iter().flat_map(|hash| hash.iter()).for_each(|(_, value)| reply.bulk(&value.text()));
     Ok(())
 }
 
@@ -138,7 +138,7 @@ pub(crate) fn hstrlen(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
     let [_, key, field] = args else { return Err(CommandError::Syntax) };
     let key = txn.key(key);
     let seed = txn.engine.seed;
-    reply.count(txn.hash(&key)?.and_then(|hash| hash.get(seed, field)).map_or(0, <[u8]>::len));
+    reply.count(txn.hash(&key)?.and_then(|hash| hash.get(seed, field)).map_or(0, Item::text_len));
     Ok(())
 }
 
@@ -151,7 +151,7 @@ pub(crate) fn hincrby(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
     let hash = txn.hash(&key)?;
     let old = match hash.and_then(|hash| hash.get(seed, field)) {
         None => 0,
-        Some(text) => parse_int(text).ok_or(CommandError::HashNotInteger)?,
+        Some(old) => old.to_int().ok_or(CommandError::HashNotInteger)?,
     };
     let sum = old.checked_add(by).ok_or(CommandError::Overflow)?;
     let expires = expiry_of(hash, field, now);
@@ -172,7 +172,7 @@ pub(crate) fn hincrbyfloat(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyB
     let seed = txn.engine.seed;
     let now = txn.now;
     let hash = txn.hash(&key)?;
-    let old = hash.and_then(|hash| hash.get(seed, field)).unwrap_or(b"0");
+    let old = &hash.and_then(|hash| hash.get(seed, field)).unwrap_or(Item::Int(0)).text();
     if parse_double(old).is_none() {
         return Err(CommandError::HashNotFloat);
     }
@@ -209,7 +209,7 @@ pub(crate) fn hrandfield(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     let hash = txn.hash(&key)?;
     let Some(count) = count else {
         match hash.and_then(|hash| hash.sample(&mut rng)) {
-            Some((field, _)) => reply.bulk(field),
+            Some((field, _)) => reply.bulk(&field.text()),
             None => reply.null(),
         }
         return Ok(());
@@ -219,7 +219,7 @@ pub(crate) fn hrandfield(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
         return Ok(());
     };
     let requested = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
-    let chosen: Vec<(&[u8], &[u8])> = if count < 0 {
+    let chosen: Vec<_> = if count < 0 {
         // The client chooses the count, so cap it to bound the size of the reply.
         (0..requested.min(RANDOM_COUNT_MAX)).filter_map(|_| hash.sample(&mut rng)).collect()
     } else {
@@ -231,9 +231,9 @@ pub(crate) fn hrandfield(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
         if nested {
             reply.array(2);
         }
-        reply.bulk(field);
+        reply.bulk(&field.text());
         if with_values {
-            reply.bulk(value);
+            reply.bulk(&value.text());
         }
     }
     Ok(())

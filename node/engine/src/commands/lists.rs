@@ -3,7 +3,7 @@
 use super::options::{int, is, non_negative, rank_range, signed_count};
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
-use crate::keyspace::{Entry, Key, List, ValueRef};
+use crate::keyspace::{Entry, Item, Key, ListRef, ValueRef};
 use crate::record::Change;
 use crate::resp::ReplyBuf;
 
@@ -86,12 +86,17 @@ fn pop(txn: &mut Txn<'_>, args: &[&[u8]], end: End, reply: &mut ReplyBuf) -> Com
         reply.array(taken);
     }
     let from = match end {
+        _ if taken == 1 => {
+            let index = if end == End::Left { 0 } else { len - 1 };
+            list.get(index).into_iter().for_each(|value| reply.bulk(&value.text()));
+            index
+        }
         End::Left => {
-            list.range(0, taken).for_each(|value| reply.bulk(value));
+            list.range(0, taken).for_each(|value| reply.bulk(&value.text()));
             0
         }
         End::Right => {
-            list.range_rev(len - taken, len).for_each(|value| reply.bulk(value));
+            list.range_rev(len - taken, len).for_each(|value| reply.bulk(&value.text()));
             len - taken
         }
     };
@@ -114,7 +119,7 @@ pub(crate) fn lrange(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let list = txn.list(&key)?;
     let range = rank_range(start, end, list.map_or(0, |list| list.len()));
     reply.array(range.len());
-    list.into_iter().flat_map(|list| list.range(range.start, range.end)).for_each(|value| reply.bulk(value));
+    list.into_iter().flat_map(|list| list.range(range.start, range.end)).for_each(|value| reply.bulk(&value.text()));
     Ok(())
 }
 
@@ -127,7 +132,7 @@ pub(crate) fn lindex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     };
     let index = int(index)?;
     match resolve_index(index, list.len()).and_then(|index| list.get(index)) {
-        Some(value) => reply.bulk(value),
+        Some(value) => reply.bulk(&value.text()),
         None => reply.null(),
     }
     Ok(())
@@ -155,7 +160,8 @@ pub(crate) fn linsert(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
         reply.integer(0);
         return Ok(());
     };
-    let (len, found) = (list.len(), list.range(0, usize::MAX).position(|element| element == *pivot));
+    let pivot = Item::of(pivot);
+    let (len, found) = (list.len(), list.range(0, usize::MAX).position(|element| element == pivot));
     match found {
         None => reply.integer(-1),
         Some(at) => {
@@ -170,7 +176,7 @@ pub(crate) fn lrem(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     let [_, key, count, value] = args else { return Err(CommandError::Syntax) };
     let count = signed_count(count)?;
     let limit = if count == 0 { usize::MAX } else { usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX) };
-    let key = txn.key(key);
+    let (key, value) = (txn.key(key), &Item::of(value));
     let found: Vec<usize> = match txn.list(&key)? {
         None => Vec::new(),
         Some(list) if count >= 0 => {
@@ -242,7 +248,7 @@ pub(crate) fn lpos(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
             _ => return Err(CommandError::Syntax),
         }
     }
-    let key = txn.key(key);
+    let (key, value) = (txn.key(key), &Item::of(value));
     let limit = match count {
         None => 1,
         Some(0) => usize::MAX,
@@ -296,7 +302,7 @@ fn move_element(
         return Ok(());
     };
     let at = if from_end == End::Left { 0 } else { list.len() - 1 };
-    let value = list.get(at).unwrap_or_default().to_vec();
+    let value = list.get(at).map(|value| value.text().to_vec()).unwrap_or_default();
     let len = txn.list(&to)?.map_or(0, |list| list.len());
     txn.set_command_name(if to_end == End::Left { "lpush" } else { "rpush" });
     // Push before popping, so that a one-element list that is rotated never becomes empty and keeps its expiry.
@@ -325,7 +331,7 @@ fn resolve_index(index: i64, len: usize) -> Option<usize> {
 }
 
 impl Txn<'_> {
-    pub(crate) fn list(&mut self, key: &Key<'_>) -> Result<Option<&List>, CommandError> {
+    pub(crate) fn list(&mut self, key: &Key<'_>) -> Result<Option<ListRef<'_>>, CommandError> {
         match self.entry(key).map(Entry::value) {
             None => Ok(None),
             Some(ValueRef::List(list)) => Ok(Some(list)),

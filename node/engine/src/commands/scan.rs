@@ -9,7 +9,7 @@ use ringmaster_ring::{SLOT_COUNT, Slot};
 use super::options::{int, is, unsigned};
 use super::{CommandError, CommandResult, glob};
 use crate::engine::{Ctx, Engine, ExecOutcome, Txn};
-use crate::keyspace::{EmptySlots, Kind, SCAN_SHIFT, lane_of};
+use crate::keyspace::{EmptySlots, Item, Kind, SCAN_SHIFT, lane_of};
 use crate::resp::{ReplyBuf, text_of, write_double};
 
 const PREFIX_BITS: u32 = u64::BITS - SCAN_SHIFT;
@@ -108,53 +108,64 @@ pub(crate) fn hscan(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     let [_, key, cursor, options @ ..] = args else { return Err(CommandError::Syntax) };
     let from = parse_cursor(cursor)? << SCAN_SHIFT;
     let (key, seed) = (txn.key(key), txn.engine.seed);
-    let mut bytes = Vec::new();
-    let Some(hash) = txn.hash(&key)? else { return reply_elements(None, &[], reply) };
+    let mut found = Vec::new();
+    let Some(hash) = txn.hash(&key)? else { return reply_absent(reply) };
     let options = ScanOptions::parse(options, ScanTarget::Fields)?;
     let next = hash.scan(seed, from, options.count, &mut |field, value| {
-        if options.matches(field) {
-            bytes.push(field.to_vec());
-            if !options.no_values {
-                bytes.push(value.to_vec());
-            }
+        if options.matches_item(field) {
+            found.push((field, value));
         }
     });
-    reply_elements(next, &bytes, reply)
+    begin_reply(next, found.len() * if options.no_values { 1 } else { 2 }, reply);
+    for (field, value) in found {
+        reply.bulk(&field.text());
+        if !options.no_values {
+            reply.bulk(&value.text());
+        }
+    }
+    Ok(())
 }
 
 pub(crate) fn sscan(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, cursor, options @ ..] = args else { return Err(CommandError::Syntax) };
     let from = parse_cursor(cursor)? << SCAN_SHIFT;
     let (key, seed) = (txn.key(key), txn.engine.seed);
-    let mut bytes = Vec::new();
-    let Some(set) = txn.set(&key)? else { return reply_elements(None, &[], reply) };
+    let mut found = Vec::new();
+    let Some(set) = txn.set(&key)? else { return reply_absent(reply) };
     let options = ScanOptions::parse(options, ScanTarget::Members)?;
     let next = set.scan(seed, from, options.count, |member| {
-        if options.matches(member) {
-            bytes.push(member.to_vec());
+        if options.matches_item(member) {
+            found.push(member);
         }
     });
-    reply_elements(next, &bytes, reply)
+    begin_reply(next, found.len(), reply);
+    found.iter().for_each(|member| reply.bulk(&member.text()));
+    Ok(())
 }
 
 pub(crate) fn zscan(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, cursor, options @ ..] = args else { return Err(CommandError::Syntax) };
     let from = parse_cursor(cursor)? << SCAN_SHIFT;
     let (key, seed) = (txn.key(key), txn.engine.seed);
-    let mut bytes = Vec::new();
-    let Some(set) = txn.sorted_set(&key)? else { return reply_elements(None, &[], reply) };
+    let mut found = Vec::new();
+    let Some(set) = txn.sorted_set(&key)? else { return reply_absent(reply) };
     let options = ScanOptions::parse(options, ScanTarget::ScoredMembers)?;
-    let next = set.scan(seed, from, options.count, |member, score| {
-        if options.matches(member) {
-            bytes.push(member.to_vec());
-            if !options.no_values {
-                let mut text = Vec::new();
-                write_double(score, &mut text);
-                bytes.push(text);
-            }
+    let next = set.scan(seed, from, options.count, |(member, score)| {
+        if options.matches_item(member) {
+            found.push((member, score));
         }
     });
-    reply_elements(next, &bytes, reply)
+    begin_reply(next, found.len() * if options.no_values { 1 } else { 2 }, reply);
+    let mut text = Vec::new();
+    for (member, score) in found {
+        reply.bulk(&member.text());
+        if !options.no_values {
+            text.clear();
+            write_double(score, &mut text);
+            reply.bulk(&text);
+        }
+    }
+    Ok(())
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -216,6 +227,10 @@ impl<'a> ScanOptions<'a> {
     fn matches(&self, text: &[u8]) -> bool {
         self.pattern.is_none_or(|pattern| glob::matches(pattern, text))
     }
+
+    fn matches_item(&self, item: Item<'_>) -> bool {
+        self.pattern.is_none() || self.matches(&item.text())
+    }
 }
 
 /// Parses a cursor. A cursor whose highest set bit is bit 53 was issued while the cluster was migrating from another
@@ -224,10 +239,14 @@ fn parse_cursor(arg: &[u8]) -> Result<u64, CommandError> {
     unsigned(arg).map(|cursor| if cursor >> 53 == 1 { 0 } else { cursor }).ok_or(CommandError::InvalidCursor)
 }
 
-fn reply_elements(next: Option<u64>, elements: &[Vec<u8>], reply: &mut ReplyBuf) -> CommandResult {
+/// Writes the next cursor, and the header of an array of `count` elements.
+fn begin_reply(next: Option<u64>, count: usize, reply: &mut ReplyBuf) {
     reply.array(2);
-    reply.bulk((next.unwrap_or(0) >> SCAN_SHIFT).to_string().as_bytes());
-    reply.array(elements.len());
-    elements.iter().for_each(|element| reply.bulk(element));
+    reply.bulk(&Item::Int((next.unwrap_or(0) >> SCAN_SHIFT).cast_signed()).text());
+    reply.array(count);
+}
+
+fn reply_absent(reply: &mut ReplyBuf) -> CommandResult {
+    begin_reply(None, 0, reply);
     Ok(())
 }

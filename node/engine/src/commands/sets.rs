@@ -6,7 +6,7 @@ use super::hashes::RANDOM_COUNT_MAX;
 use super::options::{is, non_negative, signed_count};
 use super::{CommandError, CommandResult};
 use crate::engine::{CopyBudget, Txn};
-use crate::keyspace::{Entry, Key, Rng, Set, ValueRef};
+use crate::keyspace::{Entry, Item, Key, Rng, Seed, SetRef, ValueRef};
 use crate::record::Change;
 use crate::resp::{ReplyBuf, parse_int};
 
@@ -90,7 +90,7 @@ pub(crate) fn smembers(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) 
     let key = txn.key(key);
     let set = txn.set(&key)?;
     reply.set(set.map_or(0, |set| set.len()));
-    set.into_iter().flat_map(|set| set.iter()).for_each(|member| reply.bulk(member));
+    set.into_iter().flat_map(|set| set.iter()).for_each(|member| reply.bulk(&member.text()));
     Ok(())
 }
 
@@ -109,7 +109,7 @@ pub(crate) fn spop(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
         (Some(set), None) => set.sample(&mut rng).into_iter().collect(),
         (Some(set), Some(count)) => choose_members(set, count, &mut rng),
     };
-    let popped = chosen.into_iter().map(|member| copies.copy(member)).collect::<Result<Vec<_>, _>>()?;
+    let popped = chosen.into_iter().map(|member| copies.copy(&member.text())).collect::<Result<Vec<_>, _>>()?;
     txn.reserve_removal(popped.len(), popped.iter().map(Vec::len).sum())?;
     for member in &popped {
         txn.apply(&key, &Change::SetDel { member });
@@ -137,30 +137,30 @@ pub(crate) fn srandmember(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
     let set = txn.set(&key)?;
     let Some(count) = count else {
         match set.and_then(|set| set.sample(&mut rng)) {
-            Some(member) => reply.bulk(member),
+            Some(member) => reply.bulk(&member.text()),
             None => reply.null(),
         }
         return Ok(());
     };
     let requested = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
-    let chosen: Vec<&[u8]> = match set {
+    let chosen: Vec<_> = match set {
         None => Vec::new(),
         Some(set) if count < 0 => (0..requested.min(RANDOM_COUNT_MAX)).filter_map(|_| set.sample(&mut rng)).collect(),
         Some(set) => choose_members(set, requested, &mut rng),
     };
     reply.array(chosen.len());
-    chosen.iter().for_each(|member| reply.bulk(member));
+    chosen.iter().for_each(|member| reply.bulk(&member.text()));
     Ok(())
 }
 
 /// Chooses `requested` of `len` elements at random, so that every subset is equally likely. `all` yields every element
 /// with its name, and `sample` returns a random one.
 pub(super) fn choose<'a, T>(
-    all: impl Iterator<Item = (&'a [u8], T)>,
-    sample: impl Fn(&mut Rng) -> Option<(&'a [u8], T)>,
+    all: impl Iterator<Item = (Item<'a>, T)>,
+    sample: impl Fn(&mut Rng) -> Option<(Item<'a>, T)>,
     (len, requested): (usize, usize),
     rng: &mut Rng,
-) -> Vec<(&'a [u8], T)> {
+) -> Vec<(Item<'a>, T)> {
     let mut missing = requested.min(len);
     if missing < len / 4 {
         // For a small subset, most samples are distinct, so sampling is faster than iterating over all elements.
@@ -184,8 +184,8 @@ pub(super) fn choose<'a, T>(
 }
 
 /// [`choose`] for the members of a set.
-fn choose_members<'a>(set: &'a Set, requested: usize, rng: &mut Rng) -> Vec<&'a [u8]> {
-    let named = |member: &'a [u8]| (member, ());
+fn choose_members<'a>(set: SetRef<'a>, requested: usize, rng: &mut Rng) -> Vec<Item<'a>> {
+    let named = |member: Item<'a>| (member, ());
     let chosen = choose(set.iter().map(named), |rng| set.sample(rng).map(named), (set.len(), requested), rng);
     chosen.into_iter().map(|(member, ())| member).collect()
 }
@@ -258,8 +258,9 @@ pub(crate) fn sintercard(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
         }
         _ => return Err(CommandError::Syntax),
     };
-    let common = combine(txn, keys, Operation::Intersection, reply)?.len();
-    reply.count(if limit == 0 { common } else { common.min(limit) });
+    let seed = txn.engine.seed;
+    let sets = sets_of(txn, keys, Operation::Intersection)?;
+    reply.count(filter_first(seed, &sets, true).take(if limit == 0 { usize::MAX } else { limit }).count());
     Ok(())
 }
 
@@ -270,46 +271,52 @@ fn combine(
     reply: &ReplyBuf,
 ) -> Result<Vec<Vec<u8>>, CommandError> {
     let (seed, mut budget) = (txn.engine.seed, CopyBudget::new(txn, reply));
-    // A key of another type is an error, even if it could not affect the result.
-    let mut keys: Vec<(usize, &[u8])> = keys
-        .iter()
-        .map(|name| {
-            let key = txn.key(name);
-            txn.count_next_lookup();
-            Ok((txn.set(&key)?.map_or(0, |set| set.len()), *name))
-        })
-        .collect::<Result<_, CommandError>>()?;
-    if operation == Operation::Intersection {
-        // Start with the smallest set, since the intersection is a subset of it.
-        keys.sort_by_key(|(len, _)| *len);
-    } else if operation == Operation::Union {
-        keys.sort_unstable();
-        keys.dedup();
+    let (sets, copy) = (sets_of(txn, keys, operation)?, |member: Item<'_>| budget.copy(&member.text()));
+    if operation != Operation::Union {
+        return filter_first(seed, &sets, operation == Operation::Intersection).map(copy).collect();
     }
-    let mut members: Vec<Vec<u8>> = Vec::new();
-    for (number, (_, key)) in keys.iter().enumerate() {
-        let key = txn.key(key);
-        let set = txn.set(&key)?;
-        let is_member = |member: &[u8]| set.is_some_and(|set| set.contains(seed, member));
-        match operation {
-            Operation::Intersection if number > 0 => members.retain(|member| is_member(member)),
-            Operation::Difference if number > 0 => members.retain(|member| !is_member(member)),
-            _ => {
-                for member in set.into_iter().flat_map(|set| set.iter()) {
-                    members.push(budget.copy(member)?);
-                }
-            }
-        }
-    }
-    if operation == Operation::Union {
-        members.sort_unstable();
-        members.dedup();
-    }
+    let mut members = sets.iter().flatten().flat_map(|set| set.iter()).map(copy).collect::<Result<Vec<_>, _>>()?;
+    members.sort_unstable();
+    members.dedup();
     Ok(members)
 }
 
+/// The sets that an operation reads, in the order in which it reads them. An absent key has none.
+fn sets_of<'t>(
+    txn: &'t mut Txn<'_>,
+    names: &[&[u8]],
+    operation: Operation,
+) -> Result<Vec<Option<SetRef<'t>>>, CommandError> {
+    let mut keys: Vec<Key<'_>> = names.iter().map(|name| txn.key(name)).collect();
+    // A key of another type is an error, even if it could not affect the result.
+    for key in &keys {
+        txn.count_next_lookup();
+        txn.set(key)?;
+    }
+    if operation == Operation::Union {
+        keys.sort_unstable_by_key(|key| key.bytes);
+        keys.dedup();
+    }
+    let txn = &*txn;
+    let set_of = |key| if let ValueRef::Set(set) = txn.peek(key)?.value() { Some(set) } else { None };
+    let mut sets: Vec<_> = keys.iter().map(set_of).collect();
+    if operation == Operation::Intersection {
+        // Start with the smallest set, since the intersection is a subset of it.
+        sets.sort_by_key(|set| set.map_or(0, SetRef::len));
+    }
+    Ok(sets)
+}
+
+/// The members of the first set that are in all other sets, or with `in_others` false, in none of them.
+fn filter_first<'a>(seed: Seed, sets: &[Option<SetRef<'a>>], in_others: bool) -> impl Iterator<Item = Item<'a>> {
+    let (first, others) = sets.split_first().unwrap_or((&None, &[]));
+    first.iter().flat_map(|set| set.iter()).filter(move |member| {
+        others.iter().all(|set| set.is_some_and(|set| set.contains_item(seed, *member)) == in_others)
+    })
+}
+
 impl Txn<'_> {
-    pub(crate) fn set(&mut self, key: &Key<'_>) -> Result<Option<&Set>, CommandError> {
+    pub(crate) fn set(&mut self, key: &Key<'_>) -> Result<Option<SetRef<'_>>, CommandError> {
         match self.entry(key).map(Entry::value) {
             None => Ok(None),
             Some(ValueRef::Set(set)) => Ok(Some(set)),

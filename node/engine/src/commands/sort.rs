@@ -10,7 +10,7 @@ use ringmaster_ring::Slot;
 use super::options::{int, is};
 use super::{CommandError, CommandResult};
 use crate::engine::{CopyBudget, Txn};
-use crate::keyspace::{Entry, ValueRef};
+use crate::keyspace::{Entry, Item, ValueRef};
 use crate::record::Change;
 use crate::resp::{ReplyBuf, parse_double};
 
@@ -73,11 +73,12 @@ impl<'a> Pattern<'a> {
         }
         let (key, seed, now) = (txn.key(&name), txn.engine.seed, txn.now);
         txn.count_next_lookup();
-        read(match (txn.entry(&key).map(Entry::value), field) {
-            (Some(ValueRef::String(value)), None) => Some(value),
+        let value = match (txn.entry(&key).map(Entry::value), field) {
+            (Some(ValueRef::String(value)), None) => Some(Item::Bytes(value)),
             (Some(ValueRef::Hash(hash)), Some(field)) => hash.at(now).get(seed, field),
             _ => None,
-        })
+        };
+        read(value.map(Item::text).as_deref())
     }
 }
 
@@ -191,7 +192,7 @@ fn sort_elements(txn: &mut Txn<'_>, args: &[&[u8]], may_store: bool, reply: &mut
     let home = (txn.engine.cluster_mode && txn.db.slot().is_none()).then(|| Slot::of_key(name));
     let mut options = SortOptions::parse(home, options, may_store)?;
     let (key, mut budget) = (txn.key(name), CopyBudget::new(txn, reply));
-    let mut copy = |element| budget.copy(element);
+    let mut copy = |element: Item<'_>| budget.copy(&element.text());
     txn.count_next_lookup();
     let (elements, is_set): (Result<Vec<_>, _>, bool) = match txn.entry(&key).map(Entry::value) {
         None => (Ok(Vec::new()), false),

@@ -1,14 +1,17 @@
 //! Unions, intersections and differences of sorted sets. Plain sets are accepted as inputs, with a score of 1 for each
 //! member.
 
-use std::collections::BTreeMap;
+mod union;
 
+use std::cmp::Ordering;
+
+use self::union::Union;
 use super::options::{Words, int, is};
 use super::sorted_set_ranges::store;
 use super::sorted_sets::reply_scored;
 use super::{CommandError, CommandResult};
 use crate::engine::{CopyBudget, Txn};
-use crate::keyspace::{Entry, Seed, ValueRef};
+use crate::keyspace::{Entry, Item, Seed, ValueRef};
 use crate::resp::{ReplyBuf, parse_double};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,7 +93,7 @@ fn reply_combined(
     let request = Request::parse(txn, rest, operation, command, true)?;
     let members = combine(txn, &request, reply)?;
     if request.with_scores {
-        reply_scored(members.iter().map(|(m, score)| (m.as_slice(), *score)), members.len(), true, reply);
+        reply_scored(members.iter().map(|(member, score)| (Item::Bytes(member), *score)), members.len(), true, reply);
     } else {
         reply.array(members.len());
         members.iter().for_each(|(member, _)| reply.bulk(member));
@@ -130,10 +133,12 @@ pub(crate) fn zintercard(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
             _ => return Err(CommandError::Syntax),
         }
     }
-    let weights = vec![1.0; keys.len()];
-    let request =
-        Request { keys, weights, operation: Operation::Intersection, aggregate: Aggregate::Sum, with_scores: false };
-    reply.count(combine(txn, &request, reply)?.len().min(limit));
+    let sources = keys.iter().map(|key| txn.peek(&txn.key(key)).map(Entry::value));
+    let mut sources: Vec<_> = sources.map(|value| Source { value, weight: 1.0, ignores_scores: true }).collect();
+    sources.sort_by_key(Source::len);
+    let (seed, (first, others)) = (txn.engine.seed, sources.split_first().ok_or(CommandError::Syntax)?);
+    let common = first.iter().filter(|(member, _)| others.iter().all(|other| other.score(seed, *member).is_some()));
+    reply.count(common.take(limit).count());
     Ok(())
 }
 
@@ -238,16 +243,16 @@ impl<'a> Source<'a> {
     }
 
     /// A member's score times the weight. The result may be NaN.
-    fn score(&self, seed: Seed, member: &[u8]) -> Option<f64> {
+    fn score(&self, seed: Seed, member: Item<'_>) -> Option<f64> {
         let score = match self.value? {
-            ValueRef::Set(set) => set.contains(seed, member).then_some(1.0),
-            ValueRef::SortedSet(set) => set.score(seed, member),
+            ValueRef::Set(set) => set.contains_item(seed, member).then_some(1.0),
+            ValueRef::SortedSet(set) => set.score(seed, &member.text()),
             _ => None,
         };
         score.map(|score| self.product(score))
     }
 
-    fn iter(&self) -> Box<dyn Iterator<Item = (&'a [u8], f64)> + '_> {
+    fn iter(&self) -> Box<dyn Iterator<Item = (Item<'a>, f64)> + '_> {
         match self.value {
             Some(ValueRef::Set(set)) => Box::new(set.iter().map(|member| (member, self.weighted(1.0)))),
             Some(ValueRef::SortedSet(set)) => {
@@ -275,14 +280,14 @@ fn combine(txn: &Txn<'_>, request: &Request<'_, '_>, reply: &ReplyBuf) -> Result
     }
     let Some((first, others)) = sources.split_first() else { return Ok(Vec::new()) };
     let aggregate = request.aggregate;
-    let copied = |(member, score): (&[u8], f64)| Ok::<_, CommandError>((budget.copy(member)?, score));
+    let copied = |(member, score): (Item<'_>, f64)| Ok::<_, CommandError>((budget.copy(&member.text())?, score));
     let mut members: Vec<(Vec<u8>, f64)> = match request.operation {
         Operation::Union => {
-            let mut union = BTreeMap::<&[u8], f64>::new();
-            for (member, score) in sources.iter().flat_map(Source::iter) {
-                union.entry(member).and_modify(|sum| *sum = aggregate.apply(*sum, score)).or_insert(score);
-            }
-            union.into_iter().map(copied).collect::<Result<_, _>>()?
+            let merge = |sum, score| aggregate.apply(sum, score);
+            Union::of(seed, sources.iter().map(Source::iter), merge)
+                .into_iter()
+                .map(copied)
+                .collect::<Result<_, _>>()?
         }
         Operation::Intersection => first
             .iter()
@@ -297,10 +302,11 @@ fn combine(txn: &Txn<'_>, request: &Request<'_, '_>, reply: &ReplyBuf) -> Result
             .collect::<Result<_, _>>()?,
         Operation::Difference => first
             .iter()
-            .filter(|(member, _)| others.iter().all(|other| other.score(seed, member).is_none()))
+            .filter(|(member, _)| others.iter().all(|other| other.score(seed, *member).is_none()))
             .map(copied)
             .collect::<Result<_, _>>()?,
     };
-    members.sort_by(|a, b| a.1.partial_cmp(&b.1).unwrap_or(std::cmp::Ordering::Equal).then_with(|| a.0.cmp(&b.0)));
+    // The members mostly form a few ascending runs, which this sort merges.
+    members.sort_by(|a, b| a.1.partial_cmp(&b.1).unwrap_or(Ordering::Equal).then_with(|| a.0.cmp(&b.0)));
     Ok(members)
 }

@@ -7,7 +7,7 @@ use super::options::{int, is, rank_range};
 use super::sorted_sets::reply_scored;
 use super::{CommandError, CommandResult};
 use crate::engine::{CopyBudget, Txn};
-use crate::keyspace::{Key, SortedSet};
+use crate::keyspace::{Key, SortedSetRef};
 use crate::record::Change;
 use crate::resp::{ReplyBuf, parse_double};
 
@@ -50,7 +50,7 @@ impl<'a> RangeSpec<'a> {
     }
 
     /// The ranks of the members in the range. With `reverse`, ranks given by the client count from the end.
-    fn ranks(&self, set: &SortedSet, reverse: bool) -> Range<usize> {
+    fn ranks(&self, set: SortedSetRef<'_>, reverse: bool) -> Range<usize> {
         let (start, end) = match *self {
             Self::Ranks(start, end) => {
                 let range = rank_range(start, end, set.len());
@@ -63,14 +63,14 @@ impl<'a> RangeSpec<'a> {
             Self::Members(low, high) => (
                 set.partition_point(|_, member| match low {
                     MemberBound::BeforeAll => false,
-                    MemberBound::Including(bound) => member < bound,
-                    MemberBound::Excluding(bound) => member <= bound,
+                    MemberBound::Including(bound) => *member.text() < *bound,
+                    MemberBound::Excluding(bound) => *member.text() <= *bound,
                     MemberBound::AfterAll => true,
                 }),
                 set.partition_point(|_, member| match high {
                     MemberBound::BeforeAll => false,
-                    MemberBound::Including(bound) => member <= bound,
-                    MemberBound::Excluding(bound) => member < bound,
+                    MemberBound::Including(bound) => *member.text() <= *bound,
+                    MemberBound::Excluding(bound) => *member.text() < *bound,
                     MemberBound::AfterAll => true,
                 }),
             ),
@@ -122,7 +122,9 @@ pub(crate) fn zrangestore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
         Some(set) => {
             let ranks = options.apply_limit(spec.ranks(set, options.reverse));
             let members = set.range(ranks.start, ranks.end, false);
-            members.map(|(member, score)| Ok((budget.copy(member)?, score))).collect::<Result<_, CommandError>>()?
+            members
+                .map(|(member, score)| Ok((budget.copy(&member.text())?, score)))
+                .collect::<Result<_, CommandError>>()?
         }
     };
     store(txn, &to, members, reply)
@@ -273,7 +275,7 @@ fn reply_range(
         reply_scored(members, ranks.len(), true, reply);
     } else {
         reply.array(ranks.len());
-        members.for_each(|(member, _)| reply.bulk(member));
+        members.for_each(|(member, _)| reply.bulk(&member.text()));
     }
     Ok(())
 }
@@ -328,12 +330,13 @@ const REMOVAL_BATCH: usize = 64;
 
 fn remove_ranks(txn: &mut Txn<'_>, key: &Key<'_>, ranks: Range<usize>) -> CommandResult {
     let Some(set) = txn.sorted_set(key)?.filter(|_| !ranks.is_empty()) else { return Ok(()) };
-    let bytes = set.range(ranks.start, ranks.end, false).map(|(member, _)| member.len()).sum();
+    let bytes = set.range(ranks.start, ranks.end, false).map(|(member, _)| member.text_len()).sum();
     txn.reserve_removal(ranks.len(), bytes)?;
     for removed in (0..ranks.len()).step_by(REMOVAL_BATCH) {
         let Some(set) = txn.sorted_set(key)? else { break };
         let end = ranks.start + REMOVAL_BATCH.min(ranks.len() - removed);
-        let batch: Vec<Vec<u8>> = set.range(ranks.start, end, false).map(|(member, _)| member.to_vec()).collect();
+        let batch: Vec<Vec<u8>> =
+            set.range(ranks.start, end, false).map(|(member, _)| member.text().to_vec()).collect();
         for member in &batch {
             txn.apply(key, &Change::ZDel { member });
         }

@@ -3,7 +3,7 @@
 use super::options::{float, is, non_negative, signed_count, signed_pair_count};
 use super::{CommandError, CommandResult};
 use crate::engine::{CopyBudget, Txn};
-use crate::keyspace::{Entry, Key, SortedSet, ValueRef};
+use crate::keyspace::{Entry, Item, Key, SortedSetRef, ValueRef};
 use crate::record::Change;
 use crate::resp::{Protocol, ReplyBuf};
 
@@ -217,7 +217,7 @@ fn pop(txn: &mut Txn<'_>, args: &[&[u8]], highest: bool, reply: &mut ReplyBuf) -
     let popped = pop_members(txn, &key, count.unwrap_or(1), highest, reply)?;
     // Without a count, the reply is one flat pair. With a count, RESP3 nests the pairs.
     reply_scored(
-        popped.iter().map(|(member, score)| (member.as_slice(), *score)),
+        popped.iter().map(|(member, score)| (Item::Bytes(member), *score)),
         popped.len(),
         count.is_some(),
         reply,
@@ -240,7 +240,9 @@ pub(super) fn pop_members(
             let amount = count.min(set.len());
             let range = if highest { set.len() - amount..set.len() } else { 0..amount };
             let chosen = set.range(range.start, range.end, highest);
-            chosen.map(|(member, score)| Ok((copies.copy(member)?, score))).collect::<Result<_, CommandError>>()?
+            chosen
+                .map(|(member, score)| Ok((copies.copy(&member.text())?, score)))
+                .collect::<Result<_, CommandError>>()?
         }
     };
     txn.reserve_removal(popped.len(), popped.iter().map(|(member, _)| member.len()).sum())?;
@@ -254,7 +256,7 @@ pub(super) fn pop_members(
 /// Replies with members and their scores: as nested pairs if `nest` is set and the protocol is RESP3, or else as a flat
 /// array.
 pub(super) fn reply_scored<'a>(
-    scored: impl Iterator<Item = (&'a [u8], f64)>,
+    scored: impl Iterator<Item = (Item<'a>, f64)>,
     len: usize,
     nest: bool,
     reply: &mut ReplyBuf,
@@ -265,7 +267,7 @@ pub(super) fn reply_scored<'a>(
         if nested {
             reply.array(2);
         }
-        reply.bulk(member);
+        reply.bulk(&member.text());
         reply.double(score);
     }
 }
@@ -283,7 +285,7 @@ pub(crate) fn zrandmember(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
     let set = txn.sorted_set(&key)?;
     let Some(count) = count else {
         match set.and_then(|set| set.sample(&mut rng)) {
-            Some((member, _)) => reply.bulk(member),
+            Some((member, _)) => reply.bulk(&member.text()),
             None => reply.null(),
         }
         return Ok(());
@@ -293,7 +295,7 @@ pub(crate) fn zrandmember(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
         return Ok(());
     };
     let amount = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
-    let chosen: Vec<(&[u8], f64)> = if count < 0 {
+    let chosen: Vec<_> = if count < 0 {
         let amount = amount.min(super::hashes::RANDOM_COUNT_MAX);
         (0..amount).filter_map(|_| set.sample(&mut rng)).collect()
     } else {
@@ -303,7 +305,7 @@ pub(crate) fn zrandmember(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
         reply_scored(chosen.iter().copied(), chosen.len(), true, reply);
     } else {
         reply.array(chosen.len());
-        chosen.iter().for_each(|(member, _)| reply.bulk(member));
+        chosen.iter().for_each(|(member, _)| reply.bulk(&member.text()));
     }
     Ok(())
 }
@@ -314,7 +316,7 @@ fn score_of(txn: &mut Txn<'_>, key: &Key<'_>, member: &[u8]) -> Result<Option<f6
 }
 
 impl Txn<'_> {
-    pub(crate) fn sorted_set(&mut self, key: &Key<'_>) -> Result<Option<&SortedSet>, CommandError> {
+    pub(crate) fn sorted_set(&mut self, key: &Key<'_>) -> Result<Option<SortedSetRef<'_>>, CommandError> {
         match self.entry(key).map(Entry::value) {
             None => Ok(None),
             Some(ValueRef::SortedSet(set)) => Ok(Some(set)),

@@ -229,7 +229,7 @@ fn prefetch_expected(seed: Seed, lane: &Lane, batch: &[ExpectedItem<'_>]) {
             (Item::WholeKey(..), Some(key)) => keys.push(key),
             (Item::Part(Part::Element(name)), Some(key)) => {
                 let value = lane.likely_entry(key.db, key.slot, key.hash).and_then(Entry::heap_value);
-                elements.extend(value.map(|value| (value, seed.hash(name))));
+                elements.extend(value.map(|value| (value, seed.hash(&name.text()))));
             }
             _ => {}
         }

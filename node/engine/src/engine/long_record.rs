@@ -20,8 +20,9 @@ const RECORD_BYTES_MAX: usize = (2 << 30) - LONG_RECORD_BYTES;
 const HEADROOM_DIVISOR: u64 = 16;
 /// The lower bound of that headroom, for small memory limits.
 const HEADROOM_BYTES_MIN: u64 = (32 << 20) + LONG_RECORD_BYTES as u64;
-/// An entry's description (the changes that recreate it) is at most this many times its size in memory.
-const DESCRIPTION_FACTOR_MAX: usize = 8;
+/// An entry's description (the changes that recreate it) is at most this many times its size in memory. A small integer
+/// takes one byte in a list, and up to nine in a record.
+const DESCRIPTION_FACTOR_MAX: usize = 10;
 /// The approximate overhead of removing one member in a record: the opcode and the member's length.
 const REMOVAL_BYTES: usize = 3;
 

@@ -5,7 +5,7 @@
 //! expiry (8, if there is room for one) │ value (16, unless there is an area) │ key │ area │ extension │
 //! the second byte of the encoded database (if it needs two)
 //! ```
-//! The area stores a short string or the fields of a small hash inline. The header describes the whole layout, so a
+//! The area stores a short string or a small collection inline. The header describes the whole layout, so a
 //! table needs only an 8-byte pointer per entry, and a lookup that has found the pointer needs just one more memory
 //! access. The table's tag for the entry is stored in the pointer's spare bits (`tagged`).
 //!
@@ -52,8 +52,8 @@ struct Shape(u32);
 const EXPIRY: u8 = 1;
 /// Form flag: the block holds a `Value` instead of an inline value (an area).
 const VALUE: u8 = 2;
-/// Form flag: the inline value is a hash.
-const HASH: u8 = 4;
+/// Form flag: the inline value is a collection.
+const COLLECTION: u8 = 4;
 /// Form flag: [`Lengths`] follows the header.
 const LENGTHS: u8 = 8;
 
@@ -115,7 +115,7 @@ impl Shape {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Area {
     String,
-    Hash,
+    Collection,
 }
 
 const HEADER_BYTES: usize = size_of::<Header>();
@@ -143,7 +143,7 @@ impl Block {
         expires: Option<u64>,
         extension: &[&[u8]],
     ) -> Self {
-        let form = if area == Area::Hash { HASH } else { 0 };
+        let form = if area == Area::Collection { COLLECTION } else { 0 };
         let block = Self::new(db, key, len_of(parts), form, expires, extension);
         // SAFETY: `new` allocated the total length of `parts` after the key, and the block is not shared yet (1, 3).
         unsafe { block.write_parts(block.area_offset(), parts) };
@@ -428,7 +428,7 @@ fn len_of(parts: &[&[u8]]) -> usize {
 }
 
 fn area_of(shape: Shape) -> Area {
-    if shape.has(HASH) { Area::Hash } else { Area::String }
+    if shape.has(COLLECTION) { Area::Collection } else { Area::String }
 }
 
 fn expiry_offset(form: u8) -> usize {
@@ -468,7 +468,7 @@ mod tests {
                 (above, b"string"),
             ] {
                 let (head, tail) = string.split_at(string.len() / 2);
-                let mut block = Block::with_area(db, key, Area::Hash, &[head, tail], expires);
+                let mut block = Block::with_area(db, key, Area::Collection, &[head, tail], expires);
                 block.set_usage(9);
                 assert_eq!(block.tag(), 0);
                 block.set_tag(0xffff);
@@ -476,7 +476,7 @@ mod tests {
                 assert_eq!(block.tag(), 0x8001);
                 assert_eq!(
                     (block.db(), block.key(), block.area(), block.usage()),
-                    (db, key, Some((Area::Hash, string)), 9)
+                    (db, key, Some((Area::Collection, string)), 9)
                 );
                 assert_eq!(block.expires(), expires.unwrap_or(0));
                 assert_eq!(block.set_expires(8), expires.is_some());

@@ -63,75 +63,22 @@ impl Lane {
                 entry.set_expires_at(at);
                 Ok(())
             }),
-            Change::HashSet { field, value } => self.change(
-                key,
-                now,
-                || Entry::with_field(key.db, key.bytes, seed, field, value),
-                |entry| entry.set_field(seed, field, value).then_some(()).ok_or(BadRecord::Diverged),
-            ),
-            Change::HashExpire { field, at } => {
-                self.change_present(key, now, |entry| {
-                    entry.set_field_expiry(seed, field, at).then_some(()).ok_or(BadRecord::Diverged)
-                })?;
+            Change::HashSet { .. } => self.grow(key, now, Kind::Hash, change),
+            Change::SetAdd { .. } => self.grow(key, now, Kind::Set, change),
+            Change::ZSet { .. } => self.grow(key, now, Kind::SortedSet, change),
+            Change::ListInsert { .. } => self.grow(key, now, Kind::List, change),
+            Change::HashExpire { at, .. } => {
+                self.shrink(key, now, |entry| entry.change_collection(seed, change))?;
                 if let Some(at) = at {
                     self.schedule_expiry(key, at);
                 }
                 Ok(())
             }
-            Change::HashDel { field } => self.shrink_entry(key, now, |entry| entry.remove_field(seed, field)),
-            Change::ZSet { member, score } => self.update(
-                key,
-                now,
-                || Value::SortedSet(Box::default()),
-                |stored| match stored {
-                    Value::SortedSet(set) if !score.is_nan() => {
-                        set.set(seed, member, score);
-                        Ok(())
-                    }
-                    _ => Err(BadRecord::Diverged),
-                },
-            ),
-            Change::ZDel { member } => self.shrink(key, now, |value| match value {
-                Value::SortedSet(set) => set.remove(seed, member),
-                _ => false,
-            }),
-            Change::SetAdd { member } => self.update(
-                key,
-                now,
-                || Value::Set(Box::default()),
-                |stored| match stored {
-                    Value::Set(set) => {
-                        set.add(seed, member);
-                        Ok(())
-                    }
-                    _ => Err(BadRecord::Diverged),
-                },
-            ),
-            Change::SetDel { member } => self.shrink(key, now, |value| match value {
-                Value::Set(set) => set.remove(seed, member),
-                _ => false,
-            }),
-            Change::ListInsert { index, value } => {
-                let index = usize::try_from(index).map_err(|_| BadRecord::Diverged)?;
-                self.update(
-                    key,
-                    now,
-                    || Value::List(Box::default()),
-                    |stored| match stored {
-                        Value::List(list) if index <= list.len() => {
-                            list.insert(index, value);
-                            Ok(())
-                        }
-                        _ => Err(BadRecord::Diverged),
-                    },
-                )
-            }
-            Change::ListReplace { index, value } => {
-                self.shrink(key, now, |entry| match (entry, usize::try_from(index)) {
-                    (Value::List(list), Ok(index)) => list.replace(index, value),
-                    _ => false,
-                })
-            }
+            Change::HashDel { .. }
+            | Change::SetDel { .. }
+            | Change::ZDel { .. }
+            | Change::ListReplace { .. }
+            | Change::ListRemove { .. } => self.shrink(key, now, |entry| entry.change_collection(seed, change)),
             Change::Stream(change) => self.update(
                 key,
                 now,
@@ -141,16 +88,24 @@ impl Lane {
                     _ => Err(BadRecord::Diverged),
                 },
             ),
-            Change::ListRemove { index, count } => {
-                self.shrink(key, now, |value| match (value, usize::try_from(index), usize::try_from(count)) {
-                    (Value::List(list), Ok(index), Ok(count)) => list.remove(index, count),
-                    _ => false,
-                })
-            }
         }
     }
 
-    /// Modifies any value except a short string. If the key is absent, starts from `empty()`.
+    /// Applies a change that adds an element to a collection. If the key is absent, starts from an empty one of `kind`.
+    fn grow(&mut self, key: &Key<'_>, now: UnixMs, kind: Kind, change: &Change<'_>) -> Result<(), BadRecord> {
+        let seed = self.seed;
+        let add = |entry: &mut Entry| entry.change_collection(seed, change).then_some(()).ok_or(BadRecord::Diverged);
+        let mut created = Ok(());
+        let create = || {
+            let mut entry = Entry::empty(key.db, key.bytes, kind);
+            created = add(&mut entry);
+            entry
+        };
+        self.change(key, now, create, add)?;
+        created
+    }
+
+    /// Modifies a value that is never inline. If the key is absent, starts from `empty()`.
     fn update(
         &mut self,
         key: &Key<'_>,
@@ -172,17 +127,9 @@ impl Lane {
         created
     }
 
-    /// Modifies the value of an entry, which must exist, and removes the entry if that leaves an empty collection.
-    fn shrink(&mut self, key: &Key<'_>, now: UnixMs, change: impl FnOnce(&mut Value) -> bool) -> Result<(), BadRecord> {
-        self.shrink_entry(key, now, |entry| entry.value_mut().is_some_and(change))
-    }
-
-    fn shrink_entry(
-        &mut self,
-        key: &Key<'_>,
-        now: UnixMs,
-        change: impl FnOnce(&mut Entry) -> bool,
-    ) -> Result<(), BadRecord> {
+    /// Modifies an entry, which must exist, and removes it if that leaves an empty collection. `change` returns whether
+    /// it fits the value.
+    fn shrink(&mut self, key: &Key<'_>, now: UnixMs, change: impl FnOnce(&mut Entry) -> bool) -> Result<(), BadRecord> {
         let mut is_empty = false;
         self.change_present(key, now, |entry| {
             let fits = change(entry);

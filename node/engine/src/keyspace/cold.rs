@@ -226,7 +226,8 @@ impl Change<'_> {
 
 impl Entry {
     /// Whether another member may have this value in its disk tier, and so know only the digest of the whole value. The
-    /// size limit for collections is doubled, because that member may encode the collection differently.
+    /// size limit for collections is doubled, because that member may encode the collection differently. The
+    /// largest difference is a packed hash or set of 512 elements, which takes less than that limit as a table.
     pub(crate) fn may_be_cold_elsewhere(&self) -> bool {
         match self.value() {
             _ if is_bucket(self.db()) => false,
@@ -244,7 +245,7 @@ impl Entry {
     pub(crate) fn warmed(&self, seed: Seed, payload: &[u8]) -> Option<Self> {
         let mut warm = match self.cold()?.kind {
             Kind::String => self.with_string(payload),
-            kind => self.with_value(with_kind!(kind, Type => Type::load_tier_payload(seed, payload))?),
+            kind => self.with_collection(seed, kind, payload)?,
         };
         warm.set_usage(self.usage());
         Some(warm)

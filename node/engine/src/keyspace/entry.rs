@@ -1,5 +1,7 @@
 //! An entry: a key, its value, its expiry and how recently or how often it was used.
 
+mod collections;
+
 use std::fmt;
 
 use ringmaster_ring::Database;
@@ -8,21 +10,18 @@ use super::block::{AREA_BYTES_MAX, Area, Block};
 use super::cold::Cold;
 use super::extension::{Extension, Marks};
 use super::hash::Seed;
-use super::packed::{PACKED_ITEM_BYTES_MAX, PackedElement, PackedRef};
 use super::prefetch::prefetch_lines;
 use super::relocator::Relocator;
 use super::size_class::allocated;
 use super::table::{Element, POINTER_BYTES};
 use super::usage::Usage;
-use super::value::{DataType, ExpiringHash, Hash, HashRef, Value, ValueRef, digest_of, with_value};
+use super::value::{DataType, Value, ValueRef, digest_of, with_value};
 use crate::record::{BadRecord, Change};
 use crate::time::UnixMs;
 
 /// A longer string gets a separate allocation, so that a growing string does not reallocate the entry each time.
 const SHORT_BYTES_MAX: usize = 1 << 10;
-/// A hash whose fields need more bytes also gets a separate allocation.
-const SMALL_HASH_BYTES_MAX: usize = 255;
-const _: () = assert!(SHORT_BYTES_MAX <= AREA_BYTES_MAX && SMALL_HASH_BYTES_MAX <= AREA_BYTES_MAX);
+const _: () = assert!(SHORT_BYTES_MAX <= AREA_BYTES_MAX);
 
 pub(crate) struct Entry(Block);
 
@@ -139,7 +138,7 @@ impl Entry {
     pub(crate) fn value(&self) -> ValueRef<'_> {
         match (self.0.area(), self.0.value()) {
             (_, Some(value)) => value.view(),
-            (Some((Area::Hash, area)), None) => ValueRef::Hash(HashRef::Packed(fields_of(area))),
+            (Some((Area::Collection, area)), None) => collections::view(area),
             (area, None) => ValueRef::String(area.unwrap_or((Area::String, &[])).1),
         }
     }
@@ -177,86 +176,6 @@ impl Entry {
         Self::extended((self.db(), self.key()), string, self.expires_at(), &extension, stamp)
     }
 
-    /// An entry with a hash of one field.
-    pub(crate) fn with_field(db: Database, key: &[u8], seed: Seed, field: &[u8], value: &[u8]) -> Self {
-        let mut entry = Self(Block::with_area(db, key, Area::Hash, &[&[0]], None));
-        entry.set_field(seed, field, value);
-        entry
-    }
-
-    /// Sets a field of a hash. Returns false if the entry is not a hash.
-    pub(crate) fn set_field(&mut self, seed: Seed, field: &[u8], value: &[u8]) -> bool {
-        let items = match self.0.area() {
-            Some((Area::Hash, area)) => fields_of(area),
-            _ => {
-                self.persist_field(field);
-                return self.change_hash(|hash| hash.set(seed, field, value)).is_some();
-            }
-        };
-        match items.find(field) {
-            Some(PackedElement { offset, items: [_, old], .. }) if old.len() == value.len() => {
-                // Skip the field count, the field, and the length bytes of the field and the value.
-                let at = offset + field.len() + 3;
-                let target = self.0.area_mut().and_then(|(_, area)| area.get_mut(at..at + value.len()));
-                if let Some(target) = target {
-                    target.copy_from_slice(value);
-                }
-                true
-            }
-            None if field.len().max(value.len()) <= PACKED_ITEM_BYTES_MAX
-                && items.bytes().len() + field.len() + value.len() + 2 < SMALL_HASH_BYTES_MAX =>
-            {
-                let count = [items.len() as u8 + 1];
-                let parts = [&count, items.bytes(), &[field.len() as u8], field, &[value.len() as u8], value];
-                let longer = self.with_area(Area::Hash, &parts);
-                drop(self.replace(longer));
-                true
-            }
-            _ => self.change_hash(|hash| hash.set(seed, field, value)).is_some(),
-        }
-    }
-
-    /// Removes a field from a hash, which may become empty. Returns whether the field existed.
-    pub(crate) fn remove_field(&mut self, seed: Seed, field: &[u8]) -> bool {
-        self.persist_field(field);
-        self.change_hash(|hash| hash.remove(seed, field)).unwrap_or(false)
-    }
-
-    /// Sets or clears the expiry of a hash field. Returns whether the field exists.
-    pub(crate) fn set_field_expiry(&mut self, seed: Seed, field: &[u8], at: Option<UnixMs>) -> bool {
-        let ValueRef::Hash(hash) = self.value() else { return false };
-        if hash.get(seed, field).is_none() {
-            return false;
-        }
-        let Some(at) = at else {
-            self.persist_field(field);
-            return true;
-        };
-        if !matches!(hash, HashRef::Expiring(_)) {
-            let fields = if let Some((_, area)) = self.0.area() {
-                Hash::Packed(fields_of(area).to_packed())
-            } else {
-                let Some(Value::Hash(hash)) = self.0.value_mut() else { return false };
-                std::mem::take(&mut **hash)
-            };
-            self.replace_value(Value::ExpiringHash(Box::new(ExpiringHash::new(seed, fields))));
-        }
-        if let Some(Value::ExpiringHash(hash)) = self.0.value_mut() {
-            hash.set_expiry(field, at);
-        }
-        true
-    }
-
-    /// Clears a field's expiry. If no expiring field remains, the hash becomes an ordinary one again.
-    fn persist_field(&mut self, field: &[u8]) {
-        if let Some(value) = self.0.value_mut()
-            && let Value::ExpiringHash(hash) = value
-            && let Some(fields) = hash.persist(field)
-        {
-            *value = Value::Hash(Box::new(fields));
-        }
-    }
-
     /// When the next field of a hash expires.
     pub(crate) fn next_field_expiry(&self) -> Option<UnixMs> {
         match self.0.value() {
@@ -265,56 +184,14 @@ impl Entry {
         }
     }
 
-    /// Modifies a hash, then stores it inline or separately according to its new size. `None` if the entry is not a
-    /// hash.
-    fn change_hash<R>(&mut self, change: impl FnOnce(&mut Hash) -> R) -> Option<R> {
-        let (result, changed) = if let Some((Area::Hash, area)) = self.0.area() {
-            let mut hash = Hash::Packed(fields_of(area).to_packed());
-            (change(&mut hash), hash)
-        } else {
-            let hash = match self.0.value_mut() {
-                Some(Value::Hash(hash)) => hash,
-                Some(Value::ExpiringHash(hash)) => return Some(change(&mut hash.fields)),
-                _ => return None,
-            };
-            let result = change(hash);
-            if !matches!(hash.view(), HashRef::Packed(packed) if packed.bytes().len() < SMALL_HASH_BYTES_MAX / 2) {
-                return Some(result);
-            }
-            (result, std::mem::take(&mut **hash))
-        };
-        let other = match changed.view() {
-            HashRef::Packed(packed) if packed.bytes().len() < SMALL_HASH_BYTES_MAX => {
-                self.with_area(Area::Hash, &[&[packed.len() as u8], packed.bytes()])
-            }
-            _ => {
-                self.replace_value(Value::Hash(Box::new(changed)));
-                return Some(result);
-            }
-        };
-        drop(self.replace(other));
-        Some(result)
-    }
-
-    /// Replaces the value, keeping the key and the expiry.
-    fn replace_value(&mut self, value: Value) {
-        let expires = self.expires_at().map(encode_expiry);
-        let other = Self(Block::with_value(self.0.db(), self.0.key(), value, expires));
-        drop(self.replace(other));
-    }
-
-    /// Returns a new entry with the same key and expiry, and an inline value concatenated from `parts`.
-    fn with_area(&self, area: Area, parts: &[&[u8]]) -> Self {
-        Self(Block::with_area(self.0.db(), self.0.key(), area, parts, self.expires_at().map(encode_expiry)))
-    }
-
     /// Like [`Entry::heap_value`], but mutable.
     pub(crate) fn value_mut(&mut self) -> Option<&mut Value> {
         self.0.value_mut()
     }
 
     pub(crate) fn is_empty_collection(&self) -> bool {
-        self.0.value().is_some_and(Value::is_empty_collection) || matches!(self.0.area(), Some((Area::Hash, [0, ..])))
+        // The area of an empty collection has only its header.
+        self.0.value().is_some_and(Value::is_empty_collection) || matches!(self.0.area(), Some((Area::Collection, [_])))
     }
 
     pub(crate) fn expires_at(&self) -> Option<UnixMs> {
@@ -341,6 +218,17 @@ impl Entry {
     pub(crate) fn renamed(mut self, db: Database, key: &[u8]) -> Self {
         let expires = self.expires_at().map(encode_expiry);
         self.move_into_new(db, key, expires)
+    }
+
+    /// Returns a copy of the value, the expiry and the extension under another key. `None` if the value is in the disk
+    /// tier.
+    #[cfg_attr(not(test), expect(dead_code, reason = "COPY still replays the changes that recreate a value"))]
+    pub(crate) fn duplicate(&self, db: Database, key: &[u8]) -> Option<Self> {
+        let (expires, extension) = (self.expires_at().map(encode_expiry), &[self.0.extension()]);
+        Some(Self(match self.0.area() {
+            Some((area, bytes)) => Block::extended_area(db, key, area, &[bytes], expires, extension),
+            None => Block::extended_value(db, key, self.0.value()?.duplicate()?, expires, extension),
+        }))
     }
 
     /// Moves the value and the extension into a new entry. `self` must not be used afterwards, except to drop it.
@@ -536,12 +424,6 @@ fn with_parts<R>(extension: &Extension<'_>, stamp: u64, write: impl FnOnce(&[&[u
 /// Encodes an expiry for a block. 0 means no expiry, so time 0 becomes 1, which is equally in the past.
 fn encode_expiry(UnixMs(at): UnixMs) -> u64 {
     at.max(1)
-}
-
-/// The fields of a small hash. The area's first byte is their count.
-fn fields_of(area: &[u8]) -> PackedRef<'_, 2> {
-    let (&count, items) = area.split_first().unwrap_or((&0, &[]));
-    PackedRef::new(items, usize::from(count))
 }
 
 /// The placeholder that is left where a value was taken out.

@@ -67,7 +67,11 @@ impl Lane {
     /// Up to `count_max` expired fields of a hash, earliest first.
     pub(crate) fn expired_fields(&self, key: &Key<'_>, now: UnixMs, count_max: usize) -> Vec<Box<[u8]>> {
         let Some(ValueRef::Hash(hash)) = self.entry(key).map(|entry| entry.value()) else { return Vec::new() };
-        hash.expiries().take(count_max).take_while(|(_, at)| *at <= now).map(|(field, _)| field.into()).collect()
+        hash.expiries()
+            .take(count_max)
+            .take_while(|(_, at)| *at <= now)
+            .map(|(field, _)| (*field.text()).into())
+            .collect()
     }
 
     /// Schedules a hash to be swept again when its next field expires.

@@ -1,362 +1,372 @@
-//! A small collection in one allocation: the representation of small hashes, sets and sorted sets.
+//! A small collection as one run of encoded [`Item`]s: the representation of small hashes, sets, sorted sets and lists.
 //!
 //! ```text
-//! collection = element*        element = item{N}        item = length:u8 byte*
+//! collection = element* mark*        element = item{N}        mark = tag:u8 size:u8
 //! ```
-//! The first item of an element is its name, which is unique and is used for lookups. A collection of more than a few
-//! elements also keeps an index with one `Mark` per element: its offset, and an 8-bit hash of its name. A lookup then
-//! reads only that index and the matching element. Modifications take time proportional to the collection's size, which
-//! is why it stays small: see [`PACKED_ELEMENTS_MAX`] and [`PACKED_ITEM_BYTES_MAX`].
+//! The first item of an element is its name, which is used for lookups. The smallest collections are stored inline in
+//! their entries, without marks. A [`Packed`] has its own allocation, and one mark per element: an 8-bit hash of its
+//! name, and its size in bytes. A lookup then reads only the marks and the matching element. Modifications take time
+//! proportional to the collection's size, which is why it stays small.
+
+use std::ops::Range;
 
 use super::relocator::Relocator;
+use super::size_class::{heap_allocated, resize_range};
+use super::value::item::{Item, copy_parts, with_encoded};
+use super::value::level_13::Tally;
 
-/// A collection with more elements is converted to a table.
-pub(crate) const PACKED_ELEMENTS_MAX: usize = 128;
-/// A collection with a longer item is converted to a table.
-pub(crate) const PACKED_ITEM_BYTES_MAX: usize = 64;
-/// Collections with at least this many elements have a lookup index (`marks`).
-const MARKED_ELEMENTS_MIN: usize = 16;
-const _: () = assert!(PACKED_ITEM_BYTES_MAX <= u8::MAX as usize);
-const _: () =
-    assert!(PACKED_ELEMENTS_MAX * 2 * (PACKED_ITEM_BYTES_MAX + 1) <= u16::MAX as usize, "marks name any offset");
+/// A [`Packed`] holds no longer item. Valkey's listpacks have the same limit.
+const ITEM_BYTES_MAX: usize = 64;
+const _: () = assert!(2 * (ITEM_BYTES_MAX + 1) <= u8::MAX as usize, "a mark holds the size of any element");
+/// A lookup tests this many marks at once, which the compiler does with vector instructions.
+const MARKS_AT_ONCE: usize = 16;
 
+type Mark = [u8; 2];
+
+/// A packed collection of at most `LEN_MAX` elements, in its own allocation.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Packed<const N: usize> {
+pub(crate) struct Packed<const N: usize, const LEN_MAX: usize> {
     bytes: Vec<u8>,
-    len: usize,
-    #[allow(clippy::box_collection, reason = "most collections are too small for marks")]
-    marks: Option<Box<Vec<Mark>>>,
+    tally: Tally,
 }
 
 /// A packed collection, wherever it is stored.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PackedRef<'a, const N: usize> {
     bytes: &'a [u8],
-    len: usize,
-    marks: Option<&'a [Mark]>,
+    len: u32,
+    has_marks: bool,
 }
 
+/// The position of consecutive elements. Without elements, it is an insertion point.
 #[derive(Debug, Clone, Copy)]
-struct Mark {
-    tag: u8,
-    /// Little-endian bytes rather than a `u16`, so that a `Mark` takes only three bytes.
-    offset: [u8; 2],
+pub(super) struct Span {
+    pub(super) index: usize,
+    pub(super) count: usize,
+    pub(super) offset: usize,
+    pub(super) size: usize,
 }
 
-/// An element and its position.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct PackedElement<'a, const N: usize> {
-    pub(crate) index: usize,
-    /// The byte offset of its first item.
-    pub(crate) offset: usize,
-    pub(crate) items: [&'a [u8]; N],
-}
+/// A packed collection that can be modified: a [`Packed`], or a collection inline in its entry.
+pub(super) trait PackedMut<const N: usize> {
+    fn view(&self) -> PackedRef<'_, N>;
 
-impl<'a, const N: usize> PackedElement<'a, N> {
-    fn name(&self) -> &'a [u8] {
-        self.items.first().copied().unwrap_or_default()
+    /// Replaces the elements of `span` with one element, or with none. Returns false, and changes nothing, if the
+    /// result would be too large for this representation. A removal always succeeds.
+    fn splice(&mut self, span: Span, element: Option<[Item<'_>; N]>) -> bool;
+
+    /// Removes the element with this name. Returns whether it existed.
+    fn remove(&mut self, name: &[u8]) -> bool {
+        let found = self.view().find(Item::of(name)).map(|(span, _)| span);
+        found.is_some_and(|span| self.splice(span, None))
+    }
+
+    /// Removes a range of elements. Returns false, and removes nothing, if they are not all there.
+    fn remove_range(&mut self, range: Range<usize>) -> bool {
+        self.view().span(range).is_some_and(|span| self.splice(span, None))
     }
 }
 
-impl Mark {
-    fn new(name: &[u8], offset: usize) -> Self {
-        Self { tag: tag_of(name), offset: (offset as u16).to_le_bytes() }
+impl Span {
+    fn point(index: usize, offset: usize) -> Self {
+        Self { index, count: 0, offset, size: 0 }
     }
 
-    fn offset(self) -> usize {
-        usize::from(u16::from_le_bytes(self.offset))
-    }
-
-    /// Adjusts the offset after preceding data has changed in length from `before` to `after`.
-    fn shift(&mut self, before: usize, after: usize) {
-        self.offset = ((self.offset() + after - before) as u16).to_le_bytes();
+    pub(super) fn bytes(self) -> Range<usize> {
+        self.offset..self.offset + self.size
     }
 }
 
 impl<'a, const N: usize> PackedRef<'a, N> {
-    /// A view of `len` consecutive elements in `bytes`.
-    pub(crate) fn new(bytes: &'a [u8], len: usize) -> Self {
-        Self { bytes, len, marks: None }
+    /// A view of the `len` elements that fill `bytes`.
+    pub(super) fn new(bytes: &'a [u8], len: usize) -> Self {
+        Self { bytes, len: len as u32, has_marks: false }
     }
 
     /// The number of elements.
-    pub(crate) fn len(self) -> usize {
-        self.len
+    pub(super) fn len(self) -> usize {
+        self.len as usize
     }
 
-    pub(crate) fn bytes(self) -> &'a [u8] {
-        self.bytes
+    /// The encoded elements.
+    pub(super) fn bytes(self) -> &'a [u8] {
+        self.split().0
     }
 
-    pub(crate) fn iter(self) -> impl Iterator<Item = [&'a [u8]; N]> {
-        self.elements().map(|found| found.items)
+    /// The address that a lookup reads first.
+    pub(super) fn lookup_start(self) -> *const u8 {
+        if self.has_marks { self.split().1.as_ptr().cast() } else { self.bytes.as_ptr() }
     }
 
-    pub(crate) fn find(self, name: &[u8]) -> Option<PackedElement<'a, N>> {
-        let Some(marks) = self.marks else {
-            return self.elements().find(|found| is_same(found.name(), name));
-        };
-        let tag = tag_of(name);
-        let candidates = marks.iter().enumerate().filter(|(_, mark)| mark.tag == tag);
-        candidates.filter_map(|(index, mark)| self.read(index, mark.offset())).find(|found| found.name() == name)
+    /// Whether an item is longer than a [`Packed`] allows.
+    pub(super) fn has_long_item(self) -> bool {
+        !self.has_marks && self.iter().flatten().any(is_long)
     }
 
-    pub(crate) fn get(self, index: usize) -> Option<PackedElement<'a, N>> {
-        match self.marks {
-            Some(marks) => self.read(index, marks.get(index)?.offset()),
-            None => self.elements().nth(index),
-        }
+    #[inline]
+    pub(super) fn iter(self) -> impl Iterator<Item = [Item<'a>; N]> {
+        self.iter_from(0)
     }
 
-    /// The number of elements that satisfy the predicate, which must all come first.
-    pub(crate) fn partition_point(self, pred: impl Fn([&'a [u8]; N]) -> bool) -> usize {
-        match self.marks {
-            Some(marks) => {
-                marks.partition_point(|mark| self.read(0, mark.offset()).is_some_and(|found| pred(found.items)))
+    /// The elements from `index` on.
+    #[inline]
+    pub(super) fn iter_from(self, index: usize) -> impl Iterator<Item = [Item<'a>; N]> {
+        let mut rest = self.bytes().get(self.advance(Span::point(0, 0), index).offset..).unwrap_or_default();
+        std::iter::from_fn(move || take(&mut rest))
+    }
+
+    /// The elements from `start` up to, not including, `end`, last first.
+    pub(super) fn range_rev(self, start: usize, end: usize) -> impl Iterator<Item = [Item<'a>; N]> {
+        let count = end.min(self.len()).saturating_sub(start);
+        let mut elements = Vec::with_capacity(count);
+        elements.extend(self.iter_from(start).take(count));
+        elements.into_iter().rev()
+    }
+
+    /// The elements of `span`.
+    pub(super) fn within(self, span: Span) -> Self {
+        Self::new(self.bytes.get(span.bytes()).unwrap_or_default(), span.count)
+    }
+
+    pub(super) fn get(self, index: usize) -> Option<[Item<'a>; N]> {
+        self.iter_from(index).next()
+    }
+
+    /// The element with this name, which must come from [`Item::of`].
+    pub(super) fn find(self, name: Item<'_>) -> Option<(Span, [Item<'a>; N])> {
+        let (bytes, marks) = self.split();
+        let is_named = |items: &[Item<'_>; N]| items.first().is_some_and(|first| is_same(*first, name));
+        if !self.has_marks {
+            let mut rest = bytes;
+            for index in 0..self.len() {
+                let (offset, items) = (bytes.len() - rest.len(), take(&mut rest)?);
+                if is_named(&items) {
+                    return Some((Span { index, count: 1, offset, size: bytes.len() - rest.len() - offset }, items));
+                }
             }
-            None => self.iter().take_while(|items| pred(*items)).count(),
+            return None;
         }
-    }
-
-    pub(crate) fn to_packed(self) -> Packed<N> {
-        let mut packed = Packed { bytes: self.bytes.to_vec(), len: self.len, marks: None };
-        packed.build_marks();
-        packed
-    }
-
-    fn elements(self) -> impl Iterator<Item = PackedElement<'a, N>> {
-        let mut offset = 0;
-        (0..self.len).map_while(move |index| {
-            let found = self.read(index, offset)?;
-            offset += element_bytes(&found.items);
-            Some(found)
-        })
-    }
-
-    fn read(self, index: usize, offset: usize) -> Option<PackedElement<'a, N>> {
-        let mut rest = self.bytes.get(offset..)?;
-        let mut items: [&[u8]; N] = [&[]; N];
-        for item in &mut items {
-            let (&len, tail) = rest.split_first()?;
-            (*item, rest) = tail.split_at_checked(usize::from(len))?;
+        let tag = tag_of(name);
+        let find_among = |marks: &[Mark], Span { index, mut offset, .. }: Span| {
+            (index..).zip(marks).find_map(|(index, &[other, size])| {
+                let span = Span { index, count: 1, offset, size: size.into() };
+                offset += span.size;
+                let items = (other == tag).then(|| take(&mut bytes.get(span.offset..)?))??;
+                is_named(&items).then_some((span, items))
+            })
+        };
+        let (chunks, last) = marks.as_chunks::<MARKS_AT_ONCE>();
+        let mut start = Span::point(0, 0);
+        for chunk in chunks {
+            let has_tag =
+                chunk.iter().fold(false, |has, mark| has | (u16::from_le_bytes(*mark) & 0xff == u16::from(tag)));
+            if has_tag && let found @ Some(_) = find_among(chunk, start) {
+                return found;
+            }
+            start = Span::point(start.index + MARKS_AT_ONCE, start.offset + size_of_marked(chunk));
         }
-        Some(PackedElement { index, offset, items })
+        find_among(last, start)
+    }
+
+    /// The insertion point after the elements that satisfy the predicate, which must all come first.
+    pub(super) fn partition_point(self, pred: impl Fn([Item<'a>; N]) -> bool) -> Span {
+        let (bytes, mut low, mut high) = (self.bytes(), Span::point(0, 0), self.len());
+        while low.index < high {
+            // Without marks, skipping an element costs as much as testing it.
+            let middle = if self.has_marks { self.advance(low, (high - low.index) / 2) } else { low };
+            let mut rest = bytes.get(middle.offset..).unwrap_or_default();
+            if take(&mut rest).is_some_and(&pred) {
+                low = Span::point(middle.index + 1, bytes.len() - rest.len());
+            } else {
+                high = middle.index;
+            }
+        }
+        low
+    }
+
+    /// The position of a range of elements. `None` if they are not all there.
+    pub(super) fn span(self, range: Range<usize>) -> Option<Span> {
+        let count = range.end.checked_sub(range.start).filter(|_| range.end <= self.len())?;
+        let start = self.advance(Span::point(0, 0), range.start);
+        Some(Span { count, size: self.advance(start, count).offset - start.offset, ..start })
+    }
+
+    /// The insertion point after the last element.
+    pub(super) fn end(self) -> Span {
+        Span::point(self.len(), self.bytes().len())
+    }
+
+    /// The insertion point `count` elements after `from`, or at the end.
+    #[inline]
+    fn advance(self, from: Span, count: usize) -> Span {
+        let ((bytes, marks), index) = (self.split(), from.index.saturating_add(count));
+        if index >= self.len() {
+            return self.end();
+        }
+        if self.has_marks {
+            return Span::point(index, from.offset + size_of_marked(marks.get(from.index..index).unwrap_or_default()));
+        }
+        let mut rest = bytes.get(from.offset..).unwrap_or_default();
+        for _ in 0..count * N {
+            Item::take(&mut rest);
+        }
+        Span::point(index, bytes.len() - rest.len())
+    }
+
+    #[inline]
+    fn split(self) -> (&'a [u8], &'a [Mark]) {
+        let marks_bytes = if self.has_marks { self.len() * size_of::<Mark>() } else { 0 };
+        let (bytes, marks) = self.bytes.split_at_checked(self.bytes.len() - marks_bytes).unwrap_or_default();
+        (bytes, marks.as_chunks().0)
     }
 }
 
-impl<const N: usize> Packed<N> {
-    /// The number of elements.
-    pub(crate) fn len(&self) -> usize {
-        self.len
+impl<const N: usize, const LEN_MAX: usize> Packed<N, LEN_MAX> {
+    pub(super) fn tally(&self) -> Tally {
+        self.tally
     }
 
-    pub(crate) fn heap_bytes(&self) -> usize {
-        let marks =
-            self.marks.as_ref().map_or(0, |marks| size_of::<Vec<Mark>>() + marks.capacity() * size_of::<Mark>());
-        self.bytes.capacity() + marks
-    }
-
-    pub(crate) fn view(&self) -> PackedRef<'_, N> {
-        PackedRef { bytes: &self.bytes, len: self.len, marks: self.marks.as_ref().map(|marks| marks.as_slice()) }
-    }
-
-    /// Inserts an element before the one at `index`, or at the end. Its name must not be present yet.
-    pub(crate) fn insert(&mut self, index: usize, items: [&[u8]; N]) {
-        let offset = self.offset_of(index);
-        self.splice(offset, 0, &items);
-        self.len += 1;
-        match &mut self.marks {
-            Some(marks) => {
-                let name = items.first().copied().unwrap_or_default();
-                let index = index.min(marks.len());
-                let added = element_bytes(&items);
-                marks.iter_mut().skip(index).for_each(|mark| mark.shift(0, added));
-                marks.insert(index, Mark::new(name, offset));
-            }
-            None => self.build_marks(),
-        }
-    }
-
-    /// Replaces the items of an element. Its name must stay the same.
-    pub(crate) fn replace(&mut self, index: usize, items: [&[u8]; N]) {
-        let Some(PackedElement { offset, items: old, .. }) = self.view().get(index) else { return };
-        let (before, after) = (element_bytes(&old), element_bytes(&items));
-        self.splice(offset, before, &items);
-        if before != after {
-            self.marks
-                .iter_mut()
-                .flat_map(|marks| marks.iter_mut())
-                .skip(index + 1)
-                .for_each(|mark| mark.shift(before, after));
-        }
-    }
-
-    pub(crate) fn remove(&mut self, index: usize) {
-        let Some(PackedElement { offset, items, .. }) = self.view().get(index) else { return };
-        let old_len = element_bytes(&items);
-        self.splice(offset, old_len, &[]);
-        self.len -= 1;
-        if let Some(marks) = &mut self.marks {
-            marks.remove(index);
-            marks.iter_mut().skip(index).for_each(|mark| mark.shift(old_len, 0));
-        }
-        if self.len < MARKED_ELEMENTS_MIN {
-            self.marks = None;
-        }
-    }
-
-    /// Moves the element at `from` to index `to`, shifting the elements in between.
-    pub(crate) fn relocate(&mut self, from: usize, to: usize) {
-        let (start, end) = (self.offset_of(from.min(to)), self.offset_of(from.max(to) + 1));
-        let Some(PackedElement { items, .. }) = self.view().get(from) else { return };
-        let size = element_bytes(&items);
-        let Some(bytes) = self.bytes.get_mut(start..end) else { return };
-        let marks = self.marks.as_mut().and_then(|marks| marks.get_mut(from.min(to)..=from.max(to)));
-        let marks = marks.unwrap_or_default();
-        let one = marks.len().min(1);
-        if from < to {
-            bytes.rotate_left(size);
-            marks.rotate_left(one);
-        } else {
-            bytes.rotate_right(size);
-            marks.rotate_right(one);
-        }
-        match marks {
-            [others @ .., moved] if from < to => {
-                others.iter_mut().for_each(|mark| mark.shift(size, 0));
-                moved.shift(moved.offset(), end - size);
-            }
-            [moved, others @ ..] => {
-                others.iter_mut().for_each(|mark| mark.shift(0, size));
-                moved.shift(moved.offset(), start);
-            }
-            [] => {}
-        }
+    pub(super) fn heap_bytes(&self) -> usize {
+        heap_allocated(self.bytes.capacity())
     }
 
     pub(super) fn defragment(&mut self, relocator: &mut Relocator) {
         relocator.vec(&mut self.bytes);
-        if let Some(marks) = &mut self.marks {
-            relocator.boxed(marks);
-            relocator.vec(marks);
-        }
-    }
-
-    /// Builds the lookup index (`marks`), if the collection is large enough to have one.
-    fn build_marks(&mut self) {
-        if self.len >= MARKED_ELEMENTS_MIN {
-            let marks = self.view().elements().map(|found| Mark::new(found.name(), found.offset)).collect();
-            self.marks = Some(Box::new(marks));
-        }
-    }
-
-    /// The byte offset of an element, or the end of the data if `index` is out of range.
-    fn offset_of(&self, index: usize) -> usize {
-        if index >= self.len {
-            return self.bytes.len();
-        }
-        self.view().get(index).map_or(self.bytes.len(), |found| found.offset)
-    }
-
-    /// Replaces `old_len` bytes at `offset` with `items`.
-    fn splice(&mut self, offset: usize, old_len: usize, items: &[&[u8]]) {
-        let (len_before, new_len) = (self.bytes.len(), element_bytes(items));
-        if new_len > old_len {
-            let more = new_len - old_len;
-            if self.bytes.capacity() - len_before < more {
-                // Doubling would waste much of what packing saves. Allocators round up to multiples of 16 bytes anyway.
-                let slack = if len_before < 256 { 0 } else { len_before / 8 };
-                self.bytes.reserve_exact(more + slack);
-            }
-            self.bytes.resize(len_before + more, 0);
-        }
-        if new_len != old_len {
-            self.bytes.copy_within(offset + old_len..len_before, offset + new_len);
-            self.bytes.truncate(len_before + new_len - old_len);
-        }
-        let mut target = self.bytes.get_mut(offset..).unwrap_or_default();
-        for item in items {
-            let Some((len, tail)) = target.split_first_mut() else { return };
-            *len = item.len() as u8;
-            let Some((bytes, rest)) = tail.split_at_mut_checked(item.len()) else { return };
-            bytes.copy_from_slice(item);
-            target = rest;
-        }
-        if self.bytes.capacity() > 2 * self.bytes.len() + 32 {
-            self.bytes.shrink_to_fit();
-        }
     }
 }
 
-/// The encoded size of an element with these items.
-fn element_bytes(items: &[&[u8]]) -> usize {
-    items.iter().map(|item| item.len() + 1).sum()
+impl<const N: usize, const LEN_MAX: usize> PackedMut<N> for Packed<N, LEN_MAX> {
+    #[inline]
+    fn view(&self) -> PackedRef<'_, N> {
+        PackedRef { bytes: &self.bytes, len: self.tally.len() as u32, has_marks: true }
+    }
+
+    fn splice(&mut self, span: Span, element: Option<[Item<'_>; N]>) -> bool {
+        if element.is_some_and(|items| self.tally.len() - span.count >= LEN_MAX || items.into_iter().any(is_long)) {
+            return false;
+        }
+        let first_mark = self.view().bytes().len() + span.index * size_of::<Mark>();
+        let old_marks = first_mark..first_mark + span.count * size_of::<Mark>();
+        let kept = self.view().within(span).iter().fold(self.tally, Tally::without);
+        self.tally = element.into_iter().fold(kept, Tally::with);
+        with_encoded(element, |parts, size| {
+            let mark = element.and_then(|items| Some([tag_of(*items.first()?), size as u8]));
+            let mark = mark.as_slice().as_flattened();
+            resize_range(&mut self.bytes, old_marks, mark.len()).copy_from_slice(mark);
+            copy_parts(parts, resize_range(&mut self.bytes, span.bytes(), size));
+        });
+        true
+    }
+}
+
+#[inline(always)]
+fn take<'a, const N: usize>(rest: &mut &'a [u8]) -> Option<[Item<'a>; N]> {
+    let mut items = [Item::Int(0); N];
+    for item in &mut items {
+        *item = Item::take(rest)?;
+    }
+    Some(items)
+}
+
+fn is_long(item: Item<'_>) -> bool {
+    matches!(item, Item::Bytes(bytes) if bytes.len() > ITEM_BYTES_MAX)
+}
+
+/// The total size of the elements that have these marks.
+#[inline]
+fn size_of_marked(marks: &[Mark]) -> usize {
+    marks.iter().map(|mark| u32::from(u16::from_le_bytes(*mark) >> 8)).sum::<u32>() as usize
 }
 
 /// Hashes the end of a name, because the names in a collection often share a prefix.
-fn tag_of(name: &[u8]) -> u8 {
-    name.iter().rev().take(8).fold(name.len() as u8, |tag, &byte| tag.wrapping_mul(31).wrapping_add(byte))
+fn tag_of(name: Item<'_>) -> u8 {
+    let word = match name {
+        Item::Int(int) => int.cast_unsigned(),
+        Item::Bytes(bytes) => match bytes.last_chunk() {
+            Some(end) => u64::from_le_bytes(*end) ^ bytes.len() as u64,
+            None => bytes.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)),
+        },
+    };
+    ((word ^ word >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8
 }
 
-/// Whether two names are equal. Compares their ends first, since names often share a prefix.
-fn is_same(a: &[u8], b: &[u8]) -> bool {
-    a.len() == b.len() && a.last_chunk::<8>() == b.last_chunk::<8>() && a == b
+/// Whether two names are equal. Compares their last bytes first, since names often share a prefix.
+#[inline(always)]
+fn is_same(a: Item<'_>, b: Item<'_>) -> bool {
+    match (a, b) {
+        (Item::Bytes(a), Item::Bytes(b)) => a.len() == b.len() && a.last() == b.last() && a == b,
+        _ => a == b,
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::keyspace::value::item::tests::short_text;
     use proptest::prelude::*;
+
+    /// The collection with its marks, and without.
+    fn views<const N: usize, const LEN_MAX: usize>(packed: &Packed<N, LEN_MAX>) -> [PackedRef<'_, N>; 2] {
+        [packed.view(), PackedRef::new(packed.view().bytes(), packed.view().len())]
+    }
 
     proptest! {
         #[test]
-        fn a_packed_collection_equals_a_vector(steps in prop::collection::vec((0u8..60, 0usize..60, 0usize..20, 0u8..4), 0..300)) {
-            let (mut packed, mut model) = (Packed::<2>::default(), Vec::<(Vec<u8>, Vec<u8>)>::new());
-            for (name, at, len, action) in steps {
-                let (name, value) = (vec![b'n'; usize::from(name)], vec![name; len]);
-                let found = packed.view().find(&name).map(|found| (found.index, found.items[1].to_vec()));
-                let expected = model.iter().position(|(other, _)| *other == name);
-                prop_assert_eq!(&found, &expected.map(|index| (index, model[index].1.clone())));
+        fn a_packed_collection_equals_a_vector(
+            steps in prop::collection::vec((short_text(), short_text(), 0usize..60, 0u8..8), 0..300),
+        ) {
+            let (mut packed, mut model) = (Packed::<2, 50>::default(), Vec::<[Vec<u8>; 2]>::new());
+            for (name, value, at, action) in steps {
+                let (expected, at) = (model.iter().position(|[other, _]| *other == name), at.min(model.len()));
+                for view in views(&packed) {
+                    let found = view.find(Item::of(&name));
+                    let found = found.map(|(span, [_, value])| (span.index, value.text().to_vec()));
+                    prop_assert_eq!(found, expected.map(|index| (index, model[index][1].clone())));
+                }
+                let element = Some([Item::of(&name), Item::of(&value)]);
                 match (expected, action) {
-                    (Some(index), 0) => {
-                        packed.remove(index);
-                        model.remove(index);
+                    (_, 0) => {
+                        prop_assert_eq!(packed.remove(&name), expected.is_some());
+                        model.retain(|[other, _]| *other != name);
                     }
-                    (Some(index), 1) => {
-                        let to = at.min(model.len() - 1);
-                        packed.relocate(index, to);
-                        let moved = model.remove(index);
-                        model.insert(to, moved);
+                    (_, 1) => {
+                        prop_assert_eq!(packed.remove_range(at..at + 3), at + 3 <= model.len());
+                        if at + 3 <= model.len() {
+                            model.drain(at..at + 3);
+                        }
                     }
                     (Some(index), _) => {
-                        packed.replace(index, [&name, &value]);
-                        model[index].1 = value;
+                        prop_assert!(packed.splice(packed.view().find(Item::of(&name)).unwrap().0, element));
+                        model[index][1] = value;
                     }
-                    (None, 0) => {}
                     (None, _) => {
-                        let at = at.min(model.len());
-                        packed.insert(at, [&name, &value]);
-                        model.insert(at, (name, value));
+                        prop_assert_eq!(packed.splice(packed.view().span(at..at).unwrap(), element), model.len() < 50);
+                        if model.len() < 50 {
+                            model.insert(at, [name, value]);
+                        }
                     }
                 }
-                prop_assert_eq!(packed.len(), model.len());
-                prop_assert_eq!(packed.marks.is_some(), packed.len() >= MARKED_ELEMENTS_MIN);
+                prop_assert_eq!(packed.view().len(), model.len());
+                prop_assert!(packed.heap_bytes() <= packed.bytes.len() * 8 / 5 + 32);
             }
-            let all: Vec<_> = packed.view().iter().map(|[name, value]| (name.to_vec(), value.to_vec())).collect();
-            prop_assert_eq!(&all, &model);
-            for (index, (name, _)) in model.iter().enumerate() {
-                prop_assert_eq!(packed.view().get(index).map(|found| found.items[0]), Some(name.as_slice()));
+            prop_assert_eq!(packed.tally, Tally::of(packed.view()));
+            let texts = |items: [Item<'_>; 2]| items.map(|item| item.text().to_vec());
+            for view in views(&packed) {
+                prop_assert_eq!(&view.iter().map(texts).collect::<Vec<_>>(), &model);
+                for index in 0..=model.len() {
+                    prop_assert_eq!(view.get(index).map(texts), model.get(index).cloned());
+                }
             }
-            prop_assert!(packed.view().get(model.len()).is_none());
         }
 
         #[test]
-        fn a_partition_point_is_that_of_a_vector(len in 0usize..100, bound in 0usize..110) {
-            let mut packed = Packed::<1>::default();
-            (0..len).for_each(|number| packed.insert(number, [format!("{number:03}").as_bytes()]));
-            let bound = format!("{bound:03}");
-            let point = packed.view().partition_point(|[name]| name < bound.as_bytes());
-            prop_assert_eq!(point, (0..len).filter(|number| format!("{number:03}") < bound).count());
+        fn a_partition_point_is_that_of_a_vector(len in 0i64..100, bound in 0i64..110) {
+            let mut packed = Packed::<1, 128>::default();
+            (0..len).for_each(|number| assert!(packed.splice(packed.view().end(), Some([Item::Int(number)]))));
+            for view in views(&packed) {
+                let (point, index) = (view.partition_point(|[name]| name < Item::Int(bound)), len.min(bound) as usize);
+                prop_assert_eq!((point.index, point.offset), (index, view.span(index..index).unwrap().offset));
+            }
         }
     }
 }

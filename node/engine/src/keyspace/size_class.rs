@@ -1,12 +1,40 @@
 //! Rounds sizes up to the allocator's size classes, so that memory accounting matches what the process really uses.
 
+use std::ops::Range;
+
 use super::slabs::cell_bytes;
 
 /// Both mimalloc and jemalloc have four size classes per doubling, at least this many bytes apart.
 const STEP_BYTES_MIN: usize = 16;
 
+/// The memory that an entry or an element of this size takes.
 pub(super) fn allocated(bytes: usize) -> usize {
-    cell_bytes(bytes).unwrap_or_else(|| bytes.next_multiple_of((bytes.next_power_of_two() / 8).max(STEP_BYTES_MIN)))
+    cell_bytes(bytes).unwrap_or_else(|| heap_allocated(bytes))
+}
+
+/// The memory that a vector or a box of this size takes. Those never use a slab.
+pub(super) fn heap_allocated(bytes: usize) -> usize {
+    let step = (bytes.next_power_of_two() / 8).max(STEP_BYTES_MIN);
+    (bytes + step - 1) & !(step - 1)
+}
+
+/// Resizes a range of `bytes` to `len`, and returns it for writing. The vector grows one size class at a time, because
+/// doubling would waste much of what packing saves.
+#[inline]
+pub(super) fn resize_range(bytes: &mut Vec<u8>, range: Range<usize>, len: usize) -> &mut [u8] {
+    let (before, after) = (bytes.len(), bytes.len() + len - range.len());
+    if after > bytes.capacity() {
+        bytes.reserve_exact(heap_allocated(after) - before);
+    }
+    if after != before {
+        bytes.resize(before.max(after), 0);
+        bytes.copy_within(range.end..before, range.start + len);
+        bytes.truncate(after);
+    }
+    if after < before && bytes.capacity() > heap_allocated(after + after / 4 + STEP_BYTES_MIN) {
+        shrink(bytes, heap_allocated(after));
+    }
+    bytes.get_mut(range.start..range.start + len).unwrap_or_default()
 }
 
 /// Shrinks a vector to `capacity` by moving it to a new allocation. `shrink_to` would free nothing: mimalloc

@@ -30,7 +30,7 @@ const GUESS_ERROR: usize = 4;
 /// How many steps [`HashTable::prefetch`] takes at most.
 pub(crate) const PREFETCH_STEPS: u8 = 4;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct HashTable<T> {
     /// Segment 0, which begins at hash 0 however often it splits.
     first: Segment<T>,
@@ -43,7 +43,7 @@ pub(crate) struct HashTable<T> {
 }
 
 /// The additional state of a table with several segments.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct MoreSegments<T> {
     /// How many top bits of a hash index the directory.
     depth: u8,
@@ -125,9 +125,32 @@ impl<T: Element> HashTable<T> {
             number = self.number_of(hash);
         }
         if let Some(segment) = self.segment_mut(number) {
-            segment.insert(seed, hash, item);
+            segment.insert(seed, hash, item, false);
             self.len += 1;
         }
+    }
+
+    /// Adds the item that `create` returns, unless one matches. Returns whether it did. This is fast for items that
+    /// arrive in hash order, as those of another table do.
+    pub(crate) fn insert_if_absent(
+        &mut self,
+        seed: Seed,
+        hash: u64,
+        is_match: impl Fn(&T) -> bool,
+        create: impl FnOnce() -> T,
+    ) -> bool {
+        let Some(segment) = self.segment_mut(self.number_of(hash)) else { return false };
+        let is_last = segment.ends_before(hash);
+        if !is_last && segment.find(hash, is_match).is_some() {
+            return false;
+        }
+        if segment.must_split() {
+            self.insert(seed, hash, create());
+        } else {
+            segment.insert(seed, hash, create(), is_last);
+            self.len += 1;
+        }
+        true
     }
 
     pub(crate) fn remove(&mut self, seed: Seed, hash: u64, is_match: impl Fn(&T) -> bool) -> Option<T> {
@@ -217,7 +240,7 @@ impl<T: Element> HashTable<T> {
     /// bits are always visited in the same call. Returns the hash at which to resume.
     ///
     /// With 39 hash bits and 14 slot bits, a cursor fits the 53 bits of a JavaScript number.
-    pub(crate) fn scan(&self, seed: Seed, from: u64, count: usize, mut visit: impl FnMut(&T)) -> Option<u64> {
+    pub(crate) fn scan<'a>(&'a self, seed: Seed, from: u64, count: usize, mut visit: impl FnMut(&'a T)) -> Option<u64> {
         let mut run_end = None;
         for (visited, (hash, item)) in self.iter_from(seed, from).enumerate() {
             let run = hash >> SCAN_SHIFT;
@@ -466,10 +489,10 @@ mod tests {
                 let hash = hash_of(number);
                 let found = table.get(hash, |n: &Tagged| n.0 == number).map(|n| n.0);
                 prop_assert_eq!(found, model.get(&(hash, number)).copied());
-                if add && found.is_none() {
-                    table.insert(SEED, hash, Tagged(number, 0));
-                    model.insert((hash, number), number);
-                } else if !add {
+                if add {
+                    let is_new = table.insert_if_absent(SEED, hash, |n| n.0 == number, || Tagged(number, 0));
+                    prop_assert_eq!(is_new, model.insert((hash, number), number).is_none());
+                } else {
                     let removed = table.remove(SEED, hash, |n| n.0 == number).map(|n| n.0);
                     prop_assert_eq!(removed, model.remove(&(hash, number)));
                 }

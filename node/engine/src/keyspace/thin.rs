@@ -4,8 +4,9 @@
 //! ```text
 //! head (of any type) │ handles (4) │ length (4) │ bytes
 //! ```
-//! Several handles may share one element, as in a sorted set, which indexes it by name and by score. Each handle stores
-//! its own 16 hash bits for the hash table in its pointer (`tagged`).
+//! Several handles may share one element, as in a sorted set, which indexes it by name and by score. A copy of a
+//! collection shares its elements too. Each handle stores its own 16 hash bits for the hash table in its pointer
+//! (`tagged`).
 //!
 //! This module contains `unsafe` code. Its invariants:
 //! 1. `tagged` points to an allocation of `layout(len)`, whose `Inner` and bytes were written before the first
@@ -135,8 +136,14 @@ impl<H: Copy> Thin<H> {
 
 impl<H: Copy> Clone for Thin<H> {
     fn clone(&self) -> Self {
-        // Relaxed, as in `Arc`. The count cannot overflow, since there are never more than a few handles.
-        self.inner().handles.fetch_add(1, Ordering::Relaxed);
+        // Relaxed, as in `Arc`.
+        if self.inner().handles.fetch_add(1, Ordering::Relaxed) > u32::MAX / 2 {
+            // The count must not overflow (2). An element that is this widely shared gets a copy instead.
+            self.inner().handles.fetch_sub(1, Ordering::Relaxed);
+            let mut copy = Self::new(self.head(), &[self.bytes()]);
+            copy.set_tag(self.tag());
+            return copy;
+        }
         Self { tagged: self.tagged, owns: PhantomData }
     }
 }

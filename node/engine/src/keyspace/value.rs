@@ -6,6 +6,8 @@
 mod data_type;
 mod digest;
 mod hashes;
+pub(super) mod item;
+pub(super) mod level_13;
 mod lists;
 mod parts;
 mod scan;
@@ -20,25 +22,28 @@ pub(crate) use data_type::DataType;
 pub(super) use data_type::Stored;
 pub(crate) use digest::{Sha1Sum, digest_of};
 pub(crate) use hashes::{ExpiringHash, Hash, HashRef};
-pub(crate) use lists::List;
+pub(crate) use item::Item;
+pub(crate) use lists::{List, ListRef};
 pub(crate) use parts::{ITEM_BYTES, Part, PartDigest, Parts};
 pub use scan::ScanPosition;
 pub(crate) use scan::ValueScan;
-pub(crate) use sets::Set;
+pub(crate) use sets::{Set, SetRef};
 use sorted_sets::ScoredMember;
-pub(crate) use sorted_sets::SortedSet;
+pub(crate) use sorted_sets::{SortedSet, SortedSetRef};
 pub(crate) use streams::{Consumer, EntryId, Fields, Group, NO_OWNER, Pending, Stream, StreamChange, StreamPosition};
 
 use super::cold::Cold;
+use super::hash::Seed;
 use super::prefetch::{prefetch, prefetch_lines};
 use super::relocator::{DefragCursor, Relocator, reboxed};
 use super::thin::Thin;
+use crate::record::Change;
 
 /// A value with more elements or more bytes than these is freed lazily, by a background thread.
 const DROP_PIECES_MAX: usize = 64;
 const DROP_BYTES_MAX: usize = 8 << 20;
 
-/// A value that is stored outside its entry's allocation: anything but a short string or a small hash.
+/// A value that is stored outside its entry's allocation: anything but a short string or a small collection.
 #[derive(Debug)]
 pub(crate) enum Value {
     /// A string that is too long to store inline.
@@ -60,9 +65,9 @@ pub(crate) enum Value {
 pub(crate) enum ValueRef<'a> {
     String(&'a [u8]),
     Hash(HashRef<'a>),
-    List(&'a List),
-    Set(&'a Set),
-    SortedSet(&'a SortedSet),
+    List(ListRef<'a>),
+    Set(SetRef<'a>),
+    SortedSet(SortedSetRef<'a>),
     Stream(&'a Stream),
     /// Provides only its kind and its digest. The value is loaded before any command that needs more runs: see
     /// `engine::cold_load`.
@@ -101,9 +106,9 @@ macro_rules! with_kind {
         match $kind {
             $crate::keyspace::Kind::String => with_kind!(@ $type = &'static [u8], $body),
             $crate::keyspace::Kind::Hash => with_kind!(@ $type = $crate::keyspace::HashRef<'static>, $body),
-            $crate::keyspace::Kind::List => with_kind!(@ $type = &'static $crate::keyspace::List, $body),
-            $crate::keyspace::Kind::Set => with_kind!(@ $type = &'static $crate::keyspace::Set, $body),
-            $crate::keyspace::Kind::SortedSet => with_kind!(@ $type = &'static $crate::keyspace::SortedSet, $body),
+            $crate::keyspace::Kind::List => with_kind!(@ $type = $crate::keyspace::ListRef<'static>, $body),
+            $crate::keyspace::Kind::Set => with_kind!(@ $type = $crate::keyspace::SetRef<'static>, $body),
+            $crate::keyspace::Kind::SortedSet => with_kind!(@ $type = $crate::keyspace::SortedSetRef<'static>, $body),
             $crate::keyspace::Kind::Stream => with_kind!(@ $type = &'static $crate::keyspace::Stream, $body),
         }
     };
@@ -153,12 +158,13 @@ impl Value {
             _ => {
                 let address = match self.view() {
                     ValueRef::String(bytes) => bytes.as_ptr(),
-                    ValueRef::Hash(HashRef::Packed(fields)) => fields.bytes().as_ptr(),
+                    ValueRef::Hash(HashRef::Packed(fields)) => fields.lookup_start(),
                     ValueRef::Hash(HashRef::Table(fields)) => from_ref(fields).cast(),
-                    ValueRef::Set(Set::Packed(members)) => members.view().bytes().as_ptr(),
-                    ValueRef::Set(Set::Table { members, .. }) => from_ref(&**members).cast(),
-                    ValueRef::SortedSet(SortedSet::Packed(members)) => members.view().bytes().as_ptr(),
-                    ValueRef::SortedSet(SortedSet::Indexed { by_member, .. }) => from_ref(&**by_member).cast(),
+                    ValueRef::Set(SetRef::Ints(members)) => members.as_ptr(),
+                    ValueRef::Set(SetRef::Packed(members)) => members.lookup_start(),
+                    ValueRef::Set(SetRef::Table(members)) => from_ref(members).cast(),
+                    ValueRef::SortedSet(SortedSetRef::Packed(members)) => members.lookup_start(),
+                    ValueRef::SortedSet(SortedSetRef::Indexed { by_member, .. }) => from_ref(by_member).cast(),
                     _ => return false,
                 };
                 prefetch(address);
@@ -173,8 +179,8 @@ impl Value {
         matches!(
             self.view(),
             ValueRef::Hash(HashRef::Table(_))
-                | ValueRef::Set(Set::Table { .. })
-                | ValueRef::SortedSet(SortedSet::Indexed { .. })
+                | ValueRef::Set(SetRef::Table(_))
+                | ValueRef::SortedSet(SortedSetRef::Indexed { .. })
         )
     }
 
@@ -182,8 +188,8 @@ impl Value {
     pub(crate) fn prefetch_lookup(&self, hash: u64, step: u8) -> bool {
         match self.view() {
             ValueRef::Hash(HashRef::Table(fields)) => fields.prefetch(hash, step),
-            ValueRef::Set(Set::Table { members, .. }) => members.prefetch(hash, step),
-            ValueRef::SortedSet(SortedSet::Indexed { by_member, .. }) => by_member.prefetch(hash, step),
+            ValueRef::Set(SetRef::Table(members)) => members.prefetch(hash, step),
+            ValueRef::SortedSet(SortedSetRef::Indexed { by_member, .. }) => by_member.prefetch(hash, step),
             _ => false,
         }
     }
@@ -192,8 +198,8 @@ impl Value {
     pub(crate) fn prefetch_element(&self, hash: u64) {
         let address = match self.view() {
             ValueRef::Hash(HashRef::Table(fields)) => fields.get(hash, |_| true).map(Thin::as_ptr),
-            ValueRef::Set(Set::Table { members, .. }) => members.get(hash, |_| true).map(Thin::as_ptr),
-            ValueRef::SortedSet(SortedSet::Indexed { by_member, .. }) => {
+            ValueRef::Set(SetRef::Table(members)) => members.get(hash, |_| true).map(Thin::as_ptr),
+            ValueRef::SortedSet(SortedSetRef::Indexed { by_member, .. }) => {
                 by_member.get(hash, |_| true).map(ScoredMember::as_ptr)
             }
             _ => None,
@@ -206,12 +212,74 @@ impl Value {
             Self::Bytes(bytes) => ValueRef::String(bytes),
             Self::Hash(hash) => ValueRef::Hash(hash.view()),
             Self::ExpiringHash(hash) => ValueRef::Hash(HashRef::Expiring(hash.view())),
-            Self::List(list) => ValueRef::List(list),
-            Self::Set(set) => ValueRef::Set(set),
-            Self::SortedSet(set) => ValueRef::SortedSet(set),
+            Self::List(list) => ValueRef::List(list.view()),
+            Self::Set(set) => ValueRef::Set(set.view()),
+            Self::SortedSet(set) => ValueRef::SortedSet(set.view()),
             Self::Stream(stream) => ValueRef::Stream(stream),
             Self::Cold(cold) => ValueRef::Cold(cold),
         }
+    }
+
+    /// Applies a change to the elements of a hash, set, sorted set or list. Returns false, and changes nothing, if the
+    /// change does not fit the value.
+    pub(super) fn change_collection(&mut self, seed: Seed, change: &Change<'_>) -> bool {
+        let to_usize = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
+        match (&mut *self, *change) {
+            (Self::Hash(hash), Change::HashSet { field, value }) => hash.set(seed, field, value),
+            (Self::Hash(hash), Change::HashDel { field }) => return hash.remove(seed, field),
+            (Self::Hash(hash), Change::HashExpire { field, at }) if hash.view().get(seed, field).is_some() => {
+                if at.is_some() {
+                    let mut expiring = Box::new(ExpiringHash::new(seed, std::mem::take(&mut **hash)));
+                    expiring.change(change);
+                    *self = Self::ExpiringHash(expiring);
+                }
+            }
+            (Self::ExpiringHash(hash), _) => {
+                let fits = hash.change(change);
+                if let Some(fields) = hash.take_if_persistent() {
+                    *self = Self::Hash(Box::new(fields));
+                }
+                return fits;
+            }
+            (Self::Set(set), Change::SetAdd { member }) => set.add(seed, member),
+            (Self::Set(set), Change::SetDel { member }) => return set.remove(seed, member),
+            (Self::SortedSet(set), Change::ZSet { member, score }) if !score.is_nan() => set.set(seed, member, score),
+            (Self::SortedSet(set), Change::ZDel { member }) => return set.remove(seed, member),
+            (Self::List(list), Change::ListInsert { index, value }) => return list.insert(to_usize(index), value),
+            (Self::List(list), Change::ListReplace { index, value }) => return list.replace(to_usize(index), value),
+            (Self::List(list), Change::ListRemove { index, count }) => {
+                return list.remove(to_usize(index), to_usize(count));
+            }
+            _ => return false,
+        }
+        true
+    }
+
+    /// A copy of the value, unless it is in the disk tier. Tables share their elements until one of them changes an
+    /// element, but each copy is accounted in full.
+    pub(super) fn duplicate(&self) -> Option<Self> {
+        Some(match self {
+            Self::Bytes(bytes) => Self::Bytes(bytes.clone()),
+            Self::Hash(hash) => Self::Hash(hash.clone()),
+            Self::ExpiringHash(hash) => Self::ExpiringHash(hash.clone()),
+            Self::List(list) => Self::List(list.clone()),
+            Self::Set(set) => Self::Set(set.clone()),
+            Self::SortedSet(set) => Self::SortedSet(set.clone()),
+            Self::Stream(stream) => Self::Stream(stream.clone()),
+            Self::Cold(_) => return None,
+        })
+    }
+
+    /// See [`Stored::heap_bytes_at_level_13`].
+    pub(super) fn heap_bytes_at_level_13(&self) -> usize {
+        with_stored!(self, stored => size_of_val(&**stored) + Stored::heap_bytes_at_level_13(&**stored))
+    }
+
+    /// The bytes that the value takes in its entry on a member of feature level 13, if it is inline there.
+    pub(super) fn inline_bytes_at_level_13(&self) -> Option<usize> {
+        let Self::Hash(hash) = self else { return None };
+        let Hash::Packed(packed) = &**hash else { return None };
+        packed.tally().inline_hash_bytes()
     }
 
     /// The memory that the value uses outside its entry.

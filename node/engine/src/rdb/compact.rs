@@ -1,21 +1,7 @@
 //! The compact encodings of small collections: listpacks and their predecessors. Each is one byte string that holds a
 //! series of items.
 
-/// An item of a compact encoding: raw bytes, or an integer that represents its decimal text.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Item<'a> {
-    Bytes(&'a [u8]),
-    Int(i64),
-}
-
-impl Item<'_> {
-    pub(crate) fn with_text<R>(&self, read: impl FnOnce(&[u8]) -> R) -> R {
-        match self {
-            Self::Bytes(bytes) => read(bytes),
-            Self::Int(int) => read(crate::resp::write_int(*int, &mut [0; 20])),
-        }
-    }
-}
+pub(crate) use crate::keyspace::Item;
 
 pub(crate) fn take<'a>(rest: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
     let (taken, tail) = rest.split_at_checked(len)?;
@@ -94,10 +80,7 @@ impl<'a> Items<'a> {
     }
 
     pub(crate) fn take_int(&mut self) -> Option<i64> {
-        match self.take()? {
-            Item::Bytes(bytes) => crate::resp::parse_int(bytes),
-            Item::Int(int) => Some(int),
-        }
+        self.take()?.to_int()
     }
 }
 

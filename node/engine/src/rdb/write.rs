@@ -1,7 +1,7 @@
 //! Writes a value in RDB format, whole or in pieces. Also has the length and string encoders that all data types use.
 
 use super::{RdbType, RdbVersion, kind};
-use crate::keyspace::{Seed, ValueRef, with_value};
+use crate::keyspace::{Item, Seed, ValueRef, with_value};
 
 /// Where in a value a piece starts: an index, an element's hash or a stream ID. The first piece starts at 0.
 pub(crate) type Offset = u128;
@@ -81,4 +81,8 @@ pub(crate) fn length(length: u64, out: &mut Vec<u8>) {
 pub(crate) fn string(bytes: &[u8], out: &mut Vec<u8>) {
     length(bytes.len() as u64, out);
     out.extend_from_slice(bytes);
+}
+
+pub(crate) fn item(item: Item<'_>, out: &mut Vec<u8>) {
+    string(&item.text(), out);
 }

@@ -8,21 +8,28 @@ pub fn key() -> impl Strategy<Value = String> {
 }
 
 fn element() -> impl Strategy<Value = String> {
-    prop_oneof![4 => (0u16..12).prop_map(|n| format!("e{n}")), 1 => (0u16..400).prop_map(|n| format!("element-{n}"))]
+    prop_oneof![
+        4 => (0u16..12).prop_map(|n| format!("e{n}")),
+        1 => (0u16..400).prop_map(|n| format!("element-{n}")),
+        1 => (-3i16..12).prop_map(|n| n.pow(3).to_string()),
+    ]
 }
 
 /// Commands that write any type over any other. Some add many elements at once, so that collections outgrow their
 /// packed encoding.
 pub fn command() -> impl Strategy<Value = String> {
     let many = |name: &'static str, has_scores: bool, has_values: bool| {
-        (key(), 100u16..400).prop_map(move |(key, count)| {
-            let elements = (0..count).map(|n| match (has_scores, has_values) {
-                (true, _) => format!("{} element-{n}", n % 7),
-                (_, true) => format!("element-{n} v{n}"),
-                _ => format!("element-{n}"),
-            });
-            format!("{name} {key} {}", elements.collect::<Vec<_>>().join(" "))
-        })
+        (key(), prop_oneof![3 => 100u16..400, 1 => 500u16..600], any::<bool>()).prop_map(
+            move |(key, count, is_text)| {
+                let prefix = if is_text { "element-" } else { "" };
+                let elements = (0..count).map(|n| match (has_scores, has_values) {
+                    (true, _) => format!("{} {prefix}{n}", n % 7),
+                    (_, true) => format!("{prefix}{n} v{n}"),
+                    _ => format!("{prefix}{n}"),
+                });
+                format!("{name} {key} {}", elements.collect::<Vec<_>>().join(" "))
+            },
+        )
     };
     prop_oneof![
         3 => (key(), element()).prop_map(|(k, e)| format!("SET {k} {e}")),

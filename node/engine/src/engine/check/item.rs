@@ -6,7 +6,7 @@
 
 use ringmaster_ring::{Database, Slot};
 
-use crate::keyspace::{EntryId, Part};
+use crate::keyspace::{self, EntryId, Part};
 use crate::record::{take_bytes, take_u8, take_varint, write_bytes, write_varint};
 
 const KEY_COUNT: u8 = 0;
@@ -56,7 +56,7 @@ impl<'a> Part<'a> {
     pub(super) fn write(self, out: &mut Vec<u8>) {
         match self {
             Self::Range { start, end } => write(RANGE, &[start as u64, end as u64], &[], out),
-            Self::Element(name) => write(ELEMENT, &[], &[name], out),
+            Self::Element(name) => write(ELEMENT, &[], &[&name.text()], out),
             Self::StreamEntry(id) => write(STREAM_ENTRY, &[id.ms, id.seq], &[], out),
             Self::Group(group) => write(GROUP, &[], &[group], out),
             Self::Consumer { group, name } => write(CONSUMER, &[], &[group, name], out),
@@ -67,7 +67,7 @@ impl<'a> Part<'a> {
     pub(super) fn take(rest: &mut &'a [u8]) -> Option<Self> {
         Some(match take_u8(rest)? {
             RANGE => Self::Range { start: take_number(rest)?, end: take_number(rest)? },
-            ELEMENT => Self::Element(take_bytes(rest)?),
+            ELEMENT => Self::Element(keyspace::Item::Bytes(take_bytes(rest)?)),
             STREAM_ENTRY => Self::StreamEntry(take_id(rest)?),
             GROUP => Self::Group(take_bytes(rest)?),
             CONSUMER => Self::Consumer { group: take_bytes(rest)?, name: take_bytes(rest)? },

@@ -18,7 +18,7 @@ const DEPTH_MAX: u8 = 28;
 /// segment splits need not recompute them.
 const TAG_STEP: u8 = 8;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Segment<T> {
     /// The top bits that all hashes in this segment share, with their count in the lowest byte, which [`DEPTH_MAX`]
     /// leaves free.
@@ -100,15 +100,23 @@ impl<T: Element> Segment<T> {
         }
     }
 
+    /// Whether the tags alone show that `hash` comes after all items. Items that arrive in hash order crowd at the
+    /// start of the segment's range, so a search from [`Segment::guess`] would pass most of them.
+    pub(super) fn ends_before(&self, hash: u64) -> bool {
+        self.items.last().is_none_or(|last| last.tag() < tag_of(hash, self.base()))
+    }
+
     pub(super) fn must_split(&self) -> bool {
         self.items.len() >= SEGMENT_ITEMS_MAX && self.depth() < DEPTH_MAX
     }
 
-    pub(super) fn insert(&mut self, seed: Seed, hash: u64, mut item: T) {
+    /// `is_last` says that the item is known to come after all others.
+    #[inline]
+    pub(super) fn insert(&mut self, seed: Seed, hash: u64, mut item: T, is_last: bool) {
         if self.items.len() == self.items.capacity() {
             self.items.reserve_exact(capacity_for(self.items.len()) - self.items.len());
         }
-        let at = self.lower_bound(hash, |other| other.hash(seed) < hash);
+        let at = if is_last { self.items.len() } else { self.lower_bound(hash, |other| other.hash(seed) < hash) };
         item.set_tag(tag_of(hash, self.base()));
         self.items.insert(at, item);
     }

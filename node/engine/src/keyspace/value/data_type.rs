@@ -1,7 +1,7 @@
 //! The interface that each data type implements. The rest of the engine measures, copies, compares and moves values
 //! only through it. [`RdbType`] is the part that reads and writes the RDB format.
 
-use super::{Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Value, ValueScan};
+use super::{Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, ValueScan};
 use crate::keyspace::Seed;
 use crate::keyspace::relocator::{DefragCursor, Relocator};
 use crate::rdb::RdbType;
@@ -68,17 +68,18 @@ pub(crate) trait DataType<'a>: Copy + RdbType {
     fn describe_tier_payload(_payload: &[u8], _visit: impl FnMut(Change<'_>)) -> Option<()> {
         None
     }
-
-    /// Decodes a collection's tier payload. `None` if it is invalid.
-    fn load_tier_payload(_seed: Seed, _payload: &[u8]) -> Option<Value> {
-        None
-    }
 }
 
 /// The owner of a value's memory: a variant of [`Value`].
 pub(in crate::keyspace) trait Stored {
     /// The memory that the value uses outside its box.
     fn heap_bytes(&self) -> usize;
+
+    /// Estimates [`heap_bytes`](Self::heap_bytes) for the same data on a member of feature level 13, in constant time.
+    /// If the box has another size there, the difference is included.
+    fn heap_bytes_at_level_13(&self) -> usize {
+        self.heap_bytes()
+    }
 
     /// How many elements must be freed with the value. 1 if it is not a collection.
     fn element_count(&self) -> usize {

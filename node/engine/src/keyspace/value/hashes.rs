@@ -2,26 +2,30 @@
 //! order.
 
 mod expiring;
+mod field;
 mod rdb;
 
 pub(crate) use self::expiring::ExpiringHash;
 use self::expiring::ExpiringRef;
+use self::field::Field;
 use super::digest::{digest_of, sum};
+use super::level_13::BOX_BYTES;
 use super::parts::elements;
-use super::{DataType, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, Value, ValueScan};
+use super::{DataType, Item, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, ValueScan};
 use crate::keyspace::hash::{Rng, Seed};
-use crate::keyspace::packed::{PACKED_ELEMENTS_MAX, PACKED_ITEM_BYTES_MAX, Packed, PackedElement, PackedRef};
-use crate::keyspace::prefetch::prefetch;
+use crate::keyspace::packed::{Packed, PackedMut, PackedRef};
 use crate::keyspace::relocator::{DefragCursor, Relocator};
-use crate::keyspace::table::{Element, HashTable, POINTER_BYTES, in_hash_order};
-use crate::keyspace::thin::Thin;
+use crate::keyspace::table::{HashTable, in_hash_order};
 use crate::record::{Change, take_bytes, write_bytes};
 use crate::time::UnixMs;
 
-#[derive(Debug)]
+/// Valkey's default for `hash-max-listpack-entries`.
+const PACKED_LEN_MAX: usize = 512;
+
+#[derive(Clone, Debug)]
 pub(crate) enum Hash {
     /// Fields with their values.
-    Packed(Packed<2>),
+    Packed(Packed<2, PACKED_LEN_MAX>),
     /// The table is boxed to keep the enum small, since most hashes are packed.
     Table { fields: Box<HashTable<Field>>, heap_bytes: usize },
 }
@@ -35,31 +39,8 @@ pub(crate) enum HashRef<'a> {
     Expiring(ExpiringRef<'a>),
 }
 
-/// A field of a large hash. The `Thin`'s head is the length of the name, and its bytes are the name followed by the
-/// value.
-pub(crate) type Field = Thin<u32>;
-/// An iterator over fields and their values.
-type Fields<'a> = Box<dyn Iterator<Item = (&'a [u8], &'a [u8])> + 'a>;
-/// Like [`Fields`], with the hash of each field.
-type HashedFields<'a> = Box<dyn Iterator<Item = (u64, (&'a [u8], &'a [u8]))> + 'a>;
-
-impl Element for Field {
-    fn hash(&self, seed: Seed) -> u64 {
-        seed.hash(split_field(self).0)
-    }
-
-    fn prefetch_hashed(&self) {
-        prefetch(self.as_ptr());
-    }
-
-    fn tag(&self) -> u16 {
-        self.tag()
-    }
-
-    fn set_tag(&mut self, tag: u16) {
-        self.set_tag(tag);
-    }
-}
+/// A field and its value.
+type Pair<'a> = (Item<'a>, Item<'a>);
 
 impl Default for Hash {
     fn default() -> Self {
@@ -91,7 +72,7 @@ impl<'a> HashRef<'a> {
     }
 
     /// The expiring fields with their times, earliest first.
-    pub(crate) fn expiries(self) -> impl Iterator<Item = (&'a [u8], UnixMs)> {
+    pub(crate) fn expiries(self) -> impl Iterator<Item = (Item<'a>, UnixMs)> {
         let expiring = if let Self::Expiring(hash) = self { Some(hash) } else { None };
         expiring.into_iter().flat_map(ExpiringRef::expiries)
     }
@@ -104,38 +85,41 @@ impl<'a> HashRef<'a> {
         }
     }
 
-    pub(crate) fn is_packed(self) -> bool {
-        matches!(self, Self::Packed(_))
-    }
-
-    pub(crate) fn get(self, seed: Seed, field: &[u8]) -> Option<&'a [u8]> {
+    pub(crate) fn get(self, seed: Seed, field: &[u8]) -> Option<Item<'a>> {
         match self {
-            Self::Packed(packed) => packed.find(field).map(|PackedElement { items: [_, value], .. }| value),
-            Self::Table(fields) => fields
-                .get(seed.hash(field), |stored| split_field(stored).0 == field)
-                .map(|stored| split_field(stored).1),
-            Self::Expiring(hash) => hash.fields().get(seed, field).filter(|_| hash.is_live(field)),
+            Self::Packed(packed) => packed.find(Item::of(field)).map(|(_, [_, value])| value),
+            Self::Table(fields) => {
+                fields.get(seed.hash(field), |stored| stored.name() == field).map(|stored| stored.pair().1)
+            }
+            Self::Expiring(hash) => hash.get(field),
         }
     }
 
     /// Fields with their values.
-    pub(crate) fn iter(self) -> Fields<'a> {
+    pub(crate) fn iter(self) -> Box<dyn Iterator<Item = Pair<'a>> + 'a> {
         match self {
-            Self::Packed(packed) => Box::new(packed.iter().map(<(&[u8], &[u8])>::from)),
-            Self::Table(fields) => Box::new(fields.iter().map(split_field)),
-            Self::Expiring(hash) => Box::new(hash.fields().iter().filter(move |(field, _)| hash.is_live(field))),
+            Self::Packed(packed) => Box::new(packed.iter().map(Pair::from)),
+            Self::Table(fields) => Box::new(fields.iter().map(Field::pair)),
+            Self::Expiring(hash) if !hash.has_expired_fields() => hash.fields().iter(),
+            Self::Expiring(hash) => Box::new(hash.fields().iter().filter(move |(field, _)| hash.is_live(*field))),
         }
     }
 
     /// Like [`HashTable::scan`]. A packed hash is visited in a single call.
-    pub(crate) fn scan(self, seed: Seed, from: u64, count: usize, visit: &mut dyn FnMut(&[u8], &[u8])) -> Option<u64> {
+    pub(crate) fn scan(
+        self,
+        seed: Seed,
+        from: u64,
+        count: usize,
+        visit: &mut dyn FnMut(Item<'a>, Item<'a>),
+    ) -> Option<u64> {
         match self {
             Self::Packed(_) => {
                 self.iter().for_each(|(field, value)| visit(field, value));
                 None
             }
             Self::Table(fields) => fields.scan(seed, from, count, |stored| {
-                let (field, value) = split_field(stored);
+                let (field, value) = stored.pair();
                 visit(field, value);
             }),
             Self::Expiring(hash) => hash.fields().scan(seed, from, count, &mut |field, value| {
@@ -147,24 +131,24 @@ impl<'a> HashRef<'a> {
     }
 
     /// A uniformly random field.
-    pub(crate) fn sample(self, rng: &mut Rng) -> Option<(&'a [u8], &'a [u8])> {
+    pub(crate) fn sample(self, rng: &mut Rng) -> Option<Pair<'a>> {
         match self {
-            Self::Packed(_) => self.iter().nth(rng.below(self.len())),
-            Self::Table(fields) => fields.sample(rng).map(split_field),
+            Self::Packed(packed) => packed.get(rng.below(packed.len())).map(Pair::from),
+            Self::Table(fields) => fields.sample(rng).map(Field::pair),
             Self::Expiring(hash) => hash.sample(rng),
         }
     }
 
     /// Fields with their hashes and values, in hash order, starting at the hash `from`.
-    pub(crate) fn iter_from(self, seed: Seed, from: u64) -> HashedFields<'a> {
+    pub(crate) fn iter_from(self, seed: Seed, from: u64) -> Box<dyn Iterator<Item = (u64, Pair<'a>)> + 'a> {
         match self {
-            Self::Packed(_) => Box::new(in_hash_order(from, self.iter().map(move |pair| (seed.hash(pair.0), pair)))),
-            Self::Table(fields) => {
-                Box::new(fields.iter_from(seed, from).map(|(hash, stored)| (hash, split_field(stored))))
+            Self::Packed(_) => {
+                Box::new(in_hash_order(from, self.iter().map(move |pair| (seed.hash(&pair.0.text()), pair))))
             }
+            Self::Table(fields) => Box::new(fields.iter_from(seed, from).map(|(hash, stored)| (hash, stored.pair()))),
             Self::Expiring(hash) => {
                 let fields = hash.fields().iter_from(seed, from);
-                Box::new(fields.filter(move |(_, (field, _))| hash.is_live(field)))
+                Box::new(fields.filter(move |(_, (field, _))| hash.is_live(*field)))
             }
         }
     }
@@ -182,65 +166,49 @@ impl Hash {
         self.view().len()
     }
 
+    /// Sets a field of a packed hash. Returns false if the hash can no longer stay in that representation.
+    pub(in crate::keyspace) fn set_packed(packed: &mut impl PackedMut<2>, field: &[u8], value: &[u8]) -> bool {
+        let (view, field) = (packed.view(), Item::of(field));
+        let span = view.find(field).map_or_else(|| view.end(), |(span, _)| span);
+        packed.splice(span, Some([field, Item::of(value)]))
+    }
+
     pub(crate) fn set(&mut self, seed: Seed, field: &[u8], value: &[u8]) {
         if let Self::Packed(packed) = self {
-            if value.len() <= PACKED_ITEM_BYTES_MAX && field.len() <= PACKED_ITEM_BYTES_MAX {
-                match packed.view().find(field).map(|found| found.index) {
-                    Some(index) => return packed.replace(index, [field, value]),
-                    None if packed.len() < PACKED_ELEMENTS_MAX => return packed.insert(packed.len(), [field, value]),
-                    None => {}
-                }
+            if Self::set_packed(packed, field, value) {
+                return;
             }
             self.unpack(seed);
         }
         let Self::Table { fields, heap_bytes } = self else { return };
         let hash = seed.hash(field);
-        *heap_bytes += accounted_bytes(field.len() + value.len());
-        match fields.get_mut(hash, |stored| split_field(stored).0 == field) {
+        match fields.get_mut(hash, |stored| stored.name() == field) {
             Some(stored) => {
-                let old = split_field(stored).1.len();
-                *heap_bytes -= accounted_bytes(field.len() + old);
-                let target = stored.bytes_mut().and_then(|bytes| bytes.get_mut(field.len()..));
-                match target {
-                    Some(target) if old == value.len() => target.copy_from_slice(value),
-                    _ => {
-                        let mut other = new_field(field, value);
-                        other.set_tag(stored.tag());
-                        *stored = other;
-                    }
-                }
+                *heap_bytes -= stored.accounted_bytes();
+                stored.set_value(value);
+                *heap_bytes += stored.accounted_bytes();
             }
             None => {
-                fields.insert(seed, hash, new_field(field, value));
+                let stored = Field::of(field, value);
+                *heap_bytes += stored.accounted_bytes();
+                fields.insert(seed, hash, stored);
             }
         }
     }
 
     pub(crate) fn remove(&mut self, seed: Seed, field: &[u8]) -> bool {
         match self {
-            Self::Packed(packed) => {
-                let found = packed.view().find(field).map(|found| found.index);
-                found.map(|index| packed.remove(index)).is_some()
-            }
+            Self::Packed(packed) => packed.remove(field),
             Self::Table { fields, heap_bytes } => {
-                match fields.remove(seed, seed.hash(field), |f| split_field(f).0 == field) {
-                    Some(stored) => {
-                        *heap_bytes -= accounted_bytes(stored.bytes().len());
-                        true
-                    }
-                    None => false,
-                }
+                let removed = fields.remove(seed, seed.hash(field), |stored| stored.name() == field);
+                removed.map(|stored| *heap_bytes -= stored.accounted_bytes()).is_some()
             }
         }
     }
 
     fn unpack(&mut self, seed: Seed) {
-        let (mut fields, mut heap_bytes) = (Box::<HashTable<Field>>::default(), 0);
-        for (field, value) in self.view().iter() {
-            heap_bytes += accounted_bytes(field.len() + value.len());
-            fields.insert(seed, seed.hash(field), new_field(field, value));
-        }
-        *self = Self::Table { fields, heap_bytes };
+        let packed = std::mem::replace(self, Self::Table { fields: Box::default(), heap_bytes: 0 });
+        packed.view().iter().for_each(|(field, value)| self.set(seed, &field.text(), &value.text()));
     }
 }
 
@@ -248,8 +216,16 @@ impl Stored for Hash {
     fn heap_bytes(&self) -> usize {
         match self {
             Self::Packed(packed) => packed.heap_bytes(),
-            Self::Table { heap_bytes, .. } => *heap_bytes,
+            Self::Table { fields, heap_bytes } => size_of_val(&**fields) + heap_bytes,
         }
+    }
+
+    fn heap_bytes_at_level_13(&self) -> usize {
+        let bytes = match self {
+            Self::Packed(packed) => packed.tally().set_or_hash_bytes(2, false),
+            Self::Table { heap_bytes, .. } => BOX_BYTES + heap_bytes,
+        };
+        bytes - size_of::<Self>()
     }
 
     fn element_count(&self) -> usize {
@@ -291,12 +267,12 @@ impl<'a> DataType<'a> for HashRef<'a> {
     }
 
     fn encoding(self) -> &'static str {
-        if self.is_packed() { "listpack" } else { "hashtable" }
+        if matches!(self, Self::Packed(packed) if !packed.has_long_item()) { "listpack" } else { "hashtable" }
     }
 
     fn describe(self, mut visit: impl FnMut(Change<'_>)) {
-        self.iter().for_each(|(field, value)| visit(Change::HashSet { field, value }));
-        self.expiries().for_each(|(field, at)| visit(Change::HashExpire { field, at: Some(at) }));
+        self.iter().for_each(|(field, value)| visit(Change::HashSet { field: &field.text(), value: &value.text() }));
+        self.expiries().for_each(|(field, at)| visit(Change::HashExpire { field: &field.text(), at: Some(at) }));
     }
 
     fn invert(self, seed: Seed, change: Change<'_>, mut emit: impl FnMut(Change<'_>)) -> Option<()> {
@@ -304,7 +280,10 @@ impl<'a> DataType<'a> for HashRef<'a> {
         else {
             return None;
         };
-        emit(self.get(seed, field).map_or(Change::HashDel { field }, |value| Change::HashSet { field, value }));
+        match self.get(seed, field) {
+            Some(value) => emit(Change::HashSet { field, value: &value.text() }),
+            None => emit(Change::HashDel { field }),
+        }
         if let at @ Some(_) = self.expiry(field) {
             emit(Change::HashExpire { field, at });
         }
@@ -312,21 +291,23 @@ impl<'a> DataType<'a> for HashRef<'a> {
     }
 
     fn scan_value(self, from: &ScanPosition, scan: &mut ValueScan<'_>) -> Option<ScanPosition> {
-        let changes = self.iter_from(scan.seed, from.element).flat_map(|(at, (field, value))| {
-            let expires = self.expiry(field).map(|expires| (at, Change::HashExpire { field, at: Some(expires) }));
-            std::iter::once((at, Change::HashSet { field, value })).chain(expires)
-        });
-        scan.add_in_hash_order(from, changes)
+        scan.add_in_hash_order(from, self.iter_from(scan.seed, from.element), |scan, (field, value)| {
+            let field = &field.text();
+            scan.push(Change::HashSet { field, value: &value.text() });
+            if let at @ Some(_) = self.expiry(field) {
+                scan.push(Change::HashExpire { field, at });
+            }
+        })
     }
 
     fn digest(self) -> u64 {
-        let fields = sum(self.iter().map(|(field, value)| digest_of(2, &[field, value])));
-        let expiries = self.expiries().map(|(field, at)| digest_of(6, &[&at.0.to_le_bytes(), field]));
+        let fields = sum(self.iter().map(|(field, value)| digest_of(2, &[&field.text(), &value.text()])));
+        let expiries = self.expiries().map(|(field, at)| digest_of(6, &[&at.0.to_le_bytes(), &field.text()]));
         fields.wrapping_add(sum(expiries))
     }
 
     fn add_to_debug_digest(self, sum: &mut Sha1Sum) {
-        self.iter().for_each(|(field, value)| sum.add(&Sha1Sum::of(&[field, value]).0));
+        self.iter().for_each(|(field, value)| sum.add(&Sha1Sum::of(&[&field.text(), &value.text()]).0));
     }
 
     fn parts(self, seed: Seed, from: Option<Part<'a>>) -> Parts<'a> {
@@ -335,9 +316,9 @@ impl<'a> DataType<'a> for HashRef<'a> {
 
     fn digest_part(self, seed: Seed, part: Part<'_>) -> Option<PartDigest> {
         let Part::Element(name) = part else { return None };
-        Some(
-            PartDigest::default().with(name).with(self.get(seed, name)?).with_numbers(self.expiry(name).map(|at| at.0)),
-        )
+        let name = &name.text();
+        let digest = PartDigest::default().with(name).with(&self.get(seed, name)?.text());
+        Some(digest.with_numbers(self.expiry(name).map(|at| at.0)))
     }
 
     /// A hash with expiring fields stays in memory, or the search for expired fields would have to load it from disk.
@@ -348,7 +329,7 @@ impl<'a> DataType<'a> for HashRef<'a> {
     /// `(bytes(field) bytes(value))*`
     fn tier_payload(self) -> Option<Vec<u8>> {
         let mut out = Vec::new();
-        self.iter().flat_map(<[_; 2]>::from).for_each(|item| write_bytes(item, &mut out));
+        self.iter().flat_map(<[_; 2]>::from).for_each(|item| write_bytes(&item.text(), &mut out));
         Some(out)
     }
 
@@ -358,27 +339,4 @@ impl<'a> DataType<'a> for HashRef<'a> {
         }
         Some(())
     }
-
-    fn load_tier_payload(seed: Seed, payload: &[u8]) -> Option<Value> {
-        let mut hash = Box::<Hash>::default();
-        Self::describe_tier_payload(payload, |change| {
-            if let Change::HashSet { field, value } = change {
-                hash.set(seed, field, value);
-            }
-        })?;
-        Some(Value::Hash(hash))
-    }
-}
-
-/// The memory accounted for a field in a table, where `len` is the length of its name plus its value.
-fn accounted_bytes(len: usize) -> usize {
-    Field::allocated(len) + POINTER_BYTES
-}
-
-fn new_field(field: &[u8], value: &[u8]) -> Field {
-    Thin::new(u32::try_from(field.len()).unwrap_or(u32::MAX), &[field, value])
-}
-
-fn split_field(stored: &Field) -> (&[u8], &[u8]) {
-    stored.bytes().split_at_checked(stored.head() as usize).unwrap_or_default()
 }

@@ -7,7 +7,7 @@ use std::iter::{empty, successors};
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{DataType, EntryId, ValueRef, with_value};
+use super::{DataType, EntryId, Item, ValueRef, with_value};
 use crate::keyspace::{Entry, Seed};
 
 /// The bytes charged for each item of a comparison between copies, in addition to the item's data.
@@ -25,7 +25,7 @@ pub(crate) enum Part<'a> {
         end: usize,
     },
     /// A field of a hash, or a member of a set or sorted set.
-    Element(&'a [u8]),
+    Element(Item<'a>),
     StreamEntry(EntryId),
     Group(&'a [u8]),
     Consumer {
@@ -96,14 +96,14 @@ pub(super) fn ranges<'a>(from: Option<Part<'_>>, len: usize, len_before: impl Fn
 }
 
 /// Lists named elements in hash order, starting at `from`. `names_from` returns the names, starting at a given hash.
-pub(super) fn elements<'a, Names: Iterator<Item = &'a [u8]> + 'a>(
+pub(super) fn elements<'a, Names: Iterator<Item = Item<'a>> + 'a>(
     seed: Seed,
     from: Option<Part<'_>>,
     names_from: impl FnOnce(u64) -> Names,
 ) -> Parts<'a> {
     let hash = match from {
         None => 0,
-        Some(Part::Element(name)) => seed.hash(name),
+        Some(Part::Element(name)) => seed.hash(&name.text()),
         Some(_) => return Box::new(empty()),
     };
     Box::new(names_from(hash).map(Part::Element))

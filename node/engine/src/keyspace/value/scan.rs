@@ -31,25 +31,27 @@ pub(crate) struct ValueScan<'a> {
 }
 
 impl ValueScan<'_> {
-    /// Writes elements until the chunk is full. Each comes with its position in the collection's order. Returns the
-    /// position at which to resume, if elements are left. The key's expiry follows the last element.
-    pub(super) fn add_elements<'c, P: PartialEq>(
+    /// Writes elements until the chunk is full. Each comes with its position in the collection's order, and `write`
+    /// pushes its changes. Returns the position at which to resume, if elements are left. The key's expiry follows the
+    /// last element.
+    pub(super) fn add_elements<P: PartialEq, E>(
         &mut self,
         is_first_piece: bool,
-        elements: impl Iterator<Item = (P, Change<'c>)>,
+        elements: impl Iterator<Item = (P, E)>,
+        write: impl Fn(&mut Self, E),
     ) -> Option<P> {
         if is_first_piece {
             // The receiver may hold this key from an interrupted attempt.
             self.push(Change::Del);
         }
         let mut last = None;
-        for (position, change) in elements {
+        for (position, element) in elements {
             // Elements with the same position stay together, because the cursor cannot point between them.
             if last.is_some_and(|last| last != position) && self.writer.content().len() >= self.full_at {
                 return Some(position);
             }
             last = Some(position);
-            self.push(change);
+            write(self, element);
         }
         if let at @ Some(_) = self.entry.expires_at() {
             self.push(Change::Expire { at });
@@ -58,12 +60,13 @@ impl ValueScan<'_> {
     }
 
     /// Like [`add_elements`](Self::add_elements), for elements that are ordered by their hashes.
-    pub(super) fn add_in_hash_order<'c>(
+    pub(super) fn add_in_hash_order<E>(
         &mut self,
         from: &ScanPosition,
-        elements: impl Iterator<Item = (u64, Change<'c>)>,
+        elements: impl Iterator<Item = (u64, E)>,
+        write: impl Fn(&mut Self, E),
     ) -> Option<ScanPosition> {
-        self.add_elements(from.element == 0, elements)
+        self.add_elements(from.element == 0, elements, write)
             .map(|element| ScanPosition { element, ..ScanPosition::default() })
     }
 

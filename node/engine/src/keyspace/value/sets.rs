@@ -1,12 +1,16 @@
-//! Sets. Small ones are packed, in the order of insertion; large ones are tables, in hash order.
+//! Sets. Small sets of integers are in ascending order, and other small ones are packed in the order of insertion.
+//! Large ones are tables, in hash order.
 
+mod ints;
 mod rdb;
 
+use self::ints::IntSet;
 use super::digest::{digest_of, sum};
+use super::level_13::BOX_BYTES;
 use super::parts::elements;
-use super::{DataType, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, Value, ValueScan};
+use super::{DataType, Item, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, ValueScan};
 use crate::keyspace::hash::{Rng, Seed};
-use crate::keyspace::packed::{PACKED_ELEMENTS_MAX, PACKED_ITEM_BYTES_MAX, Packed, PackedElement};
+use crate::keyspace::packed::{Packed, PackedMut, PackedRef};
 use crate::keyspace::prefetch::prefetch;
 use crate::keyspace::relocator::{DefragCursor, Relocator};
 use crate::keyspace::table::{Element, HashTable, POINTER_BYTES, in_hash_order};
@@ -14,14 +18,28 @@ use crate::keyspace::thin::Thin;
 use crate::record::{Change, take_bytes, write_bytes};
 use crate::resp::parse_int;
 
-#[derive(Debug)]
+/// Valkey's default for `set-max-listpack-entries`.
+const PACKED_LEN_MAX: usize = 128;
+
+/// The alignment makes the size of the box one of the allocator's size classes.
+#[derive(Clone, Debug)]
+#[repr(align(16))]
 pub(crate) enum Set {
-    Packed(Packed<1>),
-    /// The table is boxed to keep the enum small, since most sets are packed.
+    Ints(IntSet),
+    Packed(Packed<1, PACKED_LEN_MAX>),
+    /// The table is boxed to keep the enum small, since most sets are small.
     Table {
         members: Box<HashTable<Member>>,
         heap_bytes: usize,
     },
+}
+
+/// A set, wherever it is stored.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum SetRef<'a> {
+    Ints(&'a IntSet),
+    Packed(PackedRef<'a, 1>),
+    Table(&'a HashTable<Member>),
 }
 
 type Member = Thin<()>;
@@ -46,131 +64,174 @@ impl Element for Member {
 
 impl Default for Set {
     fn default() -> Self {
-        Self::Packed(Packed::default())
+        Self::Ints(IntSet::default())
     }
 }
 
-impl Set {
-    pub(crate) fn len(&self) -> usize {
+impl<'a> SetRef<'a> {
+    pub(crate) fn len(self) -> usize {
         match self {
+            Self::Ints(ints) => ints.len(),
             Self::Packed(packed) => packed.len(),
-            Self::Table { members, .. } => members.len(),
+            Self::Table(members) => members.len(),
         }
     }
 
-    pub(crate) fn is_packed(&self) -> bool {
-        matches!(self, Self::Packed(_))
+    pub(crate) fn contains(self, seed: Seed, member: &[u8]) -> bool {
+        self.contains_item(seed, Item::Bytes(member))
     }
 
-    pub(crate) fn contains(&self, seed: Seed, member: &[u8]) -> bool {
+    /// Like [`SetRef::contains`], for a member of any collection.
+    pub(crate) fn contains_item(self, seed: Seed, member: Item<'_>) -> bool {
         match self {
-            Self::Packed(packed) => packed.view().find(member).is_some(),
-            Self::Table { members, .. } => members.get(seed.hash(member), |m| m.bytes() == member).is_some(),
-        }
-    }
-
-    pub(crate) fn add(&mut self, seed: Seed, member: &[u8]) {
-        if self.contains(seed, member) {
-            return;
-        }
-        if let Self::Packed(packed) = self {
-            if member.len() <= PACKED_ITEM_BYTES_MAX && packed.len() < PACKED_ELEMENTS_MAX {
-                return packed.insert(packed.len(), [member]);
-            }
-            self.unpack(seed);
-        }
-        let Self::Table { members, heap_bytes } = self else { return };
-        *heap_bytes += accounted_bytes(member);
-        members.insert(seed, seed.hash(member), Thin::new((), &[member]));
-    }
-
-    pub(crate) fn remove(&mut self, seed: Seed, member: &[u8]) -> bool {
-        match self {
-            Self::Packed(packed) => {
-                let found = packed.view().find(member).map(|found| found.index);
-                found.map(|index| packed.remove(index)).is_some()
-            }
-            Self::Table { members, heap_bytes } => {
-                let removed = members.remove(seed, seed.hash(member), |m| m.bytes() == member).is_some();
-                if removed {
-                    *heap_bytes -= accounted_bytes(member);
-                }
-                removed
+            Self::Ints(ints) => member.to_int().is_some_and(|int| ints.contains(int)),
+            Self::Packed(packed) => packed.find(member.to_int().map_or(member, Item::Int)).is_some(),
+            Self::Table(members) => {
+                member.with_text(|member| members.get(seed.hash(member), |held| held.bytes() == member).is_some())
             }
         }
     }
 
-    pub(crate) fn iter(&self) -> Box<dyn Iterator<Item = &[u8]> + '_> {
+    pub(crate) fn iter(self) -> Box<dyn Iterator<Item = Item<'a>> + 'a> {
         match self {
-            Self::Packed(packed) => Box::new(packed.view().iter().map(|[member]| member)),
-            Self::Table { members, .. } => Box::new(members.iter().map(Thin::bytes)),
+            Self::Ints(ints) => Box::new(ints.iter().map(Item::Int)),
+            Self::Packed(packed) => Box::new(packed.iter().map(|[member]| member)),
+            Self::Table(members) => Box::new(members.iter().map(item_of)),
         }
     }
 
-    /// Like [`HashTable::scan`]. A packed set is visited in a single call.
-    pub(crate) fn scan(&self, seed: Seed, from: u64, count: usize, mut visit: impl FnMut(&[u8])) -> Option<u64> {
+    /// Like [`HashTable::scan`]. A small set is visited in a single call.
+    pub(crate) fn scan(self, seed: Seed, from: u64, count: usize, mut visit: impl FnMut(Item<'a>)) -> Option<u64> {
         match self {
-            Self::Packed(packed) => {
-                packed.view().iter().for_each(|[member]| visit(member));
+            Self::Ints(_) | Self::Packed(_) => {
+                self.iter().for_each(visit);
                 None
             }
-            Self::Table { members, .. } => members.scan(seed, from, count, |member| visit(member.bytes())),
+            Self::Table(members) => members.scan(seed, from, count, |member| visit(item_of(member))),
         }
     }
 
     /// A uniformly random member.
-    pub(crate) fn sample(&self, rng: &mut Rng) -> Option<&[u8]> {
+    pub(crate) fn sample(self, rng: &mut Rng) -> Option<Item<'a>> {
         match self {
-            Self::Packed(packed) => {
-                packed.view().get(rng.below(packed.len())).map(|PackedElement { items: [member], .. }| member)
-            }
-            Self::Table { members, .. } => members.sample(rng).map(Thin::bytes),
+            Self::Ints(ints) => ints.get(rng.below(ints.len())).map(Item::Int),
+            Self::Packed(packed) => packed.get(rng.below(packed.len())).map(|[member]| member),
+            Self::Table(members) => members.sample(rng).map(item_of),
         }
     }
 
     /// Members with their hashes, in hash order, starting at the hash `from`.
-    pub(crate) fn iter_from(&self, seed: Seed, from: u64) -> Box<dyn Iterator<Item = (u64, &[u8])> + '_> {
+    pub(crate) fn iter_from(self, seed: Seed, from: u64) -> Box<dyn Iterator<Item = (u64, Item<'a>)> + 'a> {
         match self {
-            Self::Packed(_) => {
-                Box::new(in_hash_order(from, self.iter().map(move |member| (seed.hash(member), member))))
+            Self::Ints(_) | Self::Packed(_) => {
+                Box::new(in_hash_order(from, self.iter().map(move |member| (seed.hash(&member.text()), member))))
             }
-            Self::Table { members, .. } => {
-                Box::new(members.iter_from(seed, from).map(|(hash, member)| (hash, member.bytes())))
+            Self::Table(members) => {
+                Box::new(members.iter_from(seed, from).map(|(hash, member)| (hash, item_of(member))))
+            }
+        }
+    }
+}
+
+impl Set {
+    pub(crate) fn view(&self) -> SetRef<'_> {
+        match self {
+            Self::Ints(ints) => SetRef::Ints(ints),
+            Self::Packed(packed) => SetRef::Packed(packed.view()),
+            Self::Table { members, .. } => SetRef::Table(members),
+        }
+    }
+
+    /// Adds a member to a packed set. Returns false if the set can no longer stay in that representation.
+    pub(in crate::keyspace) fn add_packed(packed: &mut impl PackedMut<1>, member: &[u8]) -> bool {
+        let (view, member) = (packed.view(), Item::of(member));
+        if view.find(member).is_some() {
+            return true;
+        }
+        let is_int = |[item]: [Item<'_>; 1]| matches!(item, Item::Int(_));
+        let has_only_ints = is_int([member]) && view.iter().all(is_int);
+        let at = if has_only_ints { view.partition_point(|[other]| other < member) } else { view.end() };
+        packed.splice(at, Some([member]))
+    }
+
+    pub(crate) fn add(&mut self, seed: Seed, member: &[u8]) {
+        let roomier = match self {
+            Self::Ints(ints) => {
+                if parse_int(member).is_some_and(|int| ints.add(int)) {
+                    return;
+                }
+                if ints.len() < PACKED_LEN_MAX { Self::Packed(Packed::default()) } else { Self::empty_table() }
+            }
+            Self::Packed(packed) => {
+                if Self::add_packed(packed, member) {
+                    return;
+                }
+                Self::empty_table()
+            }
+            Self::Table { members, heap_bytes } => {
+                let create = || Thin::new((), &[member]);
+                if members.insert_if_absent(seed, seed.hash(member), |held| held.bytes() == member, create) {
+                    *heap_bytes += accounted_bytes(member);
+                }
+                return;
+            }
+        };
+        let former = std::mem::replace(self, roomier);
+        former.view().iter().for_each(|member| self.add(seed, &member.text()));
+        self.add(seed, member);
+    }
+
+    pub(crate) fn remove(&mut self, seed: Seed, member: &[u8]) -> bool {
+        match self {
+            Self::Ints(ints) => parse_int(member).is_some_and(|int| ints.remove(int)),
+            Self::Packed(packed) => packed.remove(member),
+            Self::Table { members, heap_bytes } => {
+                let removed = members.remove(seed, seed.hash(member), |held| held.bytes() == member);
+                removed.map(|_| *heap_bytes -= accounted_bytes(member)).is_some()
             }
         }
     }
 
-    fn unpack(&mut self, seed: Seed) {
-        let (mut members, mut heap_bytes) = (Box::<HashTable<Member>>::default(), 0);
-        for member in self.iter() {
-            heap_bytes += accounted_bytes(member);
-            members.insert(seed, seed.hash(member), Thin::new((), &[member]));
-        }
-        *self = Self::Table { members, heap_bytes };
+    fn empty_table() -> Self {
+        Self::Table { members: Box::default(), heap_bytes: 0 }
     }
 }
 
 impl Stored for Set {
     fn heap_bytes(&self) -> usize {
         match self {
+            Self::Ints(ints) => ints.heap_bytes(),
             Self::Packed(packed) => packed.heap_bytes(),
-            Self::Table { heap_bytes, .. } => *heap_bytes,
+            Self::Table { members, heap_bytes } => size_of_val(&**members) + heap_bytes,
         }
     }
 
+    fn heap_bytes_at_level_13(&self) -> usize {
+        let bytes = match self {
+            Self::Ints(ints) => ints.tally().set_or_hash_bytes(1, false),
+            Self::Packed(packed) => packed.tally().set_or_hash_bytes(1, false),
+            Self::Table { heap_bytes, .. } => BOX_BYTES + heap_bytes,
+        };
+        bytes.saturating_sub(size_of::<Self>())
+    }
+
     fn element_count(&self) -> usize {
-        self.len()
+        self.view().len()
     }
 
     fn drop_some(&mut self, _count: usize) -> usize {
         match self {
-            Self::Packed(_) => 0,
+            Self::Ints(_) | Self::Packed(_) => 0,
             Self::Table { members, .. } => members.take_some().map_or(0, |members| members.len()),
         }
     }
 
     fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
         match self {
+            Self::Ints(ints) => {
+                ints.defragment(relocator);
+                None
+            }
             Self::Packed(packed) => {
                 packed.defragment(relocator);
                 None
@@ -186,7 +247,7 @@ impl Stored for Set {
     }
 }
 
-impl<'a> DataType<'a> for &'a Set {
+impl<'a> DataType<'a> for SetRef<'a> {
     const KIND: Kind = Kind::Set;
     const NAME: &'static str = "set";
     const VALKEY_NUMBER: u32 = 2;
@@ -197,15 +258,16 @@ impl<'a> DataType<'a> for &'a Set {
     }
 
     fn encoding(self) -> &'static str {
-        match self.is_packed() {
-            true if self.iter().all(|member| parse_int(member).is_some()) => "intset",
-            true => "listpack",
-            false => "hashtable",
+        match self {
+            Self::Ints(_) => "intset",
+            Self::Packed(packed) if packed.iter().all(|[member]| matches!(member, Item::Int(_))) => "intset",
+            Self::Packed(packed) if !packed.has_long_item() => "listpack",
+            Self::Packed(_) | Self::Table(_) => "hashtable",
         }
     }
 
     fn describe(self, mut visit: impl FnMut(Change<'_>)) {
-        self.iter().for_each(|member| visit(Change::SetAdd { member }));
+        self.iter().for_each(|member| visit(Change::SetAdd { member: &member.text() }));
     }
 
     fn invert(self, seed: Seed, change: Change<'_>, mut emit: impl FnMut(Change<'_>)) -> Option<()> {
@@ -216,15 +278,15 @@ impl<'a> DataType<'a> for &'a Set {
 
     fn scan_value(self, from: &ScanPosition, scan: &mut ValueScan<'_>) -> Option<ScanPosition> {
         let members = self.iter_from(scan.seed, from.element);
-        scan.add_in_hash_order(from, members.map(|(at, member)| (at, Change::SetAdd { member })))
+        scan.add_in_hash_order(from, members, |scan, member| scan.push(Change::SetAdd { member: &member.text() }))
     }
 
     fn digest(self) -> u64 {
-        sum(self.iter().map(|member| digest_of(3, &[member])))
+        sum(self.iter().map(|member| digest_of(3, &[&member.text()])))
     }
 
     fn add_to_debug_digest(self, sum: &mut Sha1Sum) {
-        self.iter().for_each(|member| sum.add(member));
+        self.iter().for_each(|member| sum.add(&member.text()));
     }
 
     fn parts(self, seed: Seed, from: Option<Part<'a>>) -> Parts<'a> {
@@ -233,13 +295,13 @@ impl<'a> DataType<'a> for &'a Set {
 
     fn digest_part(self, seed: Seed, part: Part<'_>) -> Option<PartDigest> {
         let Part::Element(name) = part else { return None };
-        self.contains(seed, name).then(|| PartDigest::default().with(name))
+        self.contains_item(seed, name).then(|| PartDigest::default().with(&name.text()))
     }
 
     /// `bytes(member)*`
     fn tier_payload(self) -> Option<Vec<u8>> {
         let mut out = Vec::new();
-        self.iter().for_each(|member| write_bytes(member, &mut out));
+        self.iter().for_each(|member| write_bytes(&member.text(), &mut out));
         Some(out)
     }
 
@@ -249,16 +311,10 @@ impl<'a> DataType<'a> for &'a Set {
         }
         Some(())
     }
+}
 
-    fn load_tier_payload(seed: Seed, payload: &[u8]) -> Option<Value> {
-        let mut set = Box::<Set>::default();
-        Self::describe_tier_payload(payload, |change| {
-            if let Change::SetAdd { member } = change {
-                set.add(seed, member);
-            }
-        })?;
-        Some(Value::Set(set))
-    }
+fn item_of(member: &Member) -> Item<'_> {
+    Item::Bytes(member.bytes())
 }
 
 /// The memory accounted for a member in a table.

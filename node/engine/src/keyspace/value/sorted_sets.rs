@@ -1,36 +1,49 @@
 //! Sorted sets: members ordered by (score, bytes). Small ones are packed in that order. Large ones have a table by
 //! member and a sequence by score, which share each member's bytes.
 
+mod packed_score;
 mod rdb;
 mod score_text;
 
 use std::cmp::Ordering;
+use std::ops::{Range, RangeInclusive};
 
 use self::score_text::format_score;
 use super::digest::{digest_of, sum};
+use super::level_13::BOX_BYTES;
 use super::parts::elements;
-use super::{DataType, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, Value, ValueScan};
+use super::{DataType, Item, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, ValueScan};
 use crate::keyspace::hash::{Rng, Seed};
-use crate::keyspace::packed::{PACKED_ELEMENTS_MAX, PACKED_ITEM_BYTES_MAX, Packed, PackedElement};
+use crate::keyspace::packed::{Packed, PackedMut, PackedRef, Span};
 use crate::keyspace::prefetch::prefetch;
 use crate::keyspace::relocator::{DefragCursor, Relocator};
 use crate::keyspace::sequence::{HANDLE_BYTES, Sequence};
-use crate::keyspace::table::{Element, HashTable, POINTER_BYTES, in_hash_order};
+use crate::keyspace::size_class::heap_allocated;
+use crate::keyspace::table::{Element, HashTable, POINTER_BYTES, PREFETCH_STEPS, in_hash_order};
 use crate::keyspace::thin::Thin;
 use crate::record::{Change, take_bytes, take_u64, write_bytes};
 
-#[derive(Debug)]
+/// Valkey's default for `zset-max-listpack-entries`.
+const PACKED_LEN_MAX: usize = 128;
+
+#[derive(Clone, Debug)]
 pub(crate) enum SortedSet {
-    /// Members with their scores; a score is the 8 bytes of the double.
-    Packed(Packed<2>),
+    /// Members with their scores: see `packed_score`.
+    Packed(Packed<2, PACKED_LEN_MAX>),
     /// Both are boxed to keep the enum small, since most sorted sets are packed.
     Indexed { by_member: Box<HashTable<ScoredMember>>, by_score: Box<Sequence<ScoredMember>>, heap_bytes: usize },
 }
 
-/// An iterator over members and their scores.
-type Members<'a> = Box<dyn Iterator<Item = (&'a [u8], f64)> + 'a>;
-/// Like [`Members`], with the hash of each member.
-type HashedMembers<'a> = Box<dyn Iterator<Item = (u64, (&'a [u8], f64))> + 'a>;
+/// A sorted set, wherever it is stored.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum SortedSetRef<'a> {
+    Packed(PackedRef<'a, 2>),
+    Indexed { by_member: &'a HashTable<ScoredMember>, by_score: &'a Sequence<ScoredMember> },
+}
+
+/// A member and its score.
+type Pair<'a> = (Item<'a>, f64);
+type Pairs<'a> = Box<dyn Iterator<Item = Pair<'a>> + 'a>;
 
 /// A member with its score. The table and the sequence each hold a handle to it.
 #[derive(Debug, Clone)]
@@ -53,8 +66,14 @@ impl ScoredMember {
         self.0.as_ptr()
     }
 
-    fn as_pair(&self) -> (&[u8], f64) {
-        (self.member(), self.score())
+    fn as_pair(&self) -> Pair<'_> {
+        (Item::Bytes(self.member()), self.score())
+    }
+
+    /// The rank that the member has in `by_score`, or would have.
+    fn rank_in(&self, by_score: &Sequence<Self>) -> usize {
+        let own = (self.score(), self.member());
+        by_score.partition_point(|other| order(other.as_pair(), own).is_lt())
     }
 }
 
@@ -82,149 +101,207 @@ impl Default for SortedSet {
     }
 }
 
-impl SortedSet {
-    /// Defragmentation has two phases: the members, visited through the hash table, and then the nodes of `by_score`.
-    pub(super) const PARTS: usize = 2;
-
-    pub(crate) fn len(&self) -> usize {
+impl<'a> SortedSetRef<'a> {
+    pub(crate) fn len(self) -> usize {
         match self {
             Self::Packed(packed) => packed.len(),
             Self::Indexed { by_score, .. } => by_score.len(),
         }
     }
 
-    pub(crate) fn is_packed(&self) -> bool {
-        matches!(self, Self::Packed(_))
-    }
-
-    pub(crate) fn score(&self, seed: Seed, member: &[u8]) -> Option<f64> {
+    pub(crate) fn score(self, seed: Seed, member: &[u8]) -> Option<f64> {
         match self {
-            Self::Packed(packed) => {
-                packed.view().find(member).map(|PackedElement { items, .. }| decode_packed(items).1)
-            }
+            Self::Packed(packed) => packed.find(Item::of(member)).map(|(_, items)| decode_packed(items).1),
             Self::Indexed { by_member, .. } => {
                 by_member.get(seed.hash(member), |scored| scored.member() == member).map(ScoredMember::score)
             }
         }
     }
 
+    /// The number of members that satisfy the predicate, which must all come first.
+    pub(crate) fn partition_point(self, pred: impl Fn(f64, Item<'_>) -> bool) -> usize {
+        let pred = |(member, score): Pair<'_>| pred(score, member);
+        match self {
+            Self::Packed(packed) => packed.partition_point(|items| pred(decode_packed(items))).index,
+            Self::Indexed { by_score, .. } => by_score.partition_point(|scored| pred(scored.as_pair())),
+        }
+    }
+
+    /// The rank of a member, from the lowest score.
+    pub(crate) fn rank(self, seed: Seed, member: &[u8]) -> Option<(usize, f64)> {
+        match self {
+            Self::Packed(packed) => {
+                packed.find(Item::of(member)).map(|(span, items)| (span.index, decode_packed(items).1))
+            }
+            Self::Indexed { by_member, by_score } => {
+                let found = by_member.get(seed.hash(member), |scored| scored.member() == member)?;
+                Some((found.rank_in(by_score), found.score()))
+            }
+        }
+    }
+
+    /// The ranks of the members within an interval of (score, member). Its ends need not be in the set.
+    #[cfg_attr(not(test), expect(dead_code, reason = "no record removes a range of members yet"))]
+    pub(crate) fn ranks_within(self, interval: RangeInclusive<(f64, &[u8])>) -> Range<usize> {
+        let (first, last) = interval.into_inner();
+        let start = self.partition_point(|score, member| order((member, score), first).is_lt());
+        start..self.partition_point(|score, member| order((member, score), last).is_le()).max(start)
+    }
+
+    /// The member at a rank, with its score.
+    pub(crate) fn get(self, rank: usize) -> Option<Pair<'a>> {
+        match self {
+            Self::Packed(packed) => packed.get(rank).map(decode_packed),
+            Self::Indexed { by_score, .. } => by_score.get(rank).map(ScoredMember::as_pair),
+        }
+    }
+
+    /// Members with their scores, from rank `start` up to, not including, `end`; last first if `reverse`.
+    pub(crate) fn range(self, start: usize, end: usize, reverse: bool) -> Pairs<'a> {
+        match (self, reverse) {
+            (Self::Packed(packed), false) => {
+                Box::new(packed.iter_from(start).take(end.saturating_sub(start)).map(decode_packed))
+            }
+            (Self::Packed(packed), true) => Box::new(packed.range_rev(start, end).map(decode_packed)),
+            (Self::Indexed { by_score, .. }, false) => Box::new(by_score.range(start, end).map(ScoredMember::as_pair)),
+            (Self::Indexed { by_score, .. }, true) => {
+                Box::new(by_score.range_rev(start, end).map(ScoredMember::as_pair))
+            }
+        }
+    }
+
+    /// Members with their scores, lowest first.
+    pub(crate) fn iter(self) -> Pairs<'a> {
+        self.range(0, usize::MAX, false)
+    }
+
+    /// Like [`HashTable::scan`]. A packed set is visited in a single call.
+    pub(crate) fn scan(self, seed: Seed, from: u64, count: usize, mut visit: impl FnMut(Pair<'a>)) -> Option<u64> {
+        match self {
+            Self::Packed(_) => {
+                self.iter().for_each(visit);
+                None
+            }
+            Self::Indexed { by_member, .. } => by_member.scan(seed, from, count, |scored| visit(scored.as_pair())),
+        }
+    }
+
+    /// A uniformly random member.
+    pub(crate) fn sample(self, rng: &mut Rng) -> Option<Pair<'a>> {
+        self.get(rng.below(self.len()))
+    }
+
+    /// Members with their hashes and scores, in hash order, starting at the hash `from`.
+    pub(crate) fn iter_from(self, seed: Seed, from: u64) -> Box<dyn Iterator<Item = (u64, Pair<'a>)> + 'a> {
+        match self {
+            Self::Packed(_) => {
+                Box::new(in_hash_order(from, self.iter().map(move |pair| (seed.hash(&pair.0.text()), pair))))
+            }
+            Self::Indexed { by_member, .. } => {
+                Box::new(by_member.iter_from(seed, from).map(|(hash, scored)| (hash, scored.as_pair())))
+            }
+        }
+    }
+}
+
+impl SortedSet {
+    /// Defragmentation has two phases: the members, visited through the hash table, and then the nodes of `by_score`.
+    pub(super) const PARTS: usize = 2;
+
+    pub(crate) fn view(&self) -> SortedSetRef<'_> {
+        match self {
+            Self::Packed(packed) => SortedSetRef::Packed(packed.view()),
+            Self::Indexed { by_member, by_score, .. } => SortedSetRef::Indexed { by_member, by_score },
+        }
+    }
+
+    /// Adds or moves a member of a packed set. Returns false if the set can no longer stay in that representation. The
+    /// member may then be missing.
+    pub(in crate::keyspace) fn set_packed(packed: &mut impl PackedMut<2>, member: &[u8], score: f64) -> bool {
+        let (view, name, mut buffer) = (packed.view(), Item::of(member), [0; 8]);
+        let element = Some([name, packed_score::encode(score, &mut buffer)]);
+        let at = view.partition_point(|items| order(decode_packed(items), (score, member)).is_lt());
+        match view.find(name).map(|(span, _)| span) {
+            None => packed.splice(at, element),
+            Some(old) if at.index < old.index => packed.splice(old, None) && packed.splice(at, element),
+            Some(old) if at.index <= old.index + 1 => packed.splice(old, element),
+            Some(old) => {
+                let at = Span { index: at.index - 1, offset: at.offset - old.size, ..at };
+                packed.splice(old, None) && packed.splice(at, element)
+            }
+        }
+    }
+
     /// Adds a member or moves it to another score.
     pub(crate) fn set(&mut self, seed: Seed, member: &[u8], score: f64) {
-        // Normalize -0 to 0.
-        let score = score + 0.0;
         if let Self::Packed(packed) = self {
-            if set_packed(packed, member, score) {
+            if Self::set_packed(packed, member, score) {
                 return;
             }
             self.unpack(seed);
         }
-        self.remove(seed, member);
         let Self::Indexed { by_member, by_score, heap_bytes } = self else { return };
-        let scored = ScoredMember::new(member, score);
-        *heap_bytes += accounted_bytes(member);
-        let rank = by_score.partition_point(|other| order((other.score(), other.member()), (score, member)).is_lt());
-        by_member.insert(seed, seed.hash(member), scored.clone());
-        by_score.insert(rank, scored);
+        // Normalize -0 to 0.
+        let (hash, mut scored) = (seed.hash(member), ScoredMember::new(member, score + 0.0));
+        match by_member.get_mut(hash, |other| other.member() == member) {
+            Some(old) => {
+                by_score.remove(old.rank_in(by_score));
+                scored.set_tag(old.tag());
+                *old = scored.clone();
+            }
+            None => {
+                *heap_bytes += accounted_bytes(member);
+                by_member.insert(seed, hash, scored.clone());
+            }
+        }
+        // Stored results, copies and timestamps arrive in ascending order.
+        let is_last = by_score.last().is_none_or(|last| order(last.as_pair(), (score, member)).is_lt());
+        by_score.insert(if is_last { by_score.len() } else { scored.rank_in(by_score) }, scored);
     }
 
     pub(crate) fn remove(&mut self, seed: Seed, member: &[u8]) -> bool {
         match self {
-            Self::Packed(packed) => {
-                let found = packed.view().find(member).map(|found| found.index);
-                found.map(|index| packed.remove(index)).is_some()
-            }
+            Self::Packed(packed) => packed.remove(member),
             Self::Indexed { by_member, by_score, heap_bytes } => {
                 let Some(found) = by_member.remove(seed, seed.hash(member), |scored| scored.member() == member) else {
                     return false;
                 };
-                let rank = by_score
-                    .partition_point(|other| order((other.score(), other.member()), (found.score(), member)).is_lt());
-                by_score.remove(rank);
+                by_score.remove(found.rank_in(by_score));
                 *heap_bytes -= accounted_bytes(member);
                 true
             }
         }
     }
 
-    /// The number of members that satisfy the predicate, which must all come first.
-    pub(crate) fn partition_point(&self, pred: impl Fn(f64, &[u8]) -> bool) -> usize {
-        match self {
-            Self::Packed(packed) => packed.view().partition_point(|items| {
-                let (member, score) = decode_packed(items);
-                pred(score, member)
-            }),
-            Self::Indexed { by_score, .. } => by_score.partition_point(|scored| pred(scored.score(), scored.member())),
-        }
-    }
-
-    /// The rank of a member, from the lowest score.
-    pub(crate) fn rank(&self, seed: Seed, member: &[u8]) -> Option<(usize, f64)> {
-        let score = self.score(seed, member)?;
-        Some((self.partition_point(|s, m| order((s, m), (score, member)).is_lt()), score))
-    }
-
-    /// Members with their scores, from rank `start` up to, not including, `end`; last first if `reverse`.
-    pub(crate) fn range(&self, start: usize, end: usize, reverse: bool) -> Members<'_> {
-        match self {
-            Self::Packed(packed) => {
-                let count = end.saturating_sub(start);
-                let part = packed.view().iter().skip(start).take(count).map(decode_packed);
-                if reverse { Box::new(part.collect::<Vec<_>>().into_iter().rev()) } else { Box::new(part) }
+    /// Removes a range of ranks. Returns false, and removes nothing, if they are not all there.
+    pub(crate) fn remove_ranks(&mut self, seed: Seed, ranks: Range<usize>) -> bool {
+        let (by_member, by_score, heap_bytes) = match self {
+            Self::Packed(packed) => return packed.remove_range(ranks),
+            Self::Indexed { by_score, .. } if ranks.start > ranks.end || ranks.end > by_score.len() => return false,
+            Self::Indexed { by_member, by_score, heap_bytes } => (by_member, by_score, heap_bytes),
+        };
+        let (mut batch, mut missing) = (Vec::new(), ranks.len());
+        while missing > 0 {
+            // The members of a leaf are removed together, so that their cache misses overlap.
+            missing -= by_score.remove_some(ranks.start, missing, |members| {
+                members.as_slice().iter().for_each(ScoredMember::prefetch_hashed);
+                batch.extend(members.map(|scored| (scored.hash(seed), scored)));
+            });
+            for step in 0..PREFETCH_STEPS {
+                batch.iter().for_each(|(hash, _)| _ = by_member.prefetch(*hash, step));
             }
-            Self::Indexed { by_score, .. } => {
-                if reverse {
-                    Box::new(by_score.range_rev(start, end).map(ScoredMember::as_pair))
-                } else {
-                    Box::new(by_score.range(start, end).map(ScoredMember::as_pair))
-                }
+            for (hash, scored) in batch.drain(..) {
+                by_member.remove(seed, hash, |other| other.member() == scored.member());
+                *heap_bytes -= accounted_bytes(scored.member());
             }
         }
-    }
-
-    /// Members with their scores, in some order.
-    pub(crate) fn iter(&self) -> Members<'_> {
-        self.range(0, usize::MAX, false)
-    }
-
-    /// Like [`HashTable::scan`]. A packed set is visited in a single call.
-    pub(crate) fn scan(&self, seed: Seed, from: u64, count: usize, mut visit: impl FnMut(&[u8], f64)) -> Option<u64> {
-        match self {
-            Self::Packed(_) => {
-                self.iter().for_each(|(member, score)| visit(member, score));
-                None
-            }
-            Self::Indexed { by_member, .. } => {
-                by_member.scan(seed, from, count, |scored| visit(scored.member(), scored.score()))
-            }
-        }
-    }
-
-    /// A uniformly random member.
-    pub(crate) fn sample(&self, rng: &mut Rng) -> Option<(&[u8], f64)> {
-        let rank = rng.below(self.len());
-        self.range(rank, rank.saturating_add(1), false).next()
-    }
-
-    /// Members with their hashes and scores, in hash order, starting at the hash `from`.
-    pub(crate) fn iter_from(&self, seed: Seed, from: u64) -> HashedMembers<'_> {
-        match self {
-            Self::Packed(_) => Box::new(in_hash_order(from, self.iter().map(move |pair| (seed.hash(pair.0), pair)))),
-            Self::Indexed { by_member, .. } => {
-                Box::new(by_member.iter_from(seed, from).map(|(hash, scored)| (hash, scored.as_pair())))
-            }
-        }
+        true
     }
 
     fn unpack(&mut self, seed: Seed) {
-        let (mut by_member, mut by_score, mut heap_bytes) =
-            (Box::<HashTable<_>>::default(), Box::<Sequence<_>>::default(), 0);
-        for (member, score) in self.iter() {
-            let scored = ScoredMember::new(member, score);
-            heap_bytes += accounted_bytes(member);
-            by_member.insert(seed, seed.hash(member), scored.clone());
-            by_score.insert(by_score.len(), scored);
-        }
-        *self = Self::Indexed { by_member, by_score, heap_bytes };
+        let indexed = Self::Indexed { by_member: Box::default(), by_score: Box::default(), heap_bytes: 0 };
+        let packed = std::mem::replace(self, indexed);
+        packed.view().iter().for_each(|(member, score)| self.set(seed, &member.text(), score));
     }
 }
 
@@ -232,12 +309,22 @@ impl Stored for SortedSet {
     fn heap_bytes(&self) -> usize {
         match self {
             Self::Packed(packed) => packed.heap_bytes(),
-            Self::Indexed { heap_bytes, .. } => *heap_bytes,
+            Self::Indexed { by_member, by_score, heap_bytes } => {
+                size_of_val(&**by_member) + heap_allocated(size_of_val(&**by_score)) + heap_bytes
+            }
         }
     }
 
+    fn heap_bytes_at_level_13(&self) -> usize {
+        let bytes = match self {
+            Self::Packed(packed) => packed.tally().sorted_set_bytes(false),
+            Self::Indexed { heap_bytes, .. } => BOX_BYTES + heap_bytes,
+        };
+        bytes - size_of::<Self>()
+    }
+
     fn element_count(&self) -> usize {
-        self.len()
+        self.view().len()
     }
 
     /// A member is freed when the second of its two handles is dropped.
@@ -261,10 +348,7 @@ impl Stored for SortedSet {
                 relocator.boxed(by_member);
                 let next = by_member.defragment(from.at.0, relocator, |scored, relocator| {
                     if scored.0.defragment(relocator) {
-                        let moved = (scored.score(), scored.member());
-                        let rank =
-                            by_score.partition_point(|other| order((other.score(), other.member()), moved).is_lt());
-                        by_score.replace(rank, scored.clone());
+                        by_score.replace(scored.rank_in(by_score), scored.clone());
                     }
                 });
                 Some(next.map_or(DefragCursor::start_of(1), |hash| from.at(hash)))
@@ -277,7 +361,7 @@ impl Stored for SortedSet {
     }
 }
 
-impl<'a> DataType<'a> for &'a SortedSet {
+impl<'a> DataType<'a> for SortedSetRef<'a> {
     const KIND: Kind = Kind::SortedSet;
     const NAME: &'static str = "zset";
     const VALKEY_NUMBER: u32 = 3;
@@ -288,11 +372,11 @@ impl<'a> DataType<'a> for &'a SortedSet {
     }
 
     fn encoding(self) -> &'static str {
-        if self.is_packed() { "listpack" } else { "skiplist" }
+        if matches!(self, Self::Packed(packed) if !packed.has_long_item()) { "listpack" } else { "skiplist" }
     }
 
     fn describe(self, mut visit: impl FnMut(Change<'_>)) {
-        self.iter().for_each(|(member, score)| visit(Change::ZSet { member, score }));
+        self.iter().for_each(|(member, score)| visit(Change::ZSet { member: &member.text(), score }));
     }
 
     fn invert(self, seed: Seed, change: Change<'_>, mut emit: impl FnMut(Change<'_>)) -> Option<()> {
@@ -303,15 +387,18 @@ impl<'a> DataType<'a> for &'a SortedSet {
 
     fn scan_value(self, from: &ScanPosition, scan: &mut ValueScan<'_>) -> Option<ScanPosition> {
         let members = self.iter_from(scan.seed, from.element);
-        scan.add_in_hash_order(from, members.map(|(at, (member, score))| (at, Change::ZSet { member, score })))
+        scan.add_in_hash_order(from, members, |scan, (member, score)| {
+            scan.push(Change::ZSet { member: &member.text(), score })
+        })
     }
 
     fn digest(self) -> u64 {
-        sum(self.iter().map(|(member, score)| digest_of(4, &[&score.to_le_bytes(), member])))
+        sum(self.iter().map(|(member, score)| digest_of(4, &[&score.to_le_bytes(), &member.text()])))
     }
 
     fn add_to_debug_digest(self, sum: &mut Sha1Sum) {
-        self.iter().for_each(|(member, score)| sum.add(&Sha1Sum::of(&[member, format_score(score).as_bytes()]).0));
+        self.iter()
+            .for_each(|(member, score)| sum.add(&Sha1Sum::of(&[&member.text(), format_score(score).as_bytes()]).0));
     }
 
     fn parts(self, seed: Seed, from: Option<Part<'a>>) -> Parts<'a> {
@@ -320,6 +407,7 @@ impl<'a> DataType<'a> for &'a SortedSet {
 
     fn digest_part(self, seed: Seed, part: Part<'_>) -> Option<PartDigest> {
         let Part::Element(name) = part else { return None };
+        let name = &name.text();
         Some(PartDigest::default().with(name).with(&self.score(seed, name)?.to_le_bytes()))
     }
 
@@ -327,7 +415,7 @@ impl<'a> DataType<'a> for &'a SortedSet {
     fn tier_payload(self) -> Option<Vec<u8>> {
         let mut out = Vec::new();
         self.iter().for_each(|(member, score)| {
-            write_bytes(member, &mut out);
+            write_bytes(&member.text(), &mut out);
             out.extend_from_slice(&score.to_le_bytes());
         });
         Some(out)
@@ -339,44 +427,12 @@ impl<'a> DataType<'a> for &'a SortedSet {
         }
         Some(())
     }
-
-    fn load_tier_payload(seed: Seed, payload: &[u8]) -> Option<Value> {
-        let mut set = Box::<SortedSet>::default();
-        Self::describe_tier_payload(payload, |change| {
-            if let Change::ZSet { member, score } = change {
-                set.set(seed, member, score);
-            }
-        })?;
-        Some(Value::SortedSet(set))
-    }
-}
-
-/// Adds or moves a member. Returns false if the set can no longer stay packed.
-fn set_packed(packed: &mut Packed<2>, member: &[u8], score: f64) -> bool {
-    let present = packed.view().find(member).map(|found| found.index);
-    if present.is_none() && packed.len() >= PACKED_ELEMENTS_MAX || member.len() > PACKED_ITEM_BYTES_MAX {
-        return false;
-    }
-    let rank = packed.view().partition_point(|items| {
-        let (other, at) = decode_packed(items);
-        order((at, other), (score, member)).is_lt()
-    });
-    let items = [member, &score.to_le_bytes()];
-    match present {
-        None => packed.insert(rank, items),
-        Some(index) => {
-            // `rank` counted the member's old position if that came first.
-            let rank = if rank > index { rank - 1 } else { rank };
-            packed.relocate(index, rank);
-            packed.replace(rank, items);
-        }
-    }
-    true
 }
 
 /// The order of a sorted set. Scores are never NaN, and -0 equals 0.
-fn order(a: (f64, &[u8]), b: (f64, &[u8])) -> Ordering {
-    a.0.partial_cmp(&b.0).unwrap_or(Ordering::Equal).then_with(|| a.1.cmp(b.1))
+#[inline]
+fn order((member, score): Pair<'_>, (other_score, other): (f64, &[u8])) -> Ordering {
+    score.partial_cmp(&other_score).unwrap_or(Ordering::Equal).then_with(|| (*member.text()).cmp(other))
 }
 
 /// The memory accounted for a member of a large sorted set, including its handles in the table and the sequence.
@@ -384,7 +440,7 @@ fn accounted_bytes(member: &[u8]) -> usize {
     Thin::<f64>::allocated(member.len()) + POINTER_BYTES + HANDLE_BYTES
 }
 
-/// A packed member and its score.
-fn decode_packed([member, score]: [&[u8]; 2]) -> (&[u8], f64) {
-    (member, score.first_chunk().map_or(0.0, |bytes| f64::from_le_bytes(*bytes)))
+#[inline]
+fn decode_packed([member, score]: [Item<'_>; 2]) -> Pair<'_> {
+    (member, packed_score::decode(score))
 }

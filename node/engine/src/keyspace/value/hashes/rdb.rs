@@ -1,6 +1,6 @@
 //! Reads and writes hashes in the RDB format.
 
-use super::HashRef;
+use super::{HashRef, Pair};
 use crate::rdb::compact::{Form, Items};
 use crate::rdb::input::Input;
 use crate::rdb::read::{Buffers, Visit};
@@ -76,12 +76,13 @@ impl RdbType for HashRef<'_> {
         if kind == kind::HASH_METADATA && piece.from == 0 {
             out.extend_from_slice(&earliest.to_le_bytes());
         }
-        let write = |(field, value): (&[u8], &[u8]), out: &mut Vec<u8>| {
+        let write = |(field, value): Pair<'_>, out: &mut Vec<u8>| {
+            let field = &field.text();
             if kind == kind::HASH_METADATA {
                 length(self.expiry(field).map_or(0, |at| at.0.min(REDIS_FIELD_EXPIRY_MS_MAX) - earliest + 1), out);
             }
             string(field, out);
-            string(value, out);
+            string(&value.text(), out);
             if kind == kind::HASH_2 {
                 let at = self.expiry(field).and_then(|at| i64::try_from(at.0).ok());
                 out.extend_from_slice(&at.unwrap_or(NO_EXPIRY).to_le_bytes());

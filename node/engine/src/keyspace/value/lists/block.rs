@@ -1,7 +1,7 @@
 //! A run of a list's elements in one allocation.
 //!
 //! ```text
-//! block = gap element*        element = varint(length) byte*
+//! block = gap item*
 //! ```
 //! An element inserted at the front grows into the gap, and one removed from the front widens it, so both ends of a
 //! list are cheap to modify. Every operation takes time proportional to the block's size, so blocks stay small: see
@@ -9,23 +9,25 @@
 
 use std::ops::Range;
 
+use crate::keyspace::packed::PackedRef;
 use crate::keyspace::prefetch::prefetch;
 use crate::keyspace::relocator::Relocator;
-use crate::keyspace::size_class::shrink;
+use crate::keyspace::size_class::{heap_allocated, resize_range, shrink};
+use crate::keyspace::value::item::{Item, copy_parts, with_encoded};
 
 /// The size beyond which a block does not grow.
-pub(super) const BLOCK_BYTES_MAX: usize = 2 << 10;
-/// Allocations grow by a quarter, rounded up to a multiple of this. Doubling would waste a third of a list's memory.
-const STEP_BYTES: usize = 32;
-/// The longest varint of a length.
-const LENGTH_BYTES_MAX: usize = 10;
+const BLOCK_BYTES_MAX: usize = 2 << 10;
+/// Finding an element walks those before it, so a block of short elements is limited by their count.
+const BLOCK_LEN_MAX: usize = 256;
 
-#[derive(Debug, Default)]
-pub(super) struct Block {
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Block {
     bytes: Vec<u8>,
     /// The length of the gap, in bytes.
     gap: u32,
-    len: u32,
+    len: u16,
+    /// How many more bytes the integers would take as strings.
+    saved_bytes: u16,
 }
 
 impl Block {
@@ -35,136 +37,102 @@ impl Block {
 
     /// The number of elements.
     pub(super) fn len(&self) -> usize {
-        self.len as usize
+        self.len.into()
+    }
+
+    #[inline]
+    pub(super) fn view(&self) -> PackedRef<'_, 1> {
+        PackedRef::new(self.elements(), self.len())
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        self.bytes.capacity()
+        heap_allocated(self.bytes.capacity())
+    }
+
+    /// The size of the elements if all of them were encoded as strings.
+    pub(super) fn text_bytes(&self) -> usize {
+        self.elements().len() + usize::from(self.saved_bytes)
     }
 
     pub(super) fn defragment(&mut self, relocator: &mut Relocator) {
         relocator.vec(&mut self.bytes);
     }
 
-    /// Whether `value` fits within the size limit. An empty block accepts any value.
-    pub(super) fn has_room_for(&self, value: &[u8]) -> bool {
-        self.len == 0 || self.elements().len() + value.len() + length_bytes(value.len()) <= BLOCK_BYTES_MAX
+    /// Whether `value` fits within the limits. An empty block accepts any value.
+    pub(super) fn has_room_for(&self, value: Item<'_>) -> bool {
+        self.len == 0 || self.len() < BLOCK_LEN_MAX && self.elements().len() + value.encoded_len() <= BLOCK_BYTES_MAX
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &[u8]> {
-        let mut rest = self.elements();
-        std::iter::from_fn(move || take(&mut rest))
+    pub(super) fn is_oversized(&self) -> bool {
+        self.elements().len() > BLOCK_BYTES_MAX
     }
 
-    /// Iterates from the last element to the first.
-    pub(super) fn iter_rev(&self) -> impl Iterator<Item = &[u8]> {
-        self.iter().collect::<Vec<_>>().into_iter().rev()
+    pub(super) fn is_half_empty(&self) -> bool {
+        is_half_empty(self.len(), self.elements().len())
     }
 
-    pub(super) fn get(&self, index: usize) -> Option<&[u8]> {
-        self.iter().nth(index)
-    }
-
-    /// Inserts an element before the one at `index`, or at the end.
-    pub(super) fn insert(&mut self, index: usize, value: &[u8]) {
-        let at = self.offset_of(index);
-        self.splice(at..at, Some(value));
-        self.len += 1;
-    }
-
-    pub(super) fn replace(&mut self, index: usize, value: &[u8]) {
-        let bytes = self.offset_of(index)..self.offset_of(index + 1);
-        self.splice(bytes, Some(value));
-    }
-
-    pub(super) fn remove(&mut self, range: Range<usize>) {
-        let count = range.len().min(self.len().saturating_sub(range.start));
-        let bytes = self.offset_of(range.start)..self.offset_of(range.end);
-        self.splice(bytes, None);
-        self.len -= count as u32;
-        if self.bytes.capacity() / 2 > self.elements().len() + STEP_BYTES {
-            self.close_gap();
-            let capacity = capacity_for(self.bytes.len());
-            shrink(&mut self.bytes, capacity);
+    /// Replaces a range of elements with one element, or with none.
+    pub(super) fn splice(&mut self, range: Range<usize>, value: Option<Item<'_>>) {
+        if value.is_none() && range.len() == self.len() {
+            *self = Self::default();
+            return;
+        }
+        let Some(span) = self.view().span(range) else { return };
+        self.saved_bytes = self.saved_bytes + value.map_or(0, saved_by) - saved_in(self.view().within(span));
+        self.len = self.len + u16::from(value.is_some()) - span.count as u16;
+        with_encoded(value.map(|value| [value]), |parts, size| copy_parts(parts, self.resize(span.bytes(), size)));
+        if span.count > 0 && self.bytes.capacity() / 2 > capacity_for(self.elements().len()) {
+            self.shrink();
         }
     }
 
     /// Keeps the first `index` elements, and returns the others.
     pub(super) fn split_off(&mut self, index: usize) -> Self {
-        let at = self.offset_of(index);
-        let right = Self { bytes: self.bytes.split_off(at), gap: 0, len: self.len.saturating_sub(index as u32) };
-        self.len = self.len.min(index as u32);
-        shrink(&mut self.bytes, capacity_for(at));
-        right
+        let Some(span) = self.view().span(index..self.len()) else { return Self::default() };
+        let saved_bytes = saved_in(self.view().within(span));
+        let bytes = self.bytes.split_off(self.gap as usize + span.offset);
+        (self.len, self.saved_bytes) = (index as u16, self.saved_bytes - saved_bytes);
+        self.shrink();
+        Self { bytes, gap: 0, len: span.count as u16, saved_bytes }
     }
 
-    /// Moves all elements of the following block into this one, if the result stays well below the size limit.
+    /// Moves all elements of the following block into this one, if the result stays well below the limits.
     pub(super) fn absorb(&mut self, right: &mut Self) -> bool {
-        let fits = self.elements().len() + right.elements().len() <= BLOCK_BYTES_MAX / 2;
+        let (end, more) = (self.elements().len(), right.elements());
+        let fits = is_half_empty(self.len() + right.len(), end + more.len());
         if fits {
-            right.close_gap();
-            self.bytes.append(&mut right.bytes);
-            self.len += std::mem::take(&mut right.len);
+            self.resize(end..end, more.len()).copy_from_slice(more);
+            (self.len, self.saved_bytes) = (self.len + right.len, self.saved_bytes + right.saved_bytes);
+            *right = Self::default();
         }
         fits
     }
 
-    /// The byte offset of an element, or the end of the block if `index` is out of range.
-    fn offset_of(&self, index: usize) -> usize {
-        if index >= self.len() {
-            return self.bytes.len();
-        }
-        let mut rest = self.elements();
-        for _ in 0..index {
-            let _skipped = take(&mut rest);
-        }
-        self.bytes.len() - rest.len()
-    }
-
-    /// Replaces a range of bytes with one element, or with nothing.
-    fn splice(&mut self, range: Range<usize>, value: Option<&[u8]>) {
-        let mut buffer = [0; LENGTH_BYTES_MAX];
-        let (length, value) = match value {
-            Some(value) => (encode_length(value.len(), &mut buffer), value),
-            None => (&[][..], &[][..]),
-        };
-        let added = length.len() + value.len();
-        let start = self.resize_range(range, added);
-        if let Some((at_length, at_value)) =
-            self.bytes.get_mut(start..start + added).and_then(|at| at.split_at_mut_checked(length.len()))
-        {
-            at_length.copy_from_slice(length);
-            at_value.copy_from_slice(value);
-        }
-    }
-
-    /// Resizes a range of bytes to `new_len`, and returns its new start.
-    fn resize_range(&mut self, range: Range<usize>, new_len: usize) -> usize {
-        let gap = self.gap as usize;
-        let is_first = range.start == gap && range.end < self.bytes.len();
-        if is_first {
-            if gap + range.len() < new_len {
-                self.widen_gap(new_len - range.len());
+    /// Resizes a range of the elements' bytes to `len`, and returns it for writing.
+    fn resize(&mut self, range: Range<usize>, len: usize) -> &mut [u8] {
+        if range.start == 0 && range.end < self.elements().len() {
+            if self.gap as usize + range.end < len {
+                self.widen_gap(len - range.end);
             }
-            let start = self.gap as usize + range.len() - new_len;
+            let start = self.gap as usize + range.end - len;
             self.gap = start as u32;
-            return start;
+            return self.bytes.get_mut(start..start + len).unwrap_or_default();
         }
-        let more = new_len.saturating_sub(range.len());
+        let more = len.saturating_sub(range.len());
         if self.bytes.len() + more > self.bytes.capacity() {
             self.close_gap();
-            let after = self.bytes.len() + more;
-            if after > self.bytes.capacity() {
-                self.bytes.reserve_exact(capacity_for(after) - self.bytes.len());
+            if self.bytes.len() + more > self.bytes.capacity() {
+                self.bytes.reserve_exact(capacity_for(self.bytes.len() + more) - self.bytes.len());
             }
         }
-        // The gap may just have been closed.
-        let start = range.start + self.gap as usize - gap;
-        let (end, before) = (start + range.len(), self.bytes.len());
-        self.bytes.resize(before + more, 0);
-        self.bytes.copy_within(end..before, start + new_len);
-        self.bytes.truncate(before + new_len - range.len());
-        start
+        let gap = self.gap as usize;
+        resize_range(&mut self.bytes, gap + range.start..gap + range.end, len)
+    }
+
+    fn shrink(&mut self) {
+        self.close_gap();
+        let capacity = capacity_for(self.bytes.len());
+        shrink(&mut self.bytes, capacity);
     }
 
     fn elements(&self) -> &[u8] {
@@ -187,42 +155,31 @@ impl Block {
     }
 }
 
-/// The capacity to allocate for `bytes` bytes, including headroom.
+/// The capacity to allocate for `bytes` bytes. Without headroom, a queue would move its elements at every push.
 fn capacity_for(bytes: usize) -> usize {
-    (bytes + bytes / 4).next_multiple_of(STEP_BYTES).min(bytes.max(BLOCK_BYTES_MAX))
+    heap_allocated(bytes + bytes / 8).min(bytes.max(BLOCK_BYTES_MAX))
 }
 
-fn length_bytes(len: usize) -> usize {
-    encode_length(len, &mut [0; LENGTH_BYTES_MAX]).len()
+fn is_half_empty(len: usize, bytes: usize) -> bool {
+    len <= BLOCK_LEN_MAX / 2 && bytes <= BLOCK_BYTES_MAX / 2
 }
 
-fn encode_length(len: usize, buffer: &mut [u8; LENGTH_BYTES_MAX]) -> &[u8] {
-    let (mut rest, mut used) = (len, 0);
-    for byte in buffer.iter_mut() {
-        used += 1;
-        *byte = (rest & 0x7f) as u8;
-        rest >>= 7;
-        if rest == 0 {
-            break;
-        }
-        *byte |= 0x80;
+/// How many more bytes an element would take as a string.
+fn saved_by(element: Item<'_>) -> u16 {
+    match element {
+        Item::Bytes(_) => 0,
+        Item::Int(_) => (1 + element.text_len() - element.encoded_len()) as u16,
     }
-    buffer.get(..used).unwrap_or_default()
 }
 
-/// Takes one element from the front.
-fn take<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let (mut len, mut shift) = (0usize, 0);
-    loop {
-        let (&byte, tail) = rest.split_first()?;
-        *rest = tail;
-        len |= usize::from(byte & 0x7f) << shift;
-        if byte & 0x80 == 0 {
-            break;
-        }
-        shift += 7;
+fn saved_in(elements: PackedRef<'_, 1>) -> u16 {
+    elements.iter().map(|[element]| saved_by(element)).sum()
+}
+
+#[cfg(test)]
+impl Block {
+    pub(super) fn check(&self) {
+        assert_eq!((self.view().iter().count(), saved_in(self.view())), (self.len(), self.saved_bytes));
+        assert!(self.len() <= BLOCK_LEN_MAX && (self.len() == 1 || !self.is_oversized()));
     }
-    let (element, tail) = rest.split_at_checked(len)?;
-    *rest = tail;
-    Some(element)
 }

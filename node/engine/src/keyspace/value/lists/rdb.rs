@@ -1,10 +1,10 @@
 //! Reads and writes lists in the RDB format.
 
-use super::List;
+use super::ListRef;
 use crate::rdb::compact::{Form, Items};
 use crate::rdb::input::Input;
 use crate::rdb::read::{Buffers, Visit};
-use crate::rdb::write::{Offset, Piece, string};
+use crate::rdb::write::{Offset, Piece, item};
 use crate::rdb::{RdbType, RdbVersion};
 use crate::record::Change;
 
@@ -16,7 +16,7 @@ mod kind {
     pub(super) const LIST_QUICKLIST_2: u8 = 18;
 }
 
-impl RdbType for &List {
+impl RdbType for ListRef<'_> {
     const RDB_KINDS: &'static [u8] = &[kind::LIST, kind::LIST_ZIPLIST, kind::LIST_QUICKLIST, kind::LIST_QUICKLIST_2];
 
     fn read_rdb(kind: u8, input: &mut Input<'_>, [buffer, _]: &mut Buffers, visit: Visit<'_>) -> Option<()> {
@@ -33,7 +33,7 @@ impl RdbType for &List {
 
     fn write_rdb(self, piece: Piece, out: &mut Vec<u8>) -> Option<Offset> {
         let elements = (piece.from as u64..).zip(self.range(piece.from as usize, usize::MAX));
-        piece.elements(self.len(), elements, string, out)
+        piece.elements(self.len(), elements, item, out)
     }
 }
 

@@ -1,10 +1,10 @@
 //! Reads and writes sets in the RDB format.
 
-use super::Set;
+use super::SetRef;
 use crate::rdb::compact::{Form, Items};
 use crate::rdb::input::Input;
 use crate::rdb::read::{Buffers, Visit};
-use crate::rdb::write::{Offset, Piece, string};
+use crate::rdb::write::{Offset, Piece, item};
 use crate::rdb::{RdbType, RdbVersion};
 use crate::record::Change;
 
@@ -15,7 +15,7 @@ mod kind {
     pub(super) const SET_LISTPACK: u8 = 20;
 }
 
-impl RdbType for &Set {
+impl RdbType for SetRef<'_> {
     const RDB_KINDS: &'static [u8] = &[kind::SET, kind::SET_INTSET, kind::SET_LISTPACK];
 
     fn read_rdb(kind: u8, input: &mut Input<'_>, [buffer, _]: &mut Buffers, visit: Visit<'_>) -> Option<()> {
@@ -34,8 +34,8 @@ impl RdbType for &Set {
 
     fn write_rdb(self, piece: Piece, out: &mut Vec<u8>) -> Option<Offset> {
         match piece.seed {
-            Some(seed) => piece.elements(self.len(), self.iter_from(seed, piece.from as u64), string, out),
-            None => piece.elements(self.len(), (0..).zip(self.iter()), string, out),
+            Some(seed) => piece.elements(self.len(), self.iter_from(seed, piece.from as u64), item, out),
+            None => piece.elements(self.len(), (0..).zip(self.iter()), item, out),
         }
     }
 }

@@ -1,10 +1,10 @@
 //! Reads and writes sorted sets in the RDB format.
 
-use super::SortedSet;
+use super::SortedSetRef;
 use crate::rdb::compact::{Form, Item, Items};
 use crate::rdb::input::Input;
 use crate::rdb::read::{Buffers, Visit};
-use crate::rdb::write::{Offset, Piece, string};
+use crate::rdb::write::{Offset, Piece, item};
 use crate::rdb::{RdbType, RdbVersion};
 use crate::record::Change;
 use crate::resp::parse_double;
@@ -17,7 +17,7 @@ mod kind {
     pub(super) const ZSET_LISTPACK: u8 = 17;
 }
 
-impl RdbType for &SortedSet {
+impl RdbType for SortedSetRef<'_> {
     const RDB_KINDS: &'static [u8] = &[kind::ZSET, kind::ZSET_2, kind::ZSET_ZIPLIST, kind::ZSET_LISTPACK];
 
     fn read_rdb(kind: u8, input: &mut Input<'_>, buffers: &mut Buffers, visit: Visit<'_>) -> Option<()> {
@@ -35,8 +35,8 @@ impl RdbType for &SortedSet {
     }
 
     fn write_rdb(self, piece: Piece, out: &mut Vec<u8>) -> Option<Offset> {
-        let write = |(member, score): (&[u8], f64), out: &mut Vec<u8>| {
-            string(member, out);
+        let write = |(member, score): (Item<'_>, f64), out: &mut Vec<u8>| {
+            item(member, out);
             out.extend_from_slice(&score.to_le_bytes());
         };
         // Highest first, because a skip list inserts fastest at its head.
