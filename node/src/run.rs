@@ -600,6 +600,7 @@ fn start_housekeeper(
             let permit = |access| {
                 is_restored && !is_paused() && serve::permits(gate, access, ringmaster_runtime::env::boot_now())
             };
+            driver.engine().catch_up();
             // If many keys expire at once, spend up to a quarter of the interval on them.
             let until = Instant::now() + HOUSEKEEPING_INTERVAL / 4;
             while driver.engine().expire_cycle(now, HOUSEKEEPING_KEYS, &permit) > HOUSEKEEPING_KEYS / 10

@@ -301,6 +301,19 @@ impl LaneSlots {
         Self(ranges.iter().fold(0, |slots, range| slots | of_range(range).0))
     }
 
+    pub(crate) fn from_bits(bits: u64) -> Self {
+        Self(bits)
+    }
+
+    pub(crate) fn bits(self) -> u64 {
+        self.0
+    }
+
+    /// Whether the set contains all slots of `other`.
+    pub(crate) fn covers(self, other: Self) -> bool {
+        other.0 & !self.0 == 0
+    }
+
     pub(crate) fn is_all(self) -> bool {
         self == Self::ALL
     }
@@ -333,9 +346,13 @@ impl LaneSlots {
     }
 
     /// The slots' indexes in the lane, in ascending order.
-    pub(crate) fn indexes(self) -> impl DoubleEndedIterator<Item = usize> {
-        let (first, end) = (self.0.trailing_zeros(), u64::BITS - self.0.leading_zeros());
-        (first as usize..end as usize).filter(move |index| self.has(*index))
+    pub(crate) fn indexes(self) -> impl Iterator<Item = usize> {
+        let mut rest = self.0;
+        std::iter::from_fn(move || {
+            let index = (rest != 0).then(|| rest.trailing_zeros() as usize)?;
+            rest &= rest - 1;
+            Some(index)
+        })
     }
 
     pub(crate) fn overlaps(self, other: Self) -> bool {

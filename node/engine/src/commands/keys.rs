@@ -8,6 +8,7 @@ use super::expiry::{ExpireConditions, ExpiryUnit};
 use super::options::is;
 use super::{CommandError, CommandResult, glob};
 use crate::engine::Txn;
+use crate::keyspace::{Entry, LANE_COUNT};
 use crate::memcached::Counter;
 use crate::record::Change;
 use crate::resp::ReplyBuf;
@@ -191,24 +192,23 @@ pub(crate) fn copy(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
 pub(crate) fn keys(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, pattern] = args else { return Err(CommandError::Syntax) };
     let (db, now, slots) = (txn.db, txn.now, txn.engine.slots());
-    let mut found: Vec<Vec<u8>> = Vec::new();
-    txn.visit_lanes(0, |number, lane| {
-        let entries =
-            lane.entries_with(db, slots.own_in(number)).filter(|entry| entry.db() == db && !entry.is_expired(now));
-        found.extend(entries.filter(|entry| glob::matches(pattern, entry.key())).map(|entry| entry.key().to_vec()));
-        ControlFlow::Continue(())
-    })?;
+    let (mut numbers, mut found) = (Vec::new(), Vec::<Vec<u8>>::new());
+    txn.count_keys(|number, count| numbers.extend((count > 0).then_some(number)))?;
+    for number in numbers {
+        txn.visit_lane(number, |lane| {
+            let entries = lane.entries_with(db, slots.own_in(number));
+            let live = entries.filter(|entry| entry.db() == db && !entry.is_expired(now));
+            found.extend(live.filter(|entry| glob::matches(pattern, entry.key())).map(|entry| entry.key().to_vec()));
+        })?;
+    }
     reply.array(found.len());
     found.iter().for_each(|key| reply.bulk(key));
     Ok(())
 }
 
 pub(crate) fn dbsize(txn: &mut Txn<'_>, _: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    let (db, slots, mut keys) = (txn.db, txn.engine.slots(), 0);
-    txn.visit_lanes(0, |number, lane| {
-        keys += lane.len_of_db(db, slots.own_in(number));
-        ControlFlow::Continue(())
-    })?;
+    let mut keys = 0;
+    txn.count_keys(|_, count| keys += count)?;
     reply.count(keys);
     Ok(())
 }
@@ -220,16 +220,13 @@ const RANDOM_KEY_DRAWS: usize = 100;
 pub(crate) fn randomkey(txn: &mut Txn<'_>, _: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let (db, now, slots) = (txn.db, txn.now, txn.engine.slots());
     let mut rng = txn.rng();
-    let mut counts = Vec::new();
-    txn.visit_lanes(0, |number, lane| {
-        counts.push((number, lane.len_of_db(db, slots.own_in(number))));
-        ControlFlow::Continue(())
-    })?;
-    let mut rank = rng.below(counts.iter().map(|(_, count)| count).sum());
-    let chosen = counts.iter().find_map(|&(number, count)| {
+    let mut counts = [0; LANE_COUNT];
+    txn.count_keys(|number, count| counts.get_mut(number).into_iter().for_each(|of_lane| *of_lane = count))?;
+    let mut rank = rng.below(counts.iter().sum());
+    let chosen = counts.iter().position(|&count| {
         let here = rank < count;
         rank = rank.saturating_sub(count);
-        here.then_some(number)
+        here
     });
     let mut found = None;
     if let Some(chosen) = chosen {
@@ -237,7 +234,7 @@ pub(crate) fn randomkey(txn: &mut Txn<'_>, _: &[&[u8]], reply: &mut ReplyBuf) ->
         // counted.
         txn.visit_lanes(chosen, |number, lane| {
             let own = slots.own_in(number);
-            let is_eligible = |entry: &&crate::keyspace::Entry| entry.db() == db && lane.is_live(entry, now);
+            let is_eligible = |entry: &&Entry| entry.db() == db && lane.is_live(entry, now);
             let drawn = (0..RANDOM_KEY_DRAWS).filter_map(|_| lane.sample(db, own, &mut rng)).find(is_eligible);
             found = drawn.or_else(|| lane.entries_with(db, own).find(is_eligible)).map(|entry| entry.key().to_vec());
             if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -259,7 +256,7 @@ pub(crate) fn flushall(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) 
     flush(txn, args, None, reply)
 }
 
-/// SYNC and ASYNC behave the same: the tables are detached immediately, and another thread frees them.
+/// SYNC and ASYNC behave the same: the keys are gone at once, and another thread frees their memory.
 fn flush(txn: &mut Txn<'_>, args: &[&[u8]], db: Option<Database>, reply: &mut ReplyBuf) -> CommandResult {
     match args {
         [_] => {}

@@ -9,7 +9,7 @@ use ringmaster_ring::{SLOT_COUNT, Slot};
 use super::options::{int, is, unsigned};
 use super::{CommandError, CommandResult, glob};
 use crate::engine::{Ctx, Engine, ExecOutcome, Txn};
-use crate::keyspace::{EmptySlots, Item, Kind, SCAN_SHIFT, lane_of};
+use crate::keyspace::{Item, Kind, SCAN_SHIFT, lane_of};
 use crate::resp::{ReplyBuf, text_of, write_double};
 
 const PREFIX_BITS: u32 = u64::BITS - SCAN_SHIFT;
@@ -70,20 +70,20 @@ pub(super) fn find_keys(
         (first, from) = (first, from).max((only, 0));
         end = end.min(only.number() + 1);
     }
-    let (mut found, mut remaining, mut empty) = (Vec::new(), options.count, EmptySlots::new());
-    for slot in (first.number()..end).filter_map(Slot::new) {
+    let (mut found, mut remaining, mut candidates) = (Vec::new(), options.count, txn.candidate_slots()?);
+    let mut next = first.number();
+    while next < end {
         if remaining == 0 {
-            return Ok((found, Some((slot.number(), 0))));
+            return Ok((found, Some((next, 0))));
         }
-        if empty.contains(slot) {
-            continue;
-        }
+        let Some(slot) = candidates.first_from(next).filter(|slot| slot.number() < end) else { break };
+        next = slot.number() + 1;
         let (number, from) = (lane_of(slot), if slot == first { from } else { 0 });
         let stopped = txn.visit_lane(number, |lane| {
             let own = slots.own_in(number);
             let Some(entries) = lane.entries(db, slot).filter(|entries| own.contains(slot) && !entries.is_empty())
             else {
-                empty.record_lane(number, lane, db, own);
+                candidates.record_lane(number, lane, db, own);
                 return None;
             };
             entries.scan(seed, from, remaining, |entry| {

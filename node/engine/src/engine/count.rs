@@ -2,15 +2,17 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use ringmaster_ring::{Database, Slot, SlotRange};
+use ringmaster_ring::{Database, Seq, Slot, SlotRange};
 
-use super::{Engine, LaneBusy, LaneLocks};
-use crate::keyspace::{Lane, lane_of};
+use super::{Engine, LaneBusy, LaneLocks, Txn};
+use crate::commands::CommandError;
+use crate::keyspace::{CandidateSlots, KeyCounts, is_bucket, lane_of, lanes_of};
 use crate::slots::LaneSlots;
 use crate::time::UnixMs;
 
-/// How many entries of each lane are sampled to estimate the mean TTL.
+/// How many entries of a lane are sampled to estimate the mean TTL, and how many expiry times are enough.
 const SAMPLES_PER_LANE: usize = 4;
+const TTL_SAMPLES_MAX: u128 = 64;
 
 /// How many keys and fields the engine has removed by itself.
 #[derive(Default)]
@@ -60,16 +62,20 @@ impl Engine {
     /// How many keys a database has in the slots that the shard owns. Keys that have expired but were not deleted yet
     /// count, too (as in DBSIZE).
     pub fn dbsize(&self, db: Database) -> u64 {
-        self.sum_over_lanes(|lane, own| lane.len_of_db(db, own))
+        self.counts_by_lane(db).map(|(_, counts)| u64::from(counts.keys)).sum()
     }
 
-    /// The [`dbsize`](Self::dbsize) of each database that a client in `db` can select. Locks each lane only once.
+    /// The [`dbsize`](Self::dbsize) of each database that a client in `db` can select. Locks no lane twice.
     pub fn sibling_sizes(&self, db: Database) -> Vec<(Database, u64)> {
         let mut sizes: Vec<_> = db.siblings().map(|db| (db, 0)).collect();
-        for lane in self.lanes.each_unless_busy() {
-            let own = self.slots.own_in(lane.number);
-            for (db, keys) in sizes.iter_mut().filter(|(db, _)| lane.may_have_keys_of(*db)) {
-                *keys += lane.len_of_db(*db, own) as u64;
+        for number in lanes_of(db) {
+            let mut locked = None;
+            for (db, keys) in &mut sizes {
+                let counts = self.published_counts(number, *db).map(|(counts, _)| counts).or_else(|| {
+                    let lane = locked.get_or_insert_with(|| self.lanes.lock_unless_busy(number)).as_ref().ok()?;
+                    Some(lane.counts_of_db(*db, self.slots.own_in(number)))
+                });
+                *keys += counts.map_or(0, |counts| u64::from(counts.keys));
             }
         }
         sizes
@@ -77,20 +83,24 @@ impl Engine {
 
     /// How many keys with an expiry are in the slots that the shard owns.
     pub fn volatile_key_count(&self) -> u64 {
-        self.sum_over_lanes(Lane::volatile)
+        self.lanes.each_unless_busy().map(|lane| lane.volatile(self.slots.own_in(lane.number)) as u64).sum()
     }
 
     /// How many keys of a database have an expiry in the slots that the shard owns.
     pub fn volatile_count_in(&self, db: Database) -> u64 {
-        self.sum_over_lanes(|lane, own| lane.volatile_of_db(db, own))
+        self.counts_by_lane(db).map(|(_, counts)| u64::from(counts.volatile)).sum()
     }
 
     /// An estimate of the mean TTL of a database's keys that have an expiry. 0 if the sample has no such key.
     pub fn mean_ttl_ms(&self, db: Database, now: UnixMs) -> u64 {
         let (mut sum_ms, mut count) = (0u128, 0);
-        for lane in self.lanes.each_unless_busy() {
-            for at in lane.some_expiries(db, self.slots.own_in(lane.number), SAMPLES_PER_LANE).filter(|at| *at > now) {
+        for (number, _) in self.counts_by_lane(db).filter(|(_, counts)| counts.volatile > 0) {
+            let Ok(lane) = self.lanes.lock_unless_busy(number) else { continue };
+            for at in lane.some_expiries(db, self.slots.own_in(number), SAMPLES_PER_LANE).filter(|at| *at > now) {
                 (sum_ms, count) = (sum_ms + u128::from(at.0 - now.0), count + 1);
+            }
+            if count >= TTL_SAMPLES_MAX {
+                break;
             }
         }
         sum_ms.checked_div(count).and_then(|mean_ms| u64::try_from(mean_ms).ok()).unwrap_or(0)
@@ -99,7 +109,7 @@ impl Engine {
     /// How many keys a database has in a slot; none if another shard owns it.
     pub fn count_keys_in_slot(&self, db: Database, slot: Slot) -> Result<u64, LaneBusy> {
         let lane = self.lanes.lock_unless_busy(lane_of(slot))?;
-        Ok(lane.len_of_db(db, self.slot_if_owned(slot)) as u64)
+        Ok(lane.counts_of_db(db, self.slot_if_owned(slot)).keys.into())
     }
 
     /// The first `count` keys of a database in a slot, in hash order.
@@ -119,8 +129,51 @@ impl Engine {
         LaneSlots::of_ranges(number, &[SlotRange { first: slot, last: slot }]).and(self.slots.own_in(number))
     }
 
-    /// Sums `count` over all lanes. It is called with each lane and the slots in it that the shard owns.
-    fn sum_over_lanes(&self, count: impl Fn(&Lane, LaneSlots) -> usize) -> u64 {
-        self.lanes.each_unless_busy().map(|lane| count(&lane, self.slots.own_in(lane.number)) as u64).sum()
+    /// A database's keys in the owned slots of a lane, if they can be counted without its lock.
+    #[inline]
+    fn published_counts(&self, number: usize, db: Database) -> Option<(KeyCounts, Seq)> {
+        self.lanes.published_counts().get(number, db, self.slots.own_in(number))
+    }
+
+    /// A database's keys in the owned slots of each lane. Skips a lane whose lock is needed, but busy.
+    fn counts_by_lane(&self, db: Database) -> impl Iterator<Item = (usize, KeyCounts)> {
+        lanes_of(db).filter_map(move |number| {
+            let count = || Some(self.lanes.lock_unless_busy(number).ok()?.counts_of_db(db, self.slots.own_in(number)));
+            Some((number, self.published_counts(number, db).map(|(counts, _)| counts).or_else(count)?))
+        })
+    }
+}
+
+impl Txn<'_> {
+    /// Calls `visit` with each lane's number, and with how many keys the selected database has in its owned slots.
+    pub(crate) fn count_keys(&mut self, mut visit: impl FnMut(usize, usize)) -> Result<(), CommandError> {
+        let (engine, db) = (self.engine, self.db);
+        let reads_published = self.may_read_published();
+        for number in lanes_of(db) {
+            let counts = match engine.published_counts(number, db).filter(|_| reads_published) {
+                Some((counts, seq)) => {
+                    self.visited_seq = self.visited_seq.max(seq);
+                    counts
+                }
+                None => self.visit_lane(number, |lane| lane.counts_of_db(db, engine.slots.own_in(number)))?,
+            };
+            visit(number, counts.keys as usize);
+        }
+        if reads_published { self.check_visit() } else { Ok(()) }
+    }
+
+    /// The slots in which the selected database may have keys.
+    pub(crate) fn candidate_slots(&mut self) -> Result<CandidateSlots, CommandError> {
+        if !self.may_read_published() {
+            return Ok(CandidateSlots::ALL);
+        }
+        let (slots, seq) = self.engine.lanes.published_counts().slots_with_keys();
+        self.visited_seq = self.visited_seq.max(seq);
+        self.check_visit().map(|()| slots)
+    }
+
+    /// Published counts lack buckets, and the changes of a transaction or script, whether this one or a suspended one.
+    fn may_read_published(&self) -> bool {
+        !is_bucket(self.db) && !self.holds_lanes() && !self.engine.lanes.is_any_suspended()
     }
 }

@@ -27,11 +27,15 @@ impl Txn<'_> {
             let Some(owned) = own.get_mut(lane.number) else { continue };
             *owned = engine.slots.own_in(lane.number);
             has_foreign_keys |= lane.len_among(*owned) < lane.len();
-            flushed.iter().for_each(|db| lane.flush(*db, *owned, now));
+            flushed.iter().for_each(|db| lane.begin_flush(*db, *owned, now));
         }
+        self.catch_up_unless_done();
         let was_flushed = |slot: &Slot| own.get(lane_of(*slot)).is_some_and(|owned| owned.contains(*slot));
-        let only = db.or(bucket).and_then(Database::slot).map(|slot| SlotRange { first: slot, last: slot });
-        let ranges = slots::ranges_of(slots::slots_of(&only.unwrap_or(SlotRange::ALL)).filter(was_flushed));
+        let ranges = match db.or(bucket).and_then(Database::slot) {
+            Some(slot) => slots::ranges_of([slot].into_iter().filter(was_flushed)),
+            None if own.iter().all(|owned| owned.is_all()) => vec![SlotRange::ALL],
+            None => slots::ranges_of(Slot::all().filter(was_flushed)),
+        };
         for db in flushed {
             self.remember_flush(db, &ranges);
             if has_foreign_keys {
@@ -39,6 +43,13 @@ impl Txn<'_> {
             } else {
                 self.log_effect(&Effect::Flush { db });
             }
+        }
+    }
+
+    /// Does the work that a flush or a swap has deferred, unless the execution accesses no more keys.
+    pub(super) fn catch_up_unless_done(&mut self) {
+        if !self.is_standalone() || self.has_ready_keys() {
+            self.all_held_mut().for_each(|lane| _ = lane.catch_up());
         }
     }
 

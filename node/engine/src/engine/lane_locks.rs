@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::script::Suspensions;
 use super::{GarbageBatch, LaneBusy};
-use crate::keyspace::{DefragPass, Garbage, LANE_COUNT, Lane};
+use crate::keyspace::{DefragPass, Garbage, LANE_COUNT, Lane, PublishedCounts};
 
 /// While scripts run, a request polls for a contended lane. It yields this many times, and then sleeps for
 /// `POLL_INTERVAL` between polls.
@@ -32,10 +32,10 @@ pub struct LaneLocks {
 
 /// The state that is updated whenever a lane is unlocked. It has its own cache line, so that these writes do not evict
 /// the fields that every request reads.
-#[derive(Default)]
 #[repr(align(64))]
 struct LaneTotals {
     used_bytes: AtomicU64,
+    counts: PublishedCounts,
     garbage: Mutex<Garbage>,
 }
 
@@ -46,7 +46,11 @@ impl LaneLocks {
             mutexes: lanes.into_iter().map(Mutex::new).collect(),
             suspensions: Suspensions::default(),
             waiting_threads: AtomicUsize::new(0),
-            totals: LaneTotals::default(),
+            totals: LaneTotals {
+                used_bytes: AtomicU64::new(0),
+                counts: PublishedCounts::new(),
+                garbage: Mutex::default(),
+            },
         }
     }
 
@@ -54,6 +58,11 @@ impl LaneLocks {
     #[inline]
     pub(super) fn used_bytes(&self) -> u64 {
         self.totals.used_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Each lane's key counts, which can be read without its lock.
+    pub(super) fn published_counts(&self) -> &PublishedCounts {
+        &self.totals.counts
     }
 
     /// Waits for a lane, unless a suspended script holds it.
@@ -159,7 +168,8 @@ impl LaneLocks {
     }
 }
 
-/// A locked lane. Dropping the guard updates the engine's memory usage.
+/// A locked lane, which has caught up with deferred work. Dropping the guard updates the engine's memory usage and key
+/// counts.
 pub(crate) struct LaneGuard<'e> {
     totals: &'e LaneTotals,
     pub(super) number: usize,
@@ -170,7 +180,11 @@ pub(crate) struct LaneGuard<'e> {
 impl<'e> LaneGuard<'e> {
     fn new(totals: &'e LaneTotals, number: usize, guard: MutexGuard<'e, Lane>) -> Self {
         let used_bytes_before = guard.used_bytes();
-        Self { totals, number, guard, used_bytes_before }
+        let mut lane = Self { totals, number, guard, used_bytes_before };
+        if lane.catch_up() {
+            lane.sync_used_bytes();
+        }
+        lane
     }
 
     /// Adds the lane's change in size so far to the engine's memory usage.
@@ -189,6 +203,9 @@ impl<'e> LaneGuard<'e> {
 impl Drop for LaneGuard<'_> {
     fn drop(&mut self) {
         self.sync_used_bytes();
+        if self.guard.has_unpublished_counts() {
+            self.totals.counts.publish(self.number, &mut self.guard);
+        }
         if !self.guard.garbage.is_empty() {
             let garbage = std::mem::take(&mut self.guard.garbage);
             self.totals.garbage.lock().unwrap_or_else(PoisonError::into_inner).append(garbage);

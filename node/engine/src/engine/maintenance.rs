@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use ringmaster_ring::Position;
+use ringmaster_ring::{Position, Seq};
 
 use super::{Cause, Engine, GarbageBatch, KeyChange, LaneGuard, Txn};
 use crate::keyspace::{Garbage, Key, KeyEvent, KeyNames, LANE_COUNT};
@@ -74,6 +74,12 @@ impl Engine {
         deleted
     }
 
+    /// Does the work that SWAPDB and FLUSHDB have deferred, one lane at a time, so that few clients find it in their
+    /// lanes. It writes no record, so replicas run it too.
+    pub fn catch_up(&self) {
+        self.lanes.each_unless_busy().for_each(drop);
+    }
+
     /// Whether a primary's maintenance cycles may have work by the time `at`, even if no command arrives.
     pub fn has_maintenance_by(&self, at: UnixMs) -> bool {
         let expires = |number| self.lanes.try_lock(number).is_none_or(|lane| lane.may_have_expired(at));
@@ -99,7 +105,8 @@ impl Engine {
         let mut garbage = Garbage::default();
         for lane in &mut lanes {
             lane.flush(None, LaneSlots::ALL, now);
-            (lane.last_seq, lane.imported_seq) = Default::default();
+            lane.reset_seq(Seq(0));
+            lane.imported_seq = Seq(0);
             garbage.append(std::mem::take(&mut lane.garbage));
         }
         self.log.reset(Position::default());

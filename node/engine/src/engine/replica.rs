@@ -77,7 +77,7 @@ impl Engine {
     pub fn finish_scan(&self, end: Position) {
         for number in 0..LANE_COUNT {
             if let Some(mut lane) = self.lanes.lock(number) {
-                lane.last_seq = end.seq;
+                lane.reset_seq(end.seq);
             }
         }
         self.log.reset(end);

@@ -42,7 +42,7 @@ pub(crate) struct Txn<'e> {
     /// A key whose location the caller has already computed. It is recognized by the address of its name.
     cached_key: Option<CachedKey>,
     /// The highest sequence number of the lanes that were visited and unlocked again.
-    visited_seq: Seq,
+    pub(super) visited_seq: Seq,
     /// Whether any record was appended, even if only for evicted keys. If so, the replication streams must be woken.
     pub(super) appended: bool,
     /// The running command, and the last event reported to observers. Further events of the same kind for the same key
@@ -348,11 +348,15 @@ impl<'e> Txn<'e> {
             return Ok(visit(lane));
         }
         let mut lane = self.engine.lanes.lock_unless_busy(number).map_err(|LaneBusy| CommandError::NotPermitted)?;
-        if !(self.permit)(Access::Read) || self.engine.slots.has_parked() {
-            return Err(CommandError::NotPermitted);
-        }
+        self.check_visit()?;
         self.visited_seq = self.visited_seq.max(lane.last_seq);
         Ok(visit(&mut lane))
+    }
+
+    /// Checks that the execution may read data outside its held lanes.
+    pub(super) fn check_visit(&self) -> Result<(), CommandError> {
+        let may_read = (self.permit)(Access::Read) && !self.engine.slots.has_parked();
+        if may_read { Ok(()) } else { Err(CommandError::NotPermitted) }
     }
 
     /// Calls `write` with a lane, and with a function that requests a write permit for it. Returns `None` if the lane
@@ -416,6 +420,7 @@ impl<'e> Txn<'e> {
     pub(super) fn with_lanes<R>(&mut self, work: impl FnOnce(&mut [LaneGuard<'e>]) -> R) -> R {
         let mut lanes: Vec<_> = self.first.take().into_iter().chain(self.others.drain(..)).collect();
         let result = work(&mut lanes);
+        lanes.iter_mut().for_each(|lane| _ = lane.catch_up());
         let mut lanes = lanes.into_iter();
         (self.first, self.others) = (lanes.next(), lanes.collect());
         result

@@ -179,6 +179,16 @@ impl Block {
         Database::decode(shape.db(), second)
     }
 
+    /// Moves the block between two of the databases 0 to 15.
+    pub(super) fn set_db(&mut self, db: Database) {
+        let Shape(shape) = self.shape();
+        assert_eq!(self.shape().tail_len(), 0, "the layout must not change");
+        let shape = Shape(shape & !(u32::from(u8::MAX) << DB_SHIFT) | u32::from(db.number()) << DB_SHIFT);
+        // SAFETY: the header lives as long as the block, which is borrowed exclusively (4). Neither database has a
+        // second byte, so the layout stays the same (1).
+        unsafe { (*self.header_ptr()).shape = shape };
+    }
+
     pub(super) fn key(&self) -> &[u8] {
         // SAFETY: `new` initialized `key_len` bytes at this offset (3).
         unsafe { std::slice::from_raw_parts(self.byte(key_offset(self.shape().form())), self.key_len()) }

@@ -163,6 +163,11 @@ pub(super) fn may_unblock(change: &Change<'_>) -> bool {
 }
 
 impl ScanPosition {
+    /// Whether the receiver may have a part of the value.
+    pub(crate) fn has_begun(&self) -> bool {
+        self.element > 0 || self.index > 0 || self.stream.is_some()
+    }
+
     /// Filters a change to the collection that a keyspace scan has partly sent: returns the part of the change that
     /// affects elements already sent. Inserting or removing list elements also adjusts this position.
     ///
@@ -171,8 +176,8 @@ impl ScanPosition {
     /// absent, the receiver has nothing. That holds however the key changes. The scan resumes on the current value. If
     /// none of that value lies before this position, the scan resends it whole, which replaces the receiver's data.
     pub(crate) fn filter_change<'a>(&mut self, seed: Seed, change: Change<'a>) -> Option<Change<'a>> {
+        let has_begun = self.has_begun();
         let Self { element, ref mut index, ref stream } = *self;
-        let has_begun = element > 0 || *index > 0 || stream.is_some();
         let is_behind = match change {
             Change::HashSet { field: bytes, .. }
             | Change::HashExpire { field: bytes, .. }

@@ -131,6 +131,15 @@ impl Entry {
         self.0.db()
     }
 
+    /// Moves the entry between two of the databases 0 to 15. If it has tags, it gets the tag flush counter `stamp`, so
+    /// that earlier tag flushes in its new database do not invalidate it.
+    pub(super) fn set_db(&mut self, db: Database, stamp: u64) {
+        self.0.set_db(db);
+        if !self.extension().tags.is_empty() {
+            self.set_marks(self.marks(), stamp);
+        }
+    }
+
     pub(crate) fn key(&self) -> &[u8] {
         self.0.key()
     }

@@ -1,7 +1,7 @@
 //! The keyed hash function of all tables: SipHash-1-3 (Aumasson and Bernstein). A client that does not know the seed
 //! cannot force collisions.
 
-use ringmaster_ring::Database;
+use ringmaster_ring::{DATABASES, Database};
 
 /// The seed of an engine's tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -13,10 +13,13 @@ impl Seed {
         sip::<1, 3>(self.0, bytes)
     }
 
-    /// Hashes a key. The same name has different hashes in different databases.
+    /// Hashes a key. The same name has different hashes in different databases. In databases 0 to 15 they differ only in
+    /// the lowest four bits, so that swapping two databases does not move keys within their table.
     pub(crate) fn hash_key(self, db: Database, key: &[u8]) -> u64 {
         let [k0, k1] = self.0;
-        sip::<1, 3>([k0, k1 ^ u64::from(u16::from(db))], key)
+        let number = u64::from(u16::from(db));
+        let (in_seed, in_hash) = if number < DATABASES.into() { (0, number) } else { (number, 0) };
+        sip::<1, 3>([k0, k1 ^ in_seed], key) ^ in_hash
     }
 }
 

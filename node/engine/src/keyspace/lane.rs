@@ -9,14 +9,15 @@ use ringmaster_ring::{Database, Seq, Slot};
 use super::buckets::{BucketTables, BucketTallies, is_bucket};
 use super::change::may_unblock;
 use super::cold::{Cold, ColdCounts, ColdTally};
+use super::databases::Deferred;
 use super::entry::Entry;
 use super::extension::Extension;
 use super::garbage::Garbage;
 use super::hash::{Rng, Seed};
 use super::hints::HintQueue;
+use super::key_counts::{KeyCounts, SharedCounts};
 use super::queues::Ghosts;
 use super::table::HashTable;
-use super::tables::KeyCounts;
 use super::tags::FlushedTags;
 use super::tokens::Tokens;
 use super::usage::{Usage, UsageKind};
@@ -60,8 +61,8 @@ pub(crate) struct Lane {
     pub(super) cold: ColdCounts,
     len: usize,
     pub(super) volatile: usize,
-    /// Key counts of databases 1 to 15, by database and slot index. Nearly always empty.
-    pub(super) other_db_counts: BTreeMap<(Database, usize), KeyCounts>,
+    pub(super) counts: SharedCounts,
+    pub(super) deferred: Option<Deferred>,
     pub(super) watches: Watches,
 }
 
@@ -119,9 +120,14 @@ impl Lane {
             cold: ColdCounts::new(Arc::clone(&shared.cold)),
             len: 0,
             volatile: 0,
-            other_db_counts: BTreeMap::new(),
+            counts: SharedCounts::new(),
+            deferred: None,
             watches: Watches::default(),
         }
+    }
+
+    pub(crate) fn seed(&self) -> Seed {
+        self.seed
     }
 
     pub(crate) fn used_bytes(&self) -> usize {
@@ -132,17 +138,9 @@ impl Lane {
         self.len
     }
 
-    /// Whether the lane may have keys of a database. This is much cheaper than counting them.
-    pub(crate) fn may_have_keys_of(&self, db: Database) -> bool {
-        match db.account() {
-            0 => true,
-            _ if is_bucket(db) => self.buckets.by_db.contains_key(&db),
-            _ => !self.other_db_counts.is_empty(),
-        }
-    }
-
     /// The entry of a key, expired or not. An entry that a tag flush has invalidated counts as absent.
     pub(crate) fn entry(&self, key: &Key<'_>) -> Option<&Entry> {
+        debug_assert!(self.deferred.is_none(), "{key:?} is read before {:?}", self.deferred);
         let entry = self.entries(key.db, key.slot)?.get(key.hash, |entry| entry.has_key(key.db, key.bytes));
         entry.filter(|entry| !self.is_flushed(entry))
     }
@@ -194,36 +192,6 @@ impl Lane {
         }
     }
 
-    /// Removes every key of `db`, or of all databases, in the slots of `among`.
-    pub(crate) fn flush(&mut self, db: Option<Database>, among: LaneSlots, now: UnixMs) {
-        self.waiting.touch_all(db);
-        self.tokens.void_where(|key_db, slot| db.is_none_or(|db| db == key_db) && among.contains(slot));
-        if !self.watches.is_empty() {
-            let mut watches = std::mem::take(&mut self.watches);
-            watches.notify_all(|key_db, bytes| {
-                let key = Key::new(self.seed, key_db, bytes);
-                match self.entry(&key) {
-                    Some(entry) if db.is_none_or(|db| db == key_db) && among.contains(key.slot) => {
-                        WatchEffect::of_removal(entry, now)
-                    }
-                    _ => WatchEffect::Unaffected,
-                }
-            });
-            self.watches = watches;
-        }
-        match db {
-            Some(db) if is_bucket(db) => self.take_bucket(db, among),
-            Some(db) if self.len_of_db(db, among) == 0 => {}
-            Some(db) if self.len_of_db(db, LaneSlots::ALL) < self.len_with(db, LaneSlots::ALL) => {
-                let entries = self.tables_with(db, among).flat_map(|table| table.entries.iter());
-                let doomed: Vec<Box<[u8]>> = entries.filter(|e| e.db() == db).map(|entry| entry.key().into()).collect();
-                doomed.iter().for_each(|bytes| self.remove(&Key::new(self.seed, db, bytes)));
-            }
-            Some(_) => self.take_shared(among),
-            None => self.take_tables(among),
-        }
-    }
-
     /// Empties slots whose keys now belong to another shard, or that another shard will send again. Changes to those
     /// keys can no longer be observed here, so their watches fire and their refill tokens are invalidated.
     pub(crate) fn clear_slots(&mut self, among: LaneSlots) {
@@ -241,27 +209,30 @@ impl Lane {
     }
 
     /// Removes whole slots, in a time that does not depend on their size.
-    fn take_tables(&mut self, among: LaneSlots) {
+    pub(super) fn take_tables(&mut self, among: LaneSlots) {
         let buckets: Vec<Database> = self.buckets.by_db.keys().copied().collect();
         buckets.into_iter().for_each(|db| self.take_bucket(db, among));
         self.take_shared(among);
     }
 
-    fn take_shared(&mut self, among: LaneSlots) {
-        for slot_index in among.indexes() {
-            if let Some(table) =
-                self.slots.get_mut(slot_index).filter(|table| !table.entries.is_empty()).map(std::mem::take)
-            {
+    pub(super) fn take_shared(&mut self, among: LaneSlots) {
+        let taken = among.and(self.counts.occupied);
+        for slot_index in taken.indexes() {
+            if let Some(table) = self.slots.get_mut(slot_index).map(std::mem::take) {
                 self.subtract_table(sweep_of(Database::ZERO, slot_index), &table);
+                self.counts.remove_table(slot_index, &table);
                 self.cold.remove_all(slot_index);
                 self.garbage.add_table(table);
             }
         }
-        self.other_db_counts.retain(|(_, slot_index), _| !among.has(*slot_index));
-        self.next_expiry = self.earliest_expiry();
+        if self.len == 0 {
+            self.next_expiry = UnixMs(u64::MAX);
+        } else if taken != LaneSlots::NONE {
+            self.next_expiry = self.earliest_expiry();
+        }
     }
 
-    fn take_bucket(&mut self, db: Database, among: LaneSlots) {
+    pub(super) fn take_bucket(&mut self, db: Database, among: LaneSlots) {
         let (slots, tables) = self.buckets.take(db, among);
         slots.indexes().zip(&tables).for_each(|(slot_index, table)| self.subtract_table((db, slot_index), table));
         self.garbage.add_tables(tables);
@@ -324,6 +295,7 @@ impl Lane {
         create: impl FnOnce() -> Entry,
         change: impl FnOnce(&mut Entry) -> Result<(), BadRecord>,
     ) -> Result<(), BadRecord> {
+        debug_assert!(self.deferred.is_none(), "{key:?} is written before {:?}", self.deferred);
         let (slot_index, kind) = (index_in_lane(key.slot), self.eviction.usage_kind());
         if is_bucket(key.db) {
             self.used_bytes += self.buckets.ensure_table(key.db, slot_index);
@@ -354,10 +326,9 @@ impl Lane {
                     entry.set_usage(Usage::queued(now, true, 0));
                 }
                 self.len += 1;
-                if key.db != Database::ZERO && !is_bucket(key.db) {
-                    let counts = self.other_db_counts.entry((key.db, slot_index)).or_default();
-                    counts.keys += 1;
-                    counts.volatile += usize::from(entry.expires_at().is_some());
+                if !is_bucket(key.db) {
+                    self.counts.change(key.db, slot_index, KeyCounts::default(), KeyCounts::one(false));
+                    self.counts.occupied = self.counts.occupied.with(slot_index);
                 }
                 let after = (0, false, entry.expires_at(), entry.bytes());
                 table.entries.insert(self.seed, key.hash, entry);
@@ -372,11 +343,8 @@ impl Lane {
         if expires_at.is_some() != was_volatile {
             self.volatile = self.volatile + usize::from(expires_at.is_some()) - usize::from(was_volatile);
             table.entries.tally = table.entries.tally + u32::from(expires_at.is_some()) - u32::from(was_volatile);
-            if key.db != Database::ZERO
-                && before_bytes > 0
-                && let Some(counts) = self.other_db_counts.get_mut(&(key.db, slot_index))
-            {
-                counts.volatile = counts.volatile + usize::from(expires_at.is_some()) - usize::from(was_volatile);
+            if !is_bucket(key.db) {
+                self.counts.change(key.db, slot_index, KeyCounts::one(was_volatile), KeyCounts::one(!was_volatile));
             }
         }
         if let Some(at) = expires_at {
@@ -452,19 +420,16 @@ impl Lane {
         if let Some(cold) = entry.cold() {
             self.cold.remove(slot_index, cold.saved_bytes());
         }
+        let is_last = table.entries.is_empty();
         if is_bucket(key.db) {
-            let is_last = table.entries.is_empty();
             self.buckets.tallies.change(key.db, (1, bytes), (0, 0));
             if is_last {
                 self.take_bucket(key.db, LaneSlots::NONE.with(slot_index));
             }
-        } else if key.db != Database::ZERO
-            && let Some(counts) = self.other_db_counts.get_mut(&(key.db, slot_index))
-        {
-            counts.keys -= 1;
-            counts.volatile -= usize::from(is_volatile);
-            if counts.keys == 0 {
-                self.other_db_counts.remove(&(key.db, slot_index));
+        } else {
+            self.counts.change(key.db, slot_index, KeyCounts::one(is_volatile), KeyCounts::default());
+            if is_last {
+                self.counts.occupied = self.counts.occupied.without(slot_index);
             }
         }
         Some(entry)
@@ -496,6 +461,6 @@ pub(super) fn table_of<'l>(
 }
 
 /// Identifies a table by its database (0 for the shared tables) and its slot's index in the lane.
-fn sweep_of(db: Database, slot_index: usize) -> (Database, usize) {
+pub(super) fn sweep_of(db: Database, slot_index: usize) -> (Database, usize) {
     (if is_bucket(db) { db } else { Database::ZERO }, slot_index)
 }

@@ -13,6 +13,8 @@ use crate::slots::LaneSlots;
 
 pub(crate) const SLOTS_PER_LANE: usize = 64;
 pub(crate) const LANE_COUNT: usize = SLOT_COUNT as usize / SLOTS_PER_LANE;
+/// How many words have one bit for each slot.
+pub(super) const SLOT_WORDS: usize = SLOT_COUNT as usize / u64::BITS as usize;
 
 #[inline]
 pub(crate) fn lane_of(slot: Slot) -> usize {
@@ -36,28 +38,36 @@ pub(crate) fn slot_at(lane: usize, slot_index: usize) -> Option<Slot> {
     u16::try_from(number).ok().filter(|_| lane < LANE_COUNT).and_then(Slot::new)
 }
 
-/// Lets a pass in slot order skip empty slots without locking their lanes again.
-pub(crate) struct EmptySlots {
-    /// For each lane, the slots that may have keys.
-    candidates: [LaneSlots; LANE_COUNT],
+/// The index of a slot's word in a set of slots, and its bit there.
+pub(super) fn word_and_bit(slot: Slot) -> (usize, u64) {
+    let number = u32::from(slot.number());
+    ((number / u64::BITS) as usize, 1 << (number % u64::BITS))
 }
 
-impl EmptySlots {
-    pub(crate) fn new() -> Self {
-        Self { candidates: [LaneSlots::ALL; LANE_COUNT] }
+/// The slots that may have keys, so that a pass in slot order can skip the others without locking their lanes.
+pub(crate) struct CandidateSlots(pub(super) [u64; SLOT_WORDS]);
+
+impl CandidateSlots {
+    pub(crate) const ALL: Self = Self([u64::MAX; SLOT_WORDS]);
+
+    /// The first candidate whose number is at least `from`.
+    pub(crate) fn first_from(&self, from: u16) -> Option<Slot> {
+        let (first, bit) = word_and_bit(Slot::new(from)?);
+        self.0.iter().enumerate().skip(first).find_map(|(index, word)| {
+            let rest = if index == first { word & !(bit - 1) } else { *word };
+            (rest != 0).then(|| Slot::new((index as u32 * u64::BITS + rest.trailing_zeros()) as u16))?
+        })
     }
 
-    pub(crate) fn contains(&self, slot: Slot) -> bool {
-        self.candidates.get(lane_of(slot)).is_some_and(|candidates| !candidates.contains(slot))
-    }
-
-    /// Records as empty the slots of lane `number` that are outside `among`, or whose table for `db` is empty.
+    /// Removes the slots of lane `number` that are outside `among`, or whose table for `db` is empty.
     pub(crate) fn record_lane(&mut self, number: usize, lane: &Lane, db: Database, among: LaneSlots) {
-        let has_keys =
-            |slot_index: &usize| lane.table_at(db, *slot_index).is_some_and(|table| !table.entries.is_empty());
-        let among = if lane.len() == 0 { LaneSlots::NONE } else { among };
-        if let Some(candidates) = self.candidates.get_mut(number) {
-            *candidates = among.indexes().filter(has_keys).fold(LaneSlots::NONE, LaneSlots::with);
+        let has_keys = |slot: &Slot| {
+            lane.len() > 0
+                && among.contains(*slot)
+                && lane.entries(db, *slot).is_some_and(|entries| !entries.is_empty())
+        };
+        for (word, bit) in LaneSlots::ALL.slots(number).filter(|slot| !has_keys(slot)).map(word_and_bit) {
+            self.0.get_mut(word).into_iter().for_each(|word| *word &= !bit);
         }
     }
 }

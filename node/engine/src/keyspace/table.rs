@@ -210,6 +210,18 @@ impl<T: Element> HashTable<T> {
         segment.end()
     }
 
+    /// Calls `update` with each item. It may change the bits of the item's hash that follow its tag.
+    pub(super) fn update_all(&mut self, seed: Seed, mut update: impl FnMut(&mut T)) {
+        let others = self.more.iter_mut().flat_map(|more| more.pages.iter_mut().flatten());
+        for Segment { items, .. } in std::iter::once(&mut self.first).chain(others) {
+            items.iter().for_each(T::prefetch_hashed);
+            items.iter_mut().for_each(&mut update);
+            for same_tag in items.chunk_by_mut(|one, next| one.tag() == next.tag()) {
+                same_tag.sort_unstable_by_key(|item| item.hash(seed));
+            }
+        }
+    }
+
     /// Items in hash order, starting at `hash`.
     pub(crate) fn iter_from(&self, seed: Seed, hash: u64) -> impl Iterator<Item = (u64, &T)> {
         let items = self.segments_from(hash).flat_map(move |Segment { items, .. }| {

@@ -1,19 +1,14 @@
 //! Finding and counting the tables of a lane: those that databases 0 to 15 share, and those of buckets.
 
-use ringmaster_ring::{DATABASES, Database, Slot};
+use std::ops::Add;
+
+use ringmaster_ring::{Database, Slot};
 
 use super::buckets::is_bucket;
 use super::hash::Rng;
-use super::{Entry, HashTable, Lane, SLOTS_PER_LANE, SlotTable, index_in_lane};
+use super::{Entry, HashTable, KeyCounts, Lane, SlotTable, index_in_lane};
 use crate::slots::LaneSlots;
 use crate::time::UnixMs;
-
-/// How many keys there are, and how many of them have an expiry.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct KeyCounts {
-    pub(super) keys: usize,
-    pub(super) volatile: usize,
-}
 
 impl Lane {
     /// The table that holds a database's keys in a slot.
@@ -81,26 +76,16 @@ impl Lane {
         self.tables(among).map(|table| table.entries.tally as usize).sum()
     }
 
-    /// The number of keys of `db` in the slots of `among`.
-    pub(crate) fn len_of_db(&self, db: Database, among: LaneSlots) -> usize {
-        let sum = |from, to| self.counts_of_others(from, to, among).map(|counts| counts.keys).sum::<usize>();
-        match db.account() {
-            0 => self.len_with(Database::ZERO, among) - sum(1, DATABASES - 1),
-            _ if is_bucket(db) => self.len_with(db, among),
-            _ => sum(db.number(), db.number()),
+    /// The keys of `db` in the slots of `among`.
+    pub(crate) fn counts_of_db(&self, db: Database, among: LaneSlots) -> KeyCounts {
+        if is_bucket(db) {
+            return self.tables_with(db, among).map(KeyCounts::of_table).fold(KeyCounts::default(), KeyCounts::add);
         }
-    }
-
-    /// The number of keys of `db` with an expiry in the slots of `among`.
-    pub(crate) fn volatile_of_db(&self, db: Database, among: LaneSlots) -> usize {
-        let sum = |from, to| self.counts_of_others(from, to, among).map(|counts| counts.volatile).sum::<usize>();
-        let in_tables = || self.tables_with(db, among).map(|table| table.entries.tally as usize).sum::<usize>();
-        match db.account() {
-            0 if self.buckets.by_db.is_empty() => self.volatile(among) - sum(1, DATABASES - 1),
-            0 => in_tables() - sum(1, DATABASES - 1),
-            _ if is_bucket(db) => in_tables(),
-            _ => sum(db.number(), db.number()),
+        if among.covers(self.counts.occupied) {
+            return self.counts.total(db);
         }
+        let in_slot = |slot_index| Some(self.counts.in_slot(db, slot_index, self.slots.get(slot_index)?));
+        among.and(self.counts.occupied).indexes().filter_map(in_slot).fold(KeyCounts::default(), KeyCounts::add)
     }
 
     /// A sample of a database's expiry times, from the first `count` entries of its tables. Hash order makes the sample
@@ -109,14 +94,6 @@ impl Lane {
         let tables = self.tables_with(db, among).filter(|table| table.entries.tally > 0);
         let entries = tables.flat_map(|table| table.entries.iter()).take(count);
         entries.filter(move |entry| entry.db() == db).filter_map(Entry::expires_at)
-    }
-
-    /// The key counts of the databases `from` to `to` in the slots of `among`. These databases share their tables with
-    /// database 0.
-    fn counts_of_others(&self, from: u8, to: u8, among: LaneSlots) -> impl Iterator<Item = &KeyCounts> {
-        let counts =
-            self.other_db_counts.range((Database::from_byte(from), 0)..=(Database::from_byte(to), SLOTS_PER_LANE));
-        counts.filter(move |((_, slot_index), _)| among.has(*slot_index)).map(|(_, counts)| counts)
     }
 
     /// The number of keys in the tables that `db` uses, in the slots of `among`.
@@ -140,7 +117,7 @@ impl Lane {
     }
 
     pub(super) fn tables_with(&self, db: Database, among: LaneSlots) -> impl Iterator<Item = &SlotTable> {
-        let shared = if is_bucket(db) { LaneSlots::NONE } else { among };
+        let shared = if is_bucket(db) { LaneSlots::NONE } else { among.and(self.counts.occupied) };
         let db_tables = self.buckets.by_db.get(&db).into_iter().flat_map(move |db_tables| db_tables.among(among));
         shared.indexes().filter_map(|slot_index| self.slots.get(slot_index)).chain(db_tables)
     }

@@ -141,20 +141,14 @@ impl FlushIndex {
 impl Lane {
     /// Notifies the watchers of keys that have this tag. Call it before recording the flush.
     pub(crate) fn signal_flush(&mut self, db: Database, tag: Tag, slots: SlotRange) {
-        if self.watches.is_empty() {
-            return;
-        }
-        let mut watches = std::mem::take(&mut self.watches);
-        watches.notify_all(|key_db, bytes| {
-            let key = Key::new(self.seed, key_db, bytes);
-            let has_tag = self.entry(&key).is_some_and(|entry| entry.extension().tags.contains(&tag));
-            if key_db == db && slots.contains(key.slot) && has_tag {
+        self.notify_watchers(|lane, key| {
+            let has_tag = lane.entry(key).is_some_and(|entry| entry.extension().tags.contains(&tag));
+            if key.db == db && slots.contains(key.slot) && has_tag {
                 WatchEffect::Changed
             } else {
                 WatchEffect::Unaffected
             }
         });
-        self.watches = watches;
     }
 
     /// The slots in which entries may have tags.

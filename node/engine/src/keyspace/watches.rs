@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 
 use ringmaster_ring::Database;
 
-use super::{Entry, Key};
+use super::{Entry, Key, Lane};
 use crate::time::UnixMs;
 
 /// Nearly always empty, so a write usually pays only an emptiness check.
@@ -36,6 +36,8 @@ pub(super) enum WatchEffect {
     Changed,
     /// The key had expired, and is removed.
     ExpiredRemoved,
+    /// The key was absent or had expired, and is replaced by one that has expired.
+    ExpiredArrived,
     /// The operation does not affect the key.
     Unaffected,
 }
@@ -83,9 +85,21 @@ impl Watches {
     }
 }
 
+impl Lane {
+    /// Like [`Watches::notify_all`], for an effect that depends on the lane's data.
+    pub(super) fn notify_watchers(&mut self, effect: impl Fn(&Self, &Key<'_>) -> WatchEffect) {
+        if !self.watches.is_empty() {
+            let mut watches = std::mem::take(&mut self.watches);
+            watches.notify_all(|db, bytes| effect(self, &Key::new(self.seed, db, bytes)));
+            self.watches = watches;
+        }
+    }
+}
+
 /// Applies an effect to a key's watchers. Returns whether no watchers remain.
 fn notify(watchers: &mut Vec<Watcher>, effect: WatchEffect) -> bool {
-    if effect == WatchEffect::Unaffected {
+    if matches!(effect, WatchEffect::Unaffected | WatchEffect::ExpiredArrived) {
+        watchers.iter_mut().for_each(|watcher| watcher.found_expired |= effect == WatchEffect::ExpiredArrived);
         return false;
     }
     watchers.retain_mut(|watcher| {
