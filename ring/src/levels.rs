@@ -127,6 +127,11 @@ pub enum Feature {
     PipelinedRestores,
     /// The first line of a function library may have quotes, as in `#!lua name="q"`.
     QuotedHeaders,
+    /// A record names a rename, a copy, a swap of databases or a range of a sorted set, instead of every element: new
+    /// operations in log records.
+    KeyOperations,
+    /// Members count data at its compact size. Below this level they count what an older member would need for it.
+    CompactSizes,
 }
 
 impl Feature {
@@ -154,6 +159,7 @@ impl Feature {
             Self::CopyChecks | Self::UsageHints | Self::AdoptedBuckets | Self::Followed => FeatureLevel(14),
             Self::PipelinedRestores => FeatureLevel(14),
             Self::QuotedHeaders => FeatureLevel(14),
+            Self::KeyOperations | Self::CompactSizes => FeatureLevel(14),
         }
     }
 }

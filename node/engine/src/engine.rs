@@ -43,6 +43,7 @@ mod sizes;
 mod tags;
 mod tier;
 mod transaction;
+mod transfer;
 mod txn;
 mod victims;
 

@@ -22,17 +22,23 @@
 //!
 //! A list is also sent in pieces, starting at its head. Its elements are ordered only by index, and indexes shift. The
 //! receiver holds the first `index` elements as they are at `sent`. So each record that inserts or removes an element
-//! before that index moves `index` by one ([`Cursor::filter_change`]). The filter does this as it sends the records.
+//! before that index moves `index` by one. The filter does this as it sends the records.
 //! The scan must know where to start before the records are sent, so it repeats the same adjustment. The two agree,
 //! because both read the same records.
+//!
+//! A rename or a copy may put a value that the receiver lacks behind the cursor. The filter notes such keys in the
+//! cursor, and the scan sends them again ([`Resend`]).
 //!
 //! A scan of a range of slots ([`Engine::scan_slots`], [`Engine::filter_slots`]) skips all other slots. The receiver
 //! may resume with another sender, whose tables have another hash order. So a scan can resume only at the start of a
 //! slot ([`Cursor::after_slots`]).
 
 mod cold;
+mod filter;
+mod resend;
 mod scan;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use ringmaster_ring::{Feature, Position, RingEpoch, SLOT_COUNT, Seq, Slot, SlotRange};
@@ -40,17 +46,18 @@ use serde::{Deserialize, Serialize};
 
 use self::cold::ColdEntry;
 pub use self::cold::PendingChunk;
+use self::filter::Filter;
+pub use self::resend::Resend;
 pub use self::scan::{Scan, ScanScope, ScanStep};
 use crate::engine::{Engine, UnreadableValue};
 use crate::keyspace::{
     DataType, Entry, Key, Lane, ScanPosition, Seed, ValueRef, ValueScan, lane_of, prefetch_bytes, with_value,
 };
-use crate::log::{Batch, LONG_RECORD_BYTES, Trimmed};
-use crate::record::{self, BadRecord, CacheChange, Change, Effect, Import, RecordWriter};
-use crate::slots::overlap;
+use crate::log::{Batch, Trimmed};
+use crate::record::{BadRecord, Effect, Import, RecordWriter};
 use crate::time::UnixMs;
 
-/// How many bytes of records the scan reads at a time to adjust the cursor's list index.
+/// How many bytes of records the scan reads at a time to adjust the cursor.
 const ADJUST_BYTES_MAX: usize = 256 << 10;
 /// How much of the next string is prefetched while the current one is copied. The hardware prefetcher handles the rest
 /// of a longer string.
@@ -71,12 +78,14 @@ pub struct Cursor {
     pub position: u64,
     /// The progress inside the collection at that key.
     pub in_value: ScanPosition,
+    #[serde(skip)]
+    pub resend: Resend,
 }
 
 /// Lists the fields without nesting, as the golden files of the replication frames do.
 impl fmt::Debug for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { slot, position, in_value: ScanPosition { element, index, stream } } = self;
+        let Self { slot, position, in_value: ScanPosition { element, index, stream }, resend: _ } = self;
         let mut cursor = f.debug_struct("Cursor");
         cursor.field("slot", slot).field("position", position);
         cursor.field("element", element).field("index", index).field("stream", stream).finish()
@@ -105,19 +114,23 @@ impl Cursor {
 
     /// The beginning of the key with this hash.
     pub(crate) fn at_key(slot: Slot, position: u64) -> Self {
-        Self { slot, position, in_value: ScanPosition::default() }
+        Self { slot, position, in_value: ScanPosition::default(), resend: Resend::default() }
     }
 
     /// The end of the scan: everything is behind this cursor. Its hashes are `u64::MAX`, in the last slot.
     #[must_use]
     pub fn end() -> Self {
-        let slot = Slot::new(SLOT_COUNT - 1).unwrap_or(Self::start().slot);
-        Self { slot, position: u64::MAX, in_value: ScanPosition { element: u64::MAX, ..ScanPosition::default() } }
+        let in_value = ScanPosition { element: u64::MAX, ..ScanPosition::default() };
+        Self { in_value, ..Self::at_key(Slot::LAST, u64::MAX) }
     }
 
     #[must_use]
     pub fn is_end(&self) -> bool {
-        *self == Self::end()
+        self.is_past_all_keys() && !self.resend.is_open
+    }
+
+    fn is_past_all_keys(&self) -> bool {
+        (self.slot, self.position, self.in_value.element) == (Slot::LAST, u64::MAX, u64::MAX)
     }
 
     /// The cursor at which a scan of `slots` resumes once the first `slots_done` of them have arrived completely.
@@ -130,7 +143,8 @@ impl Cursor {
     /// How many slots of a range have arrived completely once a scan has reached this cursor.
     #[must_use]
     pub fn slots_done(&self, slots: &SlotRange) -> u16 {
-        let reached = if self.is_end() { SLOT_COUNT } else { self.slot.number() };
+        let reached = if self.is_past_all_keys() { SLOT_COUNT } else { self.slot.number() };
+        let reached = self.resend.keys.keys().next().map_or(reached, |(slot, _)| slot.number());
         reached.clamp(slots.first.number(), slots.last.number() + 1) - slots.first.number()
     }
 
@@ -138,19 +152,6 @@ impl Cursor {
     fn at_slot(number: usize) -> Self {
         let slot = u16::try_from(number).ok().and_then(Slot::new);
         slot.map_or(Self::end(), |slot| Self::at_key(slot, 0))
-    }
-
-    /// Returns the part of a change that is behind the cursor, which must be sent as a record; later chunks contain the
-    /// rest. If the change inserts or removes elements of the list at the cursor, it also adjusts the cursor.
-    fn filter_change<'a>(&mut self, seed: Seed, key: &Key<'_>, change: Change<'a>) -> Option<Change<'a>> {
-        if self.is_end() {
-            return Some(change);
-        }
-        match (key.slot, key.hash).cmp(&(self.slot, self.position)) {
-            std::cmp::Ordering::Less => Some(change),
-            std::cmp::Ordering::Greater => None,
-            std::cmp::Ordering::Equal => self.in_value.filter_change(seed, change),
-        }
     }
 }
 
@@ -210,20 +211,20 @@ impl Engine {
     ) -> Result<PendingChunk, ScanError> {
         let start = only.map_or(Cursor::start(), |slots| Cursor::after_slots(0, slots));
         let mut cursor = cursor.clone().max(start.clone());
-        let number = lane_of(cursor.slot);
         if cursor.is_end() {
             let info = ChunkInfo { next: Cursor::end(), at: self.log().end(), entries: 0 };
             return Ok(PendingChunk::new(self, info, RecordWriter::default(), Vec::new()));
         }
         // Read most of the records before locking the lane, so that few remain to be read under the lock.
-        self.adjust_list_index(&mut cursor, &mut sent, self.log().end().seq)?;
-        let lane = self.lanes.try_lock(number).ok_or(ScanError::Busy)?;
+        self.adjust(only, &mut cursor, &mut sent, self.log().end().seq)?;
+        if cursor.is_past_all_keys() || cursor.resend.is_due() {
+            return self.begin_resent_chunk(only, cursor, sent, bytes_max);
+        }
+        let lane = self.lanes.try_lock(lane_of(cursor.slot)).ok_or(ScanError::Busy)?;
         // While the lane is locked, its data reflects all of its records up to the log's end.
         let at = self.log().end();
-        self.adjust_list_index(&mut cursor, &mut sent, at.seq)?;
-        let (writer, seed) = (RecordWriter::default(), self.seed);
-        let usage_at = self.has_feature(Feature::UsageHints).then(|| self.now());
-        let mut chunk = Chunk { writer, bytes_max, entries: 0, seed, usage_at, cold: Vec::new(), cold_bytes: 0 };
+        self.adjust(only, &mut cursor, &mut sent, at.seq)?;
+        let mut chunk = Chunk::new(self, bytes_max);
         // Scripts and libraries belong to no slot, and are sent first. They change before their record is appended, so
         // each change is in this chunk or in a later record.
         if cursor == start {
@@ -236,12 +237,47 @@ impl Engine {
             is_first.then(|| (self.imports.all(), self.slots().required_ring(), self.sources.lock().clone()));
         drop(lane);
         let last = only.map_or(Slot::LAST, |slots| slots.last);
-        let next = stopped.unwrap_or_else(|| self.extend_chunk(&mut chunk, cursor.slot, last, at.seq));
+        let mut next = stopped.unwrap_or_else(|| self.extend_chunk(&mut chunk, cursor.slot, last, at.seq));
+        if !cursor.resend.keys.is_empty() {
+            next.resend = Resend { name_at_cursor: next.resend.name_at_cursor, had_turn: false, ..cursor.resend };
+        }
         if let Some((imports, required_ring, sources)) = shard_state {
             chunk.describe_imports(&imports, required_ring);
             sources.iter().for_each(|at| chunk.writer.push(&Effect::Source { position: &at.encode() }));
         }
         Ok(PendingChunk::new(self, ChunkInfo { next, at, entries: chunk.entries }, chunk.writer, chunk.cold))
+    }
+
+    /// Begins a chunk of the keys that must be sent again, as far as their lanes are free.
+    fn begin_resent_chunk(
+        &self,
+        only: Option<&SlotRange>,
+        mut cursor: Cursor,
+        mut sent: Seq,
+        bytes_max: usize,
+    ) -> Result<PendingChunk, ScanError> {
+        let numbers: BTreeSet<usize> = cursor.resend.keys.keys().map(|(slot, _)| lane_of(*slot)).collect();
+        let lanes: BTreeMap<usize, _> =
+            numbers.iter().filter_map(|number| Some((*number, self.lanes.try_lock(*number)?))).collect();
+        if lanes.is_empty() && !numbers.is_empty() {
+            return Err(ScanError::Busy);
+        }
+        let at = self.log().end();
+        self.adjust(only, &mut cursor, &mut sent, at.seq)?;
+        let resend = &mut cursor.resend;
+        let mut chunk = Chunk::new(self, resend.chunk_bytes(bytes_max).min(self.buffer_bytes_max()));
+        resend.keys.retain(|&(slot, hash), resent| {
+            let Some(lane) = lanes.get(&lane_of(slot)).filter(|_| !chunk.is_full()) else { return true };
+            let entry = lane.entry(&Key { db: resent.db, slot, hash, bytes: &resent.name });
+            let rest = entry.and_then(|entry| chunk.add_entry(lane, entry, &resent.in_value));
+            rest.map(|in_value| resent.in_value = in_value).is_some()
+        });
+        drop(lanes);
+        resend.had_turn = true;
+        if resend.keys.is_empty() {
+            *resend = Resend { name_at_cursor: resend.name_at_cursor.take(), ..Resend::default() };
+        }
+        Ok(PendingChunk::new(self, ChunkInfo { next: cursor, at, entries: chunk.entries }, chunk.writer, chunk.cold))
     }
 
     /// Adds the slots after `done` up to `last`, while their lanes are free and unchanged since the record `at`.
@@ -264,23 +300,16 @@ impl Engine {
         Cursor::end()
     }
 
-    /// If the cursor is inside a list, adjusts its index as filtering the records after `sent` would.
-    fn adjust_list_index(&self, cursor: &mut Cursor, sent: &mut Seq, through: Seq) -> Result<(), ScanError> {
-        while cursor.in_value.index > 0
-            && let Some(batch) = self.log().read_through(*sent, through, ADJUST_BYTES_MAX)?
-        {
-            let mut rest = &batch.bytes[..];
-            while let Some((content, tail)) = record::split_frame(rest) {
-                for effect in record::effects(content) {
-                    // Only these changes move the cursor, so no other key needs to be hashed.
-                    if let Effect::Keyed { db, key, change } = effect?
-                        && matches!(change, Change::ListInsert { .. } | Change::ListRemove { .. })
-                    {
-                        cursor.filter_change(self.seed, &Key::new(self.seed, db, key), change);
-                    }
-                }
-                rest = tail;
-            }
+    /// Adjusts the cursor as filtering the records after `sent` would.
+    fn adjust(
+        &self,
+        only: Option<&SlotRange>,
+        cursor: &mut Cursor,
+        sent: &mut Seq,
+        through: Seq,
+    ) -> Result<(), ScanError> {
+        while let Some(batch) = self.log().read_through(*sent, through, ADJUST_BYTES_MAX)? {
+            Filter { seed: self.seed, only, cursor }.adjust(&batch)?;
             *sent = batch.last;
         }
         Ok(())
@@ -290,89 +319,12 @@ impl Engine {
     /// numbers are unchanged: a record without remaining changes stays as an empty record. The records adjust the
     /// cursor, so each batch must be filtered exactly once, in order.
     pub fn filter(&self, batch: &Batch, cursor: &mut Cursor) -> Result<Batch, BadRecord> {
-        filter_batch(self.seed, None, batch, cursor)
+        Filter { seed: self.seed, only: None, cursor }.batch(batch)
     }
 
     /// Like [`filter`](Self::filter), and also drops all changes outside `slots`.
     pub fn filter_slots(&self, slots: &SlotRange, batch: &Batch, cursor: &mut Cursor) -> Result<Batch, BadRecord> {
-        filter_batch(self.seed, Some(slots), batch, cursor)
-    }
-}
-
-fn filter_batch(seed: Seed, only: Option<&SlotRange>, batch: &Batch, cursor: &mut Cursor) -> Result<Batch, BadRecord> {
-    let mut bytes = Vec::new();
-    let (mut rest, mut writer) = (&batch.bytes[..], RecordWriter::default());
-    while let Some((content, tail)) = record::split_frame(rest) {
-        if content.len() > LONG_RECORD_BYTES {
-            writer.reserve(content.len());
-        }
-        filter_record(seed, only, content, cursor, &mut writer)?;
-        if tail.is_empty() && bytes.is_empty() {
-            // The batch has only this record, as is the case for long records, so no copy is needed.
-            return Ok(Batch { filtered: true, bytes: writer.take(), ..*batch });
-        }
-        writer.finish(|framed| bytes.extend_from_slice(framed));
-        rest = tail;
-    }
-    if !rest.is_empty() {
-        return Err(BadRecord::Short);
-    }
-    Ok(Batch { filtered: true, bytes: bytes.into(), ..*batch })
-}
-
-fn filter_record(
-    seed: Seed,
-    only: Option<&SlotRange>,
-    content: &[u8],
-    cursor: &mut Cursor,
-    writer: &mut RecordWriter,
-) -> Result<(), BadRecord> {
-    for effect in record::effects(content) {
-        let passed = match effect? {
-            Effect::Keyed { db, key, change } => {
-                let slot = db.slot_of(key);
-                let is_wanted = only.is_none_or(|slots| slots.contains(slot));
-                let passed =
-                    is_wanted.then(|| cursor.filter_change(seed, &Key::in_slot(seed, db, slot, key), change)).flatten();
-                passed.map(|change| Effect::Keyed { db, key, change })
-            }
-            // Other effects pass regardless of the cursor: the receiver must drop whatever they remove, if it has
-            // any of it.
-            other => match only {
-                Some(slots) => restrict_to_slots(slots, other),
-                None => Some(other),
-            },
-        };
-        if let Some(effect) = passed {
-            writer.push(&effect);
-        }
-    }
-    Ok(())
-}
-
-/// Restricts an effect that concerns more than one key to the slots that a shard imports. `None` if it does not apply
-/// there.
-fn restrict_to_slots<'a>(slots: &SlotRange, effect: Effect<'a>) -> Option<Effect<'a>> {
-    match effect {
-        Effect::Flush { db } => Some(Effect::FlushSlots { db, slots: *slots }),
-        Effect::FlushSlots { db, slots: flushed } => {
-            overlap(&flushed, slots).map(|slots| Effect::FlushSlots { db, slots })
-        }
-        Effect::EmptySlots { slots: emptied } => {
-            overlap(&emptied, slots).map(|slots| Effect::FlushSlots { db: None, slots })
-        }
-        Effect::FlushTag { db, tag, slots: flushed } => {
-            overlap(&flushed, slots).map(|slots| Effect::FlushTag { db, tag, slots })
-        }
-        // An extra script is harmless at a shard where clients did not load it.
-        Effect::Script { .. } | Effect::Keyed { .. } => Some(effect),
-        Effect::BucketScripts { change, .. } => (change != CacheChange::Flush).then_some(effect),
-        // The receiver decides which library changes to apply.
-        Effect::Libraries { .. } => Some(effect),
-        // Clients flush each shard's scripts themselves, and may have loaded new ones at the receiver since. This
-        // shard's own imports are irrelevant to the receiver.
-        Effect::FlushScripts | Effect::Import(_) | Effect::KnownRing(_) | Effect::Usage { .. } => None,
-        Effect::Source { .. } => None,
+        Filter { seed: self.seed, only: Some(slots), cursor }.batch(batch)
     }
 }
 
@@ -389,6 +341,12 @@ struct Chunk {
 }
 
 impl Chunk {
+    fn new(engine: &Engine, bytes_max: usize) -> Self {
+        let (writer, seed) = (RecordWriter::default(), engine.seed);
+        let usage_at = engine.has_feature(Feature::UsageHints).then(|| engine.now());
+        Self { writer, bytes_max, entries: 0, seed, usage_at, cold: Vec::new(), cold_bytes: 0 }
+    }
+
     fn is_full(&self) -> bool {
         self.entries > 0 && self.writer.content().len() + self.cold_bytes >= self.bytes_max
     }
@@ -416,36 +374,34 @@ impl Chunk {
             if let Some(ValueRef::String(next)) = entries.peek().map(|(_, next)| next.value()) {
                 prefetch_bytes(next, STRING_PREFETCH_BYTES);
             }
-            let here = if hash == from.position { from } else { &Cursor::at_key(from.slot, hash) };
-            if self.is_full() {
-                return Some(here.clone());
-            }
-            if let Some(next) = self.entry(entry, here) {
-                return Some(next);
-            }
-            let Some(hint) = self.usage_at.map(|now| entry.usage().to_hint(lane.eviction.usage_kind(), now)) else {
-                continue;
-            };
-            match self.cold.last_mut().filter(|_| entry.cold().is_some()) {
-                Some(cold) => cold.hint = Some(hint),
-                None => self.writer.push(&Effect::Usage { db: entry.db(), key: entry.key(), hint }),
+            let in_value = if hash == from.position { &from.in_value } else { &ScanPosition::default() };
+            let rest = if self.is_full() { Some(in_value.clone()) } else { self.add_entry(lane, entry, in_value) };
+            if let Some(in_value) = rest {
+                let resend = Resend { name_at_cursor: Some(entry.key().into()), ..Resend::default() };
+                return Some(Cursor { slot: from.slot, position: hash, in_value, resend });
             }
         }
         None
     }
 
-    /// Writes an entry from the cursor on, which may point into the middle of it. Returns the cursor at which to
-    /// resume, if a part of the entry is left.
-    fn entry(&mut self, entry: &Entry, from: &Cursor) -> Option<Cursor> {
+    /// Writes an entry of `lane`, starting at `from` in its value. Returns where to resume, if a part of it is left.
+    fn add_entry(&mut self, lane: &Lane, entry: &Entry, from: &ScanPosition) -> Option<ScanPosition> {
         self.entries += 1;
         let full_at = self.bytes_max.saturating_sub(self.cold_bytes);
         let mut scan = ValueScan { entry, seed: self.seed, writer: &mut self.writer, full_at };
-        let next = with_value!(entry.value(), value => value.scan_value(&from.in_value, &mut scan), cold => {
+        let rest = with_value!(entry.value(), value => value.scan_value(from, &mut scan), cold => {
             // A cold value is sent whole, and replaces any parts of it that the receiver has.
             self.cold_bytes += cold.locator().len as usize;
             self.cold.push(ColdEntry::new(entry, cold.locator().clone()));
             None
         });
-        next.map(|in_value| Cursor { in_value, ..*from })
+        if let (None, Some(now)) = (&rest, self.usage_at) {
+            let hint = entry.usage().to_hint(lane.eviction.usage_kind(), now);
+            match self.cold.last_mut().filter(|_| entry.cold().is_some()) {
+                Some(cold) => cold.hint = Some(hint),
+                None => self.writer.push(&Effect::Usage { db: entry.db(), key: entry.key(), hint }),
+            }
+        }
+        rest
     }
 }

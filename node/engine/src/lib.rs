@@ -59,7 +59,7 @@ pub use keyspace::{
     DefragPass, Eviction, HintCursor, KeyEvent, Locator, OutgoingValue, Page, ScanPosition, Segment, SparsePages, Tag,
     UnknownEviction, tag_of,
 };
-pub use keyspace_scan::{ChunkInfo, Cursor, PendingChunk, Scan, ScanError, ScanScope, ScanStep};
+pub use keyspace_scan::{ChunkInfo, Cursor, PendingChunk, Resend, Scan, ScanError, ScanScope, ScanStep};
 pub use libraries::{Function, Libraries, Library, LibraryChange};
 pub use log::{Batch, HeldThrough, Lag, ShardLog, Trimmed};
 pub use permit::{Access, Permit};

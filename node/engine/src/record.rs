@@ -1,9 +1,9 @@
 //! A record describes the effect of a write on the data, as bytes that a replica can apply.
 //!
-//! A record is the whole effect of one command or transaction: a list of [`Change`]s, each to one key and to at most
-//! one of its elements. It holds the result (`counter is 5`, not `add 1`), so a replica needs no clock, no randomness,
-//! and no matching version of the command's code. Primaries and replicas change data only through [`Change`], so they
-//! agree by construction.
+//! A record is the whole effect of one command or transaction: a list of [`Effect`]s, most of which are a [`Change`] to
+//! one key. It holds the result (`counter is 5`, not `add 1`), so a replica needs no clock, no randomness, and no
+//! matching version of the command's code. Primaries and replicas change data through the same code, so they agree by
+//! construction.
 //!
 //! ```text
 //! frame   = varint(length of content) content          a length of 0 is a record that changes nothing
@@ -20,7 +20,7 @@ mod import;
 mod scripts;
 mod writer;
 
-use ringmaster_ring::{Database, Position, RingEpoch, Seq, ShardEpoch, ShardId, SlotRange};
+use ringmaster_ring::{Database, Position, RingEpoch, Seq, ShardEpoch, ShardId, Slot, SlotRange};
 
 use crate::keyspace::{Extension, Marks, StreamChange, Tag, UsageHint, UsageKind};
 use crate::time::UnixMs;
@@ -126,6 +126,23 @@ impl<'a> Change<'a> {
     }
 }
 
+/// Gives the key `to` the whole entry of another key, which exists: its value, expiry and extension.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Transfer<'a> {
+    pub(crate) from: (Database, &'a [u8]),
+    pub(crate) to: (Database, &'a [u8]),
+    /// Whether `from` keeps its entry, as in COPY.
+    pub(crate) is_copy: bool,
+}
+
+impl Transfer<'_> {
+    /// The slot of both keys, if they are in the same one.
+    pub(crate) fn slot(&self) -> Option<Slot> {
+        let [from, to] = [self.from, self.to].map(|(db, key)| db.slot_of(key));
+        (from == to).then_some(to)
+    }
+}
+
 /// One step of a record.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Effect<'a> {
@@ -134,6 +151,10 @@ pub(crate) enum Effect<'a> {
         key: &'a [u8],
         change: Change<'a>,
     },
+    /// This and `Swap` require [`Feature::KeyOperations`](ringmaster_ring::Feature::KeyOperations).
+    Transfer(Transfer<'a>),
+    /// Swaps two of the databases 0 to 15.
+    Swap([Database; 2]),
     /// How a key was used at another member. It changes no data, and the key may be absent. Requires
     /// [`Feature::UsageHints`](ringmaster_ring::Feature::UsageHints).
     Usage {
@@ -242,6 +263,11 @@ mod op {
     /// Requires `Feature::UsageHints`. The operands are the kind and the count, one byte each, and the idle time in
     /// ticks as a varint.
     pub(super) const USAGE: u8 = 24;
+    /// These require `Feature::KeyOperations`. The key of `RENAME` and `COPY` is the destination, and their operands are
+    /// the source's database and name. `SWAP` has no key, and two databases.
+    pub(super) const RENAME: u8 = 25;
+    pub(super) const COPY: u8 = 26;
+    pub(super) const SWAP: u8 = 27;
     pub(super) const SCRIPT: u8 = 64;
     pub(super) const PINNED_SCRIPT: u8 = 65;
     pub(super) const FLUSH_SCRIPTS: u8 = 66;
@@ -323,15 +349,23 @@ impl<'a> Effects<'a> {
             op::LIBRARIES => return Ok(Effect::Libraries { change: take_bytes(rest).ok_or(BadRecord::Short)? }),
             op::SOURCE => return Ok(Effect::Source { position: take_bytes(rest).ok_or(BadRecord::Short)? }),
             op::FLUSH_DB => return Ok(Effect::Flush { db: Some(take_database(rest).ok_or(BadRecord::Short)?) }),
+            op::SWAP => {
+                let mut take = || take_database(rest).filter(|db| db.bucket().is_none()).ok_or(BadRecord::Short);
+                return Ok(Effect::Swap([take()?, take()?]));
+            }
             op::FLUSH_SLOTS..=op::FLUSH_TAG => return read_slot_effect(tagged, rest).ok_or(BadRecord::Short),
             _ => {}
         }
         let (db, key) = self.read_key(tagged).ok_or(BadRecord::Short)?;
-        if tagged & !SAME_KEY == op::USAGE {
-            return Ok(Effect::Usage { db, key, hint: read_hint(&mut self.rest).ok_or(BadRecord::Short)? });
-        }
-        let change = read_change(tagged & !SAME_KEY, &mut self.rest)?.ok_or(BadRecord::Short)?;
-        Ok(Effect::Keyed { db, key, change })
+        let rest = &mut self.rest;
+        Ok(match tagged & !SAME_KEY {
+            op::USAGE => Effect::Usage { db, key, hint: read_hint(rest).ok_or(BadRecord::Short)? },
+            op @ (op::RENAME | op::COPY) => {
+                let from = take_database(rest).zip(take_bytes(rest)).ok_or(BadRecord::Short)?;
+                Effect::Transfer(Transfer { from, to: (db, key), is_copy: op == op::COPY })
+            }
+            op => Effect::Keyed { db, key, change: read_change(op, rest)?.ok_or(BadRecord::Short)? },
+        })
     }
 
     #[inline]
@@ -429,7 +463,6 @@ mod tests {
     use super::*;
     use crate::keyspace::EntryId;
     use proptest::prelude::*;
-    use ringmaster_ring::Slot;
 
     fn bytes() -> impl Strategy<Value = &'static [u8]> {
         prop_oneof![Just(&b""[..]), Just(&b"a"[..]), Just(&b"some key"[..]), Just(&[0xff; 200][..])]
@@ -488,6 +521,9 @@ mod tests {
                     Effect::Usage { db, key, hint: UsageHint { kind, count, idle_ticks } }
                 }
             ),
+            1 => ((database(), bytes()), (database(), bytes()), any::<bool>())
+                .prop_map(|(from, to, is_copy)| Effect::Transfer(Transfer { from, to, is_copy })),
+            1 => any::<[u8; 2]>().prop_map(|pair| Effect::Swap(pair.map(|number| Database::ZERO.with_number(number)))),
             1 => db().prop_map(|db| Effect::Flush { db }),
             1 => (db(), slots()).prop_map(|(db, slots)| Effect::FlushSlots { db, slots }),
             1 => slots().prop_map(|slots| Effect::EmptySlots { slots }),
@@ -631,6 +667,14 @@ mod tests {
         let hint = UsageHint { kind: UsageKind::Density, count: 7, idle_ticks: 300 };
         let usage = Effect::Usage { db: Database::from_byte(2), key: b"k", hint };
         assert_eq!(content(&[usage, usage]), b"\x01\x18\x02\x01k\x03\x07\xac\x02\x98\x03\x07\xac\x02");
+    }
+
+    #[test]
+    fn key_operations_of_level_14_are_these_bytes() {
+        let [two, three] = [2, 3].map(Database::from_byte);
+        let transfer = |is_copy| Effect::Transfer(Transfer { from: (three, b"f"), to: (two, b"k"), is_copy });
+        let all = [transfer(false), transfer(true), Effect::Swap([two, three])];
+        assert_eq!(content(&all), b"\x01\x19\x02\x01k\x03\x01f\x9a\x03\x01f\x1b\x02\x03");
     }
 
     #[test]

@@ -192,10 +192,14 @@ fn a_long_group_name_cannot_make_a_record_much_larger_than_the_bucket() {
         "XAUTOCLAIM {a}s % d 0 0",
         &format!("XCLAIM {{a}}s % d 0 {ids}"),
         &format!("XACK {{a}}s % {ids}"),
-        "COPY {a}s {a}t",
+        // Between two slots, the record contains the whole value.
+        "COPY {a}s {b}t",
     ] {
         assert_eq!(run(line), TOO_LARGE, "{line:.40}");
     }
+    let before = engine.log().appended_bytes();
+    assert_eq!(run("COPY {a}s {a}t"), "1");
+    assert!(engine.log().appended_bytes() - before < 100);
 }
 
 #[test]

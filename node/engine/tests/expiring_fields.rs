@@ -2,7 +2,7 @@
 
 use crate::common::{NOW, always, digests, engine, replicate, run, run_at};
 use ringmaster_engine::{Cursor, Engine, EngineConfig, UnixMs};
-use ringmaster_ring::{FeatureLevel, Seq};
+use ringmaster_ring::FeatureLevel;
 
 fn later(ms: u64) -> UnixMs {
     UnixMs(NOW.0 + ms)
@@ -78,7 +78,7 @@ fn field_expiries_survive_copy_rename_and_full_sync() {
     let (mut cursor, mut chunk) = (Cursor::start(), Vec::new());
     while !cursor.is_end() {
         chunk.clear();
-        cursor = engine.scan_chunk(&cursor, Seq(0), 10, &mut chunk).unwrap().next;
+        cursor = engine.scan_chunk(&cursor, engine.log().end().seq, 10, &mut chunk).unwrap().next;
         synced.apply_chunk(&chunk).unwrap();
     }
     for side in [&engine, &synced] {

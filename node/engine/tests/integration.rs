@@ -26,6 +26,7 @@ mod extremes;
 mod following;
 mod functions;
 mod hit_curves;
+mod key_operations;
 mod lanes;
 mod long_removals;
 mod lookups;

@@ -115,7 +115,8 @@ impl FullSync {
         let kind = |cursor: &Cursor| (cursor.in_value.index > 0, cursor.in_value.stream.is_some());
         let is_restarted =
             kind(&scanned.next) != kind(&self.cursor) && key_position(&scanned.next) == key_position(&self.cursor);
-        assert!(scanned.next > self.cursor || is_restarted, "the scan advances");
+        let is_resent = scanned.next.resend != self.cursor.resend;
+        assert!(scanned.next > self.cursor || is_restarted || is_resent, "the scan advances");
         self.cursor = scanned.next;
     }
 

@@ -218,8 +218,12 @@ impl Engine {
         let (mut ahead, mut last) = (ReadAhead { engine: self, fetches: Fetches::default(), keys: Vec::new() }, None);
         let mut budget = READ_AHEAD_BYTES_MAX;
         for effect in contents.flat_map(record::effects) {
-            let Ok(Effect::Keyed { db, key: name, change }) = effect else { continue };
-            if last.replace((db, name)) == Some((db, name)) || !change.needs_value() {
+            let ((db, name), needs_value) = match effect {
+                Ok(Effect::Keyed { db, key, change }) => ((db, key), change.needs_value()),
+                Ok(Effect::Transfer(transfer)) => (transfer.from, true),
+                _ => continue,
+            };
+            if last.replace((db, name)) == Some((db, name)) || !needs_value {
                 continue;
             }
             let key = Key::new(self.seed, db, name);

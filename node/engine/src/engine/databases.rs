@@ -4,7 +4,7 @@ use ringmaster_ring::{Database, Feature};
 
 use super::{Cause, Engine, KeyChange, Txn};
 use crate::commands::{CommandError, parse_database};
-use crate::keyspace::{Entry, Key, KeyEvent, Lane};
+use crate::keyspace::{Entry, Key, Lane};
 use crate::record::{Change, Effect};
 use crate::slots::LaneSlots;
 
@@ -34,10 +34,25 @@ impl Engine {
 
 impl Txn<'_> {
     /// Swaps the contents of two databases. Every lane must be held.
-    ///
-    /// The record contains all the swapped data. It cannot just instruct a replica to swap, because a replica in a full
-    /// sync has only a part of each database.
     pub(crate) fn swap(&mut self, a: Database, b: Database) -> Result<(), CommandError> {
+        if self.engine.has_feature(Feature::KeyOperations) {
+            let now = self.now;
+            self.all_held_mut().for_each(|lane| lane.begin_swap([a, b], now));
+            self.catch_up_unless_done();
+            self.log_effect(&Effect::Swap([a, b]));
+        } else {
+            self.swap_each_key(a, b)?;
+        }
+        if self.engine.notifier.is_on() {
+            [a, b]
+                .iter()
+                .for_each(|db| self.notify_or_buffer(&KeyChange::all_keys(Some(*db), Cause::Command("swapdb"))));
+        }
+        Ok(())
+    }
+
+    /// Swaps two databases with a record that contains all their data, which older members can apply.
+    fn swap_each_key(&mut self, a: Database, b: Database) -> Result<(), CommandError> {
         let (now, clock, seed) = (self.now, self.clock, self.engine.seed);
         if self.engine.tier.is_attached() {
             self.load_databases([a, b])?;
@@ -63,18 +78,6 @@ impl Txn<'_> {
                 if let Some(lane) = self.held_mut(number) {
                     lane.put(&Key::new(seed, db, &name), entry, clock);
                 }
-            }
-        }
-        if self.engine.notifier.is_on() {
-            for db in [a, b] {
-                let cause = Cause::Command("swapdb");
-                self.engine.notifier.notify(&KeyChange {
-                    db,
-                    key: None,
-                    cause,
-                    event: KeyEvent::Other,
-                    is_deleted: true,
-                });
             }
         }
         Ok(())

@@ -319,6 +319,10 @@ fn lanes_of_import(import: &Import, contents: &[&[u8]]) -> Result<Vec<usize>, Ba
                     numbers.push(number);
                 }
             }
+            Effect::Transfer(transfer) => {
+                let slot = transfer.slot().filter(|slot| import.slots.contains(*slot));
+                numbers.push(lane_of(slot.ok_or(BadRecord::Diverged)?));
+            }
             Effect::FlushSlots { slots, .. } | Effect::FlushTag { slots, .. }
                 if overlap(&slots, &import.slots) == Some(slots) =>
             {

@@ -1,6 +1,6 @@
 //! Admission control for long records: how much memory they may take, and when they may be written.
 //!
-//! A record contains everything that a command changed. For RENAME, COPY or ZUNIONSTORE it is as long as the
+//! A record contains everything that a command changed. For ZUNIONSTORE or SPOP it may be as long as a
 //! collection, however short the request was. It is held twice: in the log, beyond the log's budget if necessary, and
 //! by each replica that receives it. So it is measured before the command changes anything. If there is no memory for
 //! the record, the command is refused with Redis's OOM error. If the record would push records that replicas still need
@@ -73,39 +73,12 @@ impl Txn<'_> {
         self.reserve_record(bytes)
     }
 
-    /// Copies the entry of `from` to `to`, replacing any previous value.
-    pub(crate) fn copy(&mut self, from: &Key<'_>, to: &Key<'_>) -> Result<(), CommandError> {
-        self.check_result(0, self.peek(from).map_or(0, Entry::bytes))?;
-        self.reserve_description(from, to)?;
-        // Delete the destination even if it has expired, so that the copy inherits nothing from it.
-        if self.peek(to).is_some() {
-            self.clear_destination(to, self.peek(from).is_some());
-        } else if self.lane(to).entry(to).is_some() {
-            self.apply(to, &Change::Del);
-        }
-        let Some(mut record) = self.first.as_mut().map(|first| std::mem::take(&mut first.record)) else {
-            return Ok(());
-        };
-        let start = record.len();
-        if let Some(entry) = self.peek(from) {
-            entry.describe(|change| record.push(&Effect::Keyed { db: to.db, key: to.bytes, change }));
-        }
-        // Apply the changes from the record, so that a long value is described only once.
-        let is_observed = self.engine.notifier.is_on() && record.len() > start;
-        if is_observed {
-            self.notify_if_new(to);
-        }
-        for change in record.changes_of_last_key(start, to.db, to.bytes) {
-            self.change(to, &change);
-        }
-        if is_observed {
-            self.notify(to, &Change::Put { value: b"", expires_at: None });
-        }
-        if let Some(first) = &mut self.first {
-            first.record = record;
-        }
-        self.clear_cas(to);
-        Ok(())
+    /// Checks that there is memory for the copy of a value that the record does not contain.
+    pub(super) fn check_room_for_copy(&self, bytes: usize) -> Result<(), CommandError> {
+        let engine = self.engine;
+        let lacks_memory =
+            bytes > LONG_RECORD_BYTES && engine.lacks_memory(bytes as u64, engine.log.bytes_over_budget());
+        if lacks_memory { Err(CommandError::OutOfMemory) } else { Ok(()) }
     }
 }
 
@@ -136,6 +109,13 @@ impl Engine {
     /// Whether there is no memory for a command's temporary copies, plus a record or reply of the same size.
     pub(super) fn lacks_memory_for_copies(&self, bytes: usize) -> bool {
         self.lacks_memory(2 * bytes as u64, self.log.bytes_over_budget())
+    }
+
+    /// The largest buffer for which there is memory, if its receiver needs the same again.
+    pub(crate) fn buffer_bytes_max(&self) -> usize {
+        usize::try_from(self.available_bytes(self.log.bytes_over_budget()) / 2)
+            .unwrap_or(usize::MAX)
+            .min(RECORD_BYTES_MAX / 2)
     }
 
     fn lacks_memory(&self, bytes: u64, over_budget: usize) -> bool {

@@ -9,7 +9,7 @@ use super::lanes::Lanes;
 use super::{Cause, Engine, KeyChange, KeyLocation, LaneGuard, PREFETCH_MAX, SourcePosition, UnreadableValue};
 use crate::keyspace::{Key, KeyEvent, LANE_COUNT, lane_of};
 use crate::log::{Batch, LONG_RECORD_BYTES};
-use crate::record::{self, BadRecord, CacheChange, Change, Effect};
+use crate::record::{self, BadRecord, CacheChange, Change, Effect, Transfer};
 use crate::slots::{self, LaneSlots};
 
 /// Applying this many effects of a record takes at most a few milliseconds, unless one of them is itself large.
@@ -110,6 +110,7 @@ impl Engine {
     }
 
     /// Applies the effects in a record's content to the held `lanes`. Reports them to observers if `notifies` is true.
+    /// The last effect may leave deferred work, so the lanes must catch up before the caller accesses a key.
     pub(super) fn apply_effects<'c>(
         &self,
         content: &'c [u8],
@@ -123,18 +124,32 @@ impl Engine {
             let same = previous.filter(|previous| std::ptr::eq(previous.bytes, key));
             *previous.insert(same.unwrap_or_else(|| Key::new(self.seed, db, key)))
         };
+        let mut has_deferred = false;
         for (number, effect) in record::effects(content).enumerate() {
+            if std::mem::take(&mut has_deferred) {
+                lanes.iter_mut().for_each(|lane| _ = lane.catch_up());
+            }
             if number % EFFECTS_PER_STEP == 0 {
                 self.steps_applied.fetch_add(1, Ordering::Relaxed);
             }
             match effect? {
                 Effect::Flush { db } => {
                     self.hit_curves.record_flush(db);
-                    lanes.iter_mut().for_each(|lane| lane.flush(db, LaneSlots::ALL, now));
+                    lanes.iter_mut().for_each(|lane| lane.begin_flush(db, LaneSlots::ALL, now));
+                    has_deferred = true;
                     if notifies {
                         self.notifier.notify(&KeyChange::all_keys(db, Cause::Primary));
                     }
                 }
+                Effect::Swap(pair) => {
+                    lanes.iter_mut().for_each(|lane| lane.begin_swap(pair, now));
+                    has_deferred = true;
+                    if notifies {
+                        pair.iter()
+                            .for_each(|db| self.notifier.notify(&KeyChange::all_keys(Some(*db), Cause::Primary)));
+                    }
+                }
+                Effect::Transfer(transfer) => self.apply_transfer(transfer, lanes, notifies)?,
                 Effect::FlushSlots { db, slots } => {
                     lanes_in_range(slots, lanes).for_each(|(lane, selected)| lane.flush(db, selected, now));
                     if notifies {
@@ -196,7 +211,10 @@ impl Engine {
     }
 }
 
-fn lane_for_key<'l, 'e>(lanes: &'l mut [LaneGuard<'e>], key: &Key<'_>) -> Result<&'l mut LaneGuard<'e>, BadRecord> {
+pub(super) fn lane_for_key<'l, 'e>(
+    lanes: &'l mut [LaneGuard<'e>],
+    key: &Key<'_>,
+) -> Result<&'l mut LaneGuard<'e>, BadRecord> {
     let at = lanes.binary_search_by_key(&lane_of(key.slot), |lane| lane.number);
     at.ok().and_then(|at| lanes.get_mut(at)).ok_or(BadRecord::Diverged)
 }
@@ -225,7 +243,11 @@ pub(super) fn lanes_of(content: &[u8]) -> Result<Lanes, BadRecord> {
             {
                 continue;
             }
-            Effect::Flush { .. } => {
+            Effect::Transfer(Transfer { from: (from_db, from), to: (db, key), .. }) => {
+                numbers.push(lane_of(from_db.slot_of(from)));
+                lane_of(db.slot_of(key))
+            }
+            Effect::Flush { .. } | Effect::Swap(_) => {
                 numbers.extend(0..LANE_COUNT);
                 continue;
             }

@@ -1,9 +1,9 @@
 //! Restores from a backup: selects the data of one shard's slots, and writes it to that shard's log.
 //!
 //! A backup contains a keyspace scan of each shard, with the log records between its chunks. Applying their effects in
-//! order rebuilds the data, and the effects of one slot do not depend on other slots. So any shard can restore any
-//! subset of the slots, whatever its hash seed. No key may expire or be evicted meanwhile, because later effects build
-//! on it.
+//! order rebuilds the data, and the effects of one slot do not depend on other slots: a scan passes no rename or copy
+//! between slots. So any shard can restore any subset of the slots, whatever its hash seed. No key may expire or be
+//! evicted meanwhile, because later effects build on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use crate::keyspace::Tag;
 use crate::libraries::Libraries;
 use crate::log::Batch;
 use crate::permit::{Permit, WritePermit};
-use crate::record::{self, BadRecord, Effect, RecordWriter};
+use crate::record::{self, BadRecord, Effect, RecordWriter, Transfer};
 use crate::slots::{SlotState, overlap};
 
 /// Collects a snapshot's changes to some slots into batches, called pieces, for [`Engine::restore`].
@@ -52,7 +52,7 @@ impl PieceBuilder {
 
     /// Adds a chunk that [`Engine::scan_chunk`] wrote.
     pub fn add_chunk(&mut self, chunk: &[u8]) -> Result<(), BadRecord> {
-        record::effects(chunk).try_for_each(|effect| effect.map(|effect| self.add(effect)))
+        record::effects(chunk).try_for_each(|effect| self.add(effect?))
     }
 
     pub fn add_records(&mut self, batch: &Batch) -> Result<(), BadRecord> {
@@ -84,19 +84,26 @@ impl PieceBuilder {
         &self.databases
     }
 
-    fn add(&mut self, effect: Effect<'_>) {
+    fn add(&mut self, effect: Effect<'_>) -> Result<(), BadRecord> {
         match effect {
             Effect::Keyed { db, key, change } => {
-                let slot = db.slot_of(key);
-                let is_in_slots = self.slots.iter().any(|range| range.contains(slot));
-                if is_in_slots {
-                    self.databases.insert(db.account());
-                }
-                if let Some(new) = self.renumbered(db).filter(|_| is_in_slots || db.slot().is_some()) {
-                    self.written.insert(db);
-                    self.writer.push(&Effect::Keyed { db: new, key, change });
+                if let Some(db) = self.select(db, db.slot_of(key)) {
+                    self.writer.push(&Effect::Keyed { db, key, change });
                 }
             }
+            Effect::Transfer(transfer @ Transfer { from: (from_db, from), to: (db, key), is_copy }) => {
+                let slot = transfer.slot().ok_or(BadRecord::Diverged)?;
+                if let Some((from_db, db)) = self.renumbered(from_db).zip(self.select(db, slot)) {
+                    self.writer.push(&Effect::Transfer(Transfer { from: (from_db, from), to: (db, key), is_copy }));
+                }
+            }
+            // Only a cluster with a single shard swaps databases, so no other snapshot has keys in them.
+            Effect::Swap(pair) if pair.iter().any(|db| self.written.contains(db)) => {
+                self.written.extend(pair);
+                self.databases.extend(pair.map(Database::account));
+                self.writer.push(&effect);
+            }
+            Effect::Swap(_) => {}
             Effect::Script { .. } | Effect::FlushScripts | Effect::Libraries { .. } => self.writer.push(&effect),
             Effect::Flush { db } => self.add_flush(db, SlotRange { first: Slot::FIRST, last: Slot::LAST }, None),
             Effect::FlushSlots { db, slots } => self.add_flush(db, slots, None),
@@ -106,6 +113,19 @@ impl PieceBuilder {
             Effect::BucketScripts { .. } => {}
             Effect::Import(_) | Effect::KnownRing(_) | Effect::Source { .. } | Effect::Usage { .. } => {}
         }
+        Ok(())
+    }
+
+    /// Notes that the snapshot changes a key of this database and slot. Returns the key's new database, if it is restored
+    /// here.
+    fn select(&mut self, db: Database, slot: Slot) -> Option<Database> {
+        let is_in_slots = self.slots.iter().any(|range| range.contains(slot));
+        if is_in_slots {
+            self.databases.insert(db.account());
+        }
+        let new = self.renumbered(db).filter(|_| is_in_slots || db.slot().is_some())?;
+        self.written.insert(db);
+        Some(new)
     }
 
     /// Flushes only databases that this builder has written: the same slots may hold a bucket from another snapshot.
@@ -182,10 +202,10 @@ impl Engine {
                 // Consecutive effects on one collection share the same key slice.
                 Effect::Keyed { key, .. }
                     if std::ptr::eq::<[u8]>(std::mem::replace::<&[u8]>(&mut previous, key), key) => {}
-                Effect::Keyed { db, .. } if !self.has_database(db) => {
+                Effect::Keyed { db, .. } | Effect::Transfer(Transfer { to: (db, _), .. }) if !self.has_database(db) => {
                     return Err(BadPiece::Database(db.number()));
                 }
-                Effect::Keyed { db, key, .. } => {
+                Effect::Keyed { db, key, .. } | Effect::Transfer(Transfer { to: (db, key), .. }) => {
                     let slot = db.slot_of(key);
                     if self.slots.of(slot) != SlotState::Served {
                         return Err(BadPiece::Slot(slot));

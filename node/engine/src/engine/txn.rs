@@ -253,41 +253,6 @@ impl<'e> Txn<'e> {
         }
     }
 
-    /// Renames the key `from` to `to`, replacing any previous value. The record contains the whole value. It cannot
-    /// just instruct a replica to rename, because a keyspace scan's filter may pass only one of the two keys.
-    pub(crate) fn rename(&mut self, from: &Key<'_>, to: &Key<'_>) -> Result<(), CommandError> {
-        let now = self.clock;
-        if from == to {
-            return Ok(());
-        }
-        self.reserve_description(from, to)?;
-        self.void_tokens(from);
-        self.void_tokens(to);
-        if self.lane(to).entry(to).is_some() {
-            // Observers are notified only of the entry that replaces this one.
-            self.write(to, &Change::Del);
-        }
-        let Some(entry) = self.lane_mut(from).take(from, now) else { return Ok(()) };
-        self.log_effect(&Effect::Keyed { db: from.db, key: from.bytes, change: Change::Del });
-        let entry = entry.renamed(to.db, to.bytes);
-        entry.describe(|change| self.log_effect(&Effect::Keyed { db: to.db, key: to.bytes, change }));
-        if self.engine.notifier.is_on() {
-            self.notify_if_new(to);
-        }
-        self.engine.hit_curves.record_write(from, || None, now);
-        self.engine.hit_curves.record_write(to, || Some(&entry), now);
-        self.lane_mut(to).put(to, entry, now);
-        if let Some(savepoint) = &mut self.savepoint {
-            savepoint.undo.renamed(from, to);
-        }
-        self.clear_cas(to);
-        if self.engine.notifier.is_on() {
-            self.notify(from, &Change::Del);
-            self.notify(to, &Change::Put { value: b"", expires_at: None });
-        }
-        Ok(())
-    }
-
     /// Adds an effect to the record. The caller changes the data itself.
     pub(super) fn log_effect(&mut self, effect: &Effect<'_>) {
         // An execution without lanes changes nothing.

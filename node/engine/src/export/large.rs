@@ -48,11 +48,17 @@ impl Export<'_> {
     /// Returns a private lane with a copy of the key, if the key still exists. Returns `None` if the replication log
     /// has dropped records that the copy needs.
     fn copy(&mut self, key: &Key<'_>) -> Result<Option<Lane>, ExportError> {
-        let start = Cursor::at_key(key.slot, key.hash);
-        let mut scan = Scan::snapshot_from(start, self.engine.log().end(), STEP_BYTES);
-        let mut copy = self.private_lane();
-        while (scan.cursor().slot, scan.cursor().position) == (key.slot, key.hash) {
-            match scan.step(self.engine, STEP_BYTES) {
+        let (engine, mut step_bytes) = (self.engine, STEP_BYTES);
+        let begin = || Scan::snapshot_from(Cursor::at_key(key.slot, key.hash), engine.log().end(), STEP_BYTES);
+        let is_at_key = |scan: &Scan| (scan.cursor().slot, scan.cursor().position) == (key.slot, key.hash);
+        let (mut scan, mut copy) = (begin(), self.private_lane());
+        while is_at_key(&scan) {
+            match scan.step(engine, step_bytes) {
+                // A rename or a swap has replaced the value. Larger steps outrun a client that keeps doing so.
+                Ok(ScanStep::Records(_)) if !is_at_key(&scan) => {
+                    (scan, copy) = (begin(), self.private_lane());
+                    step_bytes = step_bytes.saturating_mul(2).min(engine.buffer_bytes_max());
+                }
                 Ok(ScanStep::Records(batch)) => {
                     let mut rest = &batch.bytes[..];
                     while let Some((content, following)) = record::split_frame(rest) {

@@ -231,7 +231,6 @@ impl Entry {
 
     /// Returns a copy of the value, the expiry and the extension under another key. `None` if the value is in the disk
     /// tier.
-    #[cfg_attr(not(test), expect(dead_code, reason = "COPY still replays the changes that recreate a value"))]
     pub(crate) fn duplicate(&self, db: Database, key: &[u8]) -> Option<Self> {
         let (expires, extension) = (self.expires_at().map(encode_expiry), &[self.0.extension()]);
         Some(Self(match self.0.area() {

@@ -126,10 +126,6 @@ impl Lane {
         }
     }
 
-    pub(crate) fn seed(&self) -> Seed {
-        self.seed
-    }
-
     pub(crate) fn used_bytes(&self) -> usize {
         self.used_bytes
     }

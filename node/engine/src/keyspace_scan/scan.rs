@@ -6,7 +6,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use ringmaster_ring::{Position, Seq, SlotRange};
 
-use super::{ChunkInfo, Cursor, PendingChunk, ScanError, filter_batch};
+use super::{ChunkInfo, Cursor, Filter, PendingChunk, ScanError};
 use crate::engine::Engine;
 use crate::log::Batch;
 
@@ -107,7 +107,8 @@ impl Scan {
             return Ok(None);
         };
         self.position = batch.end();
-        Ok(Some(filter_batch(engine.seed, self.slots().as_ref(), &batch, &mut self.cursor)?))
+        let only = self.slots();
+        Ok(Some(Filter { seed: engine.seed, only: only.as_ref(), cursor: &mut self.cursor }.batch(&batch)?))
     }
 
     fn begin_chunk(&mut self, engine: &Engine, bytes_max: usize) -> Result<(), ScanError> {

@@ -62,6 +62,11 @@ pub(super) fn write_operation(op: u8, db: Database, out: &mut Vec<u8>) {
     }
 }
 
+pub(super) fn write_database(db: Database, out: &mut Vec<u8>) {
+    let (first, second) = db.encode();
+    out.extend([first].into_iter().chain(second));
+}
+
 /// `None` if the bytes end early or are not a valid database.
 #[inline]
 pub(super) fn take_database(rest: &mut &[u8]) -> Option<Database> {

@@ -5,8 +5,10 @@ use std::cell::Cell;
 use bytes::Bytes;
 use ringmaster_ring::{Database, Position, RingEpoch};
 
-use super::encoding::{FRAME_BYTES_MAX, varint, write_bytes, write_operation, write_range, write_varint};
-use super::{Change, Effect, Effects, Import, SAME_KEY, VERSION, op};
+use super::encoding::{
+    FRAME_BYTES_MAX, varint, write_bytes, write_database, write_operation, write_range, write_varint,
+};
+use super::{Change, Effect, Effects, Import, SAME_KEY, Transfer, VERSION, op};
 use crate::keyspace::{Extension, UsageHint};
 use crate::time::UnixMs;
 
@@ -148,6 +150,15 @@ impl RecordWriter {
                 write_range(&slots, &mut self.bytes);
             }
             Effect::Keyed { db, key, change } => self.push_change(db, key, &change),
+            Effect::Transfer(Transfer { from: (from_db, from), to: (db, key), is_copy }) => {
+                self.push_head(if is_copy { op::COPY } else { op::RENAME }, db, key);
+                write_database(from_db, &mut self.bytes);
+                write_bytes(from, &mut self.bytes);
+            }
+            Effect::Swap([a, b]) => {
+                write_operation(op::SWAP, a, &mut self.bytes);
+                write_database(b, &mut self.bytes);
+            }
             Effect::Usage { db, key, hint: UsageHint { kind, count, idle_ticks } } => {
                 self.push_head(op::USAGE, db, key);
                 self.bytes.extend_from_slice(&[kind as u8, count]);
