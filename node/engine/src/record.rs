@@ -90,6 +90,13 @@ pub(crate) enum Change<'a> {
     ZDel {
         member: &'a [u8],
     },
+    /// Removes the members from one score and member through another, in the set's order. The bounds need not be in the
+    /// set, and the key may be absent, so that it also applies to the part of a set that a scan has sent. Requires
+    /// [`Feature::KeyOperations`](ringmaster_ring::Feature::KeyOperations).
+    ZDelRange {
+        first: (f64, &'a [u8]),
+        last: (f64, &'a [u8]),
+    },
     SetAdd {
         member: &'a [u8],
     },
@@ -268,6 +275,7 @@ mod op {
     pub(super) const RENAME: u8 = 25;
     pub(super) const COPY: u8 = 26;
     pub(super) const SWAP: u8 = 27;
+    pub(super) const Z_DEL_RANGE: u8 = 28;
     pub(super) const SCRIPT: u8 = 64;
     pub(super) const PINNED_SCRIPT: u8 = 65;
     pub(super) const FLUSH_SCRIPTS: u8 = 66;
@@ -442,6 +450,10 @@ fn read_change<'a>(op: u8, rest: &mut &'a [u8]) -> Result<Option<Change<'a>>, Ba
             op::HASH_PERSIST => Change::HashExpire { field: take_bytes(rest)?, at: None },
             op::Z_SET => Change::ZSet { score: f64::from_bits(take_u64(rest)?), member: take_bytes(rest)? },
             op::Z_DEL => Change::ZDel { member: take_bytes(rest)? },
+            op::Z_DEL_RANGE => {
+                let mut take_bound = || Some((f64::from_bits(take_u64(rest)?), take_bytes(rest)?));
+                Change::ZDelRange { first: take_bound()?, last: take_bound()? }
+            }
             op::SET_ADD => Change::SetAdd { member: take_bytes(rest)? },
             op::SET_DEL => Change::SetDel { member: take_bytes(rest)? },
             op::LIST_INSERT => Change::ListInsert { index: take_varint(rest)?, value: take_bytes(rest)? },
@@ -480,6 +492,8 @@ mod tests {
             bytes().prop_map(|field| Change::HashDel { field }),
             (bytes(), -1e9f64..1e9).prop_map(|(member, score)| Change::ZSet { member, score }),
             bytes().prop_map(|member| Change::ZDel { member }),
+            ((-1e9f64..1e9, bytes()), (-1e9f64..1e9, bytes()))
+                .prop_map(|(first, last)| Change::ZDelRange { first, last }),
             bytes().prop_map(|member| Change::SetAdd { member }),
             bytes().prop_map(|member| Change::SetDel { member }),
             (any::<u64>(), bytes()).prop_map(|(index, value)| Change::ListInsert { index, value }),
@@ -675,6 +689,9 @@ mod tests {
         let transfer = |is_copy| Effect::Transfer(Transfer { from: (three, b"f"), to: (two, b"k"), is_copy });
         let all = [transfer(false), transfer(true), Effect::Swap([two, three])];
         assert_eq!(content(&all), b"\x01\x19\x02\x01k\x03\x01f\x9a\x03\x01f\x1b\x02\x03");
+        let change = Change::ZDelRange { first: (0.0, b"a"), last: (1.0, b"b") };
+        let range = b"\x01\x1c\x02\x01k\0\0\0\0\0\0\0\0\x01a\0\0\0\0\0\0\xf0\x3f\x01b";
+        assert_eq!(content(&[Effect::Keyed { db: two, key: b"k", change }]), range);
     }
 
     #[test]

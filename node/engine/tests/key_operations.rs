@@ -31,6 +31,8 @@ fn step() -> impl Strategy<Value = Step> {
         // The members that SPOP picks differ between engines.
         10 => writes::command().prop_filter("", |line| !line.starts_with("SPOP")),
         2 => large("RPUSH", |n| format!("e{n}")),
+        2 => large("ZADD", |n| format!("{} e{n}", n % 7)),
+        2 => (key(), 0..6).prop_map(|(key, low)| format!("ZREMRANGEBYSCORE {key} {low} {}", low + 1)),
         2 => large("HSET", |n| format!("e{n} v")),
         8 => (key(), key()).prop_map(|(from, to)| format!("RENAME {from} {to}")),
         3 => (key(), key(), db()).prop_map(|(from, to, db)| format!("COPY {from} {to} DB {db} REPLACE")),

@@ -2,6 +2,7 @@
 
 use crate::common::{NOW, digests, execute, replicate, run};
 use ringmaster_engine::{Engine, EngineConfig, HeldThrough, Protocol};
+use ringmaster_ring::FeatureLevel;
 
 const MEMBERS: usize = 1_000;
 const MEMBER_BYTES: usize = 60_000;
@@ -29,7 +30,7 @@ fn assert_refused(primary: &Engine, line: &str) {
 }
 
 #[test]
-fn most_of_a_sorted_set_must_be_removed_in_parts_but_all_of_it_need_not() {
+fn beside_older_members_most_of_a_sorted_set_must_be_removed_in_parts_but_all_of_it_need_not() {
     let (primary, replica) = filled(&["ZADD", "k", "1"]);
     for line in ["ZREMRANGEBYRANK k 1 -1", "ZPOPMIN k 999", "ZMPOP 1 k MAX COUNT 999"] {
         assert_refused(&primary, line);
@@ -45,6 +46,17 @@ fn most_of_a_sorted_set_must_be_removed_in_parts_but_all_of_it_need_not() {
     assert!(record.bytes.len() < 2 * MEMBER_BYTES, "{} bytes", record.bytes.len());
     replicate(&primary, &replica);
     assert_eq!([primary.lanes.key_count(), replica.lanes.key_count()], [0, 0]);
+}
+
+#[test]
+fn the_record_of_a_range_has_only_its_bounds() {
+    let (primary, replica) = filled(&["ZADD", "k", "1"]);
+    primary.set_feature_level(FeatureLevel::SUPPORTED);
+    let before = primary.log().appended_bytes();
+    assert_eq!(run(&primary, "ZREMRANGEBYRANK k 1 -2"), "998");
+    assert!(primary.log().appended_bytes() - before < 3 * MEMBER_BYTES as u64);
+    replicate(&primary, &replica);
+    assert_eq!(digests(&replica), digests(&primary));
 }
 
 #[test]

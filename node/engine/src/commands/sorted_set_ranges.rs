@@ -3,6 +3,8 @@
 
 use std::ops::Range;
 
+use ringmaster_ring::Feature;
+
 use super::options::{int, is, rank_range};
 use super::sorted_sets::reply_scored;
 use super::{CommandError, CommandResult};
@@ -314,7 +316,7 @@ fn remove(txn: &mut Txn<'_>, args: &[&[u8]], by: RangeBy, reply: &mut ReplyBuf) 
     let key = txn.key(key);
     let (ranks, len) = txn.sorted_set(&key)?.map_or((0..0, 0), |set| (spec.ranks(set, false), set.len()));
     if ranks.len() == len && len > 1 {
-        // Delete the whole key to keep the replication record short. Remove one member first, so that subscribers also
+        // Delete the whole key, which frees it in the background. Remove one member first, so that subscribers also
         // receive the removal event.
         remove_ranks(txn, &key, 0..1)?;
         txn.apply(&key, &Change::Del);
@@ -329,7 +331,13 @@ fn remove(txn: &mut Txn<'_>, args: &[&[u8]], by: RangeBy, reply: &mut ReplyBuf) 
 const REMOVAL_BATCH: usize = 64;
 
 fn remove_ranks(txn: &mut Txn<'_>, key: &Key<'_>, ranks: Range<usize>) -> CommandResult {
+    let logs_bounds = ranks.len() > 2 && txn.engine.has_feature(Feature::KeyOperations);
     let Some(set) = txn.sorted_set(key)?.filter(|_| !ranks.is_empty()) else { return Ok(()) };
+    let bound = |rank| set.get(rank).map(|(member, score)| (score, member.text().to_vec()));
+    if logs_bounds && let Some((first, last)) = bound(ranks.start).zip(bound(ranks.end - 1)) {
+        txn.apply(key, &Change::ZDelRange { first: (first.0, &first.1), last: (last.0, &last.1) });
+        return Ok(());
+    }
     let bytes = set.range(ranks.start, ranks.end, false).map(|(member, _)| member.text_len()).sum();
     txn.reserve_removal(ranks.len(), bytes)?;
     for removed in (0..ranks.len()).step_by(REMOVAL_BATCH) {

@@ -1,7 +1,9 @@
 //! What each kind of [`Change`] means: how a lane applies it, whether it can unblock a client, whether a keyspace scan
 //! has passed it, and which event it causes.
 
-use super::{Entry, Key, Kind, Lane, STRING_BYTES_MAX, ScanPosition, Seed, StreamChange, StreamPosition, Value};
+use super::{
+    Entry, Key, Kind, Lane, STRING_BYTES_MAX, ScanPosition, Seed, StreamChange, StreamPosition, Value, ValueRef,
+};
 use crate::record::{BadRecord, Change};
 use crate::time::UnixMs;
 
@@ -79,6 +81,12 @@ impl Lane {
             | Change::ZDel { .. }
             | Change::ListReplace { .. }
             | Change::ListRemove { .. } => self.shrink(key, now, |entry| entry.change_collection(seed, change)),
+            Change::ZDelRange { .. } if self.entry(key).is_none() => Ok(()),
+            Change::ZDelRange { first, last } => self.shrink(key, now, |entry| {
+                let ValueRef::SortedSet(set) = entry.value() else { return false };
+                let ranks = set.ranks_within(first..=last);
+                entry.remove_ranks(seed, ranks)
+            }),
             Change::Stream(change) => self.update(
                 key,
                 now,
@@ -186,6 +194,7 @@ impl ScanPosition {
             | Change::ZDel { member: bytes }
             | Change::SetAdd { member: bytes }
             | Change::SetDel { member: bytes } => seed.hash(bytes) < element,
+            Change::ZDelRange { .. } => element > 0,
             Change::Stream(change) => stream.as_ref().is_some_and(|next| StreamPosition::of(&change) < *next),
             Change::ListInsert { index: at, .. } => {
                 let is_behind = at < *index;
@@ -256,7 +265,9 @@ impl KeyEvent {
             Change::HashExpire { at: Some(_), .. } => Self::ExpireFields,
             Change::HashExpire { at: None, .. } => Self::PersistFields,
             Change::HashSet { .. } | Change::ZSet { .. } | Change::SetAdd { .. } => Self::Add { at_start: false },
-            Change::HashDel { .. } | Change::ZDel { .. } | Change::SetDel { .. } => Self::Remove { at_start: false },
+            Change::HashDel { .. } | Change::ZDel { .. } | Change::ZDelRange { .. } | Change::SetDel { .. } => {
+                Self::Remove { at_start: false }
+            }
             Change::ListInsert { index, .. } => Self::Add { at_start: *index == 0 },
             Change::ListRemove { index, .. } => Self::Remove { at_start: *index == 0 },
             Change::ListReplace { .. } => Self::Replace,

@@ -244,6 +244,7 @@ impl RecordWriter {
             Change::HashExpire { at: None, .. } => op::HASH_PERSIST,
             Change::ZSet { .. } => op::Z_SET,
             Change::ZDel { .. } => op::Z_DEL,
+            Change::ZDelRange { .. } => op::Z_DEL_RANGE,
             Change::SetAdd { .. } => op::SET_ADD,
             Change::SetDel { .. } => op::SET_DEL,
             Change::ListInsert { .. } => op::LIST_INSERT,
@@ -279,6 +280,12 @@ impl RecordWriter {
             Change::ZSet { member, score } => {
                 out.extend_from_slice(&score.to_le_bytes());
                 write_bytes(member, out);
+            }
+            Change::ZDelRange { first, last } => {
+                for (score, member) in [first, last] {
+                    out.extend_from_slice(&score.to_le_bytes());
+                    write_bytes(member, out);
+                }
             }
             Change::HashExpire { field, at: Some(UnixMs(at)) } => {
                 write_varint(at, out);

@@ -71,7 +71,6 @@ impl Entry {
 
     /// Removes a range of ranks from a sorted set, which may become empty. Returns false, and changes nothing, if the
     /// value is not a sorted set with all of these ranks.
-    #[cfg_attr(not(test), expect(dead_code, reason = "no record removes a range of members yet"))]
     pub(crate) fn remove_ranks(&mut self, seed: Seed, ranks: Range<usize>) -> bool {
         if matches!(self.0.area(), Some((Area::Collection, area)) if kind_of(area) == Kind::SortedSet) {
             return Inline::<2>(self).remove_range(ranks);

@@ -141,7 +141,6 @@ impl<'a> SortedSetRef<'a> {
     }
 
     /// The ranks of the members within an interval of (score, member). Its ends need not be in the set.
-    #[cfg_attr(not(test), expect(dead_code, reason = "no record removes a range of members yet"))]
     pub(crate) fn ranks_within(self, interval: RangeInclusive<(f64, &[u8])>) -> Range<usize> {
         let (first, last) = interval.into_inner();
         let start = self.partition_point(|score, member| order((member, score), first).is_lt());
@@ -380,6 +379,12 @@ impl<'a> DataType<'a> for SortedSetRef<'a> {
     }
 
     fn invert(self, seed: Seed, change: Change<'_>, mut emit: impl FnMut(Change<'_>)) -> Option<()> {
+        if let Change::ZDelRange { first, last } = change {
+            let Range { start, end } = self.ranks_within(first..=last);
+            self.range(start, end, false)
+                .for_each(|(member, score)| emit(Change::ZSet { member: &member.text(), score }));
+            return Some(());
+        }
         let (Change::ZSet { member, .. } | Change::ZDel { member }) = change else { return None };
         emit(self.score(seed, member).map_or(Change::ZDel { member }, |score| Change::ZSet { member, score }));
         Some(())
