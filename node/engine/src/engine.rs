@@ -220,6 +220,10 @@ pub struct Engine {
     apply_lock: Mutex<()>,
     /// The ring's feature level, which determines the records that replicas can read.
     feature_level: AtomicU32,
+    /// Whether a ring has set the feature level.
+    has_ring: AtomicBool,
+    /// Whether a lane may count its entries at their size on an older member.
+    has_older_sizes: AtomicBool,
     pub(crate) cluster_mode: bool,
     pub tier: DiskTier,
 }
@@ -267,6 +271,8 @@ impl Engine {
             steps_applied: AtomicU64::new(0),
             apply_lock: Mutex::default(),
             feature_level: AtomicU32::new(FeatureLevel::FIRST.0),
+            has_ring: AtomicBool::new(false),
+            has_older_sizes: AtomicBool::new(false),
             cluster_mode,
             tier: DiskTier::default(),
         }
@@ -280,6 +286,7 @@ impl Engine {
     /// not read their records.
     pub fn set_feature_level(&self, level: FeatureLevel) {
         self.feature_level.fetch_max(level.0, Ordering::Relaxed);
+        self.has_ring.store(true, Ordering::Release);
     }
 
     pub(crate) fn has_feature(&self, feature: Feature) -> bool {

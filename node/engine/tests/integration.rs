@@ -34,6 +34,7 @@ mod maintenance;
 mod memcached_binary;
 mod migrations;
 mod models;
+mod older_sizes;
 mod permits;
 mod refills;
 mod restores;

@@ -2,10 +2,10 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use ringmaster_ring::{Position, Seq};
+use ringmaster_ring::{Feature, Position, Seq};
 
 use super::{Cause, Engine, GarbageBatch, KeyChange, LaneGuard, Txn};
-use crate::keyspace::{Garbage, Key, KeyEvent, KeyNames, LANE_COUNT};
+use crate::keyspace::{Garbage, Key, KeyEvent, KeyNames, LANE_COUNT, Sizing};
 use crate::permit::{Permit, WritePermit};
 use crate::record::{Change, Effect, RecordWriter};
 use crate::slots::LaneSlots;
@@ -74,10 +74,30 @@ impl Engine {
         deleted
     }
 
-    /// Does the work that SWAPDB and FLUSHDB have deferred, one lane at a time, so that few clients find it in their
-    /// lanes. It writes no record, so replicas run it too.
+    /// Does the work that SWAPDB and FLUSHDB have deferred, so that few clients find it in their lanes. It also counts
+    /// the entries again if the feature level calls for another size. It locks one lane at a time and writes no record,
+    /// so replicas run it too. Call it often.
     pub fn catch_up(&self) {
-        self.lanes.each_unless_busy().for_each(drop);
+        let has_ring = self.has_ring.load(Ordering::Acquire);
+        let (mut is_compact, mut visited) = (true, 0);
+        for mut lane in self.lanes.each_unless_busy() {
+            if has_ring && !self.has_feature(Feature::CompactSizes) {
+                is_compact = false;
+                self.has_older_sizes.store(true, Ordering::Relaxed);
+                lane.set_sizing(Sizing::Older);
+            } else {
+                lane.set_sizing(Sizing::Compact);
+            }
+            visited += 1;
+        }
+        if is_compact && visited == LANE_COUNT && self.has_older_sizes.load(Ordering::Relaxed) {
+            self.has_older_sizes.store(false, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether the memory use is about to fall, because lanes still count their entries at the older size.
+    pub(super) fn awaits_compact_sizes(&self) -> bool {
+        self.has_older_sizes.load(Ordering::Relaxed) && self.has_feature(Feature::CompactSizes)
     }
 
     /// Whether a primary's maintenance cycles may have work by the time `at`, even if no command arrives.

@@ -316,10 +316,11 @@ impl Lane {
         let slot_index = index_in_lane(slot);
         let table = self.slots.get_mut(slot_index)?;
         let entry = table.entries.get_mut(hash, |entry| entry.has_key(other.db(), other.key()))?;
-        let (bytes, saved_bytes) = (other.bytes(), other.cold().map(Cold::saved_bytes));
+        let (bytes, saved_bytes) = (self.sizing.bytes(&other), other.cold().map(Cold::saved_bytes));
         let former = entry.replace(other);
-        table.used_bytes = table.used_bytes + bytes - former.bytes();
-        self.used_bytes = self.used_bytes + bytes - former.bytes();
+        let former_bytes = self.sizing.bytes(&former);
+        table.used_bytes = table.used_bytes + bytes - former_bytes;
+        self.used_bytes = self.used_bytes + bytes - former_bytes;
         if let Some(cold) = former.cold() {
             self.cold.remove(slot_index, cold.saved_bytes());
         }

@@ -196,6 +196,10 @@ impl Stored for Stream {
         self.entries.heap_bytes() + group::root_bytes(&self.groups) + self.group_bytes
     }
 
+    fn heap_bytes_at_level_13(&self) -> usize {
+        Self::heap_bytes_at_level_13(self)
+    }
+
     fn element_count(&self) -> usize {
         self.len()
     }
