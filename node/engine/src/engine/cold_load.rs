@@ -19,6 +19,7 @@ use super::{Engine, Fetches, KeyLocation, Txn, TxnCommand, UnreadableValue};
 use crate::commands::{CommandError, CommandResult};
 use crate::keyspace::{Entry, Key, Lane, lane_of};
 use crate::log::Batch;
+use crate::memcached::LISTING_LINE;
 use crate::record::{self, Effect};
 use crate::table::{CommandSpec, Flags};
 use crate::time::UnixMs;
@@ -296,6 +297,7 @@ fn read_keys<'a, 'b>(spec: &CommandSpec, args: &'b [&'a [u8]]) -> impl Iterator<
         "ttl" | "pttl" | "expiretime" | "pexpiretime" => true,
         "expire" | "pexpire" | "expireat" | "pexpireat" | "persist" => true,
         "setex" | "psetex" | "setnx" | "mset" | "msetnx" | "msetex" => true,
+        "mc.get" => args.get(2) == Some(&LISTING_LINE),
         "set" => {
             const READING: [&[u8]; 5] = [b"GET", b"IFEQ", b"IFNE", b"IFDEQ", b"IFDNE"];
             !args.iter().skip(3).any(|word| READING.iter().any(|option| word.eq_ignore_ascii_case(option)))
