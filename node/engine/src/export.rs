@@ -143,13 +143,15 @@ impl<'a> Export<'a> {
                 self.summary.count(entry, value);
                 continue;
             };
-            bytes += entry.bytes();
+            // Compact values expand when they are encoded.
+            let expanded_bytes = entry.bytes_at_level_13();
+            bytes += expanded_bytes;
             if let Some(locator) = entry.cold().map(|cold| cold.locator().clone()) {
                 bytes += locator.len as usize;
                 self.summary.count_extension(entry);
                 let (db, name, expires_at) = (entry.db(), entry.key().into(), entry.expires_at());
                 cold.push(ColdKey { db, name, kind: value.kind(), expires_at, locator });
-            } else if entry.bytes() > LARGE_KEY_BYTES {
+            } else if expanded_bytes > LARGE_KEY_BYTES {
                 large.push((entry.db(), entry.key().to_vec(), entry.bytes()));
             } else {
                 self.write_piece(entry, value, Piece::whole(version));

@@ -57,7 +57,7 @@ impl Txn<'_> {
         if self.engine.tier.is_attached() {
             self.load_databases([a, b])?;
         }
-        let bytes = self.held().flat_map(|lane| entries_of(lane, [a, b])).map(Entry::bytes).sum();
+        let bytes = self.held().flat_map(|lane| entries_of(lane, [a, b])).map(Entry::bytes_at_level_13).sum();
         self.reserve_record(bytes)?;
         for number in self.held_numbers() {
             let Some(lane) = self.held_mut(number) else { continue };
