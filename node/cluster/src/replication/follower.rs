@@ -142,7 +142,7 @@ impl<E: Env> Session<E> {
             self.receive(frame, payload).await?;
             hints.into_iter().for_each(|hints| self.driver.reply(id, ReplicaFrame::Hints(hints.into())));
             // Acknowledgements are sent between two frames. Without a backlog the next read yields, and a yield here
-            // would only add a system call.
+            // would only add a system call. That read also sends the acknowledgement of the last large records.
             if has_backlog && (!is_large_record || unacknowledged_bytes >= UNACKNOWLEDGED_BYTES_MAX) {
                 unacknowledged_bytes = 0;
                 tokio::task::yield_now().await;

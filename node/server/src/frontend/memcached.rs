@@ -72,7 +72,7 @@ enum AfterBatch {
     /// Read at least this many more bytes.
     Read(usize),
     Batch,
-    /// `LogIn`, `FlushAll`, `Stats`, `List` and `Quit` run alone: after all earlier requests, and before all later ones.
+    /// `LogIn`, `FlushAll`, `Stats`, `List` and `Quit` run alone: after all earlier requests, before all later ones.
     LogIn(ReplyFormat, Vec<u8>, Vec<u8>),
     FlushAll(ReplyFormat),
     Stats(ReplyFormat, Vec<u8>),

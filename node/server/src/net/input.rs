@@ -14,7 +14,7 @@ use super::buffer_pool::{self, LONG_BYTES};
 /// The initial and the maximum size of a read. A read may be larger while a large argument is arriving.
 const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
-/// The most that is reserved for a request because the request before it was long.
+/// The limit for a buffer that is sized after the previous request, before the next one's length is known.
 const PRESIZED_BYTES_MAX: usize = 1 << 20;
 /// An input that uses more memory than this is freed once it is empty.
 const RETAINED_BYTES_MAX: usize = 16 << 10;

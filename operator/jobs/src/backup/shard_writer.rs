@@ -1,5 +1,5 @@
-//! Empties a shard and writes pieces to it, in order and within one of its epochs. A few pieces are in flight at a time,
-//! so that the primary need not wait for the next one.
+//! Empties a shard and writes pieces to it, in order and within one of its epochs. A few pieces are in flight at a
+//! time, so that the primary need not wait for the next one.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

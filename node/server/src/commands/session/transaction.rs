@@ -104,10 +104,10 @@ impl Session {
         thread.shared.engine.select(self.db, args.get(1).filter(|_| selects)?).ok()
     }
 
-    /// Whether the transaction has a command for which `holds` is true.
-    pub(crate) fn any_queued(&self, holds: impl FnMut(TxnCommand<'_>) -> bool) -> bool {
+    /// Whether any queued command satisfies `predicate`.
+    pub(crate) fn any_queued(&self, predicate: impl FnMut(TxnCommand<'_>) -> bool) -> bool {
         let Some(transaction) = &self.transaction else { return false };
-        transaction.queued(&transaction.args()).into_iter().any(holds)
+        transaction.queued(&transaction.args()).into_iter().any(predicate)
     }
 
     /// Discards the transaction, because EXEC itself may not be executed.
