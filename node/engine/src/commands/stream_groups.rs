@@ -303,16 +303,18 @@ fn deliver(
 ) -> CommandResult {
     let now = txn.now.0;
     let (stream, group) = group_of(txn, key, name, "")?;
-    let new = group.last_id.next().into_iter().flat_map(|from| stream.range(from, EntryId::MAX));
-    let entries: Vec<_> = new.take(request.count - claimed.len()).collect();
+    let (from, new_max) = (group.last_id.next(), request.count - claimed.len());
+    let new_entries = || from.into_iter().flat_map(move |from| stream.range(from, EntryId::MAX)).take(new_max);
+    let new_count = new_entries().count();
     let (mut last_id, mut read) = (group.last_id, group.read);
-    reply.array(claimed.len() + entries.len());
+    reply.array(claimed.len() + new_count);
     for (id, pending) in &claimed {
         let numbers = [now.saturating_sub(pending.delivered_ms), pending.deliveries];
         stream.get(*id).into_iter().for_each(|fields| reply_entry_with(*id, fields, &numbers, reply));
     }
-    let (mut ids, first_id) = (Vec::with_capacity(entries.len()), stream.first_id());
-    for (id, fields) in entries {
+    let mut pending_ids = Vec::with_capacity(if request.noack { 0 } else { new_count });
+    let first_id = stream.first_id();
+    for (id, fields) in new_entries() {
         read = match read {
             // The group's read count can be incremented only if its last ID is not before the first entry, and no later
             // entry was deleted.
@@ -321,7 +323,9 @@ fn deliver(
             read => read,
         };
         last_id = id;
-        ids.push(id);
+        if !request.noack {
+            pending_ids.push(id);
+        }
         reply_entry_with(id, fields, if request.claim_idle_ms.is_some() { &[0, 0] } else { &[] }, reply);
     }
     for (id, pending) in claimed {
@@ -329,10 +333,8 @@ fn deliver(
         change(txn, key, StreamChange::Pending { group: name, consumer, id, delivered_ms: now, deliveries });
     }
     change(txn, key, StreamChange::Group { group: name, last_id, read });
-    if !request.noack {
-        for id in ids {
-            change(txn, key, StreamChange::Pending { group: name, consumer, id, delivered_ms: now, deliveries: 1 });
-        }
+    for id in pending_ids {
+        change(txn, key, StreamChange::Pending { group: name, consumer, id, delivered_ms: now, deliveries: 1 });
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! XINFO, which reports on streams, their groups and their consumers.
 
 use super::options::{int, is, reply_help};
-use super::streams::{reply_entry, reply_id};
+use super::streams::{reply_entries, reply_entry, reply_id};
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
 use crate::keyspace::{Consumer, EntryId, Group, Pending, Stream};
@@ -111,9 +111,7 @@ fn reply_stream_full(stream: &Stream, count: usize, reply: &mut ReplyBuf) {
     reply.map(9);
     reply_stream_header(stream, reply);
     reply.bulk(b"entries");
-    let entries: Vec<_> = stream.range(EntryId::MIN, EntryId::MAX).take(count).collect();
-    reply.array(entries.len());
-    entries.into_iter().for_each(|(id, fields)| reply_entry(id, fields, reply));
+    reply_entries(|| stream.range(EntryId::MIN, EntryId::MAX).take(count), reply);
     reply.bulk(b"groups");
     reply.array(stream.groups().len());
     for (name, group) in stream.groups() {

@@ -164,10 +164,11 @@ fn range(txn: &mut Txn<'_>, args: &[&[u8]], reverse: bool, reply: &mut ReplyBuf)
         reply.null_array();
         return Ok(());
     }
-    let entries = stream.range(from, to);
-    let entries: Vec<_> = if reverse { entries.rev().take(count).collect() } else { entries.take(count).collect() };
-    reply.array(entries.len());
-    entries.into_iter().for_each(|(id, fields)| reply_entry(id, fields, reply));
+    if reverse {
+        reply_entries(|| stream.range(from, to).rev().take(count), reply);
+    } else {
+        reply_entries(|| stream.range(from, to).take(count), reply);
+    }
     Ok(())
 }
 
@@ -311,11 +312,11 @@ pub(crate) fn xread(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
         let Some(from) = from else { continue };
         let key = txn.key(name);
         let stream = txn.stream(&key)?;
-        let entries: Vec<_> =
-            stream.into_iter().flat_map(|stream| stream.range(from, EntryId::MAX)).take(request.count).collect();
         begin_stream(name, reply);
-        reply.array(entries.len());
-        entries.into_iter().for_each(|(id, fields)| reply_entry(id, fields, reply));
+        match stream {
+            Some(stream) => reply_entries(|| stream.range(from, EntryId::MAX).take(request.count), reply),
+            None => reply.array(0),
+        }
     }
     Ok(())
 }
@@ -341,6 +342,16 @@ pub(super) fn reply_id(id: EntryId, reply: &mut ReplyBuf) {
         (Ok(ms), Ok(seq)) => reply.bulk_of([write_int(ms, &mut [0; 20]), b"-", write_int(seq, &mut [0; 20])]),
         _ => reply.bulk(id.to_string().as_bytes()),
     }
+}
+
+/// Replies with an array of entries. They are counted in a pass of their own: a vector of them could take ten times the
+/// stream's memory, and the reply's limit would not apply to it.
+pub(super) fn reply_entries<'a, I>(entries: impl Fn() -> I, reply: &mut ReplyBuf)
+where
+    I: Iterator<Item = (EntryId, Fields<'a>)>,
+{
+    reply.array(entries().count());
+    entries().for_each(|(id, fields)| reply_entry(id, fields, reply));
 }
 
 pub(super) fn reply_entry(id: EntryId, fields: Fields<'_>, reply: &mut ReplyBuf) {
