@@ -28,13 +28,10 @@ use super::digest::digest_of;
 use super::{DataType, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, ValueScan};
 use crate::keyspace::Seed;
 use crate::keyspace::relocator::{DefragCursor, Relocator};
-use crate::keyspace::size_class::allocated;
 use crate::record::Change;
 
 /// What a member at feature level 13 counts for an entry, apart from its fields.
 const ENTRY_BYTES_AT_LEVEL_13: usize = 56;
-/// The smallest difference between two size classes of the global allocator.
-const ALLOCATION_STEP_BYTES: usize = 16;
 
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Stream {
@@ -184,11 +181,6 @@ impl Stream {
             None::<()>
         });
     }
-}
-
-/// The memory that the global allocator uses for an allocation.
-fn allocation_bytes(bytes: usize) -> usize {
-    allocated(bytes.next_multiple_of(ALLOCATION_STEP_BYTES))
 }
 
 impl Stored for Stream {

@@ -10,10 +10,10 @@
 //! skipped in both directions. IDs are relative to the block's *base*, an ID that no entry in the block precedes. No
 //! entry depends on another, so each can be inserted or removed alone.
 
+use super::EntryId;
 use super::fields::{Fields, Text, Word, prefixed_bytes, take_number, varint_bytes};
-use super::{EntryId, allocation_bytes};
 use crate::keyspace::relocator::Relocator;
-use crate::keyspace::size_class::shrink;
+use crate::keyspace::size_class::{heap_allocated, shrink};
 use crate::record::{take_bytes, write_bytes, write_varint};
 
 /// Limits the length of a search, and how many times the entries' text can repeat the shared names.
@@ -59,7 +59,7 @@ impl Block {
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        allocation_bytes(self.bytes.capacity())
+        heap_allocated(self.bytes.capacity())
     }
 
     pub(super) fn entries(&self, base: EntryId) -> BlockEntries<'_> {
@@ -80,7 +80,7 @@ impl Block {
             return false;
         }
         if needed > self.bytes.capacity() {
-            self.bytes.reserve_exact(allocation_bytes(needed + needed / 4).min(BYTES_MAX) - end);
+            self.bytes.reserve_exact(heap_allocated(needed + needed / 4).min(BYTES_MAX) - end);
         }
         let at = end - self.entries(base).starting_at(id).rest.len();
         frame.write_text(text, &mut self.bytes);
@@ -126,7 +126,7 @@ impl Block {
     }
 
     pub(super) fn shrink_to_fit(&mut self) {
-        let capacity = allocation_bytes(self.bytes.len());
+        let capacity = heap_allocated(self.bytes.len());
         shrink(&mut self.bytes, capacity);
     }
 

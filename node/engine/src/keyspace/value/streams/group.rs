@@ -6,7 +6,8 @@ use std::ops::Bound::{Included, Unbounded};
 use std::sync::Arc;
 
 use super::position::GroupPosition;
-use super::{EntryId, IdMap, StreamChange, allocation_bytes};
+use super::{EntryId, IdMap, StreamChange};
+use crate::keyspace::size_class::heap_allocated;
 
 /// The root node of a B-tree from names to boxes, and one item's share of the other nodes.
 const ROOT_BYTES: usize = 320;
@@ -156,5 +157,5 @@ pub(super) fn root_bytes<K, V>(map: &BTreeMap<K, V>) -> usize {
 
 /// The memory of a boxed `T` and its name in a B-tree.
 fn item_bytes<T>(name_bytes: usize) -> usize {
-    NODE_SHARE_BYTES + allocation_bytes(name_bytes) + allocation_bytes(size_of::<T>())
+    NODE_SHARE_BYTES + heap_allocated(name_bytes) + heap_allocated(size_of::<T>())
 }

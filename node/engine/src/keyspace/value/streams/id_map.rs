@@ -4,9 +4,9 @@
 
 use std::collections::VecDeque;
 
-use super::{EntryId, allocation_bytes};
+use super::EntryId;
 use crate::keyspace::relocator::Relocator;
-use crate::keyspace::size_class::shrink;
+use crate::keyspace::size_class::{heap_allocated, shrink};
 
 const CHUNK_ITEMS_MAX: usize = 64;
 
@@ -52,7 +52,7 @@ impl<V> IdMap<V> {
 
     /// The memory of the map, without any that its values own.
     pub(super) fn heap_bytes(&self) -> usize {
-        self.chunk_bytes + allocation_bytes(self.chunks.capacity() * size_of::<Chunk<V>>())
+        self.chunk_bytes + heap_allocated(self.chunks.capacity() * size_of::<Chunk<V>>())
     }
 
     pub(crate) fn contains(&self, id: EntryId) -> bool {
@@ -223,7 +223,7 @@ impl<V> IdMap<V> {
 }
 
 fn bytes_of<V>(chunk: &Chunk<V>) -> usize {
-    allocation_bytes(chunk.capacity() * size_of::<(EntryId, V)>())
+    heap_allocated(chunk.capacity() * size_of::<(EntryId, V)>())
 }
 
 #[cfg(test)]
