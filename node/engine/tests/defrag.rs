@@ -28,7 +28,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn commands_between_the_steps_of_a_pass_give_the_same_replies_and_data(lines in prop::collection::vec(command(), 1..60)) {
+    fn commands_between_the_steps_of_a_pass_give_the_same_replies_and_data(
+        lines in prop::collection::vec(command(), 1..60),
+    ) {
         let (plain, moved) = (engine(), engine());
         let mut pass = pass_over_everything();
         for line in &lines {

@@ -128,7 +128,10 @@ proptest! {
 
     #[test]
     fn an_engine_whose_values_are_all_cold_replies_and_replicates_as_one_without_a_tier(
-        steps in prop::collection::vec((prop::collection::vec(prop_oneof![2 => command(), 1 => read()], 1..3), 0u64..200), 0..80),
+        steps in prop::collection::vec(
+            (prop::collection::vec(prop_oneof![2 => command(), 1 => read()], 1..3), 0u64..200),
+            0..80,
+        ),
     ) {
         let (plain, copy) = (non_cluster_engine(), engine_seeded(99));
         let (tiered, disk, mut client) = with_paused_disk(non_cluster_engine());

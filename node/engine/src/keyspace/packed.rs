@@ -15,7 +15,7 @@ use super::size_class::{heap_allocated, resize_range};
 use super::value::item::{Item, copy_parts, with_encoded};
 use super::value::level_13::Tally;
 
-/// A [`Packed`] holds no longer item. Valkey's listpacks have the same limit.
+/// The longest item that a [`Packed`] holds. Valkey's listpacks have the same limit.
 const ITEM_BYTES_MAX: usize = 64;
 const _: () = assert!(2 * (ITEM_BYTES_MAX + 1) <= u8::MAX as usize, "a mark holds the size of any element");
 /// A lookup tests this many marks at once, which the compiler does with vector instructions.

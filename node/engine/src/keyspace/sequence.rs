@@ -133,7 +133,7 @@ impl<T> Sequence<T> {
         Some(rank - offset + items.len()).filter(|next| (rank + 1..self.len).contains(next))
     }
 
-    /// Drops up to `count` items from the start. Returns how many it dropped.
+    /// Drops up to `count` items of the first leaf. Returns how many it dropped.
     pub(crate) fn drop_some(&mut self, count: usize) -> usize {
         self.remove_some(0, count, |_| {})
     }
@@ -444,7 +444,10 @@ mod tests {
         }
 
         #[test]
-        fn partition_point_is_that_of_a_vector(mut items in prop::collection::vec(0u32..5000, 0..3000), bounds in prop::collection::vec(0u32..5100, 20)) {
+        fn partition_point_is_that_of_a_vector(
+            mut items in prop::collection::vec(0u32..5000, 0..3000),
+            bounds in prop::collection::vec(0u32..5100, 20),
+        ) {
             items.sort_unstable();
             let mut sequence = Sequence::default();
             items.iter().enumerate().for_each(|(rank, &item)| sequence.insert(rank, item));

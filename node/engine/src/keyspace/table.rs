@@ -530,7 +530,9 @@ mod tests {
         }
 
         #[test]
-        fn a_scan_visits_items_that_were_present_throughout_exactly_once(steps in prop::collection::vec((0u16..400, any::<bool>(), 0usize..5), 1..600)) {
+        fn a_scan_visits_items_that_were_present_throughout_exactly_once(
+            steps in prop::collection::vec((0u16..400, any::<bool>(), 0usize..5), 1..600),
+        ) {
             let mut table = HashTable::default();
             for number in 400..500u16 {
                 table.insert(SEED, hash_of(number), Tagged(number, 0));

@@ -251,8 +251,14 @@ mod tests {
     proptest! {
         #[test]
         fn a_listpack_holds_what_was_written(
-            ints in prop::collection::vec(prop_oneof![any::<i64>(), -5000i64..5000, -40_000i64..40_000, Just(i64::MIN)], 0..40),
-            lens in prop::collection::vec(prop_oneof![0usize..70, Just(130), Just(4095), Just(4096), Just(20_000)], 0..6),
+            ints in prop::collection::vec(
+                prop_oneof![any::<i64>(), -5000i64..5000, -40_000i64..40_000, Just(i64::MIN)],
+                0..40,
+            ),
+            lens in prop::collection::vec(
+                prop_oneof![0usize..70, Just(130), Just(4095), Just(4096), Just(20_000)],
+                0..6,
+            ),
         ) {
             let mut writer = ListpackWriter::new();
             ints.iter().for_each(|int| writer.push(int.to_string().as_bytes()));
@@ -260,7 +266,8 @@ mod tests {
             strings.iter().for_each(|string| writer.push(string));
             let bytes = writer.finish();
             let mut items = Form::Listpack.open(&bytes).unwrap();
-            let expected = ints.iter().map(|int| Item::Int(*int)).chain(strings.iter().map(|string| Item::Bytes(string)));
+            let expected =
+                ints.iter().map(|int| Item::Int(*int)).chain(strings.iter().map(|string| Item::Bytes(string)));
             prop_assert!(std::iter::from_fn(|| items.take()).eq(expected) && items.is_empty());
         }
     }

@@ -298,7 +298,8 @@ mod tests {
             4 => (any::<Index>(), element()).prop_map(|(at, value)| Step::Insert(at, value)),
             3 => (any::<bool>(), element(), 1usize..600).prop_map(|(end, value, count)| Step::Push(end, value, count)),
             2 => (any::<Index>(), element()).prop_map(|(at, value)| Step::Replace(at, value)),
-            4 => (any::<Index>(), prop_oneof![4 => 1usize..4, 1 => 1usize..2_000]).prop_map(|(at, count)| Step::Remove(at, count)),
+            4 => (any::<Index>(), prop_oneof![4 => 1usize..4, 1 => 1usize..2_000])
+                .prop_map(|(at, count)| Step::Remove(at, count)),
             2 => (any::<Index>(), any::<Index>()).prop_map(|(a, b)| Step::Range(a, b)),
         ]
     }

@@ -42,6 +42,8 @@ pub(crate) struct ExpiringRef<'a> {
 const DRAWS_MAX: usize = 32;
 /// The latest time that can be stored, 292 million years from now. Later times are clamped to it.
 const LATEST_MS: u64 = f64::MAX.to_bits();
+/// If names are longer than this on average, the estimate for level 13 assumes that some are too long to be packed.
+const SHORT_NAME_BYTES_MAX: usize = 48;
 
 /// Encodes a time as a score. Positive doubles sort like their bit patterns, so no precision is lost.
 fn score_of(UnixMs(at): UnixMs) -> f64 {
@@ -168,7 +170,8 @@ impl Stored for ExpiringHash {
         let expiries = match &self.expiries {
             Expiries::Named(set) => size_of_val(set) + set.heap_bytes_at_level_13(),
             Expiries::Shared { by_time, name_bytes } => {
-                level_13::sorted_set_bytes(by_time.len(), *name_bytes, *name_bytes > by_time.len() * 48)
+                let has_long_name = *name_bytes > by_time.len() * SHORT_NAME_BYTES_MAX;
+                level_13::sorted_set_bytes(by_time.len(), *name_bytes, has_long_name)
             }
         };
         size_of::<Hash>() + self.fields.heap_bytes_at_level_13() + expiries + size_of::<Seed>() - size_of::<Self>()
