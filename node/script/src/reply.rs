@@ -144,12 +144,17 @@ impl Writer<'_> {
             (Item::Text(status), "ok") => self.reply.status(&text_of(status)),
             (Item::Number(number), "double") => self.reply.double(number),
             (Item::Table(map), "map") => {
-                self.reply.map(count_pairs(map)?);
-                map.for_each_pair(|key, value| self.write(key, depth).and_then(|()| self.write(value, depth)))?;
+                let len = count_pairs(map)?;
+                self.reply.map(len);
+                self.write_pairs(map, len, |writer, key, value| {
+                    writer.write(key, depth)?;
+                    writer.write(value, depth)
+                })?;
             }
             (Item::Table(set), "set") => {
-                self.reply.set(count_pairs(set)?);
-                set.for_each_pair(|member, _| self.write(member, depth))?;
+                let len = count_pairs(set)?;
+                self.reply.set(len);
+                self.write_pairs(set, len, |writer, member, _| writer.write(member, depth))?;
             }
             (Item::Text(digits), "big_number") => {
                 let one_line = |byte: &u8| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte };
@@ -167,6 +172,22 @@ impl Writer<'_> {
             _ => return Ok(false),
         }
         Ok(true)
+    }
+
+    /// Calls `write` for the `len` pairs that a table had when they were counted. The garbage collector may remove
+    /// pairs of a weak table meanwhile. Nils replace those, so that the reply is as long as its header says.
+    fn write_pairs(
+        &mut self,
+        table: Table<'_>,
+        len: usize,
+        write: impl Fn(&mut Self, Item<'_>, Item<'_>) -> ValueResult<()>,
+    ) -> ValueResult<()> {
+        let mut written = 0;
+        table.for_each_pair(|key, value| {
+            written += 1;
+            write(self, key, value)
+        })?;
+        (written..len).try_for_each(|_| write(self, Item::Nil, Item::Nil))
     }
 }
 

@@ -208,7 +208,8 @@ impl Table<'_> {
 
     /// Pushes each key and its value, and calls `step` with the key's index, until `step` returns false or fails.
     fn walk(self, mut step: impl FnMut(c_int) -> ValueResult<bool>) -> ValueResult<bool> {
-        // SAFETY: the table is on the stack, and room is reserved. No Lua code runs, so the table does not change.
+        // SAFETY: the table is on the stack, and room is reserved. No Lua code runs, so the table gains no key. The
+        // garbage collector may remove pairs of a weak table, but not the current pair, which is on the stack.
         unsafe {
             reserve(self.lua, 2)?;
             let top = ffi::lua_gettop(self.lua);

@@ -125,6 +125,30 @@ fn tables_of_any_length_convert_to_replies_json_and_msgpack() {
 }
 
 #[test]
+fn a_weak_table_that_shrinks_while_it_is_written_gives_a_complete_reply() {
+    let mut has_shrunk = false;
+    for (tag, lines_per_pair) in [("map", 2), ("set", 1)] {
+        for len in (1_000..=8_000).step_by(1_000) {
+            // The long strings leave the garbage collector with work to do when the script returns.
+            let body = format!(
+                "local weak, strong = setmetatable({{}}, {{__mode = 'k'}}), {{}}
+                for n = 1, {len} do strong[n] = {{}} weak[strong[n]] = 1 end
+                local reply, text = {{{tag} = weak}}, string.rep('x', 1e5)
+                strong = nil
+                text = text .. text .. text .. text .. text .. text .. text .. text
+                text = text .. text .. text .. text
+                return reply"
+            );
+            let reply = run_in(&interpreter(), &body, &[], Protocol::Resp3);
+            let announced: usize = reply.lines().next().unwrap()[1..].parse().unwrap();
+            assert_eq!(reply.lines().count(), 1 + announced * lines_per_pair, "{tag} of {len}");
+            has_shrunk |= reply.ends_with("_\r\n");
+        }
+    }
+    assert!(has_shrunk);
+}
+
+#[test]
 fn unpack_never_overflows_the_lua_stack() {
     for (body, reply) in [
         ("return {unpack({1, 2, 3})}", "*3\r\n:1\r\n:2\r\n:3\r\n"),
