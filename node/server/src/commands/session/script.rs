@@ -169,6 +169,7 @@ impl<'a> ScriptRequest<'a> {
             reader,
             is_abandoned: false,
             time_us: None,
+            memory_bytes: 0,
             calls: ScriptCalls::default(),
         };
         self.interpreter.run(&self.script, (self.keys, self.args), &mut host, reply);
@@ -219,6 +220,8 @@ struct ScriptHost<'a, 's, 't, 'e> {
     is_abandoned: bool,
     /// The result of the script's first TIME call, in µs. Later calls return the same value.
     time_us: Option<u64>,
+    /// The interpreter's memory at the last tick. It still counts while the script waits for a lane.
+    memory_bytes: usize,
     calls: ScriptCalls,
 }
 
@@ -284,8 +287,9 @@ impl ScriptHost<'_, '_, '_, '_> {
                     }
                 };
                 track_reads(false);
-                let called =
-                    self.txn.call_or_wait(spec, args, reply, |txn| self.supervisor.tick(txn, 0) == Tick::Continue);
+                let called = self.txn.call_or_wait(spec, args, reply, |txn| {
+                    self.supervisor.tick(txn, self.memory_bytes) == Tick::Continue
+                });
                 if is_flush(spec, args) && reply.as_bytes().get(mark) == Some(&b'+') {
                     // Slots migrate only in cluster mode, where a script cannot select another database.
                     self.effects.flushed = Some(Flush::of(spec, self.txn.db()).and(self.effects.flushed));
@@ -340,6 +344,7 @@ impl Host for ScriptHost<'_, '_, '_, '_> {
     }
 
     fn tick(&mut self, memory_bytes: usize) -> Tick {
+        self.memory_bytes = memory_bytes;
         let tick = self.supervisor.tick(self.txn, memory_bytes);
         self.is_abandoned |= tick == Tick::Abandon;
         tick
