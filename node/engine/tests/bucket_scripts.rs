@@ -142,6 +142,19 @@ fn the_undo_log_copies_no_large_key() {
 }
 
 #[test]
+fn the_undo_log_of_a_trim_is_not_much_larger_than_the_stream() {
+    let (engine, add) = (with_buckets(1 << 30), format!("XADD k0 * {} 1", "n".repeat(3_000)));
+    script(&engine, &ctx(ONE_SHARD), |txn| (0..2_000).for_each(|_| _ = call(txn, &add)));
+    let before = (digests(&engine, ONE_SHARD), engine.bucket_use(17).bytes);
+    script(&engine, &ctx(ONE_SHARD), |txn| {
+        call(txn, "XTRIM k0 MAXLEN 1");
+        assert!(txn.added_bytes() < 64 << 10, "{}", txn.added_bytes());
+        txn.roll_back();
+    });
+    assert_eq!((digests(&engine, ONE_SHARD), engine.bucket_use(17).bytes), before);
+}
+
+#[test]
 fn a_script_of_a_bucket_on_one_shard_holds_one_lane() {
     let engine = with_buckets(1 << 30);
     assert_ne!(lane_of(Slot::of_key(b"k")), lane_of(ONE_SHARD.slot_of(b"k")));

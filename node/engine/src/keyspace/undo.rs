@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use ringmaster_ring::{Database, Slot};
 
-use super::{DataType, Entry, Key, Lane, Seed, Value, with_value};
+use super::{DataType, Entry, Key, Lane, Seed, StreamChange, Value, with_value};
 use crate::record::{Change, Effect, RecordWriter};
 use crate::time::UnixMs;
 
@@ -81,6 +81,16 @@ impl UndoLog {
                 self.push(key, Action::Restore(lane.take(key, now)));
                 lane.put(key, Entry::string(key.db, key.bytes, b"", None), now);
                 return lane.set_usage(key, usage);
+            }
+            // The inverse repeats the field names for each entry, so a copy of the stream may be far smaller.
+            (Change::Stream(StreamChange::Trim { before }), Some(Value::Stream(stream)))
+                if stream.text_bytes_before(*before) > entry.bytes() =>
+            {
+                let copy = entry.duplicate(key.db, key.bytes).map(|mut copy| {
+                    copy.set_usage(entry.usage());
+                    copy
+                });
+                return self.push(key, Action::Restore(copy));
             }
             (Change::Splice { .. }, Some(Value::Bytes(long))) => {
                 self.push(key, Action::Truncate { len: long.len(), capacity: long.capacity() });

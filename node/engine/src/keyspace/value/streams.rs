@@ -71,6 +71,11 @@ impl Stream {
         self.entries.oldest(count_max, to)
     }
 
+    /// The size in a record of the entries before `id`, without those in the last block that begins before it.
+    pub(crate) fn text_bytes_before(&self, id: EntryId) -> usize {
+        self.entries.text_bytes_before(id)
+    }
+
     pub(crate) fn first_id(&self) -> Option<EntryId> {
         self.entries.first().map(|(id, _)| id)
     }

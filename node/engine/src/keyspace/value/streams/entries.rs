@@ -43,6 +43,12 @@ impl Entries {
         self.totals.text_bytes
     }
 
+    /// Like [`text_bytes`](Self::text_bytes), for all but the last of the blocks that begin before `id`.
+    pub(super) fn text_bytes_before(&self, id: EntryId) -> usize {
+        let blocks = self.blocks.iter().zip(self.blocks.ids().skip(1)).take_while(|(_, next)| *next < id);
+        blocks.map(|((_, block), _)| block.text_bytes()).sum()
+    }
+
     pub(super) fn heap_bytes(&self) -> usize {
         self.totals.heap_bytes + self.blocks.heap_bytes()
     }
