@@ -1,10 +1,10 @@
 //! Beside older members, data counts at the size that it has there (ADR 0040).
 
 use proptest::prelude::*;
-use ringmaster_engine::{Engine, EngineConfig, Eviction};
+use ringmaster_engine::{Engine, EngineConfig, Eviction, TierConfig};
 use ringmaster_ring::FeatureLevel;
 
-use crate::common::tier::make_all_cold;
+use crate::common::tier::{Disk, make_all_cold};
 use crate::common::{NOW, always, run, run_in, writes};
 
 const BUCKET: u8 = 16;
@@ -39,6 +39,18 @@ fn a_full_cache_fits_an_older_member_and_has_room_again_after_the_upgrade() {
     assert!(engine.evict_cycle(NOW, 100, &always) > 0);
 }
 
+#[test]
+fn the_disk_tier_takes_and_counts_values_by_their_older_size() {
+    let engine = beside_older_members(EngineConfig::default());
+    // The set takes less than 4 KiB here, and more on an older member.
+    engine.tier.attach(TierConfig { size_bytes: u64::MAX, value_bytes_min: 4 << 10 }, Box::new(Disk::default()));
+    let members = (0..400).map(|n| n.to_string()).collect::<Vec<_>>().join(" ");
+    assert_eq!(run(&engine, &format!("SADD k {members}")), "400");
+    let data_bytes = engine.data_bytes();
+    make_all_cold(&engine);
+    assert_eq!((engine.tier_counts().map(|counts| counts.values), engine.data_bytes()), (Some(1), data_bytes));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
@@ -46,7 +58,8 @@ proptest! {
     fn counting_again_gives_what_counting_each_write_gave(
         lines in prop::collection::vec((any::<bool>(), writes::command()), 0..120),
     ) {
-        let (counted, recounted) = (beside_older_members(EngineConfig::default()), Engine::new(EngineConfig::default()));
+        let counted = beside_older_members(EngineConfig::default());
+        let recounted = Engine::new(EngineConfig::default());
         // Without a call of `catch_up`, this engine keeps the compact sizes.
         recounted.set_feature_level(FeatureLevel(13));
         for engine in [&counted, &recounted] {

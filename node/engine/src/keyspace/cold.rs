@@ -17,7 +17,7 @@ use super::relocator::{DefragCursor, Relocator};
 use super::table::Element;
 use super::value::{DataType, Stored, Value, with_kind, with_value};
 use super::{Entry, Extension, Key, Kind, Lane, SLOTS_PER_LANE, ValueRef, is_bucket};
-use super::{Eviction, index_in_lane};
+use super::{Eviction, Sizing, index_in_lane};
 use crate::record::Change;
 use crate::time::UnixMs;
 
@@ -70,7 +70,7 @@ pub(crate) struct Cold {
     locator: Locator,
     pub(super) kind: Kind,
     pub(super) digest: u64,
-    /// How much more memory the entry took with its value.
+    /// How much more memory the entry took with its value, by the [`Sizing`] of that time.
     saved_bytes: u32,
     /// When the value was last read, as the low 16 bits of the Unix time in seconds; 0 for never.
     read_at_s: u16,
@@ -186,10 +186,10 @@ pub(crate) struct SampleTotals {
 }
 
 impl SampleTotals {
-    fn add(&mut self, entry: &Entry, policy: Eviction) {
+    fn add(&mut self, entry: &Entry, bytes: usize, policy: Eviction) {
         self.entries += 1;
         if policy.covers(entry) {
-            *if entry.cold().is_some() { &mut self.cold_bytes } else { &mut self.other_bytes } += entry.bytes();
+            *if entry.cold().is_some() { &mut self.cold_bytes } else { &mut self.other_bytes } += bytes;
         }
     }
 }
@@ -266,9 +266,9 @@ impl Lane {
         now: UnixMs,
         totals: &mut SampleTotals,
     ) -> Option<TierCandidate> {
-        totals.add(entry, self.eviction);
-        (is_movable(entry, bytes_min) && !self.is_flushed(entry)).then(|| {
-            let bytes = entry.bytes();
+        let bytes = self.sizing.bytes(entry);
+        totals.add(entry, bytes, self.eviction);
+        (is_movable(entry, self.sizing, bytes_min) && !self.is_flushed(entry)).then(|| {
             let coldness = entry.usage().coldness(self.eviction.usage_kind(), now, || bytes);
             TierCandidate { slot, hash: entry.hash(self.seed), bytes, coldness }
         })
@@ -281,7 +281,7 @@ impl Lane {
         bytes_min: usize,
     ) -> Option<OutgoingValue> {
         let entry = self.entries(Database::ZERO, slot)?.get(hash, |entry| entry.hash(self.seed) == hash);
-        let value = entry.filter(|entry| is_movable(entry, bytes_min))?.value();
+        let value = entry.filter(|entry| is_movable(entry, self.sizing, bytes_min))?.value();
         let digest = if value.kind() == Kind::String { 0 } else { value.digest() };
         Some(OutgoingValue { slot, hash, payload: payload_of(value)?, kind: value.kind(), digest })
     }
@@ -292,12 +292,12 @@ impl Lane {
         let (seed, &OutgoingValue { slot, hash, ref payload, kind, digest }) = (self.seed, outgoing);
         let entry = self.entries(Database::ZERO, slot)?.get(hash, |entry| entry.hash(seed) == hash)?;
         let is_same = match entry.value() {
-            value if value.kind() != kind || !is_movable(entry, 0) => false,
+            value if value.kind() != kind || !is_movable(entry, self.sizing, 0) => false,
             ValueRef::String(bytes) => bytes == payload,
             value => payload_of(value).is_some_and(|now| now == *payload),
         };
         let mut stub = is_same.then(|| entry.with_value(Value::Cold(Box::new(Cold::new(locator, kind, digest)))))?;
-        let saved_bytes = u32::try_from(entry.bytes().saturating_sub(stub.bytes())).ok()?;
+        let saved_bytes = u32::try_from(self.sizing.bytes(entry).saturating_sub(self.sizing.bytes(&stub))).ok()?;
         stub.cold_mut()?.saved_bytes = saved_bytes;
         self.swap_entry(slot, hash, stub)
     }
@@ -379,12 +379,12 @@ fn is_stored_at(entry: &Entry, locator: &Locator) -> bool {
     entry.cold().is_some_and(|cold| cold.locator.id() == locator.id())
 }
 
-fn is_movable(entry: &Entry, bytes_min: usize) -> bool {
+fn is_movable(entry: &Entry, sizing: Sizing, bytes_min: usize) -> bool {
     match entry.value() {
         ValueRef::String(bytes) => (bytes_min..=MOVED_STRING_BYTES_MAX).contains(&bytes.len()),
         value => {
             with_value!(value, value => value.can_move_to_tier(), _ => false)
-                && (bytes_min..=COLLECTION_BYTES_MAX).contains(&entry.bytes().saturating_sub(entry.key().len()))
+                && (bytes_min..=COLLECTION_BYTES_MAX).contains(&sizing.bytes(entry).saturating_sub(entry.key().len()))
         }
     }
 }
