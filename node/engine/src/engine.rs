@@ -48,7 +48,7 @@ mod txn;
 mod victims;
 
 use std::fmt;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use ringmaster_ring::{Database, Feature, FeatureLevel, Seq, Slot};
@@ -222,8 +222,8 @@ pub struct Engine {
     feature_level: AtomicU32,
     /// Whether a ring has set the feature level.
     has_ring: AtomicBool,
-    /// Whether a lane may count its entries at their size on an older member.
-    has_older_sizes: AtomicBool,
+    /// How many lanes count their entries at their size on an older member.
+    lanes_with_older_sizes: AtomicUsize,
     pub(crate) cluster_mode: bool,
     pub tier: DiskTier,
 }
@@ -272,7 +272,7 @@ impl Engine {
             apply_lock: Mutex::default(),
             feature_level: AtomicU32::new(FeatureLevel::FIRST.0),
             has_ring: AtomicBool::new(false),
-            has_older_sizes: AtomicBool::new(false),
+            lanes_with_older_sizes: AtomicUsize::new(0),
             cluster_mode,
             tier: DiskTier::default(),
         }

@@ -79,25 +79,21 @@ impl Engine {
     /// so replicas run it too. Call it often.
     pub fn catch_up(&self) {
         let has_ring = self.has_ring.load(Ordering::Acquire);
-        let (mut is_compact, mut visited) = (true, 0);
         for mut lane in self.lanes.each_unless_busy() {
             if has_ring && !self.has_feature(Feature::CompactSizes) {
-                is_compact = false;
-                self.has_older_sizes.store(true, Ordering::Relaxed);
-                lane.set_sizing(Sizing::Older);
-            } else {
-                lane.set_sizing(Sizing::Compact);
+                if lane.set_sizing(Sizing::Older) {
+                    self.lanes_with_older_sizes.fetch_add(1, Ordering::Relaxed);
+                }
+            } else if lane.set_sizing(Sizing::Compact) {
+                lane.sync_used_bytes();
+                self.lanes_with_older_sizes.fetch_sub(1, Ordering::Release);
             }
-            visited += 1;
-        }
-        if is_compact && visited == LANE_COUNT && self.has_older_sizes.load(Ordering::Relaxed) {
-            self.has_older_sizes.store(false, Ordering::Relaxed);
         }
     }
 
     /// Whether the memory use is about to fall, because lanes still count their entries at the older size.
     pub(super) fn awaits_compact_sizes(&self) -> bool {
-        self.has_older_sizes.load(Ordering::Relaxed) && self.has_feature(Feature::CompactSizes)
+        self.lanes_with_older_sizes.load(Ordering::Acquire) > 0 && self.has_feature(Feature::CompactSizes)
     }
 
     /// Whether a primary's maintenance cycles may have work by the time `at`, even if no command arrives.

@@ -13,8 +13,8 @@ impl Seed {
         sip::<1, 3>(self.0, bytes)
     }
 
-    /// Hashes a key. The same name has different hashes in different databases. In databases 0 to 15 they differ only in
-    /// the lowest four bits, so that swapping two databases does not move keys within their table.
+    /// Hashes a key. The same name has different hashes in different databases. In databases 0 to 15 they differ only
+    /// in the lowest four bits, so that swapping two databases does not move keys within their table.
     pub(crate) fn hash_key(self, db: Database, key: &[u8]) -> u64 {
         let [k0, k1] = self.0;
         let number = u64::from(u16::from(db));

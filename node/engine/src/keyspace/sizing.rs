@@ -22,10 +22,10 @@ impl Sizing {
 }
 
 impl Lane {
-    /// Counts all entries again, unless the lane already uses this sizing.
-    pub(crate) fn set_sizing(&mut self, sizing: Sizing) {
+    /// Counts all entries again, unless the lane already uses this sizing. Returns whether it did.
+    pub(crate) fn set_sizing(&mut self, sizing: Sizing) -> bool {
         if std::mem::replace(&mut self.sizing, sizing) == sizing {
-            return;
+            return false;
         }
         let mut recount = |table: &mut SlotTable, table_bytes: usize| {
             let after = table_bytes + table.entries.iter().map(|entry| sizing.bytes(entry)).sum::<usize>();
@@ -40,5 +40,6 @@ impl Lane {
                 self.buckets.tallies.change(*db, (0, before), (0, after));
             }
         }
+        true
     }
 }
