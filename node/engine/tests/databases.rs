@@ -243,3 +243,16 @@ fn counting_all_databases_at_once_agrees_with_dbsize() {
     }
     assert!(USED.iter().all(|db| engine.dbsize(*db) > 0));
 }
+
+#[test]
+fn a_full_member_accepts_writes_right_after_a_flush_beside_another_database() {
+    let (maxmemory_bytes, eviction) = (1 << 20, Eviction::NoEviction);
+    let engine = Engine::new(EngineConfig { maxmemory_bytes, eviction, ..EngineConfig::default() });
+    engine.set_feature_level(FeatureLevel::SUPPORTED);
+    assert_eq!(run_in(&engine, 1, "SET {a}kept v", NOW), "OK");
+    let value = "v".repeat(1_000);
+    (0..2_000).for_each(|n| drop(run(&engine, &format!("SET {{a}}{n} {value}"))));
+    // This key is in another lane than the flushed keys.
+    assert!(run(&engine, "SET b v").starts_with("(error) OOM"));
+    assert_eq!(["FLUSHDB", "SET b v"].map(|line| run(&engine, line)), ["OK", "OK"]);
+}

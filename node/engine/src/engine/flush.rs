@@ -29,6 +29,10 @@ impl Txn<'_> {
             has_foreign_keys |= lane.len_among(*owned) < lane.len();
             flushed.iter().for_each(|db| lane.begin_flush(*db, *owned, now));
         }
+        if !engine.limits.eviction().is_all_keys() && engine.memory_use().is_over_maxmemory() {
+            // Otherwise the client's next write could still be refused for lack of memory.
+            self.all_held_mut().for_each(|lane| _ = lane.catch_up());
+        }
         self.catch_up_unless_done();
         let was_flushed = |slot: &Slot| own.get(lane_of(*slot)).is_some_and(|owned| owned.contains(*slot));
         let ranges = match db.or(bucket).and_then(Database::slot) {
