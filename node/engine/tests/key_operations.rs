@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use ringmaster_engine::{Engine, EngineConfig, Eviction, Import, PieceBuilder, Scan, ScanScope, ScanStep};
+use ringmaster_engine::{
+    Ctx, Engine, EngineConfig, Eviction, Import, PieceBuilder, ReplyBuf, Scan, ScanScope, ScanStep, TxnCommand, lookup,
+};
 use ringmaster_ring::{Database, FeatureLevel, RingEpoch, ShardId, Slot, SlotRange};
 
 use crate::common::tier::make_all_cold;
@@ -146,10 +148,11 @@ proptest! {
     }
 
     #[test]
-    fn a_full_sync_and_a_restore_into_three_shards_end_with_the_same_data(before in steps(60), meanwhile in steps(300)) {
+    fn a_full_sync_and_a_restore_into_three_shards_have_the_same_data(before in steps(60), meanwhile in steps(300)) {
         let (source, copy, thirds) = (one_server(), engine_seeded(9), SlotRange::split(3));
         before.iter().for_each(|step| drop(perform(&source, step)));
-        let mut builders: Vec<_> = thirds.iter().map(|slots| PieceBuilder::new(vec![*slots], BTreeMap::new())).collect();
+        let mut builders: Vec<_> =
+            thirds.iter().map(|slots| PieceBuilder::new(vec![*slots], BTreeMap::new())).collect();
         copy.log().reset(source.log().end());
         scan_during(&source, ScanScope::Snapshot, &meanwhile, |_, step| {
             builders.iter_mut().for_each(|builder| match &step {
@@ -213,6 +216,19 @@ fn the_records_do_not_grow_with_the_data_and_a_full_member_accepts_them() {
     replicate(&primary, &replica);
     assert_eq!([0, 1].map(|db| run_in(&replica, db, "DBSIZE", NOW)), ["0", "2001"]);
     assert_eq!(digests(&replica), digests(&primary));
+}
+
+#[test]
+fn a_transaction_cannot_copy_a_value_more_often_than_memory_allows() {
+    let engine = one_server();
+    engine.set_maxmemory(8 << 20, Eviction::NoEviction);
+    assert_eq!(run(&engine, "SETRANGE a 1999999 x"), "2000000");
+    let copy = TxnCommand { spec: lookup(b"copy").unwrap(), args: &[b"copy", b"a", b"b", b"REPLACE"] };
+    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
+    let mut reply = ReplyBuf::default();
+    engine.execute_transaction(&vec![copy; 100], &[], &ctx, &mut |_, _| None, &mut reply);
+    let reply = String::from_utf8(reply.take()).unwrap();
+    assert!(reply.starts_with("*100\r\n:1\r\n:1\r\n") && reply.contains("-OOM"), "{reply}");
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! RENAME, MOVE and COPY, which give a key the entry of another key, at the primary and at a replica.
 //!
 //! The record names only the two keys (docs/internals/adr/0039). It contains the whole value instead while the ring has
-//! older members, or if a slot migration could separate the keys.
+//! older members, if a slot migration could separate the keys, or for a copy that follows other changes in its record.
 
 use ringmaster_ring::Feature;
 
@@ -21,7 +21,8 @@ impl Txn<'_> {
         if from == to {
             return Ok(());
         }
-        if !self.logs_only_names(from, to) {
+        let logs_names = self.can_log_names(from, to);
+        if !logs_names {
             self.reserve_description(from, to)?;
         }
         self.void_tokens(from);
@@ -29,7 +30,7 @@ impl Txn<'_> {
             // Observers are notified only of the entry that replaces this one.
             self.write(to, &Change::Del);
         }
-        self.transfer(from, to, false);
+        self.transfer([from, to], false, logs_names);
         if let Some(savepoint) = &mut self.savepoint {
             savepoint.undo.renamed(from, to);
         }
@@ -46,7 +47,10 @@ impl Txn<'_> {
     pub(crate) fn copy(&mut self, from: &Key<'_>, to: &Key<'_>) -> Result<(), CommandError> {
         let bytes = self.peek(from).map_or(0, Entry::bytes);
         self.check_result(0, bytes)?;
-        if self.logs_only_names(from, to) {
+        // Only the record's length limits the memory of a script or a transaction that copies many times. Even a copy
+        // that it has replaced again is freed only afterwards, at the primary and at each replica.
+        let logs_names = self.can_log_names(from, to) && !self.has_changed();
+        if logs_names {
             self.check_room_for_copy(bytes)?;
         } else {
             self.reserve_description(from, to)?;
@@ -58,7 +62,7 @@ impl Txn<'_> {
             self.apply(to, &Change::Del);
         }
         self.log_undo(to, &Change::Del);
-        self.transfer(from, to, true);
+        self.transfer([from, to], true, logs_names);
         if self.engine.notifier.is_on() {
             self.notify(to, &REPLACED);
         }
@@ -67,15 +71,15 @@ impl Txn<'_> {
     }
 
     /// Whether the record can name the two keys, instead of containing the value.
-    fn logs_only_names(&self, from: &Key<'_>, to: &Key<'_>) -> bool {
+    fn can_log_names(&self, from: &Key<'_>, to: &Key<'_>) -> bool {
         self.engine.has_feature(Feature::KeyOperations) && (from.slot == to.slot || !self.engine.cluster_mode)
     }
 
     /// Gives the absent key `to` the entry of `from`, and adds that to the record.
-    fn transfer(&mut self, from: &Key<'_>, to: &Key<'_>, is_copy: bool) {
+    fn transfer(&mut self, [from, to]: [&Key<'_>; 2], is_copy: bool, logs_names: bool) {
         let now = self.clock;
         let Some(entry) = entry_for(self.lane_mut(from), [from, to], is_copy, now) else { return };
-        if self.logs_only_names(from, to) {
+        if logs_names {
             self.log_effect(&Effect::Transfer(Transfer {
                 from: (from.db, from.bytes),
                 to: (to.db, to.bytes),
