@@ -270,8 +270,8 @@ mod op {
     /// Requires `Feature::UsageHints`. The operands are the kind and the count, one byte each, and the idle time in
     /// ticks as a varint.
     pub(super) const USAGE: u8 = 24;
-    /// These require `Feature::KeyOperations`. The key of `RENAME` and `COPY` is the destination, and their operands are
-    /// the source's database and name. `SWAP` has no key, and two databases.
+    /// These require `Feature::KeyOperations`. The key of `RENAME` and `COPY` is the destination, and their operands
+    /// are the source's database and name. `SWAP` has no key, and two databases.
     pub(super) const RENAME: u8 = 25;
     pub(super) const COPY: u8 = 26;
     pub(super) const SWAP: u8 = 27;

@@ -116,8 +116,8 @@ impl PieceBuilder {
         Ok(())
     }
 
-    /// Notes that the snapshot changes a key of this database and slot. Returns the key's new database, if it is restored
-    /// here.
+    /// Notes that the snapshot changes a key of this database and slot. Returns the key's new database, if it is
+    /// restored here.
     fn select(&mut self, db: Database, slot: Slot) -> Option<Database> {
         let is_in_slots = self.slots.iter().any(|range| range.contains(slot));
         if is_in_slots {

@@ -19,14 +19,15 @@ const WAITING_KEYS_MAX: usize = 256;
 pub struct Resend {
     /// By slot and hash. All of them are behind the cursor.
     pub(super) keys: BTreeMap<(Slot, u64), ResentKey>,
-    /// Whether the scan must go on even at the end of the keyspace. Only a chunk clears it, so that the scan ends with a
-    /// chunk, and filters every record before that.
+    /// Whether the scan must go on even at the end of the keyspace. Only a chunk clears it, so that the scan ends with
+    /// a chunk, and filters every record before that.
     pub(super) is_open: bool,
     /// Whether the last chunk was one of these keys.
     pub(super) had_turn: bool,
     /// How often a partly sent value was replaced, since the last time that no key was waiting.
     pub(super) restarts: u32,
-    /// The name of the key at which the last chunk stopped. Only for that name may the cursor lie between two databases.
+    /// The name of the key at which the last chunk stopped. The cursor can separate only this name's keys in
+    /// different databases.
     pub(super) name_at_cursor: Option<Arc<[u8]>>,
 }
 
