@@ -1,7 +1,8 @@
 //! The engine: the locked lanes, the replication log, and the single code path that executes commands.
 //!
 //! Lock order: lanes by ascending number, then the log. No thread waits for a lane while it holds a higher one. A
-//! thread that evicts keys and needs another lane only tries to lock it.
+//! thread that evicts keys or scans the keyspace only tries to lock further lanes. So does a script that locks them on
+//! demand: see `script::locking`.
 
 mod blocking;
 mod buckets;
