@@ -85,14 +85,20 @@ pub(crate) enum BadPayload {
 
 /// Serializes a value as DUMP does: its type, the value and the footer.
 pub(crate) fn dump(value: ValueRef<'_>) -> Vec<u8> {
-    let mut out = Vec::new();
-    out.push(write::kind_of(value, RdbVersion::Valkey80));
-    Piece::whole(RdbVersion::Valkey80).write(value, &mut out);
+    dump_within(value, usize::MAX).unwrap_or_default()
+}
+
+/// Like [`dump`]. `None` if elements are left once the payload has `bytes_max` bytes.
+pub(crate) fn dump_within(value: ValueRef<'_>, bytes_max: usize) -> Option<Vec<u8>> {
+    let mut out = vec![write::kind_of(value, RdbVersion::Valkey80)];
+    if (Piece { full_at: bytes_max, ..Piece::whole(RdbVersion::Valkey80) }).write(value, &mut out).is_some() {
+        return None;
+    }
     let version = with_value!(value, value => value.dump_version(), _ => VERSION_WRITTEN);
     out.extend_from_slice(&version.to_le_bytes());
     let crc = crc64(&out);
     out.extend_from_slice(&crc.to_le_bytes());
-    out
+    Some(out)
 }
 
 /// Calls `visit` with the changes that recreate the value, none of which sets the key's expiry. On an error, some

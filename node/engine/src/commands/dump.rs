@@ -13,10 +13,13 @@ use crate::time::UnixMs;
 
 pub(crate) fn dump(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key] = args else { return Err(CommandError::Syntax) };
-    match txn.peek(&txn.key(key)) {
-        Some(entry) => reply.bulk(&rdb::dump(entry.value())),
-        None => reply.null(),
-    }
+    let Some(entry) = txn.peek(&txn.key(key)) else {
+        reply.null();
+        return Ok(());
+    };
+    // A payload can be many times as large as a compact value. Beyond twice its size, there must be memory for it.
+    let bytes_max = entry.bytes().saturating_mul(2).max(txn.engine.buffer_bytes_max());
+    reply.bulk(&rdb::dump_within(entry.value(), bytes_max).ok_or(CommandError::OutOfMemory)?);
     Ok(())
 }
 
