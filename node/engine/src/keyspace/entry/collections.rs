@@ -83,8 +83,8 @@ impl Entry {
         fits
     }
 
-    /// Estimates what [`Entry::bytes`] returns for the same data on a member of feature level 13. The estimate errs
-    /// slightly high. It visits only the few elements of an inline collection, so it takes constant time.
+    /// Estimates what [`Entry::bytes`] returns for the same data on a member of feature level 13. The estimate is
+    /// within an eighth. It visits only the few elements of an inline collection, so it takes constant time.
     pub(crate) fn bytes_at_level_13(&self) -> usize {
         let with_area = |bare_bytes: usize, area_bytes: usize| POINTER_BYTES + allocated(bare_bytes + area_bytes);
         let area = match (self.0.value(), self.0.area()) {

@@ -1,5 +1,5 @@
 //! Estimates the memory that members of feature level 13 count for a collection. They store integers as text and pack
-//! fewer collections, so the same data takes more room there. Each estimate errs slightly high, includes the value's
+//! fewer collections, so the same data takes more room there. Each estimate is within an eighth, includes the value's
 //! box, and takes constant time.
 
 use super::item::Item;
@@ -88,8 +88,8 @@ impl Tally {
 
 pub(super) fn sorted_set_bytes(len: usize, name_bytes: usize, has_long_item: bool) -> usize {
     if has_long_item {
-        // Size classes are up to a quarter apart.
-        BOX_BYTES + name_bytes + name_bytes / 4 + len * SCORED_MEMBER_BYTES
+        // Rounding to a size class adds between nothing and a quarter.
+        BOX_BYTES + name_bytes + name_bytes / 8 + len * SCORED_MEMBER_BYTES
     } else if len > PACKED_LEN_MAX {
         BOX_BYTES + name_bytes + len * SCORED_MEMBER_BYTES
     } else {
@@ -100,7 +100,8 @@ pub(super) fn sorted_set_bytes(len: usize, name_bytes: usize, has_long_item: boo
 /// The estimate for a list whose elements take `bytes` as text with their lengths, if they are about equally long.
 pub(super) fn list_bytes(len: usize, bytes: usize) -> usize {
     let [list_bytes, group_bytes, block_bytes] = [48, 40, 32];
-    let capacity = |bytes: usize| (bytes + bytes / 4).next_multiple_of(32).min(bytes.max(LIST_BLOCK_BYTES_MAX));
+    // A block's spare capacity is between nothing and a quarter.
+    let capacity = |bytes: usize| (bytes + bytes / 8).next_multiple_of(32).min(bytes.max(LIST_BLOCK_BYTES_MAX));
     let per_block = (LIST_BLOCK_BYTES_MAX * len / bytes.max(1)).max(1);
     let capacity_of = |count: usize| capacity((bytes as u128 * count as u128).div_ceil(len.max(1) as u128) as usize);
     let full_blocks = len / per_block * capacity_of(per_block);

@@ -168,8 +168,9 @@ impl Stored for List {
             Self::Short(block) => block.text_bytes(),
             Self::Long(groups) => groups.text_bytes(),
         };
-        // Elements of different lengths leave blocks emptier than the estimate assumes, at every level.
-        (level_13::list_bytes(self.view().len(), text_bytes) - size_of::<Self>()).max(self.heap_bytes())
+        // Elements of different lengths leave blocks emptier than the estimate assumes, at every level. Level 13 does
+        // not round blocks up to their size classes.
+        (level_13::list_bytes(self.view().len(), text_bytes) - size_of::<Self>()).max(self.heap_bytes() / 8 * 7)
     }
 
     fn element_count(&self) -> usize {

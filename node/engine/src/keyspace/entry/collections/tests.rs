@@ -189,7 +189,7 @@ fn a_duplicate_differs_only_in_its_key() {
 
 /// The sizes are those that MEMORY USAGE reports in the release with feature level 13.
 #[test]
-fn the_estimate_for_level_13_is_at_most_a_quarter_too_high() {
+fn the_estimate_for_level_13_is_within_an_eighth() {
     let (long, longer) = ("v".repeat(300), "v".repeat(1_100));
     let hash_of_ints = [(5, 44), (40, 268), (100, 1_103), (400, 13_684)];
     let hash = [(1, 44), (5, 124), (12, 268), (20, 615), (33, 1_018), (128, 3_360), (129, 5_760), (2_000, 96_084)];
@@ -217,7 +217,7 @@ fn the_estimate_for_level_13_is_at_most_a_quarter_too_high() {
             for field in (0..len).filter(|_| sizes == expiring).map(|number| format!("{number:012}")) {
                 apply(&mut entry, Change::HashExpire { field: field.as_bytes(), at: Some(UnixMs(1)) });
             }
-            if !(bytes..=bytes + bytes / 4).contains(&entry.bytes_at_level_13()) {
+            if !(bytes - bytes / 8..=bytes + bytes / 8).contains(&entry.bytes_at_level_13()) {
                 wrong.push(format!("{kind:?} {name:.9} of {len}: {} for {bytes}", entry.bytes_at_level_13()));
             }
         }
