@@ -34,8 +34,8 @@ pub(crate) struct Replies {
     /// How many bytes at the front of the buffer may be sent.
     ready: usize,
     held: VecDeque<HeldReply>,
-    /// Whether the last batch of replies was large in total.
-    was_large: bool,
+    /// The size of the replies that were last written together.
+    last_bytes: usize,
 }
 
 /// One reply, or several consecutive ones, that may not be sent yet.
@@ -95,14 +95,14 @@ pub(crate) enum HoldStatus {
 
 impl Replies {
     pub(crate) fn new() -> Self {
-        Self { buf: ReplyBuf::new(Protocol::Resp2), written: 0, ready: 0, held: VecDeque::new(), was_large: false }
+        Self { buf: ReplyBuf::new(Protocol::Resp2), written: 0, ready: 0, held: VecDeque::new(), last_bytes: 0 }
     }
 
     /// Call before executing requests. Takes a pooled buffer if the last replies were large, as the next ones probably
     /// are too.
     pub(crate) fn prepare(&mut self) {
-        if self.was_large && self.buf.capacity() == 0 {
-            self.buf.reuse(buffer_pool::take());
+        if self.last_bytes >= LONG_BYTES && self.buf.capacity() == 0 {
+            self.buf.reuse(buffer_pool::take_for_replies(self.last_bytes));
         }
     }
 
@@ -305,9 +305,8 @@ impl Replies {
     pub(crate) fn advance(&mut self, count: usize) {
         self.written = self.written.saturating_add(count).min(self.ready);
         if self.written == self.buf.len() {
-            let is_large = self.written >= LONG_BYTES;
-            if std::mem::replace(&mut self.was_large, is_large) || is_large {
-                buffer_pool::give_back(self.buf.take());
+            if std::mem::replace(&mut self.last_bytes, self.written).max(self.written) >= LONG_BYTES {
+                buffer_pool::give_back_replies(self.buf.take());
             } else {
                 self.buf.clear();
             }

@@ -54,6 +54,8 @@ const HELD_MAX: usize = 4_096;
 const REQUESTS_PER_CLOCK_READ: u32 = 64;
 /// A turn ends after this time, even if requests are left.
 const TURN_MAX: Duration = Duration::from_millis(1);
+/// A turn also ends once its replies have this size, so that they are written while they are in the CPU cache.
+const TURN_REPLY_BYTES_MAX: usize = 128 << 10;
 /// How many turns in a row a connection may take before it yields to other connections.
 const TURNS_MAX: u32 = 4;
 /// After a protocol error: how long the client's remaining input is read and discarded, and the size of each read.
@@ -482,7 +484,7 @@ impl Connection {
         if self.input.unparsed() > 0 {
             self.replies.prepare();
         }
-        let mut requests = 0;
+        let (mut requests, bytes_before) = (0, self.replies.bytes());
         while !self.ending {
             if self.replies.is_void() {
                 // An invalidated reply is replaced by executing its request again, which must not observe the effects
@@ -504,6 +506,10 @@ impl Connection {
                     // Other connections go first.
                     self.is_cut_short = true;
                     self.turns = TURNS_MAX;
+                    return;
+                }
+                Ok(Some(_)) if self.replies.bytes().saturating_sub(bytes_before) >= TURN_REPLY_BYTES_MAX => {
+                    self.is_cut_short = true;
                     return;
                 }
                 Ok(Some(len)) => {

@@ -21,6 +21,8 @@ const RETAINED_BYTES_MAX: usize = 16 << 10;
 /// Bytes that are no longer needed are dropped from the front of the buffer once there are this many.
 const COMPACT_BYTES: usize = 16 << 10;
 
+/// A longer first argument is not located ahead. It is more likely a script or a message than a key, and slow to hash.
+const LOCATED_BYTES_MAX: usize = 512;
 /// How many requests are parsed before the first of them is executed.
 const AHEAD_MAX: usize = 32;
 /// The argument ranges of a request are copied from the parser to `ranges` only if it has at most this many arguments.
@@ -164,7 +166,7 @@ impl Input {
         for request in &mut self.ahead {
             let Some((own, tail)) = ranges.split_at_checked(request.args.unwrap_or(0)) else { return };
             let key = own.get(1).and_then(|key| self.buf.get(start..)?.get(key.clone()));
-            request.located = key.map(&locate);
+            request.located = key.filter(|key| key.len() <= LOCATED_BYTES_MAX).map(&locate);
             (start, ranges) = (start.saturating_add(request.len), tail);
         }
     }
