@@ -207,9 +207,7 @@ pub(crate) fn keys(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
 }
 
 pub(crate) fn dbsize(txn: &mut Txn<'_>, _: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    let mut keys = 0;
-    txn.count_keys(|_, count| keys += count)?;
-    reply.count(keys);
+    reply.count(txn.key_count()?);
     Ok(())
 }
 

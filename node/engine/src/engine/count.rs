@@ -162,6 +162,17 @@ impl Txn<'_> {
         if reads_published { self.check_visit() } else { Ok(()) }
     }
 
+    /// How many keys the selected database has in the owned slots.
+    pub(crate) fn key_count(&mut self) -> Result<usize, CommandError> {
+        let (engine, mut keys) = (self.engine, 0);
+        let total = || engine.lanes.published_counts().total(self.db, |number| engine.slots.own_in(number));
+        let Some((total, seq)) = self.may_read_published().then(total).flatten() else {
+            return self.count_keys(|_, count| keys += count).map(|()| keys);
+        };
+        self.visited_seq = self.visited_seq.max(seq);
+        self.check_visit().map(|()| total)
+    }
+
     /// The slots in which the selected database may have keys.
     pub(crate) fn candidate_slots(&mut self) -> Result<CandidateSlots, CommandError> {
         if !self.may_read_published() {

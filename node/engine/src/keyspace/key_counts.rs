@@ -105,7 +105,7 @@ impl SharedCounts {
 /// The counts of all lanes, each as of the last time that the lane was unlocked.
 #[derive(Debug)]
 pub(crate) struct PublishedCounts {
-    lanes: Box<[LaneCounts]>,
+    lanes: Box<[LaneCounts; LANE_COUNT]>,
     /// The slots whose shared table is not empty, one bit each in slot order.
     slots: Box<[AtomicU64; SLOT_WORDS]>,
 }
@@ -122,7 +122,7 @@ struct LaneCounts {
 
 impl PublishedCounts {
     pub(crate) fn new() -> Self {
-        let lanes = (0..LANE_COUNT).map(|_| LaneCounts::default()).collect();
+        let lanes = Box::new(std::array::from_fn(|_| LaneCounts::default()));
         Self { lanes, slots: Box::new([const { AtomicU64::new(0) }; SLOT_WORDS]) }
     }
 
@@ -137,6 +137,18 @@ impl PublishedCounts {
         let packed = lane.by_db.get(index_of(db))?.load(Ordering::Acquire);
         let counts = KeyCounts { keys: packed as u32, volatile: (packed >> u32::BITS) as u32 };
         (had_only_own && has_only_own()).then(|| (counts, Seq(lane.seq.load(Ordering::Relaxed))))
+    }
+
+    /// The number of keys that [`get`](Self::get) gives for all lanes together, and the latest of its records.
+    pub(crate) fn total(&self, db: Database, among: impl Fn(usize) -> LaneSlots) -> Option<(usize, Seq)> {
+        let (mut keys, mut seq, mut foreign) = (0, 0, 0);
+        for (number, lane) in self.lanes.iter().enumerate() {
+            let occupied = lane.occupied.load(Ordering::Acquire);
+            keys += lane.by_db.get(index_of(db))?.load(Ordering::Acquire) as u32 as usize;
+            foreign |= (occupied | lane.occupied.load(Ordering::Acquire)) & !among(number).bits();
+            seq = seq.max(lane.seq.load(Ordering::Relaxed));
+        }
+        (foreign == 0).then_some((keys, Seq(seq)))
     }
 
     /// The slots that may have keys of the databases 0 to 15, and the record that must be committed before a client
