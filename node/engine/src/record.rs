@@ -131,6 +131,11 @@ impl<'a> Change<'a> {
             Self::PutExtended { value, expires_at, extension }
         }
     }
+
+    /// Whether it adds or sets an element of a hash, set, sorted set or list.
+    pub(crate) fn adds_element(&self) -> bool {
+        matches!(self, Self::HashSet { .. } | Self::SetAdd { .. } | Self::ZSet { .. } | Self::ListInsert { .. })
+    }
 }
 
 /// Gives the key `to` the whole entry of another key, which exists: its value, expiry and extension.
@@ -332,6 +337,26 @@ impl<'a> Iterator for Effects<'a> {
 }
 
 impl<'a> Effects<'a> {
+    /// Whether the next effect [adds an element](Change::adds_element) to the key of the last one.
+    #[inline]
+    pub(crate) fn continues_elements(&self) -> bool {
+        let adds = |op| matches!(op, op::HASH_SET | op::SET_ADD | op::Z_SET | op::LIST_INSERT);
+        self.rest.first().is_some_and(|tagged| adds(tagged ^ SAME_KEY))
+    }
+
+    /// Takes the changes for which [`continues_elements`](Self::continues_elements) holds. A malformed one is left as
+    /// the next effect's error.
+    pub(crate) fn further_elements(&mut self) -> impl Iterator<Item = Change<'a>> {
+        std::iter::from_fn(move || {
+            let tagged = self.continues_elements().then(|| take_u8(&mut self.rest))??;
+            let change = read_change(tagged ^ SAME_KEY, &mut self.rest).ok().flatten();
+            if change.is_none() {
+                (self.rest, self.bad) = (&[], Some(BadRecord::Short));
+            }
+            change
+        })
+    }
+
     fn read(&mut self) -> Result<Effect<'a>, BadRecord> {
         let rest = &mut self.rest;
         let tagged = take_u8(rest).ok_or(BadRecord::Short)?;

@@ -101,8 +101,11 @@ pub(crate) fn restore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
     let is_live = at.is_none_or(|at| at > now);
     txn.clear_destination(&key, is_live);
     if is_live {
-        for effect in effects(decoded.content()) {
-            if let Ok(Effect::Keyed { change, .. }) = effect {
+        let mut changes = effects(decoded.content());
+        while let Some(Ok(Effect::Keyed { change, .. })) = changes.next() {
+            if change.adds_element() {
+                txn.add_elements(&key, [change].into_iter().chain(changes.further_elements()), |change| *change);
+            } else {
                 txn.apply(&key, &change);
             }
         }

@@ -237,10 +237,7 @@ fn store_combined(txn: &mut Txn<'_>, args: &[&[u8]], operation: Operation, reply
     let to = txn.key(to);
     txn.clear_destination(&to, !members.is_empty());
     reply.count(members.len());
-    // Consume the vector so that each member is freed as soon as it is stored, since there may be many.
-    for member in members {
-        txn.apply(&to, &Change::SetAdd { member: &member });
-    }
+    txn.add_elements(&to, members, |member| Change::SetAdd { member });
     Ok(())
 }
 

@@ -217,8 +217,10 @@ fn sort_elements(txn: &mut Txn<'_>, args: &[&[u8]], may_store: bool, reply: &mut
     } else if options.descending && !is_set {
         elements.reverse();
     }
-    let elements = elements.get(options.limit(elements.len())).unwrap_or_default();
-    options.get.iter().try_for_each(|get| get.load_cold(txn, options.home, elements))?;
+    let selected = options.limit(elements.len());
+    elements.truncate(selected.end);
+    elements.drain(..selected.start);
+    options.get.iter().try_for_each(|get| get.load_cold(txn, options.home, &elements))?;
     let values = elements.iter().flat_map(|element| {
         let patterns = if options.get.is_empty() { &[Pattern::Element] } else { options.get.as_slice() };
         patterns.iter().map(move |pattern| (*pattern, element))
@@ -236,15 +238,13 @@ fn sort_elements(txn: &mut Txn<'_>, args: &[&[u8]], may_store: bool, reply: &mut
     let values = values.map(|(pattern, element)| {
         pattern.with_value(txn, options.home, element, |value| budget.copy(value.unwrap_or_default()))
     });
-    let values: Vec<Vec<u8>> = values.collect::<Result<_, _>>()?;
+    let values: Vec<Vec<u8>> = if options.get.is_empty() { elements } else { values.collect::<Result<_, _>>()? };
     // In the replication record, each value also needs an operation code, an index and a length.
     txn.reserve_result(values.len(), values.iter().map(|value| value.len() + 12).sum())?;
     let to = txn.key(to);
     txn.clear_destination(&to, !values.is_empty());
     reply.count(values.len());
-    for (index, value) in (0..).zip(values) {
-        txn.apply(&to, &Change::ListInsert { index, value: &value });
-    }
+    txn.add_elements(&to, (0..).zip(values), |(index, value)| Change::ListInsert { index: *index, value });
     Ok(())
 }
 

@@ -143,10 +143,7 @@ pub(super) fn store(
     txn.reserve_result(members.len(), members.iter().map(|(member, _)| member.len() + 12).sum())?;
     reply.count(members.len());
     txn.clear_destination(to, !members.is_empty());
-    // Consume the vector so that each member is freed as soon as it is stored, since there may be many.
-    for (member, score) in members {
-        txn.apply(to, &Change::ZSet { member: &member, score });
-    }
+    txn.add_elements(to, members, |(member, score)| Change::ZSet { member, score: *score });
     Ok(())
 }
 

@@ -124,8 +124,9 @@ impl Engine {
             let same = previous.filter(|previous| std::ptr::eq(previous.bytes, key));
             *previous.insert(same.unwrap_or_else(|| Key::new(self.seed, db, key)))
         };
-        let mut has_deferred = false;
-        for (number, effect) in record::effects(content).enumerate() {
+        let (mut effects, mut has_deferred) = (record::effects(content), false);
+        for number in 0_usize.. {
+            let Some(effect) = effects.next() else { break };
             if std::mem::take(&mut has_deferred) {
                 lanes.iter_mut().for_each(|lane| _ = lane.catch_up());
             }
@@ -189,6 +190,11 @@ impl Engine {
                         self.load_for_record(lane, &key, now).map_err(|UnreadableValue| BadRecord::Unreadable)?;
                     }
                     lane.apply(&key, &change, now)?;
+                    while effects.continues_elements() && change.adds_element() {
+                        let elements = effects.further_elements().take(EFFECTS_PER_STEP);
+                        lane.add_elements(&key, now, elements, |change| *change)?;
+                        self.steps_applied.fetch_add(1, Ordering::Relaxed);
+                    }
                     // Do not replay deletions in the hit ratio simulation: a deletion may be an eviction, which a
                     // larger cache would not have needed.
                     if !matches!(change, Change::Del) {

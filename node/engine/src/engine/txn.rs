@@ -196,6 +196,29 @@ impl<'e> Txn<'e> {
         if is_bucket(key.db) { self.apply_in_bucket(key, change) } else { self.apply_verbatim(key, change) }
     }
 
+    /// Like [`apply`](Self::apply) for each of many changes that [add an element](Change::adds_element), but cheaper.
+    /// Each element is dropped as soon as it is stored.
+    pub(crate) fn add_elements<T>(
+        &mut self,
+        key: &Key<'_>,
+        elements: impl IntoIterator<Item = T>,
+        change_of: impl Fn(&T) -> Change<'_>,
+    ) {
+        let (mut elements, now) = (elements.into_iter().peekable(), self.clock);
+        // The first change creates the key and notifies clients. A rollback needs the inverse of each change.
+        let one_by_one = if self.savepoint.is_some() { usize::MAX } else { 1 };
+        elements.by_ref().take(one_by_one).for_each(|element| self.apply(key, &change_of(&element)));
+        let Some(first) = self.first.as_mut().filter(|_| elements.peek().is_some()) else { return };
+        let mut record = std::mem::take(&mut first.record);
+        let log = |element: &T| record.push(&Effect::Keyed { db: key.db, key: key.bytes, change: change_of(element) });
+        let added = self.lane_mut(key).add_elements(key, now, elements.inspect(log), &change_of);
+        debug_assert!(added.is_ok(), "an element does not fit {key:?}");
+        if let Some(first) = &mut self.first {
+            first.record = record;
+        }
+        self.engine.hit_curves.record_write(key, || self.lane(key).entry(key), now);
+    }
+
     pub(super) fn apply_verbatim(&mut self, key: &Key<'_>, change: &Change<'_>) {
         let now = self.now;
         let lane = self.lane_mut(key);

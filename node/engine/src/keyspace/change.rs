@@ -99,6 +99,24 @@ impl Lane {
         }
     }
 
+    /// Applies changes that [add elements](Change::adds_element), directly after [`apply`](Self::apply) has applied one
+    /// to the same key. The entry is found and measured only once.
+    pub(crate) fn add_elements<T>(
+        &mut self,
+        key: &Key<'_>,
+        now: UnixMs,
+        mut elements: impl Iterator<Item = T>,
+        change_of: impl Fn(&T) -> Change<'_>,
+    ) -> Result<(), BadRecord> {
+        let (seed, mut fits) = (self.seed, false);
+        self.change_present(key, now, |entry| {
+            fits = elements.all(|element| entry.change_collection(seed, &change_of(&element)));
+            // The elements before one that does not fit must be counted.
+            Ok(())
+        })?;
+        fits.then_some(()).ok_or(BadRecord::Diverged)
+    }
+
     /// Applies a change that adds an element to a collection. If the key is absent, starts from an empty one of `kind`.
     fn grow(&mut self, key: &Key<'_>, now: UnixMs, kind: Kind, change: &Change<'_>) -> Result<(), BadRecord> {
         let seed = self.seed;
