@@ -8,7 +8,7 @@ use crate::client::StopAfter;
 use crate::load::{LIMITER, LIMITER_SHA, Load, Request};
 use crate::results::Measure;
 use crate::servers::{Kind, Programs, Server, ServerConfig};
-use crate::{copy_check, cpu, disk, generators, latency, memory, one_address, stress, sweep, traces, training};
+use crate::{copy_check, cpu, disk, generators, latency, memory, one_address, shapes, stress, sweep, traces, training};
 
 pub(crate) const CONNECTIONS: usize = 50;
 /// Ringmaster without a replica, and its competitors with one thread.
@@ -23,7 +23,7 @@ pub(crate) struct Benchmark {
     pub(crate) run: fn(&Bench<'_>) -> anyhow::Result<Vec<Measure>>,
 }
 
-pub(crate) const BENCHMARKS: [Benchmark; 29] = [
+pub(crate) const BENCHMARKS: [Benchmark; 30] = [
     Benchmark { name: "strings", is_default: true, run: cpu::strings },
     Benchmark { name: "commands", is_default: true, run: cpu::commands },
     Benchmark { name: "valkey-benchmark", is_default: true, run: generators::valkey_benchmark },
@@ -50,6 +50,7 @@ pub(crate) const BENCHMARKS: [Benchmark; 29] = [
     Benchmark { name: "one-address", is_default: false, run: one_address::run },
     Benchmark { name: "copy-check", is_default: false, run: copy_check::run },
     Benchmark { name: "plain", is_default: false, run: cpu::plain },
+    Benchmark { name: "shapes", is_default: false, run: shapes::run },
     Benchmark { name: "sweep", is_default: false, run: sweep::run },
     Benchmark { name: "sweep-check", is_default: false, run: sweep::check },
     Benchmark { name: "training", is_default: false, run: training::run },

@@ -26,6 +26,7 @@ mod ports;
 mod report;
 mod results;
 mod servers;
+mod shapes;
 mod stress;
 mod sweep;
 mod traces;
