@@ -453,7 +453,9 @@ impl Engine {
         let runs_scripts = queued.iter().any(|command| command.spec.flags.has(Flags::SCRIPT));
         let _running =
             (runs_scripts || suspend.is_some()).then(|| script::RunningGuard::begin(&self.lanes.suspensions));
-        let (mut numbers, mut needs_all_lanes) = (Vec::with_capacity(queued.len()), false);
+        let may_use_any_key = runs_scripts && ctx.db.slot().is_none();
+        let mut needs_all_lanes = may_use_any_key && self.queued_scripts_need_all_lanes(ctx.db, queued);
+        let mut numbers = Vec::with_capacity(queued.len());
         for command in queued {
             if let Some(slot) = ctx.db.slot() {
                 numbers.extend((command.spec.accesses_data() || command.changes_scripts()).then(|| lane_of(slot)));
@@ -464,8 +466,8 @@ impl Engine {
                 numbers.push(0);
             }
             match self.lanes_of(ctx.db, command.spec, command.args) {
-                // A script may use any key: see `script`.
-                Ok(_) if command.spec.flags.has(Flags::SCRIPT) => needs_all_lanes = true,
+                // A script may use any key. With lane 0, it can lock other lanes later: see `script::locking`.
+                Ok(lanes) if command.spec.flags.has(Flags::SCRIPT) => numbers.extend(lanes.numbers().chain([0])),
                 Ok(Lanes::None) if access_of(command.spec).is_some() => needs_all_lanes = true,
                 Ok(lanes) => numbers.extend(lanes.numbers()),
                 Err(_) => needs_all_lanes = true,
@@ -482,7 +484,8 @@ impl Engine {
         if txn.holds_lanes() && !txn.request_access(if writes { Access::Write } else { Access::Read }) {
             return ExecOutcome::NotPermitted;
         }
-        if watches.iter().any(|watch| self.slots.of(watch.slot) == SlotState::Parked) {
+        let is_parked = |watch: &Watch| self.slots.of(watch.slot) == SlotState::Parked;
+        if may_use_any_key && self.slots.has_parked() || watches.iter().any(is_parked) {
             return ExecOutcome::NotPermitted;
         }
         let growing = queued.iter().filter(|command| command.spec.flags.has(Flags::DENYOOM));

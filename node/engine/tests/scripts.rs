@@ -4,9 +4,9 @@ use std::sync::mpsc;
 use crate::common::{NOW, always, engine, replicate, run};
 use ringmaster_engine::{
     Access, CacheChange, CallOutcome, Ctx, Cursor, Engine, EngineConfig, Eviction, ExecOutcome, Handler, Keys,
-    ReplyBuf, ScriptCall, ScriptTxn, TxnCommand, commands, lookup, script_id,
+    QueuedScript, ReplyBuf, ScriptCall, ScriptTxn, TransactionHooks, TxnCommand, commands, lookup, script_id,
 };
-use ringmaster_ring::{DATABASES, Database, Seq};
+use ringmaster_ring::{DATABASES, Database, RingEpoch, Seq, SlotRange};
 
 const BODY: &[u8] = b"return 1";
 
@@ -347,6 +347,29 @@ fn without_cluster_mode_a_script_locks_the_lanes_of_other_keys_when_it_uses_them
     }
 }
 
+#[test]
+fn a_transaction_locks_all_lanes_for_its_scripts_only_if_it_is_long_or_may_bring_a_new_body() {
+    for (name, len, locked) in [("evalsha", 2, "ab"), ("evalsha", 63, "ab"), ("evalsha", 64, "abc"), ("eval", 2, "abc")]
+    {
+        let (primary, copy) = (engine_without_cluster_mode(), engine_without_cluster_mode());
+        let mut queued = vec![TxnCommand { spec: lookup(b"incr").unwrap(), args: &[b"incr", b"b"] }; len];
+        let args = [name.as_bytes(), b"script", b"0"];
+        queued[1] = TxnCommand { spec: lookup(args[0]).unwrap(), args: &args };
+        let mut script = |queued: QueuedScript<'_, '_>, _: &TxnCommand<'_>, reply: &mut ReplyBuf| {
+            queued.run(&COMPUTING, &mut |txn, reply| _ = call(txn, "INCR a", reply), reply);
+        };
+        let mut hooks =
+            TransactionHooks { session: &mut |_, _| None, script: Some(&mut script), suspend: None, on_reply: None };
+        let mut reply = ReplyBuf::default();
+        let executed = primary.execute_transaction_with(&queued, &[], &ctx(), &mut hooks, &mut reply);
+        assert_eq!(executed, ExecOutcome::Replied { after: Seq(1), wrote: true });
+        assert!(!reply.as_bytes().contains(&b'-'));
+        assert_eq!(keys_locked_for_last_record(&primary), locked);
+        replicate(&primary, &copy);
+        assert_eq!(run(&copy, "MGET a b"), run(&primary, "MGET a b"));
+    }
+}
+
 /// Runs `work` while another thread's command holds the lane of `b`. That command ends when `work` calls its argument.
 fn while_b_is_locked(engine: &Engine, work: impl FnOnce(&dyn Fn())) {
     let ((locked, has_locked), (release, is_released)) = (mpsc::channel(), mpsc::channel::<()>());
@@ -368,7 +391,7 @@ fn a_script_that_may_write_waits_for_a_busy_lane_and_the_next_script_starts_with
         let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
             call(txn, "INCR a", reply);
             let incr = lookup(b"incr").unwrap();
-            txn.call_or_wait(incr, &[b"incr", b"b"], reply, |_| false);
+            assert_eq!(txn.call_or_wait(incr, &[b"incr", b"b"], reply, |_| false), CallOutcome::LaneBusy);
             txn.call_or_wait(incr, &[b"incr", b"b"], reply, |txn| {
                 txn.suspend();
                 release();
@@ -378,29 +401,38 @@ fn a_script_that_may_write_waits_for_a_busy_lane_and_the_next_script_starts_with
         };
         engine.execute_script(&COMPUTING, &ctx(), &mut script, &mut reply);
     });
-    assert_eq!(reply.take(), b":1\r\n-ERR the script was stopped while it waited for a key\r\n:2\r\n");
+    assert_eq!(reply.take(), b":1\r\n:2\r\n");
     engine.execute_script(&COMPUTING, &ctx(), &mut |txn, reply| _ = call(txn, "INCR a", reply), &mut reply);
     assert_eq!(keys_locked_for_last_record(&engine), "abc");
 }
 
 #[test]
-fn a_read_only_or_stopped_script_restarts_instead_of_waiting_for_a_busy_lane() {
-    for access in [Access::Read, Access::Write] {
-        let (engine, mut reply, mut called) = (engine_without_cluster_mode(), ReplyBuf::default(), Vec::new());
-        while_b_is_locked(&engine, |release| {
-            let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
-                call(txn, "EXISTS a", reply);
-                called.push(txn.call_or_wait(lookup(b"get").unwrap(), &[b"get", b"b"], reply, |_| {
-                    assert_eq!(access, Access::Write);
-                    false
-                }));
-                release();
-            };
-            engine.execute_script(&ScriptCall { access, ..COMPUTING }, &ctx(), &mut script, &mut reply);
-        });
-        assert_eq!(called, [CallOutcome::NeedsLanes, CallOutcome::Replied]);
-        assert_eq!(reply.take(), b":0\r\n$1\r\n1\r\n");
-    }
+fn a_read_only_script_restarts_instead_of_waiting_for_a_busy_lane() {
+    let (engine, mut reply, mut called) = (engine_without_cluster_mode(), ReplyBuf::default(), Vec::new());
+    while_b_is_locked(&engine, |release| {
+        let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
+            call(txn, "EXISTS a", reply);
+            called.push(txn.call_or_wait(lookup(b"get").unwrap(), &[b"get", b"b"], reply, |_| panic!("it waits")));
+            release();
+        };
+        engine.execute_script(&ScriptCall { access: Access::Read, ..COMPUTING }, &ctx(), &mut script, &mut reply);
+    });
+    assert_eq!(called, [CallOutcome::NeedsLanes, CallOutcome::Replied]);
+    assert_eq!(reply.take(), b":0\r\n$1\r\n1\r\n");
+}
+
+#[test]
+fn in_cluster_mode_a_script_locks_on_demand_unless_a_slot_is_paused() {
+    let engine = engine();
+    let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
+        ["INCR a", "INCR b"].into_iter().for_each(|line| assert_eq!(call(txn, line, reply), CallOutcome::Replied));
+    };
+    let mut execute = || engine.execute_script(&COMPUTING, &ctx(), &mut script, &mut ReplyBuf::default());
+    assert_eq!(execute(), ExecOutcome::Replied { after: Seq(1), wrote: true });
+    assert_eq!(keys_locked_for_last_record(&engine), "ab");
+    let (served, paused) = (SlotRange::new(1, 16_383).unwrap(), SlotRange::new(0, 0).unwrap());
+    engine.slots().set(RingEpoch(1), &[served], &[paused]);
+    assert_eq!(execute(), ExecOutcome::NotPermitted);
 }
 
 #[test]

@@ -72,6 +72,8 @@ pub enum HostReply {
     Replied,
     /// The script stops immediately, and its reply is discarded.
     Abandon,
+    /// As [`Tick::Abort`]. The command has not run.
+    Abort(&'static str),
 }
 
 /// The server side of a script: executes its commands, and decides whether it may continue.
@@ -486,6 +488,10 @@ impl State {
             None => reply_buf.error("ERR redis.call() can only be called inside a script invocation"),
             Some(HostReply::Replied) => {}
             Some(HostReply::Abandon) => self.abandon(),
+            Some(HostReply::Abort(reason)) => {
+                self.abort_reason.set(Some(reason));
+                reply_buf.error(&format!("ERR {reason}"));
+            }
         }
         if reply_buf.is_too_long() {
             self.record_error(OUT_OF_MEMORY.as_bytes());

@@ -282,7 +282,7 @@ impl ScriptTxn<'_, '_> {
         // A slot that is paused for migration may already be served by another shard. Restarting the script with all
         // lanes makes it wait until the slot's owner is known.
         let is_in_doubt = |slot: Slot| Some(slot) != self.declared && self.engine.slots.of(slot) == SlotState::Parked;
-        let waits = self.txn.slot.is_some_and(is_in_doubt);
+        let waits = self.locking == Locking::Fixed && self.txn.slot.is_some_and(is_in_doubt);
         if self.locking != Locking::All && (waits || !lanes.numbers().all(|number| self.lock_lane(number))) {
             return self.lacks_lane();
         }
@@ -359,7 +359,8 @@ impl Engine {
         loop {
             let lanes = locking.first_lanes(ctx.db, call.keys);
             let Ok(mut txn) = self.begin_unless_busy(lanes, ctx) else { return ExecOutcome::NotPermitted };
-            if txn.holds_lanes() && !txn.request_access(call.access) {
+            let awaits_slots = locking == Locking::OnDemand && self.slots.has_parked();
+            if awaits_slots || txn.holds_lanes() && !txn.request_access(call.access) {
                 return ExecOutcome::NotPermitted;
             }
             let writes = call.access == Access::Write;

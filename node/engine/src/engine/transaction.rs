@@ -68,10 +68,14 @@ pub struct QueuedScript<'t, 'e> {
 }
 
 impl QueuedScript<'_, '_> {
-    /// Runs a script. It cannot lock more lanes, so a command on a key in another lane is an error.
+    /// Runs a script. The transaction holds all lanes, or the one lane of its bucket, or lane 0.
     pub fn run(self, call: &ScriptCall<'_>, script: ScriptFn<'_>, reply: &mut ReplyBuf) {
         let (start, db) = (reply.len(), self.txn.db);
-        let locking = if self.txn.held().count() == LANE_COUNT { Locking::All } else { Locking::Fixed };
+        let locking = match db.slot() {
+            Some(_) => Locking::Fixed,
+            None if self.txn.held().count() == LANE_COUNT => Locking::All,
+            None => Locking::OnDemand,
+        };
         let memory_check = self.engine.check_room_for_queued_script(self.txn);
         if !self.engine.run_script(self.txn, call, memory_check, (locking, false), script, reply) {
             reply.truncate(start);

@@ -11,6 +11,7 @@ impl Host for Echo {
         match args {
             [b"reply", encoded] => reply.raw(encoded),
             [b"abandon"] => return HostReply::Abandon,
+            [b"abort"] => return HostReply::Abort("stopped"),
             args => {
                 reply.array(args.len());
                 args.iter().for_each(|arg| reply.bulk(arg));
@@ -249,6 +250,13 @@ fn a_script_leaves_no_state_behind() {
     assert_eq!(run("return tostring(loadstring('\\27Lua'))"), "$3\r\nnil\r\n");
     assert_eq!(run("return ('x'):upper()"), "$1\r\nX\r\n");
     assert_ne!(run("return math.random(2^30)"), run("return math.random(2^30)"));
+}
+
+#[test]
+fn a_script_that_its_host_stops_in_a_command_can_run_no_other() {
+    let body = "redis.pcall('abort') pcall(redis.call, 'abort') return redis.pcall('set', 'k', 'v')";
+    let reply = run_against(&mut Echo, &interpreter(), body, &[], Protocol::Resp2);
+    assert!(reply.starts_with("-ERR stopped"), "{reply}");
 }
 
 #[test]

@@ -8,8 +8,12 @@
 //!   lanes. A pass over the lanes, such as [`Engine::barrier`], cannot get ahead of the script either.
 //! - A command or a transaction may be waiting for a lane of the script. Polling counts as running, so the script is
 //!   suspended after a time slice. Then the holder gives up, as it does for any suspended script.
-//! - A replica blocks on lanes to apply a record. Only read-only scripts run there, which restart and do not wait.
-//! - Imports and restores block on lanes too. Imports need cluster mode, and no script runs during a restore.
+//! - A replica blocks on lanes to apply a record. Only read-only scripts run there, which restart and do not wait. In a
+//!   transaction they hold all lanes.
+//! - Imports and restores take lane 0 before they block on one lane while holding another.
+//!
+//! Like a script with all lanes, it does not start while a slot is paused for migration. A slot that is paused later
+//! moves only after a barrier, and so after the script.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -18,7 +22,7 @@ use ringmaster_ring::Database;
 
 use super::{CallOutcome, ScriptCall, ScriptTxn, lanes_of_keys};
 use crate::commands::CommandError;
-use crate::engine::{Engine, Lanes};
+use crate::engine::{COMMANDS_PER_SUSPEND_CHECK, Engine, Lanes, TxnCommand, access_of};
 use crate::keyspace::{LANE_COUNT, is_bucket, lane_of};
 use crate::permit::Access;
 use crate::resp::ReplyBuf;
@@ -77,9 +81,8 @@ impl Contention {
 impl Engine {
     /// How a script outside a transaction locks lanes in its first run.
     pub(super) fn locking_of(&self, call: &ScriptCall<'_>, db: Database) -> Locking {
-        if self.cluster_mode {
-            let needs_all = call.access == Access::Write && !call.uses_only_declared_keys;
-            return if needs_all { Locking::All } else { Locking::Fixed };
+        if self.cluster_mode && (call.access != Access::Write || call.uses_only_declared_keys) {
+            return Locking::Fixed;
         }
         // A new body is cached before its record is appended, so no other script may find it meanwhile.
         if call.new_body.is_some() || self.scripts_need_all_lanes(db) {
@@ -93,7 +96,18 @@ impl Engine {
         }
     }
 
-    /// With cluster mode off: whether every script in this database starts with all lanes at present.
+    /// Whether a transaction must lock all lanes for its scripts. If not, they lock lanes on demand.
+    pub(in crate::engine) fn queued_scripts_need_all_lanes(&self, db: Database, queued: &[TxnCommand<'_>]) -> bool {
+        // A long transaction may be suspended between its commands, and marks its lanes only the first time. EVAL may
+        // bring a new body.
+        queued.len() >= COMMANDS_PER_SUSPEND_CHECK
+            || queued.iter().any(|command| matches!(command.spec.name, "eval" | "eval_ro"))
+            || queued.iter().all(|command| access_of(command.spec) != Some(Access::Write))
+            || self.scripts_need_all_lanes(db)
+            || self.lanes.suspensions.contention.count_start()
+    }
+
+    /// Whether no script in this database may lock lanes on demand at present.
     fn scripts_need_all_lanes(&self, db: Database) -> bool {
         // A bucket's limits apply to all its lanes together, so other clients' writes could make a script exceed them.
         // If long scripts could overlap without end, a request that needs all lanes would never get them.
@@ -104,6 +118,7 @@ impl Engine {
 impl ScriptTxn<'_, '_> {
     /// Like [`call`](Self::call), but waits while a lane is busy. Meanwhile it calls `pause` repeatedly, which must
     /// [`suspend`](Self::suspend) the script at the end of its time slice, and returns whether the script may continue.
+    /// If it may not, the outcome is [`CallOutcome::LaneBusy`], and the caller must stop the script.
     pub fn call_or_wait(
         &mut self,
         spec: &CommandSpec,
@@ -114,11 +129,6 @@ impl ScriptTxn<'_, '_> {
         loop {
             match self.call(spec, args, reply) {
                 CallOutcome::LaneBusy if pause(self) => std::thread::sleep(POLL_INTERVAL),
-                CallOutcome::LaneBusy if self.is_standalone && !self.wrote => return self.restart(),
-                CallOutcome::LaneBusy => {
-                    reply.error("ERR the script was stopped while it waited for a key");
-                    return CallOutcome::Replied;
-                }
                 outcome => return outcome,
             }
         }

@@ -287,9 +287,19 @@ impl ScriptHost<'_, '_, '_, '_> {
                     }
                 };
                 track_reads(false);
+                let mut tick = Tick::Continue;
                 let called = self.txn.call_or_wait(spec, args, reply, |txn| {
-                    self.supervisor.tick(txn, self.memory_bytes) == Tick::Continue
+                    tick = self.supervisor.tick(txn, self.memory_bytes);
+                    tick == Tick::Continue
                 });
+                match tick {
+                    Tick::Continue => {}
+                    Tick::Abort(reason) => return HostReply::Abort(reason),
+                    Tick::Abandon => {
+                        self.is_abandoned = true;
+                        return HostReply::Abandon;
+                    }
+                }
                 if is_flush(spec, args) && reply.as_bytes().get(mark) == Some(&b'+') {
                     // Slots migrate only in cluster mode, where a script cannot select another database.
                     self.effects.flushed = Some(Flush::of(spec, self.txn.db()).and(self.effects.flushed));
@@ -329,6 +339,7 @@ impl Host for ScriptHost<'_, '_, '_, '_> {
         match outcome {
             HostReply::Replied => self.calls.record(self.thread, args, reply, mark),
             HostReply::Abandon => self.calls = ScriptCalls::default(),
+            HostReply::Abort(_) => {}
         }
         outcome
     }
