@@ -98,10 +98,10 @@ impl Engine {
 
     /// Whether a transaction must lock all lanes for its scripts. If not, they lock lanes on demand.
     pub(in crate::engine) fn queued_scripts_need_all_lanes(&self, db: Database, queued: &[TxnCommand<'_>]) -> bool {
-        // A long transaction may be suspended between its commands, and marks its lanes only the first time. EVAL may
-        // bring a new body.
+        // A long transaction may be suspended between its commands, and marks its lanes only the first time. EVAL and
+        // SCRIPT LOAD may bring a new body.
         queued.len() >= COMMANDS_PER_SUSPEND_CHECK
-            || queued.iter().any(|command| matches!(command.spec.name, "eval" | "eval_ro"))
+            || queued.iter().any(|command| matches!(command.spec.name, "eval" | "eval_ro") || command.changes_scripts())
             || queued.iter().all(|command| access_of(command.spec) != Some(Access::Write))
             || self.scripts_need_all_lanes(db)
             || self.lanes.suspensions.contention.count_start()
