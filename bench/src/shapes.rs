@@ -16,8 +16,8 @@ use crate::usage::rss_bytes;
 const BATCH_ITEMS: u64 = 2_000;
 
 /// Each shape's name, its number of items, which take about 30 MB, and the arguments of the `redis.call` that adds item
-/// `i`. In them, `k` is `i` with twelve digits, `key(n)` changes after every `n` items, and `fields(n)` gives `n` fields
-/// with the value `k`.
+/// `i`. In them, `k` is `i` with twelve digits, `key(n)` changes after every `n` items, and `fields(n)` gives `n`
+/// fields with the value `k`.
 const SHAPES: [(&str, u64, &str); 15] = [
     ("counter", 1_000_000, "'incr', key(1)"),
     ("string of 300 bytes with an expiry", 100_000, "'set', key(1), string.rep('v', 300), 'ex', 900"),

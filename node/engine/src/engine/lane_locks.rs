@@ -134,7 +134,7 @@ impl LaneLocks {
                 Err(busy) => drop(self.lock(busy)),
             }
         }
-        // Lane 0 keeps out a script that locks on demand, which could wait for one of these lanes while it holds another.
+        // Lane 0 keeps out a script that locks on demand, which could wait for one of these lanes and hold another.
         let _first = (numbers.first() != Some(&0)).then(|| self.lock(0));
         numbers.iter().filter_map(|number| self.lock(*number)).collect()
     }
