@@ -117,7 +117,7 @@ fn both_copies_release_the_memory_of_every_type_when_nine_tenths_are_deleted() {
         ("HSETEX h% EX 9000 FIELDS 1 f# *", "HDEL h% f#", 600, 100_000),
         ("SADD s% *#", "SREM s% *#", 600, 100_000),
         ("ZADD z% # *#", "ZREM z% *#", 600, 100_000),
-        ("RPUSH l# * * *", "DEL l#", 200, 80_000),
+        ("RPUSH l# * * *", "DEL l#", 200, 100_000),
         ("XADD x% #-1 f *", "XDEL x% #-1", 600, 100_000),
     ];
     for (add, delete, value_bytes, count) in types {
