@@ -137,7 +137,13 @@ impl RestoreJob {
             Some(Instant::now() + if result.is_some() { FAILURE_RESTART_DELAY } else { CRASH_RESTART_DELAY });
         match result {
             Some(JobReport::Done(figures)) => {
-                Ok(format!("Restored about {} from {url}.", counted(figures.keys, "key")))
+                let restored = format!("Restored about {} from {url}.", counted(figures.keys, "key"));
+                // A quick import can end before a report with its warnings was shown.
+                let shown = self.shown.iter().filter_map(|line| line.strip_prefix("Warning: "));
+                Ok(match shown.fold(figures.warning, |rest, warning| rest.replace(warning, "")).trim() {
+                    "" => restored,
+                    missed => format!("{restored} Warning: {missed}"),
+                })
             }
             Some(JobReport::Failed { reason, message }) if self.is_import => bail!("{reason}: {message}"),
             Some(JobReport::Failed { reason, message }) => {
