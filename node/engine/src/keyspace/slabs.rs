@@ -367,6 +367,9 @@ mod tests {
             .filter_map(|bytes| pool_of(Layout::from_size_align(bytes, 8).unwrap()))
             .map(|(pool, cell)| (std::ptr::from_ref(pool), cell))
             .collect();
+        if !HAS_SLABS {
+            return assert!(cells.is_empty());
+        }
         assert!(cells.iter().map(|(_, cell)| *cell).eq([24, 40, 56, 72, 88, 104, 120]));
         assert_eq!(cells.iter().map(|(pool, _)| *pool).collect::<BTreeSet<_>>().len(), POOL_COUNT);
         assert!(pool_of(Layout::from_size_align(88, 16).unwrap()).is_none());
