@@ -169,12 +169,8 @@ impl ScriptTxn<'_, '_> {
         if self.wrote {
             return Err(CommandError::Other("ERR this command must come before the first write of a script"));
         }
-        Ok(self.restart())
-    }
-
-    fn restart(&mut self) -> CallOutcome {
         self.needs_lanes = true;
-        CallOutcome::NeedsLanes
+        Ok(CallOutcome::NeedsLanes)
     }
 
     fn try_add_lane(&mut self, number: usize) -> bool {

@@ -40,23 +40,36 @@ impl ValueScan<'_> {
         elements: impl Iterator<Item = (P, E)>,
         write: impl Fn(&mut Self, E),
     ) -> Option<P> {
-        if is_first_piece {
-            // The receiver may hold this key from an interrupted attempt.
-            self.push(Change::Del);
-        }
+        self.begin_piece(is_first_piece);
         let mut last = None;
         for (position, element) in elements {
             // Elements with the same position stay together, because the cursor cannot point between them.
-            if last.is_some_and(|last| last != position) && self.writer.content().len() >= self.full_at {
+            if last.is_some_and(|last| last != position) && self.is_full() {
                 return Some(position);
             }
             last = Some(position);
             write(self, element);
         }
+        self.end_value();
+        None
+    }
+
+    pub(super) fn begin_piece(&mut self, is_first_piece: bool) {
+        if is_first_piece {
+            // The receiver may hold this key from an interrupted attempt.
+            self.push(Change::Del);
+        }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.writer.content().len() >= self.full_at
+    }
+
+    /// Writes the key's expiry, which follows the last element.
+    pub(super) fn end_value(&mut self) {
         if let at @ Some(_) = self.entry.expires_at() {
             self.push(Change::Expire { at });
         }
-        None
     }
 
     /// Like [`add_elements`](Self::add_elements), for elements that are ordered by their hashes.

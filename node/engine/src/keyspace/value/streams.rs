@@ -19,7 +19,7 @@ use std::ops::Bound::{Included, Unbounded};
 pub(crate) use self::change::{EntryId, NO_OWNER, StreamChange};
 use self::entries::Entries;
 pub(crate) use self::fields::Fields;
-use self::fields::{Text, Word};
+use self::fields::Text;
 pub(crate) use self::group::{Consumer, Group, Pending};
 use self::id_map::IdMap;
 use self::position::GroupPosition;
@@ -83,12 +83,6 @@ impl Stream {
     /// The id of the last entry that still exists. The entry at [`last_id`](Self::last_id) may have been deleted.
     pub(crate) fn last_entry_id(&self) -> Option<EntryId> {
         self.entries.last().map(|(id, _)| id)
-    }
-
-    /// The memory that a member at feature level 13 counts for the same stream, outside its box. Such a member stores
-    /// each entry's fields as a record does, so this also bounds the size of the entries in a record.
-    pub(crate) fn heap_bytes_at_level_13(&self) -> usize {
-        self.entries.text_bytes() + self.len() * ENTRY_BYTES_AT_LEVEL_13 + self.group_bytes_at_level_13
     }
 
     pub(crate) fn groups(&self) -> impl ExactSizeIterator<Item = (&[u8], &Group)> {
@@ -193,8 +187,9 @@ impl Stored for Stream {
         self.entries.heap_bytes() + group::root_bytes(&self.groups) + self.group_bytes
     }
 
+    /// At that level, each entry's fields are stored as in a record, so this also bounds their size in a record.
     fn heap_bytes_at_level_13(&self) -> usize {
-        Self::heap_bytes_at_level_13(self)
+        self.entries.text_bytes() + self.len() * ENTRY_BYTES_AT_LEVEL_13 + self.group_bytes_at_level_13
     }
 
     fn element_count(&self) -> usize {
@@ -270,20 +265,17 @@ impl<'a> DataType<'a> for &'a Stream {
             // had not reached, and that group may have been deleted since. Sending the counters creates the key.
             scan.push(Change::Stream(self.describe_counters()));
         }
-        if from.stream.is_none() {
-            // The receiver may hold this key from an interrupted attempt.
-            scan.push(Change::Del);
-        }
+        scan.begin_piece(from.stream.is_none());
         let mut is_first = true;
         let next = self.describe_from(&start, |part| {
-            if !std::mem::take(&mut is_first) && scan.writer.content().len() >= scan.full_at {
+            if !std::mem::take(&mut is_first) && scan.is_full() {
                 return Some(StreamPosition::of(&part).into_owned());
             }
             scan.push(Change::Stream(part));
             None
         });
-        if let (None, at @ Some(_)) = (&next, scan.entry.expires_at()) {
-            scan.push(Change::Expire { at });
+        if next.is_none() {
+            scan.end_value();
         }
         Some(ScanPosition { stream: Some(next?), ..ScanPosition::default() })
     }

@@ -11,9 +11,12 @@
 //! entry depends on another, so each can be inserted or removed alone.
 
 use super::EntryId;
-use super::fields::{Fields, Text, Word, prefixed_bytes, take_number, varint_bytes};
+use super::fields::{
+    Fields, Text, prefixed_bytes, take_number, take_word, varint_bytes, word_bytes, word_of, write_word,
+};
 use crate::keyspace::relocator::Relocator;
 use crate::keyspace::size_class::{heap_allocated, shrink};
+use crate::keyspace::value::Item;
 use crate::record::{take_bytes, write_bytes, write_varint};
 
 /// Limits the length of a search, and how many times the entries' text can repeat the shared names.
@@ -39,12 +42,12 @@ impl Clone for Block {
 
 impl Block {
     pub(super) fn new(base: EntryId, id: EntryId, text: Text<'_>) -> Self {
-        let names = text.pairs().map(|(name, _)| Word::Bytes(name));
-        let names_bytes = names.clone().map(Word::stored_bytes).sum();
+        let names = text.pairs().map(|(name, _)| Item::Bytes(name));
+        let names_bytes = names.clone().map(word_bytes).sum();
         let frame = Frame::of_text(base, id, text, false);
         let mut bytes = Vec::with_capacity(prefixed_bytes(names_bytes) + frame.bytes());
         write_varint(names_bytes as u64, &mut bytes);
-        names.for_each(|name| name.write(&mut bytes));
+        names.for_each(|name| write_word(name, &mut bytes));
         frame.write_text(text, &mut bytes);
         Self { bytes, len: 1, text_bytes: text.len() }
     }
@@ -73,7 +76,7 @@ impl Block {
             return false;
         }
         let mut names = self.entries(base).names;
-        let is_shared = text.pairs().all(|(name, _)| Word::take(&mut names) == Some(Word::Bytes(name)));
+        let is_shared = text.pairs().all(|(name, _)| take_word(&mut names) == Some(Item::Bytes(name)));
         let frame = Frame::of_text(base, id, text, !is_shared || !names.is_empty());
         let (end, needed) = (self.bytes.len(), self.bytes.len() + frame.bytes());
         if needed > BYTES_MAX {
@@ -152,7 +155,7 @@ impl Frame {
 
     fn of_text(base: EntryId, id: EntryId, text: Text<'_>, has_names: bool) -> Self {
         let mut words_bytes = 0;
-        for_each_word(text, has_names, |word| words_bytes += word.stored_bytes());
+        for_each_word(text, has_names, |word| words_bytes += word_bytes(word));
         Self::new(base, id, has_names, words_bytes)
     }
 
@@ -162,7 +165,7 @@ impl Frame {
     }
 
     fn write_text(self, text: Text<'_>, out: &mut Vec<u8>) {
-        self.write(out, |out| for_each_word(text, self.head & 1 == 1, |word| word.write(out)));
+        self.write(out, |out| for_each_word(text, self.head & 1 == 1, |word| write_word(word, out)));
     }
 
     fn write(self, out: &mut Vec<u8>, write_words: impl FnOnce(&mut Vec<u8>)) {
@@ -175,12 +178,12 @@ impl Frame {
 }
 
 /// Visits the words that an entry stores.
-fn for_each_word<'a>(text: Text<'a>, has_names: bool, mut visit: impl FnMut(Word<'a>)) {
+fn for_each_word<'a>(text: Text<'a>, has_names: bool, mut visit: impl FnMut(Item<'a>)) {
     for (name, value) in text.pairs() {
         if has_names {
-            visit(Word::Bytes(name));
+            visit(Item::Bytes(name));
         }
-        visit(Word::of(value));
+        visit(word_of(value));
     }
 }
 

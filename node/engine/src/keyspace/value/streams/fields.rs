@@ -1,74 +1,50 @@
 //! The field names and values of an entry, in two encodings.
 //!
 //! In a record they are *text*: alternating names and values, each prefixed with its length. In a block each is a
-//! [`Word`], and the names are left out if they are the block's shared names.
+//! *word*, and the names are left out if they are the block's shared names. Only a value can be an integer.
 
+use crate::keyspace::value::Item;
 use crate::record::{take_bytes, take_varint, write_bytes, write_varint};
-use crate::resp::{parse_int, write_int};
 
 /// The lowest integer that fits in a word's varint.
 const INTEGER_MIN: i64 = -(1 << 62);
 
-/// A field name or a value. Only a value can be an integer.
-///
-/// A word is stored as a varint, whose low bits tell what the others are: `1` for a non-negative integer, `10` for the
-/// complement of a negative one, and `00` for the length of the bytes that follow.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Word<'a> {
-    Bytes(&'a [u8]),
-    Integer(i64),
+/// Like [`Item::of`], for the integers that fit in a word.
+pub(super) fn word_of(text: &[u8]) -> Item<'_> {
+    match Item::of(text) {
+        Item::Int(..INTEGER_MIN) => Item::Bytes(text),
+        item => item,
+    }
 }
 
-impl<'a> Word<'a> {
-    /// Only the canonical decimal form becomes an integer, so the text can be restored exactly.
-    pub(super) fn of(text: &'a [u8]) -> Self {
-        parse_int(text).filter(|integer| *integer >= INTEGER_MIN).map_or(Self::Bytes(text), Self::Integer)
-    }
+pub(super) fn word_bytes(word: Item<'_>) -> usize {
+    let (head, bytes) = encode_word(word);
+    varint_bytes(head) + bytes.len()
+}
 
-    #[inline]
-    pub(crate) fn with_text<R>(self, read: impl FnOnce(&[u8]) -> R) -> R {
-        match self {
-            Self::Bytes(bytes) => read(bytes),
-            Self::Integer(integer) => read(write_int(integer, &mut [0; 20])),
-        }
-    }
+pub(super) fn write_word(word: Item<'_>, out: &mut Vec<u8>) {
+    let (head, bytes) = encode_word(word);
+    write_varint(head, out);
+    out.extend_from_slice(bytes);
+}
 
-    pub(crate) fn text_len(self) -> usize {
-        match self {
-            Self::Bytes(bytes) => bytes.len(),
-            Self::Integer(integer) => {
-                usize::from(integer < 0) + integer.unsigned_abs().checked_ilog10().unwrap_or(0) as usize + 1
-            }
-        }
-    }
+#[inline]
+pub(super) fn take_word<'a>(rest: &mut &'a [u8]) -> Option<Item<'a>> {
+    let head = take_number(rest)?;
+    Some(match head & 0b11 {
+        0b00 => Item::Bytes(rest.split_off(..(head >> 2) as usize)?),
+        0b10 => Item::Int(!(head >> 2).cast_signed()),
+        _ => Item::Int((head >> 1).cast_signed()),
+    })
+}
 
-    pub(super) fn stored_bytes(self) -> usize {
-        let (head, bytes) = self.parts();
-        varint_bytes(head) + bytes.len()
-    }
-
-    pub(super) fn write(self, out: &mut Vec<u8>) {
-        let (head, bytes) = self.parts();
-        write_varint(head, out);
-        out.extend_from_slice(bytes);
-    }
-
-    fn parts(self) -> (u64, &'a [u8]) {
-        match self {
-            Self::Bytes(bytes) => ((bytes.len() as u64) << 2, bytes),
-            Self::Integer(integer @ 0..) => (integer.cast_unsigned() << 1 | 0b1, &[]),
-            Self::Integer(integer) => ((!integer).cast_unsigned() << 2 | 0b10, &[]),
-        }
-    }
-
-    #[inline]
-    pub(super) fn take(rest: &mut &'a [u8]) -> Option<Self> {
-        let head = take_number(rest)?;
-        Some(match head & 0b11 {
-            0b00 => Self::Bytes(rest.split_off(..(head >> 2) as usize)?),
-            0b10 => Self::Integer(!(head >> 2).cast_signed()),
-            _ => Self::Integer((head >> 1).cast_signed()),
-        })
+/// A word is stored as a varint, whose low bits tell what the others are: `1` for a non-negative integer, `10` for the
+/// complement of a negative one, and `00` for the length of the bytes that follow.
+fn encode_word(word: Item<'_>) -> (u64, &[u8]) {
+    match word {
+        Item::Bytes(bytes) => ((bytes.len() as u64) << 2, bytes),
+        Item::Int(int @ 0..) => (int.cast_unsigned() << 1 | 0b1, &[]),
+        Item::Int(int) => ((!int).cast_unsigned() << 2 | 0b10, &[]),
     }
 }
 
@@ -90,13 +66,13 @@ impl<'a> Fields<'a> {
         !self.names.is_empty() && self.names == other.names || self.clone().step_by(2).eq(other.clone().step_by(2))
     }
 
-    pub(super) fn values(&self) -> impl Iterator<Item = Word<'a>> {
+    pub(super) fn values(&self) -> impl Iterator<Item = Item<'a>> {
         let (mut words, has_names) = (self.words, self.names.is_empty());
         std::iter::from_fn(move || {
             if has_names {
-                Word::take(&mut words)?;
+                take_word(&mut words)?;
             }
-            Word::take(&mut words)
+            take_word(&mut words)
         })
     }
 
@@ -113,13 +89,13 @@ impl<'a> Fields<'a> {
 }
 
 impl<'a> Iterator for Fields<'a> {
-    type Item = Word<'a>;
+    type Item = Item<'a>;
 
     #[inline]
-    fn next(&mut self) -> Option<Word<'a>> {
+    fn next(&mut self) -> Option<Item<'a>> {
         let is_shared = self.is_at_name && !self.names.is_empty();
         self.is_at_name = !self.is_at_name;
-        if is_shared { Word::take(&mut self.names) } else { Word::take(&mut self.words) }
+        if is_shared { take_word(&mut self.names) } else { take_word(&mut self.words) }
     }
 }
 

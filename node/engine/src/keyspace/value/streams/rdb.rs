@@ -2,7 +2,8 @@
 
 mod read;
 
-use super::{Consumer, EntryId, Fields, Group, Pending, Stream, Word};
+use super::{Consumer, EntryId, Fields, Group, Pending, Stream};
+use crate::keyspace::value::{Item, Stored};
 use crate::rdb::compact::ListpackWriter;
 use crate::rdb::input::Input;
 use crate::rdb::read::{Buffers, Visit};
@@ -122,10 +123,10 @@ fn write_node(first_id: EntryId, first: &Fields<'_>, entries: &[(EntryId, Fields
     node.finish()
 }
 
-fn push_word(word: Word<'_>, node: &mut ListpackWriter) {
+fn push_word(word: Item<'_>, node: &mut ListpackWriter) {
     match word {
-        Word::Bytes(bytes) => node.push(bytes),
-        Word::Integer(integer) => node.push_int(integer),
+        Item::Bytes(bytes) => node.push(bytes),
+        Item::Int(int) => node.push_int(int),
     }
 }
 
