@@ -2,7 +2,7 @@
 
 use redis::Commands;
 use ringmaster_node::serve::Replication;
-use ringmaster_ring::{Position, ReplicaStatus, Seq};
+use ringmaster_ring::{Holder, Member, MemberId, Position, ReplaceReason, ReplacedMember, ReplicaStatus, Seq};
 
 use super::control_plane::FakeReplicas;
 use super::harness::{Node, OTHER};
@@ -158,6 +158,30 @@ fn replicas_are_counted_by_wait_and_listed_by_info_and_role() {
     assert_eq!(client.ask("WAIT 1 -1"), "-ERR timeout is negative");
     assert!(client.ask("INFO replication").contains("slave0:ip=127.0.0.1,port=7002,state=online,offset=1,lag=0"));
     assert_eq!(client.ask("ROLE"), "[master 1 [[127.0.0.1 7002 1]]]");
+}
+
+#[test]
+fn the_extra_replica_of_a_replacement_is_counted_only_on_request() {
+    const SPARE: Holder = Holder { member: MemberId(99), ..OTHER };
+    let mut node = Node::primary();
+    node.publish_ring(|ring| {
+        let replaces = Some(ReplacedMember { member: OTHER.member, reason: ReplaceReason::NodeCordoned });
+        ring.members.insert(SPARE.member, Member { replaces, ..ring.members[&OTHER.member].clone() });
+    });
+    node.shared.attach(FakeReplicas(|| {
+        let replica = |copy, seq| ReplicaStatus {
+            copy,
+            acknowledged: Position { seq: Seq(seq), ..Position::default() },
+            lag_records: 0,
+            in_sync: true,
+            follows: true,
+        };
+        Replication { copies: vec![replica(SPARE, 7), replica(OTHER, 5)], ..Replication::default() }
+    }));
+    let mut client = node.connect();
+    let info = client.ask("INFO replication");
+    assert!(info.contains("connected_slaves:1") && info.contains("offset=7") && !info.contains("slave1:"), "{info}");
+    assert_eq!(["WAIT 0 0", "WAIT 1 0", "WAIT 2 0", "WAIT 3 1"].map(|wait| client.ask(wait)), ["1", "1", "2", "2"]);
 }
 
 #[test]

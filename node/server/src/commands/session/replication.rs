@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use ringmaster_engine::ReplyBuf;
 use ringmaster_replica::{Access, Admission, Ticket};
-use ringmaster_ring::{Holder, MemberId, ReplicaStatus, Seq};
+use ringmaster_ring::{Holder, Member, MemberId, ReplicaStatus, Ring, Seq};
 use ringmaster_runtime::control_plane::Replication;
 
 use super::{Call, RequestOutcome, parse};
@@ -160,11 +160,19 @@ pub(super) fn section(call: &Call<'_>, out: &mut String) {
     );
 }
 
-/// How many replicas have a connection's last write and are still replicating.
-pub(crate) fn replicas_with_write(thread: &Thread, last_write: Option<(Ticket, Seq)>) -> usize {
+/// How many replicas have a connection's last write and are still replicating. Replicas beyond the configured number
+/// count only as far as the client has `asked` for them.
+pub(crate) fn replicas_with_write(thread: &Thread, last_write: Option<(Ticket, Seq)>, asked: usize) -> usize {
     let seq = last_write.map_or(Seq(0), |(_, seq)| seq);
     let copies = thread.shared.control().replication().copies;
-    copies.iter().filter(|copy| copy.follows && copy.acknowledged.seq >= seq).count()
+    let holding = copies.iter().filter(|copy| copy.follows && copy.acknowledged.seq >= seq).count();
+    holding.min(configured_replicas(thread).max(asked))
+}
+
+/// The most replicas that clients are told of. A replacement adds one for a moment. If Redisson saw that, its locks
+/// would wait for a replica that has left, and then send INFO to the former primary, which can fail the lock.
+pub(super) fn configured_replicas(thread: &Thread) -> usize {
+    thread.rings.newest().map_or(usize::MAX, |topology| usize::from(topology.ring.settings.copies).saturating_sub(1))
 }
 
 struct ReplicaInfo {
@@ -174,14 +182,22 @@ struct ReplicaInfo {
 }
 
 /// The in-sync replicas, with their addresses if the ring has them. Others are omitted, because some clients read from
-/// every listed replica, and WAIT for as many replicas as are listed.
+/// every listed replica, and WAIT for as many replicas as are listed. Of too many, those that depart are omitted.
 fn in_sync_replicas(call: &Call<'_>, topology: Option<&Topology>, replication: &Replication) -> Vec<ReplicaInfo> {
-    let copies = replication.copies.iter().filter(|status| status.in_sync).map(|status| {
+    let mut in_sync: Vec<_> = replication.copies.iter().filter(|status| status.in_sync).collect();
+    in_sync.sort_by_key(|status| !topology.is_some_and(|topology| is_departing(&topology.ring, status.copy.member)));
+    let surplus = in_sync.len().saturating_sub(configured_replicas(call.thread));
+    let copies = in_sync.into_iter().skip(surplus).map(|status| {
         let address = topology.and_then(|topology| address_of(call, topology, status.copy.member));
         let (host, port) = address.unwrap_or_default();
         ReplicaInfo { host, port, acknowledged: status.acknowledged.seq }
     });
     copies.collect()
+}
+
+fn is_departing(ring: &Ring, id: MemberId) -> bool {
+    let is_replacement = |member: &Member| member.replaces.as_ref().is_some_and(|replaced| replaced.member == id);
+    ring.members.get(&id).is_none_or(|member| member.leaving) || ring.members.values().any(is_replacement)
 }
 
 /// A member's address. It must match the one in other replies, because clients compare them.

@@ -654,8 +654,8 @@ fn run_session_command(
 ) {
     let Handler::Session(command) = spec.handler else { return };
     let outcome = Call { thread, session: &mut *session, spec, args, now, wall }.run(command, reply);
-    if matches!(outcome, RequestOutcome::WaitReplicas { .. }) {
+    if let RequestOutcome::WaitReplicas { copies, .. } = outcome {
         // WAIT does not wait in a transaction.
-        reply.count(super::replicas_with_write(thread, session.last_write));
+        reply.count(super::replicas_with_write(thread, session.last_write, copies));
     }
 }

@@ -143,7 +143,7 @@ impl Connection {
         } else if is_served_elsewhere {
             (known, self.replicas_of_successor(known, is_timed_out, now))
         } else {
-            let holding = replicas_with_write(&self.thread, self.session.last_write);
+            let holding = replicas_with_write(&self.thread, self.session.last_write, copies);
             (holding, (holding >= copies || is_timed_out).then_some(Ok(holding)))
         };
         let Some(answer) = answer else {

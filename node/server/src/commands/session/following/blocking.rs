@@ -11,6 +11,7 @@ use ringmaster_ring::{Database, SlotRange};
 
 use super::{own_slots, send, translate};
 use crate::commands::diversion::Diversion;
+use crate::commands::session::replication::configured_replicas;
 use crate::commands::session::{Call, RequestOutcome, parse};
 use crate::proxy::pinned::time_left::{Unit, timeout_of};
 use crate::proxy::proxied::ProxiedRequest;
@@ -111,7 +112,8 @@ pub(super) fn wait(call: &mut Call<'_>, protocol: Protocol) -> Result<RequestOut
     let copies = call.topology().and_then(|topology| Some(topology.listed_members(topology.my_shard()?.0).count()));
     // A client of the proxy port may have written to any shard.
     let slots = if call.session.peer.is_proxied { vec![SlotRange::ALL] } else { own_slots(call) };
-    let wait = ReplicaWait { slots, wanted, own_replicas: copies.unwrap_or(0).saturating_sub(1), deadline };
+    let own_replicas = copies.unwrap_or(0).saturating_sub(1).min(configured_replicas(call.thread).max(wanted));
+    let wait = ReplicaWait { slots, wanted, own_replicas, deadline };
     let proxied = send(call, Operation::Wait(wait), None, protocol);
     Ok(RequestOutcome::AtSource(Box::new(SourceWait { proxied, next: NextStep::Reply })))
 }
