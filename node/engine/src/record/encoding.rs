@@ -87,7 +87,14 @@ pub(crate) fn take_u64(rest: &mut &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes))
 }
 
+#[inline]
 pub(crate) fn take_varint(rest: &mut &[u8]) -> Option<u64> {
+    let [small @ 0..0x80, ref tail @ ..] = **rest else { return take_long_varint(rest) };
+    *rest = tail;
+    Some(small.into())
+}
+
+fn take_long_varint(rest: &mut &[u8]) -> Option<u64> {
     let mut value = 0u64;
     for shift in (0..64).step_by(7) {
         let byte = take_u8(rest)?;

@@ -3,7 +3,29 @@
 use std::io::Write;
 
 /// Writes the decimal text of an integer at the end of `buffer`, and returns it.
+#[inline]
 pub(crate) fn write_int(value: i64, buffer: &mut [u8; 20]) -> &[u8] {
+    let (Ok(small @ 0..100_000_000), Some(end)) = (u64::try_from(value), buffer.last_chunk_mut()) else {
+        return write_digit_by_digit(value, buffer);
+    };
+    let digits = eight_digits(small);
+    *end = (digits | u64::from_le_bytes([b'0'; 8])).to_le_bytes();
+    let leading_zeros = (digits.trailing_zeros() / 8).min(7) as usize;
+    buffer.get(buffer.len() - 8 + leading_zeros..).unwrap_or_default()
+}
+
+/// The decimal digits of a number below 10^8, one per byte, with the most significant in the lowest byte. Each step
+/// halves all groups of digits at once, and divides by multiplying with a scaled reciprocal.
+#[inline]
+fn eight_digits(number: u64) -> u64 {
+    let fours = (number / 10_000) | ((number % 10_000) << 32);
+    let hundreds = ((fours * 10_486) >> 20) & 0x0000_007f_0000_007f;
+    let twos = hundreds | ((fours - 100 * hundreds) << 16);
+    let tens = ((twos * 103) >> 10) & 0x000f_000f_000f_000f;
+    tens | ((twos - 10 * tens) << 8)
+}
+
+fn write_digit_by_digit(value: i64, buffer: &mut [u8; 20]) -> &[u8] {
     let mut rest = value.unsigned_abs();
     let mut start = buffer.len();
     loop {

@@ -56,14 +56,6 @@ impl<'a> Item<'a> {
     pub(crate) fn text(self) -> Text<'a> {
         match self {
             Self::Bytes(bytes) => Text::Borrowed(bytes),
-            Self::Int(int @ 0..100_000_000) => {
-                let (digits, mut buffer) = (eight_digits(int.cast_unsigned()), [0; DIGITS_MAX]);
-                if let Some(end) = buffer.last_chunk_mut() {
-                    *end = (digits | u64::from_le_bytes([b'0'; 8])).to_le_bytes();
-                }
-                let leading_zeros = (digits.trailing_zeros() / 8).min(7) as u8;
-                Text::Digits { buffer, start: DIGITS_MAX as u8 - 8 + leading_zeros }
-            }
             Self::Int(int) => {
                 let mut buffer = [0; DIGITS_MAX];
                 let start = (DIGITS_MAX - write_int(int, &mut buffer).len()) as u8;
@@ -186,17 +178,6 @@ pub(super) fn first_word(bytes: &[u8]) -> u64 {
         Some(word) => u64::from_le_bytes(*word),
         None => bytes.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte)),
     }
-}
-
-/// The decimal digits of a number below 10^8, one per byte, with the most significant in the lowest byte. Each step
-/// halves all groups of digits at once, and divides by multiplying with a scaled reciprocal.
-#[inline]
-fn eight_digits(number: u64) -> u64 {
-    let fours = (number / 10_000) | ((number % 10_000) << 32);
-    let hundreds = ((fours * 10_486) >> 20) & 0x0000_007f_0000_007f;
-    let twos = hundreds | ((fours - 100 * hundreds) << 16);
-    let tens = ((twos * 103) >> 10) & 0x000f_000f_000f_000f;
-    tens | ((twos - 10 * tens) << 8)
 }
 
 #[inline]

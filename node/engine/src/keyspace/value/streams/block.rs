@@ -11,13 +11,11 @@
 //! entry depends on another, so each can be inserted or removed alone.
 
 use super::EntryId;
-use super::fields::{
-    Fields, Text, prefixed_bytes, take_number, take_word, varint_bytes, word_bytes, word_of, write_word,
-};
+use super::fields::{Fields, Text, prefixed_bytes, take_word, varint_bytes, word_bytes, word_of, write_word};
 use crate::keyspace::relocator::Relocator;
 use crate::keyspace::size_class::{heap_allocated, shrink};
 use crate::keyspace::value::Item;
-use crate::record::{take_bytes, write_bytes, write_varint};
+use crate::record::{take_bytes, take_varint, write_bytes, write_varint};
 
 /// Limits the length of a search, and how many times the entries' text can repeat the shared names.
 const ENTRIES_MAX: usize = 64;
@@ -236,7 +234,7 @@ impl<'a> BlockEntries<'a> {
 
     #[inline]
     fn take_first(&mut self) -> Option<RawEntry<'a>> {
-        let head = take_number(&mut self.rest)?;
+        let head = take_varint(&mut self.rest)?;
         let (inner, rest) = self.rest.split_at_checked((head >> 1) as usize)?;
         self.rest = rest.get(varint_bytes(head)..)?;
         self.decode(head, inner)
@@ -260,7 +258,7 @@ impl<'a> BlockEntries<'a> {
 
     #[inline]
     fn decode(&self, head: u64, mut inner: &'a [u8]) -> Option<RawEntry<'a>> {
-        let (ms, seq) = (take_number(&mut inner)?, take_number(&mut inner)?);
+        let (ms, seq) = (take_varint(&mut inner)?, take_varint(&mut inner)?);
         let id = EntryId { ms: self.base.ms + ms, seq: if ms == 0 { self.base.seq + seq } else { seq } };
         Some((id, head & 1 == 1, inner))
     }

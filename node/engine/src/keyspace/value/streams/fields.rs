@@ -30,7 +30,7 @@ pub(super) fn write_word(word: Item<'_>, out: &mut Vec<u8>) {
 
 #[inline]
 pub(super) fn take_word<'a>(rest: &mut &'a [u8]) -> Option<Item<'a>> {
-    let head = take_number(rest)?;
+    let head = take_varint(rest)?;
     Some(match head & 0b11 {
         0b00 => Item::Bytes(rest.split_off(..(head >> 2) as usize)?),
         0b10 => Item::Int(!(head >> 2).cast_signed()),
@@ -117,18 +117,6 @@ impl<'a> Text<'a> {
     pub(super) fn pairs(self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + Clone {
         let mut rest = self.0;
         std::iter::from_fn(move || Some((take_bytes(&mut rest)?, take_bytes(&mut rest)?)))
-    }
-}
-
-/// Reads a varint, with a fast path for a single byte.
-#[inline]
-pub(super) fn take_number(rest: &mut &[u8]) -> Option<u64> {
-    match **rest {
-        [small @ 0..0x80, ref tail @ ..] => {
-            *rest = tail;
-            Some(small.into())
-        }
-        _ => take_varint(rest),
     }
 }
 
