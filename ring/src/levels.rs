@@ -156,10 +156,14 @@ impl Feature {
             Self::OneServer => FeatureLevel(11),
             Self::Following => FeatureLevel(12),
             Self::ReplicaLeases | Self::LargeRings | Self::ClientCertificates | Self::QuickLinger => FeatureLevel(13),
-            Self::CopyChecks | Self::UsageHints | Self::AdoptedBuckets | Self::Followed => FeatureLevel(14),
-            Self::PipelinedRestores => FeatureLevel(14),
-            Self::QuotedHeaders => FeatureLevel(14),
-            Self::KeyOperations | Self::CompactSizes => FeatureLevel(14),
+            Self::CopyChecks
+            | Self::UsageHints
+            | Self::AdoptedBuckets
+            | Self::Followed
+            | Self::PipelinedRestores
+            | Self::QuotedHeaders
+            | Self::KeyOperations
+            | Self::CompactSizes => FeatureLevel(14),
         }
     }
 }
