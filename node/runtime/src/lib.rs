@@ -14,6 +14,7 @@ pub mod lazy_free;
 pub mod log;
 pub mod memory;
 pub mod peer;
+pub mod proc_file;
 pub mod shared_task;
 pub mod stats;
 pub mod threads;

@@ -4,6 +4,8 @@ use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
+use crate::proc_file::ProcFile;
+
 /// The environment variable that gives the cgroup's directory, if it is not mounted in the usual place.
 const DIRECTORY_VARIABLE: &str = "RINGMASTER_CGROUP_DIR";
 const MOUNT: &str = "/sys/fs/cgroup";
@@ -72,10 +74,12 @@ pub struct Resident {
 }
 
 pub fn resident() -> Option<Resident> {
-    let statm = read_to_string("/proc/self/statm").ok()?;
+    static STATM: ProcFile = ProcFile::new("/proc/self/statm");
     let page_bytes = rustix::param::page_size() as u64;
-    let mut sizes = statm.split_ascii_whitespace().skip(1).map(|pages| Some(pages.parse::<u64>().ok()? * page_bytes));
-    let (bytes, of_files) = (sizes.next()??, sizes.next()??);
+    let (bytes, of_files) = STATM.read(|statm| {
+        let mut sizes = statm.split_ascii_whitespace().skip(1).map(|pages| pages.parse::<u64>().ok());
+        Some((sizes.next()?? * page_bytes, sizes.next()?? * page_bytes))
+    })?;
     Some(Resident { bytes, anonymous_bytes: bytes.saturating_sub(of_files) })
 }
 

@@ -1,8 +1,9 @@
 //! Process and machine statistics from `/proc`, for INFO.
 
-use std::fs::{File, read_to_string};
-use std::os::unix::fs::FileExt as _;
-use std::sync::{LazyLock, OnceLock};
+use std::fs::read_to_string;
+use std::sync::LazyLock;
+
+use ringmaster_runtime::proc_file::ProcFile;
 
 /// The memory of the machine, or 0 if it is unknown.
 pub(crate) static SYSTEM_BYTES: LazyLock<u64> =
@@ -30,33 +31,6 @@ pub(crate) struct CpuTimes {
 pub(crate) fn cpu_times() -> Option<CpuTimes> {
     static STAT: ProcFile = ProcFile::new("/proc/self/stat");
     STAT.read(parse_stat)
-}
-
-pub(crate) fn resident_bytes() -> Option<u64> {
-    static STATM: ProcFile = ProcFile::new("/proc/self/statm");
-    let pages: u64 = STATM.read(|sizes| sizes.split_ascii_whitespace().nth(1)?.parse().ok())?;
-    pages.checked_mul(rustix::param::page_size() as u64)
-}
-
-/// A short file that stays open, so that reading it takes one system call instead of five. The kernel generates the
-/// text again for each read from its start.
-struct ProcFile {
-    path: &'static str,
-    file: OnceLock<File>,
-}
-
-impl ProcFile {
-    const fn new(path: &'static str) -> Self {
-        Self { path, file: OnceLock::new() }
-    }
-
-    /// Parses the file's first KiB.
-    fn read<T>(&self, parse: impl FnOnce(&str) -> Option<T>) -> Option<T> {
-        let file = self.file.get().or_else(|| File::open(self.path).ok().map(|file| self.file.get_or_init(|| file)))?;
-        let mut bytes = [0; 1 << 10];
-        let len = file.read_at(&mut bytes, 0).ok()?;
-        parse(&String::from_utf8_lossy(bytes.get(..len)?))
-    }
 }
 
 fn kilobytes_of(path: &str, field: &str) -> Option<u64> {
@@ -88,14 +62,6 @@ mod tests {
     #[test]
     fn the_kernel_answers() {
         assert!(cpu_times().is_some() && SYSTEM.starts_with("Linux "));
-        assert!(resident_bytes().is_some_and(|bytes| 0 < bytes && bytes < *SYSTEM_BYTES));
-    }
-
-    #[test]
-    fn a_file_that_stays_open_has_current_contents() {
-        // Every read adds to the process's count of system calls.
-        let file = ProcFile::new("/proc/self/io");
-        let read = || file.read(|text| Some(text.to_owned())).unwrap();
-        assert_ne!(read(), read());
+        assert!(ringmaster_runtime::memory::resident_bytes().is_some_and(|bytes| 0 < bytes && bytes < *SYSTEM_BYTES));
     }
 }

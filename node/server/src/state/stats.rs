@@ -127,7 +127,7 @@ pub(crate) struct MemoryStats {
 
 impl MemoryStats {
     pub(super) fn at_startup() -> Self {
-        Self { startup_bytes: super::process::resident_bytes().unwrap_or(0), peak_bytes: AtomicU64::new(0) }
+        Self { startup_bytes: ringmaster_runtime::memory::resident_bytes().unwrap_or(0), peak_bytes: AtomicU64::new(0) }
     }
 
     /// Records the data's current size, and returns the highest size so far.

@@ -175,7 +175,7 @@ fn memory(call: &Call<'_>, lines: &mut Lines) {
     let (shared, engine) = (call.shared(), &call.shared().engine);
     let (used, limit) = (engine.used_bytes(), engine.limits.maxmemory_bytes());
     let peak = shared.memory.sample_peak(shared.engine.used_bytes());
-    let resident = process::resident_bytes().unwrap_or(used);
+    let resident = ringmaster_runtime::memory::resident_bytes().unwrap_or(used);
     let (scripts, script_bytes) = engine.script_caches.size();
     lines.add_bytes("used_memory", used);
     lines.add_bytes("used_memory_rss", resident);
