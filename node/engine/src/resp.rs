@@ -6,6 +6,7 @@
 mod number;
 mod reply;
 mod request;
+mod shared;
 mod text;
 
 pub(crate) use number::{fixed_add, parse_double, write_int};

@@ -40,6 +40,18 @@ fn a_full_cache_fits_an_older_member_and_has_room_again_after_the_upgrade() {
 }
 
 #[test]
+fn a_growing_string_doubles_its_room_only_beside_older_members() {
+    let growth_of = |engine: Engine| {
+        run(&engine, &format!("SET k {}", "x".repeat(100_000)));
+        let before = engine.used_bytes();
+        assert_eq!(run(&engine, "APPEND k y"), "100001");
+        engine.used_bytes() - before
+    };
+    assert_eq!(growth_of(beside_older_members(EngineConfig::default())), 100_000);
+    assert_eq!(growth_of(Engine::new(EngineConfig::default())), (112 << 10) - 100_000);
+}
+
+#[test]
 fn the_disk_tier_takes_and_counts_values_by_their_older_size() {
     let engine = beside_older_members(EngineConfig::default());
     // The set takes less than 4 KiB here, and more on an older member.

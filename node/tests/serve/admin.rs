@@ -215,14 +215,14 @@ fn commandlog_records_large_requests_and_large_replies_separately() {
     let node = Node::primary();
     let mut client = node.connect();
     assert_eq!(client.ask("CONFIG SET commandlog-request-larger-than 1000 commandlog-reply-larger-than 1000"), "OK");
-    assert_eq!(client.send_args(&[b"SET", b"b", &[b'v'; 2_000]]).reply(), "OK");
-    assert_eq!(client.ask("GET b").len(), 2_000);
+    assert_eq!(client.send_args(&[b"SET", b"b", &[b'v'; 20_000]]).reply(), "OK");
+    assert_eq!(client.ask("GET b").len(), 20_000);
     assert_eq!(
         (client.ask("COMMANDLOG LEN large-request"), client.ask("COMMANDLOG LEN large-reply")),
         ("1".into(), "1".into())
     );
     let entries = client.ask("COMMANDLOG GET -1 large-reply");
-    assert!(entries.contains(" 2009 [GET b] "), "{entries}");
+    assert!(entries.contains(" 20010 [GET b] "), "{entries}");
     assert_eq!(client.ask("COMMANDLOG RESET large-reply"), "OK");
     assert_eq!(client.ask("COMMANDLOG GET 1 large-reply"), "[]");
     assert!(client.ask("COMMANDLOG LEN huge").starts_with("-ERR type should be one of"));

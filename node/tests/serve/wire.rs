@@ -1,5 +1,7 @@
 //! Tests the RESP protocol: pipelining, parsing and protocol errors.
 
+use ringmaster_ring::Seq;
+
 use super::harness::Node;
 
 #[test]
@@ -98,6 +100,26 @@ fn large_values_and_many_arguments_pass() {
     }
     assert_eq!(client.send_args(&args).reply(), "OK");
     assert_eq!(client.ask("DBSIZE"), "1001");
+}
+
+#[test]
+fn a_long_value_is_sent_as_it_was_read_even_if_the_key_changes_first() {
+    let mut node = Node::primary();
+    node.publish(|state| state.committed = Seq(0));
+    let mut client = node.connect();
+    let [first, second] = ['a', 'z'].map(|start| (start..='~').cycle().take(300_000).collect::<String>());
+    client.send_args(&[b"SET", b"b", first.as_bytes()]).send("GET b");
+    client.send_args(&[b"SET", b"b", second.as_bytes()]).send("COPY b {b}copy").send("GET b");
+    client.send("SETRANGE b 0 !").send("MGET b {b}none {b}copy").send("APPEND b ?").send("GETDEL b");
+    client.send("MULTI").send("GET {b}copy").send("EXEC");
+    client.send("CLIENT REPLY SKIP").send("GET {b}copy").send("PING").expect_silence();
+    node.publish(|state| state.committed = Seq(100));
+    let changed = format!("!{}", &second[1..]);
+    let (both, appended, queued) = (format!("[{changed} nil {second}]"), format!("{changed}?"), format!("[{second}]"));
+    let expected = ["OK", &first, "OK", "1", &second, "300000", &both, "300001", &appended, "OK", "QUEUED", &queued];
+    for (number, expected) in expected.into_iter().chain(["PONG"]).enumerate() {
+        assert!(client.reply() == expected, "reply {number}");
+    }
 }
 
 #[test]

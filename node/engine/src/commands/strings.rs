@@ -146,9 +146,8 @@ pub(crate) fn mget(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     for key in keys {
         let key = txn.key(key);
         txn.count_next_lookup();
-        match txn.entry(&key).map(Entry::value) {
-            Some(ValueRef::String(bytes)) => reply.bulk(bytes),
-            _ => reply.null(),
+        if txn.entry(&key).is_none_or(|entry| reply_value(entry, reply).is_err()) {
+            reply.null();
         }
     }
     Ok(())
@@ -424,10 +423,18 @@ fn kept_expiry(txn: &mut Txn<'_>, key: &Key<'_>) -> Option<UnixMs> {
 /// Replies with a string, or null if the key is absent.
 fn reply_string(txn: &mut Txn<'_>, key: &Key<'_>, reply: &mut ReplyBuf) -> CommandResult {
     txn.count_next_lookup();
-    match txn.entry(key).map(Entry::value) {
+    match txn.entry(key) {
         None => reply.null(),
-        Some(ValueRef::String(bytes)) => reply.bulk(bytes),
-        Some(_) => return Err(CommandError::WrongType),
+        Some(entry) => reply_value(entry, reply)?,
+    }
+    Ok(())
+}
+
+#[inline]
+fn reply_value(entry: &Entry, reply: &mut ReplyBuf) -> CommandResult {
+    match entry.long_string() {
+        Some(long) => reply.bulk_shared(long),
+        None => reply.bulk(entry.value().string().ok_or(CommandError::WrongType)?),
     }
     Ok(())
 }

@@ -497,10 +497,10 @@ mod tests {
                     assert_eq!(block.area().and_then(|(_, area)| area.first()), Some(&b'!'));
                 }
                 assert_eq!(block.key(), key);
-                let mut block = Block::with_value(db, key, Value::Bytes(Box::new(b"long".to_vec())), expires);
+                let mut block = Block::with_value(db, key, Value::Bytes(b"long".to_vec().into()), expires);
                 assert_eq!((block.key(), block.area()), (key, None));
                 if let Some(Value::Bytes(bytes)) = block.value_mut() {
-                    bytes.extend_from_slice(b"er");
+                    std::sync::Arc::make_mut(bytes).extend_from_slice(b"er");
                 }
                 assert!(matches!(block.value(), Some(Value::Bytes(bytes)) if **bytes == b"longer"));
             }

@@ -55,7 +55,8 @@ impl Lane {
                 if self.entry(key).is_none() {
                     self.apply(key, &Change::Put { value: b"", expires_at: None }, now)?;
                 }
-                self.change_present(key, now, |entry| entry.splice(offset, bytes))
+                let sizing = self.sizing;
+                self.change_present(key, now, |entry| entry.splice(offset, bytes, sizing))
             }
             Change::Del => {
                 self.remove(key);

@@ -3,6 +3,7 @@
 mod collections;
 
 use std::fmt;
+use std::sync::Arc;
 
 use ringmaster_ring::Database;
 
@@ -12,7 +13,8 @@ use super::extension::{Extension, Marks};
 use super::hash::Seed;
 use super::prefetch::prefetch_lines;
 use super::relocator::Relocator;
-use super::size_class::allocated;
+use super::size_class::{allocated, heap_allocated};
+use super::sizing::Sizing;
 use super::table::{Element, POINTER_BYTES};
 use super::usage::Usage;
 use super::value::{DataType, Value, ValueRef, digest_of, with_value};
@@ -54,7 +56,7 @@ impl Entry {
         Self(if string.len() <= SHORT_BYTES_MAX {
             Block::with_area(db, key, Area::String, &[string], expires)
         } else {
-            Block::with_value(db, key, Value::Bytes(Box::new(string.to_vec())), expires)
+            Block::with_value(db, key, Value::Bytes(Arc::new(string.to_vec())), expires)
         })
     }
 
@@ -72,7 +74,7 @@ impl Entry {
             Self(if string.len() <= SHORT_BYTES_MAX {
                 Block::extended_area(db, key, Area::String, &[string], expires, parts)
             } else {
-                Block::extended_value(db, key, Value::Bytes(Box::new(string.to_vec())), expires, parts)
+                Block::extended_value(db, key, Value::Bytes(Arc::new(string.to_vec())), expires, parts)
             })
         })
     }
@@ -272,14 +274,20 @@ impl Entry {
         self.replace(Self::string(self.0.db(), self.0.key(), string, expires_at)).take_slow_value()
     }
 
-    /// The bytes of a string that has no spare capacity. Spare capacity left by APPEND should be freed when the value
-    /// is replaced.
+    /// The string, if it is stored outside the entry.
+    #[inline]
+    pub(crate) fn long_string(&self) -> Option<&Arc<Vec<u8>>> {
+        if let Some(Value::Bytes(long)) = self.0.value() { Some(long) } else { None }
+    }
+
+    /// The bytes of a string that is not shared and has no spare capacity. Spare capacity left by APPEND should be freed
+    /// when the value is replaced.
     fn string_mut(&mut self) -> Option<&mut [u8]> {
         if self.0.value().is_none() {
             return self.0.area_mut().filter(|(area, _)| *area == Area::String).map(|(_, bytes)| bytes);
         }
         let Some(Value::Bytes(long)) = self.0.value_mut() else { return None };
-        (long.len() == long.capacity()).then_some(long.as_mut_slice())
+        Arc::get_mut(long).filter(|long| long.len() == long.capacity()).map(Vec::as_mut_slice)
     }
 
     /// As [`Entry::put_string`], for a string with an extension.
@@ -332,7 +340,7 @@ impl Entry {
 
     /// Writes bytes into a string at an offset, zero-filling any gap before it. Clears memcached's CAS token, which
     /// identified the old value.
-    pub(crate) fn splice(&mut self, offset: usize, bytes: &[u8]) -> Result<(), BadRecord> {
+    pub(super) fn splice(&mut self, offset: usize, bytes: &[u8], sizing: Sizing) -> Result<(), BadRecord> {
         if self.marks().cas != 0 {
             self.set_marks(Marks { cas: 0, ..self.marks() }, self.stamped_extension().1);
         }
@@ -341,9 +349,7 @@ impl Entry {
             Some((Area::String, short)) => short,
             _ => {
                 let Some(Value::Bytes(long)) = self.0.value_mut() else { return Err(BadRecord::Diverged) };
-                if long.len() < end {
-                    long.resize(end, 0);
-                }
+                let long = grown(long, end, sizing);
                 if let Some(target) = long.get_mut(offset..end) {
                     target.copy_from_slice(bytes);
                 }
@@ -422,6 +428,26 @@ impl fmt::Debug for Entry {
     }
 }
 
+/// Makes a string unshared and at least `len` bytes long.
+fn grown(string: &mut Arc<Vec<u8>>, len: usize, sizing: Sizing) -> &mut Vec<u8> {
+    let capacity = match sizing {
+        _ if len <= string.capacity() => string.capacity(),
+        // Growing within the allocator's size class copies nothing.
+        Sizing::Compact => heap_allocated(len),
+        // An older member doubles the capacity, and this one counts what that member needs.
+        Sizing::Older => len.max(2 * string.capacity()),
+    };
+    if Arc::strong_count(string) > 1 {
+        let mut own = Vec::with_capacity(capacity);
+        own.extend_from_slice(string);
+        *string = Arc::new(own);
+    }
+    let string = Arc::make_mut(string);
+    string.reserve_exact(capacity - string.len());
+    string.resize(len.max(string.len()), 0);
+    string
+}
+
 /// Calls `write` with the parts of an extension as an entry stores them.
 fn with_parts<R>(extension: &Extension<'_>, stamp: u64, write: impl FnOnce(&[&[u8]]) -> R) -> R {
     let stamp = stamp.to_le_bytes();
@@ -436,5 +462,5 @@ fn encode_expiry(UnixMs(at): UnixMs) -> u64 {
 
 /// The placeholder that is left where a value was taken out.
 fn placeholder() -> Value {
-    Value::Bytes(Box::default())
+    Value::Bytes(Arc::default())
 }

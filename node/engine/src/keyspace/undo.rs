@@ -5,6 +5,7 @@
 //! copy.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use ringmaster_ring::{Database, Slot};
 
@@ -132,6 +133,7 @@ impl UndoLog {
                 Action::Truncate { len, capacity } => {
                     let mut entry = lane.take(key, now);
                     if let Some(Value::Bytes(long)) = entry.as_mut().and_then(Entry::value_mut) {
+                        let long = Arc::make_mut(long);
                         long.truncate(len);
                         long.shrink_to(capacity);
                     }

@@ -17,6 +17,7 @@ pub(crate) mod streams;
 mod strings;
 
 use std::ptr::from_ref;
+use std::sync::Arc;
 
 pub(crate) use data_type::DataType;
 pub(super) use data_type::Stored;
@@ -46,9 +47,8 @@ const DROP_BYTES_MAX: usize = 8 << 20;
 /// A value that is stored outside its entry's allocation: anything but a short string or a small collection.
 #[derive(Debug)]
 pub(crate) enum Value {
-    /// A string that is too long to store inline.
-    #[allow(clippy::box_collection, reason = "every entry has room for the largest variant")]
-    Bytes(Box<Vec<u8>>),
+    /// A string that is too long to store inline. Unsent replies and copies of the key may share it.
+    Bytes(Arc<Vec<u8>>),
     Hash(Box<Hash>),
     /// A hash with expiring fields.
     ExpiringHash(Box<ExpiringHash>),
@@ -255,11 +255,11 @@ impl Value {
         true
     }
 
-    /// A copy of the value, unless it is in the disk tier. Tables share their elements until one of them changes an
-    /// element, but each copy is accounted in full.
+    /// A copy of the value, unless it is in the disk tier. Strings and the elements of tables are shared until
+    /// they change, but each copy is accounted in full.
     pub(super) fn duplicate(&self) -> Option<Self> {
         Some(match self {
-            Self::Bytes(bytes) => Self::Bytes(bytes.clone()),
+            Self::Bytes(bytes) => Self::Bytes(Arc::clone(bytes)),
             Self::Hash(hash) => Self::Hash(hash.clone()),
             Self::ExpiringHash(hash) => Self::ExpiringHash(hash.clone()),
             Self::List(list) => Self::List(list.clone()),
@@ -272,7 +272,7 @@ impl Value {
 
     /// See [`Stored::heap_bytes_at_level_13`].
     pub(super) fn heap_bytes_at_level_13(&self) -> usize {
-        with_stored!(self, stored => size_of_val(&**stored) + Stored::heap_bytes_at_level_13(&**stored))
+        with_stored!(self, stored => size_of_val(&**stored) + stored.heap_bytes_at_level_13())
     }
 
     /// The bytes that the value takes in its entry on a member of feature level 13, if it is inline there.
@@ -305,7 +305,7 @@ impl Value {
     /// Moves the value into a new box.
     pub(super) fn reboxed(self) -> Self {
         match self {
-            Self::Bytes(bytes) => Self::Bytes(reboxed(bytes)),
+            Self::Bytes(mut bytes) => Self::Bytes(Arc::get_mut(&mut bytes).map(std::mem::take).map_or(bytes, Arc::new)),
             Self::Hash(hash) => Self::Hash(reboxed(hash)),
             Self::ExpiringHash(hash) => Self::ExpiringHash(reboxed(hash)),
             Self::List(list) => Self::List(reboxed(list)),

@@ -1,5 +1,9 @@
 //! Replies: one buffer per connection, into which commands write.
 
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::shared::SharedStrings;
 use super::text::push_line;
 use super::{write_double, write_int};
 use crate::keyspace::prefetch_bytes;
@@ -13,6 +17,8 @@ const PIECE_BYTES: usize = 1 << 10;
 const PREFETCH_AHEAD_BYTES: usize = 2 << 10;
 /// The maximum size of a bulk string's header and terminator.
 const FRAME_BYTES_MAX: usize = 25;
+/// A shorter string is copied even if it could be shared, because that costs less than a vectored write.
+const SHARED_BYTES_MIN: usize = 16 << 10;
 
 /// Which version of RESP a connection has agreed on with HELLO.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -29,9 +35,15 @@ pub enum Protocol {
 ///
 /// The buffer can have a size limit. Once it exceeds the limit, further writes are dropped and the reply is unusable. A
 /// caller that finds it too long must close the connection or abort the script that it is for.
+///
+/// A buffer that [shares strings](Self::set_sharing) holds references to long stored strings instead of their bytes.
+/// These count toward the limit, but not toward offsets or [`len`](Self::len), and only [`parts`](Self::parts) returns
+/// them.
 #[derive(Debug)]
 pub struct ReplyBuf {
     bytes: Vec<u8>,
+    shared: SharedStrings,
+    is_sharing: bool,
     protocol: Protocol,
     marks_pushes: bool,
     bytes_max: usize,
@@ -62,7 +74,15 @@ impl Default for ReplyBuf {
 impl ReplyBuf {
     #[must_use]
     pub fn new(protocol: Protocol) -> Self {
-        Self { bytes: Vec::new(), protocol, marks_pushes: false, bytes_max: usize::MAX, lookups: Lookups::default() }
+        Self {
+            bytes: Vec::new(),
+            shared: SharedStrings::default(),
+            is_sharing: false,
+            protocol,
+            marks_pushes: false,
+            bytes_max: usize::MAX,
+            lookups: Lookups::default(),
+        }
     }
 
     #[inline]
@@ -87,19 +107,25 @@ impl ReplyBuf {
 
     #[must_use]
     pub fn is_too_long(&self) -> bool {
-        self.bytes.len() > self.bytes_max
+        self.bytes.len() + self.shared_bytes() > self.bytes_max
     }
 
     /// How many more bytes may be written before the limit is exceeded.
     #[must_use]
     pub fn room(&self) -> usize {
-        self.bytes_max.saturating_sub(self.bytes.len())
+        self.bytes_max.saturating_sub(self.bytes.len() + self.shared_bytes())
     }
 
     /// The allocated capacity, in bytes.
     #[must_use]
     pub fn capacity(&self) -> usize {
         self.bytes.capacity()
+    }
+
+    /// The memory that the buffer keeps allocated. Shared strings count, because their keys may have changed since.
+    #[must_use]
+    pub fn held_bytes(&self) -> usize {
+        self.bytes.capacity() + self.shared.held_bytes()
     }
 
     #[must_use]
@@ -138,37 +164,77 @@ impl ReplyBuf {
         &self.bytes
     }
 
-    /// Discards everything after the first `len` bytes.
-    pub fn truncate(&mut self, len: usize) {
-        self.bytes.truncate(len);
+    /// Sets whether long stored strings are shared from now on, and returns the previous setting.
+    pub fn set_sharing(&mut self, is_sharing: bool) -> bool {
+        std::mem::replace(&mut self.is_sharing, is_sharing)
     }
 
-    /// Inserts encoded replies at the offset `at`.
-    pub fn insert(&mut self, at: usize, bytes: &[u8]) {
-        if !self.is_too_long() {
-            let at = at.min(self.bytes.len());
-            self.bytes.splice(at..at, bytes.iter().copied());
+    /// The size of the shared strings, without what was sent of them.
+    #[inline]
+    #[must_use]
+    pub fn shared_bytes(&self) -> usize {
+        self.shared.unsent_bytes()
+    }
+
+    /// The size of the replies from the offset `start` on, including their shared strings.
+    #[inline]
+    #[must_use]
+    pub fn bytes_from(&self, start: usize) -> usize {
+        self.bytes.len().saturating_sub(start) + self.shared.bytes_after(start)
+    }
+
+    /// What to send for a range of offsets that starts at the first unsent one and ends with a reply.
+    pub fn parts(&self, range: Range<usize>) -> impl Iterator<Item = &[u8]> {
+        self.shared.parts(&self.bytes, range)
+    }
+
+    /// Records that `count` bytes of the [parts](Self::parts) from the offset `start` on were sent. Returns the first
+    /// unsent offset.
+    #[inline]
+    pub fn advance(&mut self, start: usize, count: usize) -> usize {
+        self.shared.advance(start, count)
+    }
+
+    /// Discards everything from the offset `len` on.
+    #[inline]
+    pub fn truncate(&mut self, len: usize) {
+        self.bytes.truncate(len);
+        self.shared.truncate(len);
+    }
+
+    /// Replaces the replies in a range of offsets with encoded ones.
+    pub fn replace(&mut self, range: Range<usize>, encoded: &[u8]) {
+        if range.end <= self.bytes.len() {
+            self.shared.replace(&range, encoded.len());
+            self.bytes.splice(range, encoded.iter().copied());
         }
     }
 
+    /// Frees the bytes before the offset `start`, which becomes 0.
+    pub fn drop_front(&mut self, start: usize) {
+        self.shared.replace(&(0..start), 0);
+        self.bytes = self.bytes.get(start..).unwrap_or_default().to_vec();
+    }
+
     pub fn clear(&mut self) {
-        self.bytes.clear();
+        self.truncate(0);
     }
 
     /// Empties the buffer and frees its memory.
     pub fn shrink(&mut self) {
-        self.bytes = Vec::new();
+        (self.bytes, self.shared) = Default::default();
     }
 
     /// Empties the buffer, and uses the allocation of `buffer` from now on.
     pub fn reuse(&mut self, buffer: Vec<u8>) {
         self.bytes = buffer;
-        self.bytes.clear();
+        self.clear();
     }
 
     /// Takes the bytes out, leaving the buffer empty. The protocol is unchanged.
     #[must_use]
     pub fn take(&mut self) -> Vec<u8> {
+        self.shared.truncate(0);
         std::mem::take(&mut self.bytes)
     }
 
@@ -216,6 +282,16 @@ impl ReplyBuf {
         } else {
             self.copy_long(bytes);
         }
+        self.bytes.extend_from_slice(b"\r\n");
+    }
+
+    /// Like [`bulk`](Self::bulk), but may keep a reference instead of a copy.
+    pub(crate) fn bulk_shared(&mut self, bytes: &Arc<Vec<u8>>) {
+        if !self.is_sharing || bytes.len() < SHARED_BYTES_MIN || self.is_too_long() {
+            return self.bulk(bytes);
+        }
+        self.header(b'$', bytes.len());
+        self.shared.push(self.bytes.len(), bytes);
         self.bytes.extend_from_slice(b"\r\n");
     }
 

@@ -20,7 +20,9 @@ pub(crate) struct DispatchResult<'a> {
     pub(crate) spec: &'static CommandSpec,
     pub(crate) args: &'a [&'a [u8]],
     pub(crate) outcome: &'a RequestOutcome,
+    /// The reply without its shared strings, and its size with them.
     pub(crate) replied: &'a [u8],
+    pub(crate) reply_bytes: usize,
     pub(crate) lookups: Lookups,
     /// `None` if the command was not timed.
     pub(crate) took: Option<Duration>,
@@ -49,8 +51,8 @@ impl DispatchResult<'_> {
         command.count(error, self.took.map(|took| u64::try_from(took.as_nanos()).unwrap_or(u64::MAX)));
         // An error that was produced before the gate admitted the command, such as a redirect, has touched no key.
         if self.is_observed && (error.is_none() || matches!(self.outcome, RequestOutcome::Gated { .. })) {
-            let Self { spec, args, replied, took, .. } = self;
-            let execution = Execution { db: session.db, spec, args, reply_bytes: replied.len(), took };
+            let Self { spec, args, reply_bytes, took, .. } = self;
+            let execution = Execution { db: session.db, spec, args, reply_bytes, took };
             thread.shared.traffic.count(&thread.shared.engine, execution);
         }
     }

@@ -185,7 +185,10 @@ impl<'a> Request<'a> {
             }
             (Destination::Local, Handler::Session(command)) => {
                 session.client.set_last_command(id);
+                // The replies of transactions and scripts are read back from the buffer, so they must be whole there.
+                let was_sharing = reply.set_sharing(false);
                 let outcome = self.call(session).run(command, reply);
+                reply.set_sharing(was_sharing);
                 if session.peer.marks_replies && matches!(outcome, RequestOutcome::Confirmed(_)) {
                     reply.raw(DONE);
                 }
@@ -237,15 +240,16 @@ impl<'a> Request<'a> {
                 log_duration(thread, &session.client, (spec, args), took, moment);
             }
         }
-        let replied = reply.as_bytes().get(mark..).unwrap_or_default();
-        if thread.shared.command_logs.may_be_long(session.request.bytes.max(replied.len()))
+        let (replied, reply_bytes) = (reply.as_bytes().get(mark..).unwrap_or_default(), reply.bytes_from(mark));
+        if thread.shared.command_logs.may_be_long(session.request.bytes.max(reply_bytes))
             && !waits
             && !matches!(outcome, RequestOutcome::Proxied(_) | RequestOutcome::Forward(_))
         {
-            log_sizes(thread, &session.client, (spec, args), (session.request.bytes, replied.len()), moment);
+            log_sizes(thread, &session.client, (spec, args), (session.request.bytes, reply_bytes), moment);
         }
         let took = took.filter(|_| timed_from.is_some());
-        DispatchResult { id, spec, args, outcome, replied, lookups, took, is_observed }.count(thread, session);
+        DispatchResult { id, spec, args, outcome, replied, reply_bytes, lookups, took, is_observed }
+            .count(thread, session);
         if thread.shared.monitors.is_active() {
             feed_monitors(thread, session, (spec, args));
         }

@@ -9,7 +9,9 @@
 //! ```
 
 use std::collections::VecDeque;
+use std::io;
 use std::rc::Rc;
+use std::task::{Context, Poll};
 
 use ringmaster_engine::{Protocol, ReplyBuf};
 use ringmaster_replica::{Answer, Gate, GateSnapshot, Mono, Ticket, TicketKind};
@@ -18,6 +20,7 @@ use ringmaster_runtime::feed::Barrier;
 
 use super::session::Transaction;
 use crate::net::buffer_pool::{self, LONG_BYTES};
+use crate::net::stream::ClientStream;
 use crate::proxy::pool::Pool;
 use crate::proxy::proxied::{Progress, ProxiedRequest};
 use crate::state::longest::LongestWrites;
@@ -95,7 +98,9 @@ pub(crate) enum HoldStatus {
 
 impl Replies {
     pub(crate) fn new() -> Self {
-        Self { buf: ReplyBuf::new(Protocol::Resp2), written: 0, ready: 0, held: VecDeque::new(), last_bytes: 0 }
+        let mut buf = ReplyBuf::new(Protocol::Resp2);
+        buf.set_sharing(true);
+        Self { buf, written: 0, ready: 0, held: VecDeque::new(), last_bytes: 0 }
     }
 
     /// Call before executing requests. Takes a pooled buffer if the last replies were large, as the next ones probably
@@ -198,7 +203,7 @@ impl Replies {
                     Progress::Answered => {
                         let reply = if *silent { Vec::new() } else { proxied.reply() };
                         front.bytes = reply.len();
-                        self.buf.insert(self.ready, &reply);
+                        self.buf.replace(self.ready..self.ready, &reply);
                     }
                 },
                 HoldReason::Void { source } => {
@@ -261,18 +266,13 @@ impl Replies {
             HoldReason::Gate { source, .. } => source,
             HoldReason::Order | HoldReason::Barrier(_) | HoldReason::Proxied { .. } => None,
         };
-        let (start, end) = (self.ready, self.ready.saturating_add(front.bytes));
+        self.buf.replace(self.ready..self.ready.saturating_add(front.bytes), reply);
         front.bytes = reply.len();
         if let Some((ticket, after)) = ticket {
             // The rerun may have written although the first run did not. A write is never executed again.
             let source = source.filter(|_| ticket.kind != TicketKind::Write);
             front.reason = HoldReason::Gate { ticket, after, source };
         }
-        let mut bytes = self.buf.take();
-        if end <= bytes.len() {
-            bytes.splice(start..end, reply.iter().copied());
-        }
-        self.buf.raw(&bytes);
     }
 
     /// Discards all held replies, if each is for a request that changed nothing and ran in `current_db`. Returns the
@@ -296,14 +296,27 @@ impl Replies {
         Some(first)
     }
 
-    /// The bytes that may be written to the socket now.
-    pub(crate) fn writable(&self) -> &[u8] {
-        self.buf.as_bytes().get(self.written..self.ready).unwrap_or_default()
+    /// How many bytes of the buffer may be written to the socket now. Shared strings do not count.
+    pub(crate) fn writable_bytes(&self) -> usize {
+        self.ready.saturating_sub(self.written)
     }
 
-    /// Records that `count` of the writable bytes have been written.
-    pub(crate) fn advance(&mut self, count: usize) {
-        self.written = self.written.saturating_add(count).min(self.ready);
+    /// Writes some of the released replies to the client. Returns how many bytes.
+    #[inline]
+    pub(crate) fn poll_write(&mut self, cx: &mut Context<'_>, stream: &mut ClientStream) -> Poll<io::Result<usize>> {
+        let writable = self.written..self.ready;
+        let written = match self.buf.shared_bytes() {
+            0 => stream.poll_write(cx, self.buf.as_bytes().get(writable).unwrap_or_default()),
+            _ => stream.poll_write_parts(cx, self.buf.parts(writable)),
+        };
+        written.map_ok(|count| {
+            self.advance(count);
+            count
+        })
+    }
+
+    fn advance(&mut self, count: usize) {
+        self.written = self.buf.advance(self.written, count);
         if self.written == self.buf.len() {
             if std::mem::replace(&mut self.last_bytes, self.written).max(self.written) >= LONG_BYTES {
                 buffer_pool::give_back_replies(self.buf.take());
@@ -312,8 +325,7 @@ impl Replies {
             }
             (self.written, self.ready) = (0, 0);
         } else if self.written >= COMPACT_BYTES && self.written.saturating_mul(2) >= self.buf.len() {
-            let bytes = self.buf.take();
-            self.buf.raw(bytes.get(self.written..).unwrap_or_default());
+            self.buf.drop_front(self.written);
             self.ready = self.ready.saturating_sub(self.written);
             self.written = 0;
         }
@@ -324,22 +336,21 @@ impl Replies {
         self.buf.limit(bytes_max.saturating_add(self.written));
     }
 
-    /// The buffer's capacity in bytes.
-    pub(crate) fn capacity(&self) -> usize {
-        self.buf.capacity()
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.buf.held_bytes()
     }
 
     /// Frees buffers that hold nothing.
     pub(crate) fn shrink(&mut self) {
         if self.buf.is_empty() && self.held.is_empty() {
-            drop(self.buf.take());
+            self.buf.shrink();
             self.held.shrink_to_fit();
         }
     }
 
     /// How many bytes were not written yet, whether they are held or not.
     pub(crate) fn bytes(&self) -> usize {
-        self.buf.len().saturating_sub(self.written)
+        self.buf.len().saturating_sub(self.written).saturating_add(self.buf.shared_bytes())
     }
 
     pub(crate) fn held_count(&self) -> usize {
@@ -412,7 +423,7 @@ mod tests {
             GateState { phase: Phase::Replica, epoch: ShardEpoch(2), replica_mark: Seq(2), ..GateState::default() };
         let _woken = gate.publish(&replica);
         assert!(matches!(replies.release_ready(&gate, LEASED, &longest), HoldStatus::NoneHeld));
-        assert_eq!(replies.writable(), b":1\r\n:1\r\n:1\r\n");
+        assert_eq!(&replies.buf.as_bytes()[..replies.writable_bytes()], b":1\r\n:1\r\n:1\r\n");
     }
 
     #[test]

@@ -54,7 +54,7 @@ const HELD_MAX: usize = 4_096;
 const REQUESTS_PER_CLOCK_READ: u32 = 64;
 /// A turn ends after this time, even if requests are left.
 const TURN_MAX: Duration = Duration::from_millis(1);
-/// A turn also ends once its replies have this size, so that they are written while they are in the CPU cache.
+/// A turn also ends once it has copied this many bytes of replies, so that they are sent while in the CPU cache.
 const TURN_REPLY_BYTES_MAX: usize = 128 << 10;
 /// How many turns in a row a connection may take before it yields to other connections.
 const TURNS_MAX: u32 = 4;
@@ -236,7 +236,7 @@ impl Connection {
                 self.turns = 0;
                 tokio::task::yield_now().await;
             }
-            if (1..LONG_BYTES).contains(&self.replies.writable().len()) {
+            if (1..LONG_BYTES).contains(&self.replies.writable_bytes()) {
                 let_others_execute().await;
             }
             match std::future::poll_fn(|cx| self.poll_event(cx)).await {
@@ -484,7 +484,7 @@ impl Connection {
         if self.input.unparsed() > 0 {
             self.replies.prepare();
         }
-        let (mut requests, bytes_before) = (0, self.replies.bytes());
+        let (mut requests, bytes_before) = (0, self.replies.mark());
         while !self.ending {
             if self.replies.is_void() {
                 // An invalidated reply is replaced by executing its request again, which must not observe the effects
@@ -508,7 +508,7 @@ impl Connection {
                     self.turns = TURNS_MAX;
                     return;
                 }
-                Ok(Some(_)) if self.replies.bytes().saturating_sub(bytes_before) >= TURN_REPLY_BYTES_MAX => {
+                Ok(Some(_)) if self.replies.mark().saturating_sub(bytes_before) >= TURN_REPLY_BYTES_MAX => {
                     self.is_cut_short = true;
                     return;
                 }
@@ -572,7 +572,7 @@ impl Connection {
         let (query, query_held, replies) = (self.input.bytes(), self.input.held_bytes(), self.replies.bytes());
         let multi = self.session.held_bytes().saturating_add(self.session.proxy.held_bytes());
         let blocked = if let Front::Blocked { wait, .. } = &self.front { wait.held_bytes() } else { 0 };
-        let held = query_held.saturating_add(self.replies.capacity()).saturating_add(multi).saturating_add(blocked);
+        let held = query_held.saturating_add(self.replies.held_bytes()).saturating_add(multi).saturating_add(blocked);
         let total = FIXED_BYTES.saturating_add(self.stream.held_bytes()).saturating_add(held);
         let query_free = query_held.saturating_sub(query);
         self.client().record_memory(MemoryUsage { query, query_free, multi, replies, total });

@@ -23,6 +23,8 @@ use tokio::net::TcpStream;
 /// How many bytes are encrypted at a time. A connection whose socket is full holds these twice, as plaintext and as
 /// ciphertext.
 const ENCRYPT_CHUNK_BYTES: usize = 32 << 10;
+/// The maximum number of parts in one vectored write.
+const WRITE_PARTS_MAX: usize = 64;
 /// The minimum and maximum size of a socket read.
 const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
@@ -119,6 +121,29 @@ impl ClientStream {
         match self {
             Self::Plain(socket) => Pin::new(socket).poll_write(cx, bytes),
             Self::Tls(tls) => tls.poll_write(cx, bytes),
+        }
+    }
+
+    /// Like [`poll_write`](Self::poll_write), for the concatenation of `parts`.
+    pub(crate) fn poll_write_parts<'a>(
+        &mut self,
+        cx: &mut Context<'_>,
+        parts: impl Iterator<Item = &'a [u8]>,
+    ) -> Poll<io::Result<usize>> {
+        let parts = parts.take(WRITE_PARTS_MAX);
+        match self {
+            Self::Plain(socket) => {
+                Pin::new(socket).poll_write_vectored(cx, &parts.map(io::IoSlice::new).collect::<Vec<_>>())
+            }
+            Self::Tls(tls) => {
+                // Each part alone would take a TLS record and a system call.
+                let mut chunk = Vec::with_capacity(ENCRYPT_CHUNK_BYTES);
+                for part in parts {
+                    let room = ENCRYPT_CHUNK_BYTES.saturating_sub(chunk.len());
+                    chunk.extend_from_slice(part.get(..room).unwrap_or(part));
+                }
+                tls.poll_write(cx, &chunk)
+            }
         }
     }
 

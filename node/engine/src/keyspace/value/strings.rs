@@ -1,6 +1,8 @@
 //! Strings. A short string is stored inline in its `Entry`. The expiry and the extension (memcached metadata and tags)
 //! that are sent with a string also belong to the entry.
 
+use std::sync::Arc;
+
 use super::digest::digest_of;
 use super::parts::{RANGE_BYTES, ranges};
 use super::{DataType, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, ValueScan};
@@ -15,14 +17,20 @@ use crate::resp::parse_int;
 
 /// OBJECT ENCODING reports strings up to this size as `embstr`.
 const EMBEDDED_BYTES_MAX: usize = 44;
+/// The size of an `Arc`'s reference counts.
+const COUNTS_BYTES: usize = 2 * size_of::<usize>();
 
-impl Stored for Vec<u8> {
+impl Stored for Arc<Vec<u8>> {
     fn heap_bytes(&self) -> usize {
+        COUNTS_BYTES + self.capacity()
+    }
+
+    fn heap_bytes_at_level_13(&self) -> usize {
         self.capacity()
     }
 
     fn defragment(&mut self, _from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
-        relocator.vec(self);
+        relocator.vec(Arc::get_mut(self)?);
         None
     }
 }

@@ -88,7 +88,7 @@ impl Connection {
     /// disconnect. More is read if the peer is not reading replies, since it may have to finish sending its pipeline
     /// first.
     fn may_read(&self) -> bool {
-        let is_stuck = matches!(self.front, Front::Full) && !self.replies.writable().is_empty();
+        let is_stuck = matches!(self.front, Front::Full) && self.replies.writable_bytes() > 0;
         let executes = matches!(self.front, Front::Free) || is_stuck && self.reads_ahead;
         !self.ending && !self.is_input_closed && (executes || self.input.unparsed() < READ_AHEAD_BYTES_MAX)
     }
@@ -96,11 +96,10 @@ impl Connection {
     /// Writes released replies until the socket is full. Returns whether anything was written.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> std::io::Result<bool> {
         let mut wrote = false;
-        while !self.replies.writable().is_empty() {
-            match self.stream.poll_write(cx, self.replies.writable()) {
+        while self.replies.writable_bytes() > 0 {
+            match self.replies.poll_write(cx, &mut self.stream) {
                 Poll::Ready(Ok(0)) => return Err(std::io::ErrorKind::WriteZero.into()),
                 Poll::Ready(Ok(count)) => {
-                    self.replies.advance(count);
                     self.thread.counters.bytes_written().add(count as u64);
                     self.client().record_progress();
                     self.surplus_bytes = self.surplus_bytes.saturating_sub(count);
