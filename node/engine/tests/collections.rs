@@ -84,6 +84,11 @@ fn a_union_has_each_member_once_however_its_sources_store_it() {
     fill(&engine, "ZADD {k}c 1 #", 7..1_000);
     assert_eq!(run(&engine, "ZUNIONSTORE {k}d 3 {k}c {k}a {k}b"), "1000");
     assert_eq!(run(&engine, "ZMSCORE {k}d 0 5 7 10 300"), r#"["1" "2" "3" "2" "1"]"#);
+    fill(&engine, "SADD {k}table #", 200..1_000);
+    assert_eq!(run(&engine, "SADD {k}packed 7 x 07 999"), "4");
+    assert_eq!(run(&engine, "SUNIONSTORE {k}small {k}b {k}packed"), "298");
+    assert_eq!(run(&engine, "SUNIONSTORE {k}b {k}table {k}b {k}packed"), "997");
+    assert_eq!(run(&engine, "SCARD {k}b"), "997");
 }
 
 #[test]

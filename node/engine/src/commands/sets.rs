@@ -7,8 +7,11 @@ use super::options::{is, non_negative, signed_count};
 use super::{CommandError, CommandResult};
 use crate::engine::{CopyBudget, Txn};
 use crate::keyspace::{Entry, Item, Key, Rng, Seed, SetRef, ValueRef};
-use crate::record::Change;
+use crate::record::{Change, take_bytes, write_bytes};
 use crate::resp::{ReplyBuf, parse_int};
+
+/// If the sets of a union have at most this many members in all, its integers are in ascending order, as in Valkey.
+const SORTED_UNION_LEN_MAX: usize = 512;
 
 pub(crate) fn sadd(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, members @ ..] = args else { return Err(CommandError::Syntax) };
@@ -213,7 +216,7 @@ fn reply_combined(txn: &mut Txn<'_>, args: &[&[u8]], operation: Operation, reply
     let [_, keys @ ..] = args else { return Err(CommandError::Syntax) };
     let members = combine(txn, keys, operation, reply)?;
     reply.set(members.len());
-    members.iter().for_each(|member| reply.bulk(member));
+    members.iter().for_each(|member| reply.bulk(&member.text()));
     Ok(())
 }
 
@@ -232,12 +235,16 @@ pub(crate) fn sdiffstore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
 fn store_combined(txn: &mut Txn<'_>, args: &[&[u8]], operation: Operation, reply: &mut ReplyBuf) -> CommandResult {
     let [_, to, keys @ ..] = args else { return Err(CommandError::Syntax) };
     let members = combine(txn, keys, operation, reply)?;
-    // In the replication record, each set member also needs an operation code and a length.
-    txn.reserve_result(members.len(), members.iter().map(|member| member.len() + 4).sum())?;
-    let to = txn.key(to);
-    txn.clear_destination(&to, !members.is_empty());
-    reply.count(members.len());
-    txn.add_elements(&to, members, |member| Change::SetAdd { member });
+    // The members are copied, because the destination may be one of the sources. In the replication record, each also
+    // needs an operation code and a length.
+    let (count, bytes) = (members.len(), members.iter().map(|member| member.text_len() + 4).sum());
+    let mut copies = Vec::with_capacity(bytes);
+    members.into_iter().for_each(|member| write_bytes(&member.text(), &mut copies));
+    txn.reserve_result(count, bytes)?;
+    let (to, mut rest) = (txn.key(to), copies.as_slice());
+    txn.clear_destination(&to, count > 0);
+    reply.count(count);
+    txn.add_elements(&to, std::iter::from_fn(|| take_bytes(&mut rest)), |member| Change::SetAdd { member });
     Ok(())
 }
 
@@ -261,21 +268,42 @@ pub(crate) fn sintercard(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     Ok(())
 }
 
-fn combine(
-    txn: &mut Txn<'_>,
+/// The members of an operation's result. Fails if there is no memory for the caller to copy them.
+fn combine<'t>(
+    txn: &'t mut Txn<'_>,
     keys: &[&[u8]],
     operation: Operation,
     reply: &ReplyBuf,
-) -> Result<Vec<Vec<u8>>, CommandError> {
+) -> Result<Vec<Item<'t>>, CommandError> {
     let (seed, mut budget) = (txn.engine.seed, CopyBudget::new(txn, reply));
-    let (sets, copy) = (sets_of(txn, keys, operation)?, |member: Item<'_>| budget.copy(&member.text()));
-    if operation != Operation::Union {
-        return filter_first(seed, &sets, operation == Operation::Intersection).map(copy).collect();
+    let sets = sets_of(txn, keys, operation)?;
+    let members = match operation {
+        Operation::Union => union(seed, &sets, &mut budget)?,
+        _ => filter_first(seed, &sets, operation == Operation::Intersection)
+            .map(|member| budget.reserve(size_of::<Item<'_>>()).map(|()| member))
+            .collect::<Result<_, _>>()?,
+    };
+    budget.reserve(members.iter().map(|member| member.text_len()).sum())?;
+    Ok(members)
+}
+
+/// The distinct members of all sets.
+fn union<'a>(
+    seed: Seed,
+    sets: &[Option<SetRef<'a>>],
+    budget: &mut CopyBudget<'_>,
+) -> Result<Vec<Item<'a>>, CommandError> {
+    let count: usize = sets.iter().flatten().map(|set| set.len()).sum();
+    budget.reserve(count.saturating_mul(size_of::<(u64, Item<'_>)>()))?;
+    let mut members = Vec::with_capacity(count);
+    for member in sets.iter().flatten().flat_map(|set| set.iter()) {
+        // Comparing hashes is cheaper than comparing members, which lie scattered in memory.
+        let hash = if count > SORTED_UNION_LEN_MAX { seed.hash(&member.text()) } else { 0 };
+        members.push((hash, member.to_int().map_or(member, Item::Int)));
     }
-    let mut members = sets.iter().flatten().flat_map(|set| set.iter()).map(copy).collect::<Result<Vec<_>, _>>()?;
     members.sort_unstable();
     members.dedup();
-    Ok(members)
+    Ok(members.into_iter().map(|(_, member)| member).collect())
 }
 
 /// The sets that an operation reads, in the order in which it reads them. An absent key has none.

@@ -33,7 +33,13 @@ impl<'e> CopyBudget<'e> {
     }
 
     pub(crate) fn copy(&mut self, bytes: &[u8]) -> Result<Vec<u8>, CommandError> {
-        self.bytes = self.bytes.saturating_add(bytes.len()).saturating_add(size_of::<Vec<u8>>());
+        self.reserve(bytes.len().saturating_add(size_of::<Vec<u8>>()))?;
+        Ok(bytes.to_vec())
+    }
+
+    /// Counts memory that the caller is about to allocate.
+    pub(crate) fn reserve(&mut self, bytes: usize) -> Result<(), CommandError> {
+        self.bytes = self.bytes.saturating_add(bytes);
         if self.bytes > self.granted_bytes {
             if self.bucket_bytes_max.is_some_and(|bytes_max| self.bytes > bytes_max) {
                 return Err(CommandError::LargerThanBucket);
@@ -43,6 +49,6 @@ impl<'e> CopyBudget<'e> {
             }
             self.granted_bytes = self.bytes.saturating_add(LONG_RECORD_BYTES);
         }
-        Ok(bytes.to_vec())
+        Ok(())
     }
 }
