@@ -8,7 +8,7 @@ use super::expiry::{ExpireConditions, ExpiryUnit};
 use super::options::is;
 use super::{CommandError, CommandResult, glob};
 use crate::engine::Txn;
-use crate::keyspace::{Entry, LANE_COUNT};
+use crate::keyspace::Entry;
 use crate::memcached::Counter;
 use crate::record::Change;
 use crate::resp::ReplyBuf;
@@ -192,9 +192,8 @@ pub(crate) fn copy(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
 pub(crate) fn keys(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, pattern] = args else { return Err(CommandError::Syntax) };
     let (db, now, slots) = (txn.db, txn.now, txn.engine.slots());
-    let (mut numbers, mut found) = (Vec::new(), Vec::<Vec<u8>>::new());
-    txn.count_keys(|number, count| numbers.extend((count > 0).then_some(number)))?;
-    for number in numbers {
+    let (counts, mut found) = (txn.keys_by_lane()?, Vec::<Vec<u8>>::new());
+    for (number, _) in counts.iter().enumerate().filter(|(_, count)| **count > 0) {
         txn.visit_lane(number, |lane| {
             let entries = lane.entries_with(db, slots.own_in(number));
             let live = entries.filter(|entry| entry.db() == db && !entry.is_expired(now));
@@ -218,13 +217,11 @@ const RANDOM_KEY_DRAWS: usize = 100;
 pub(crate) fn randomkey(txn: &mut Txn<'_>, _: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let (db, now, slots) = (txn.db, txn.now, txn.engine.slots());
     let mut rng = txn.rng();
-    let mut counts = [0; LANE_COUNT];
-    txn.count_keys(|number, count| counts.get_mut(number).into_iter().for_each(|of_lane| *of_lane = count))?;
-    let mut rank = rng.below(counts.iter().sum());
+    let counts = txn.keys_by_lane()?;
+    let (rank, mut passed) = (rng.below(counts.iter().map(|&count| count as usize).sum()), 0);
     let chosen = counts.iter().position(|&count| {
-        let here = rank < count;
-        rank = rank.saturating_sub(count);
-        here
+        passed += count as usize;
+        rank < passed
     });
     let mut found = None;
     if let Some(chosen) = chosen {

@@ -6,7 +6,7 @@ use ringmaster_ring::{Database, Seq, Slot, SlotRange};
 
 use super::{Engine, LaneBusy, LaneLocks, Txn};
 use crate::commands::CommandError;
-use crate::keyspace::{CandidateSlots, KeyCounts, is_bucket, lane_of, lanes_of};
+use crate::keyspace::{CandidateSlots, KeyCounts, LANE_COUNT, is_bucket, lane_of, lanes_of};
 use crate::slots::LaneSlots;
 use crate::time::UnixMs;
 
@@ -145,32 +145,31 @@ impl Engine {
 }
 
 impl Txn<'_> {
-    /// Calls `visit` with each lane's number, and with how many keys the selected database has in its owned slots.
-    pub(crate) fn count_keys(&mut self, mut visit: impl FnMut(usize, usize)) -> Result<(), CommandError> {
+    /// How many keys the selected database has in the owned slots of each lane.
+    pub(crate) fn keys_by_lane(&mut self) -> Result<[u32; LANE_COUNT], CommandError> {
         let (engine, db) = (self.engine, self.db);
         let reads_published = self.may_read_published();
-        for number in lanes_of(db) {
-            let counts = match engine.published_counts(number, db).filter(|_| reads_published) {
+        let all_published = || engine.lanes.published_counts().by_lane(db, |number| engine.slots.own_in(number));
+        if let Some((counts, seq)) = reads_published.then(all_published).flatten() {
+            self.visited_seq = self.visited_seq.max(seq);
+            return self.check_visit().map(|()| counts);
+        }
+        let mut counts = [0; LANE_COUNT];
+        for (number, count) in counts.iter_mut().enumerate().filter(|(number, _)| lanes_of(db).contains(number)) {
+            *count = match engine.published_counts(number, db).filter(|_| reads_published) {
                 Some((counts, seq)) => {
                     self.visited_seq = self.visited_seq.max(seq);
-                    counts
+                    counts.keys
                 }
-                None => self.visit_lane(number, |lane| lane.counts_of_db(db, engine.slots.own_in(number)))?,
+                None => self.visit_lane(number, |lane| lane.counts_of_db(db, engine.slots.own_in(number)))?.keys,
             };
-            visit(number, counts.keys as usize);
         }
-        if reads_published { self.check_visit() } else { Ok(()) }
+        if reads_published { self.check_visit().map(|()| counts) } else { Ok(counts) }
     }
 
     /// How many keys the selected database has in the owned slots.
     pub(crate) fn key_count(&mut self) -> Result<usize, CommandError> {
-        let (engine, mut keys) = (self.engine, 0);
-        let total = || engine.lanes.published_counts().total(self.db, |number| engine.slots.own_in(number));
-        let Some((total, seq)) = self.may_read_published().then(total).flatten() else {
-            return self.count_keys(|_, count| keys += count).map(|()| keys);
-        };
-        self.visited_seq = self.visited_seq.max(seq);
-        self.check_visit().map(|()| total)
+        Ok(self.keys_by_lane()?.into_iter().map(|count| count as usize).sum())
     }
 
     /// The slots in which the selected database may have keys.

@@ -139,16 +139,16 @@ impl PublishedCounts {
         (had_only_own && has_only_own()).then(|| (counts, Seq(lane.seq.load(Ordering::Relaxed))))
     }
 
-    /// The number of keys that [`get`](Self::get) gives for all lanes together, and the latest of its records.
-    pub(crate) fn total(&self, db: Database, among: impl Fn(usize) -> LaneSlots) -> Option<(usize, Seq)> {
-        let (mut keys, mut seq, mut foreign) = (0, 0, 0);
-        for (number, lane) in self.lanes.iter().enumerate() {
+    /// The numbers of keys that [`get`](Self::get) gives for all lanes, and the latest of its records.
+    pub(crate) fn by_lane(&self, db: Database, among: impl Fn(usize) -> LaneSlots) -> Option<([u32; LANE_COUNT], Seq)> {
+        let (mut counts, mut seq, mut foreign) = ([0; LANE_COUNT], 0, 0);
+        for (number, (lane, count)) in self.lanes.iter().zip(&mut counts).enumerate() {
             let occupied = lane.occupied.load(Ordering::Acquire);
-            keys += lane.by_db.get(index_of(db))?.load(Ordering::Acquire) as u32 as usize;
+            *count = lane.by_db.get(index_of(db))?.load(Ordering::Acquire) as u32;
             foreign |= (occupied | lane.occupied.load(Ordering::Acquire)) & !among(number).bits();
             seq = seq.max(lane.seq.load(Ordering::Relaxed));
         }
-        (foreign == 0).then_some((keys, Seq(seq)))
+        (foreign == 0).then_some((counts, Seq(seq)))
     }
 
     /// The slots that may have keys of the databases 0 to 15, and the record that must be committed before a client
