@@ -18,7 +18,7 @@ const MESSAGE_OVERHEAD_BYTES: usize = 128;
 pub struct Message {
     pub scope: Scope,
     pub channel: Vec<u8>,
-    #[serde(with = "whole")]
+    #[serde(with = "crate::wire::whole")]
     pub payload: Vec<u8>,
     /// The bucket whose private channel this is. Older members would ignore the field, so they never get such a
     /// message.
@@ -118,40 +118,4 @@ pub struct Outgoing {
     pub waiting: QueuedBytes,
     pub dropped: Arc<AtomicU64>,
     pub sent: Arc<AtomicU64>,
-}
-
-/// Encodes and decodes a `Vec<u8>` with one copy. Serde's own code gives the same bytes, but handles them one by one.
-mod whole {
-    use std::fmt;
-
-    use serde::de::value::SeqAccessDeserializer;
-    use serde::de::{Error, SeqAccess, Visitor};
-    use serde::{Deserialize, Deserializer, Serializer};
-
-    pub(super) fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
-        // An empty vector is encoded as an array.
-        if bytes.is_empty() { serializer.collect_seq(bytes) } else { serializer.serialize_bytes(bytes) }
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
-        deserializer.deserialize_byte_buf(BytesVisitor)
-    }
-
-    struct BytesVisitor;
-
-    impl<'de> Visitor<'de> for BytesVisitor {
-        type Value = Vec<u8>;
-
-        fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-            formatter.write_str("bytes")
-        }
-
-        fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<Vec<u8>, E> {
-            Ok(bytes.to_vec())
-        }
-
-        fn visit_seq<A: SeqAccess<'de>>(self, bytes: A) -> Result<Vec<u8>, A::Error> {
-            Vec::deserialize(SeqAccessDeserializer::new(bytes))
-        }
-    }
 }

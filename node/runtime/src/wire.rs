@@ -11,8 +11,8 @@ use std::io;
 
 use rmp_serde::Serializer;
 use rmp_serde::config::BytesMode;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 #[derive(Debug, thiserror::Error)]
 pub enum WireError {
@@ -47,6 +47,47 @@ pub fn encode_into(mut bytes: Vec<u8>, value: &impl Serialize) -> Result<Vec<u8>
 /// The bytes encode another type, or come from a much newer version.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     Ok(rmp_serde::from_slice(bytes)?)
+}
+
+/// An encoded message inside another one.
+#[derive(Debug, Deserialize)]
+#[serde(transparent)]
+pub struct Encoded(#[serde(with = "whole")] pub Vec<u8>);
+
+/// Encodes and decodes a `Vec<u8>` with one copy. Serde's own code gives the same bytes, but handles them one by one.
+pub(crate) mod whole {
+    use std::fmt;
+
+    use serde::de::value::SeqAccessDeserializer;
+    use serde::de::{Error, SeqAccess, Visitor};
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(crate) fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+        // An empty vector is encoded as an array.
+        if bytes.is_empty() { serializer.collect_seq(bytes) } else { serializer.serialize_bytes(bytes) }
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+        deserializer.deserialize_byte_buf(BytesVisitor)
+    }
+
+    struct BytesVisitor;
+
+    impl<'de> Visitor<'de> for BytesVisitor {
+        type Value = Vec<u8>;
+
+        fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+            formatter.write_str("bytes")
+        }
+
+        fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<Vec<u8>, E> {
+            Ok(bytes.to_vec())
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, bytes: A) -> Result<Vec<u8>, A::Error> {
+            Vec::deserialize(SeqAccessDeserializer::new(bytes))
+        }
+    }
 }
 
 #[cfg(test)]

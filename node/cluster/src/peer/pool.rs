@@ -241,7 +241,7 @@ impl<E: Env, Q: Serialize + 'static, A: DeserializeOwned + Send + 'static> Pool<
                 Ok::<(), FrameError>(())
             };
             let read = async {
-                while let Ok((id, bytes)) = read_frame::<(u64, Vec<u8>)>(&mut reading).await {
+                while let Ok((id, wire::Encoded(bytes))) = read_frame::<(u64, _)>(&mut reading).await {
                     let Ok(answer) = wire::decode(&bytes) else { break };
                     *activity.lock() = Silence { received_at: env.now(), began: None };
                     let caller = match callers.lock().as_mut() {

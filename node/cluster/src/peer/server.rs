@@ -37,7 +37,7 @@ where
             }
         }
     });
-    while let Ok((id, bytes)) = read_frame::<(u64, Vec<u8>)>(&mut reading).await {
+    while let Ok((id, wire::Encoded(bytes))) = read_frame::<(u64, _)>(&mut reading).await {
         let Ok(request) = wire::decode::<Q>(&bytes) else { return };
         let (handler, answers) = (Arc::clone(&handler), answers.clone());
         env.spawn(async move {
