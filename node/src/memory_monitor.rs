@@ -33,8 +33,8 @@ const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const LAST_ROUND_DELAY: Duration = Duration::from_secs(2);
 /// While writers are nearly stopped, eviction waits at most this long for defragmentation.
 const DEFRAG_WAIT_MAX: Duration = Duration::from_secs(2);
-/// Transparent huge pages are worthwhile from this much data on.
-const LARGE_PAGES_FROM_BYTES: u64 = 8 << 20;
+/// Transparent huge pages are used from this much data on. Their unused parts, up to 25 MiB, then add a tenth.
+const LARGE_PAGES_FROM_BYTES: u64 = 256 << 20;
 
 type Member = (Weak<Driver<RealEnv>>, Weak<Shared>);
 

@@ -90,8 +90,8 @@ impl Shard {
         until("equal copies", || digests(one).filter(|all| !all.is_null() && Some(all) == digests(other).as_ref()));
     }
 
-    /// Waits until both copies have freed their sparse pages. A member's overhead is then about 20 MiB, plus up to 16
-    /// MiB in partly used huge pages. Without defragmentation it would also hold the 55 MiB that were deleted.
+    /// Waits until both copies have freed their sparse pages. A member's overhead is then about 20 MiB. Without
+    /// defragmentation it would also hold the 55 MiB that were deleted.
     fn until_compact(&self, what: &str) {
         for node in [self.primary, self.replica] {
             let overhead = || self.proc_bytes(node, "RssAnon").saturating_sub(self.nodes[node].status().used_bytes);
