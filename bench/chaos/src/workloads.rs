@@ -7,6 +7,8 @@ mod collections;
 mod commands;
 mod copy_checks;
 mod filler;
+mod listing;
+mod memcached;
 mod notifications;
 mod refill;
 mod registers;
@@ -58,7 +60,7 @@ enum Tenants {
 }
 
 /// Name, database, tenants and constructor. A workload that flushes has a database to itself.
-const KINDS: [(&str, u8, Tenants, Constructor); 18] = [
+const KINDS: [(&str, u8, Tenants, Constructor); 19] = [
     ("copy-checks", 0, Tenants::Ordinary, copy_checks::start),
     ("filler", 0, Tenants::All, filler::start_writer),
     ("reader", 0, Tenants::Random, filler::start_reader),
@@ -77,6 +79,7 @@ const KINDS: [(&str, u8, Tenants, Constructor); 18] = [
     ("register-3", 0, Tenants::Shared, registers::start_resp),
     ("register-memcached", 0, Tenants::Shared, registers::start_memcached),
     ("register-http", 0, Tenants::Shared, registers::start_http),
+    ("listing", 0, Tenants::All, listing::start),
 ];
 
 pub struct Client<'a> {

@@ -2,7 +2,6 @@
 
 mod linearizability;
 
-use std::io::{self, BufRead, Write};
 use std::time::Instant;
 
 use anyhow::bail;
@@ -15,6 +14,7 @@ use ringmaster_testkit::http;
 use linearizability::Operation;
 pub use linearizability::Registers;
 
+use super::memcached::{self, exchange_line};
 use super::{Client, NewWorkload, Workload};
 use crate::cluster::{Connection, unless_disconnected};
 use crate::request::{Outcome, Request, in_script, number, request, words};
@@ -110,20 +110,8 @@ fn over_memcached(
     key: &str,
     write: Option<usize>,
 ) -> anyhow::Result<Outcome> {
-    let set = |key: &str, value: String| format!("set {key} 0 0 {}\r\n{value}\r\n", value.len());
-    let mut connection = match cached.take() {
-        Some(connection) => connection,
-        None => {
-            let topology = client.cluster.topology();
-            let Some(process) = topology.any_copy() else { return Ok(Outcome::Refused) };
-            let mut connection = client.cluster.connect(process.memcached_port)?;
-            if exchange_line(&mut connection, &set("login", format!("{0} {0}", client.tenant.name)))? != "STORED" {
-                return Ok(Outcome::Refused);
-            }
-            connection
-        }
-    };
-    let request = write.map_or_else(|| format!("mg {key} v\r\n"), |value| set(key, value.to_string()));
+    let Some(mut connection) = memcached::reuse_or_connect(client, cached)? else { return Ok(Outcome::Refused) };
+    let request = write.map_or_else(|| format!("mg {key} v\r\n"), |value| memcached::set(key, &value.to_string()));
     let line = exchange_line(&mut connection, &request)?;
     let reply = match line.split(' ').next() {
         Some("STORED") => Reply::Simple(line),
@@ -135,13 +123,6 @@ fn over_memcached(
     };
     *cached = Some(connection);
     Ok(Outcome::Executed(reply))
-}
-
-fn exchange_line(connection: &mut Connection, request: &str) -> io::Result<String> {
-    connection.stream.get_mut().write_all(request.as_bytes())?;
-    let mut line = String::new();
-    connection.stream.read_line(&mut line)?;
-    line.strip_suffix("\r\n").map(str::to_owned).ok_or(io::ErrorKind::UnexpectedEof.into())
 }
 
 fn over_http(client: &Client<'_>, key: &str, write: Option<usize>) -> anyhow::Result<Outcome> {
