@@ -64,8 +64,8 @@ pub(crate) trait Element {
     fn prefetch_hashed(&self) {}
 }
 
-/// How many items ahead to prefetch while hashing. Hashing that many takes about as long as one memory access.
-const HASHED_AHEAD: usize = 6;
+/// How many items ahead an iterator prefetches. Hashing or copying that many takes about as long as a memory access.
+const ITEMS_AHEAD: usize = 8;
 
 impl<T> Default for HashTable<T> {
     fn default() -> Self {
@@ -224,18 +224,23 @@ impl<T: Element> HashTable<T> {
 
     /// Items in hash order, starting at `hash`.
     pub(crate) fn iter_from(&self, seed: Seed, hash: u64) -> impl Iterator<Item = (u64, &T)> {
-        let items = self.segments_from(hash).flat_map(move |Segment { items, .. }| {
-            items.iter().take(HASHED_AHEAD).for_each(T::prefetch_hashed);
-            items.iter().enumerate().map(move |(index, item)| {
-                items.get(index + HASHED_AHEAD).into_iter().for_each(T::prefetch_hashed);
-                (item.hash(seed), item)
-            })
-        });
-        items.skip_while(move |(at, _)| *at < hash)
+        self.items_from(hash).map(move |item| (item.hash(seed), item)).skip_while(move |(at, _)| *at < hash)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
-        self.segments_from(0).flat_map(|segment| &segment.items)
+        self.items_from(0)
+    }
+
+    /// The items of the segments from the one that contains `hash` on. They lie scattered in memory, so each is
+    /// prefetched.
+    fn items_from(&self, hash: u64) -> impl Iterator<Item = &T> {
+        self.segments_from(hash).flat_map(|Segment { items, .. }| {
+            items.iter().take(ITEMS_AHEAD).for_each(T::prefetch_hashed);
+            items.iter().enumerate().map(|(index, item)| {
+                items.get(index + ITEMS_AHEAD).into_iter().for_each(T::prefetch_hashed);
+                item
+            })
+        })
     }
 
     /// Segments in hash order, starting with the one that contains `hash`.
