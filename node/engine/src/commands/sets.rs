@@ -294,14 +294,16 @@ fn union<'a>(
     budget: &mut CopyBudget<'_>,
 ) -> Result<Vec<Item<'a>>, CommandError> {
     let count: usize = sets.iter().flatten().map(|set| set.len()).sum();
-    budget.reserve(count.saturating_mul(size_of::<(u64, Item<'_>)>()))?;
+    // Sorting needs as much memory again.
+    budget.reserve(count.saturating_mul(2 * size_of::<(u64, Item<'_>)>()))?;
     let mut members = Vec::with_capacity(count);
     for member in sets.iter().flatten().flat_map(|set| set.iter()) {
         // Comparing hashes is cheaper than comparing members, which lie scattered in memory.
         let hash = if count > SORTED_UNION_LEN_MAX { seed.hash(&member.text()) } else { 0 };
         members.push((hash, member.to_int().map_or(member, Item::Int)));
     }
-    members.sort_unstable();
+    // Each large set is in hash order already, and a stable sort only merges such runs.
+    members.sort();
     members.dedup();
     Ok(members.into_iter().map(|(_, member)| member).collect())
 }
