@@ -296,11 +296,12 @@ fn a_short_request_cannot_create_copies_that_exceed_the_memory_limit() {
     let names: Vec<String> = (0..TIMES).map(|number| format!("{{l}}set{number}")).collect();
     for (last, name) in (0..).zip(&names) {
         assert_eq!(set([b"SADD", name.as_bytes(), &[&long[1..], &[last]].concat()]), "1");
+        assert_eq!(set([b"SADD", name.as_bytes(), b"y"]), "1");
     }
     engine.set_maxmemory(4 << 20, Eviction::NoEviction);
     let names = names.join(" ");
     assert_eq!(send(&format!("SUNION {names}")), refused);
-    assert_eq!(send(&format!("SINTERCARD {TIMES} {names}")), "0", "of what is in the smallest set");
+    assert_eq!(send(&format!("SINTERCARD {TIMES} {names}")), "1", "of what is in the smallest set");
     assert!(send(&format!("SUNION{}", " {l}set0".repeat(TIMES))).starts_with("[\"xxx"), "a set counts once");
     // The command succeeds for a client whose reply limit is large enough for the result.
     let args = words(&format!("SUNION {names}"));
@@ -309,7 +310,7 @@ fn a_short_request_cannot_create_copies_that_exceed_the_memory_limit() {
     reply.limit(64 << 20);
     let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
     engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut reply);
-    assert!(reply.as_bytes().starts_with(b"*40\r\n$1044480\r\n"));
+    assert!(reply.as_bytes().starts_with(b"*41\r\n$1044480\r\n"));
 }
 
 fn fill(eviction: Eviction, keys: u64) -> Engine {

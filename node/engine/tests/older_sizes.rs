@@ -42,13 +42,13 @@ fn a_full_cache_fits_an_older_member_and_has_room_again_after_the_upgrade() {
 #[test]
 fn a_growing_string_doubles_its_room_only_beside_older_members() {
     let growth_of = |engine: Engine| {
-        run(&engine, &format!("SET k {}", "x".repeat(100_000)));
+        run(&engine, &format!("SET k {}", "x".repeat(50_000)));
         let before = engine.used_bytes();
-        assert_eq!(run(&engine, "APPEND k y"), "100001");
+        assert_eq!(run(&engine, "APPEND k y"), "50001");
         engine.used_bytes() - before
     };
-    assert_eq!(growth_of(beside_older_members(EngineConfig::default())), 100_000);
-    assert_eq!(growth_of(Engine::new(EngineConfig::default())), (112 << 10) - 100_000);
+    assert_eq!(growth_of(beside_older_members(EngineConfig::default())), 50_000);
+    assert_eq!(growth_of(Engine::new(EngineConfig::default())), (56 << 10) - 50_000);
 }
 
 #[test]

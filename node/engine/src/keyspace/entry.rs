@@ -280,8 +280,8 @@ impl Entry {
         if let Some(Value::Bytes(long)) = self.0.value() { Some(long) } else { None }
     }
 
-    /// The bytes of a string that is not shared and has no spare capacity. Spare capacity left by APPEND should be freed
-    /// when the value is replaced.
+    /// The bytes of a string that is not shared and has no spare capacity. Spare capacity left by APPEND should be
+    /// freed when the value is replaced.
     fn string_mut(&mut self) -> Option<&mut [u8]> {
         if self.0.value().is_none() {
             return self.0.area_mut().filter(|(area, _)| *area == Area::String).map(|(_, bytes)| bytes);
