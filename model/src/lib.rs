@@ -6,6 +6,7 @@ pub mod grants;
 pub mod moves;
 mod mutation;
 mod options;
+pub mod reads;
 mod search;
 pub mod shard;
 mod violation;
@@ -15,8 +16,8 @@ use options::Options;
 pub use search::Outcome;
 pub use violation::Violation;
 
-/// Searches all states of the model `shard`, `grants`, `moves` or `cut-over`. `options` are `key=value` pairs,
-/// separated by spaces.
+/// Searches all states of the model `shard`, `grants`, `reads`, `moves` or `cut-over`. `options` are `key=value`
+/// pairs, separated by spaces.
 ///
 /// # Errors
 /// A message for the user if the model or an option is invalid.
@@ -26,8 +27,9 @@ pub fn check(model: &str, options: &str) -> Result<Outcome, String> {
     match model {
         "shard" => Ok(search::search(&shard::ShardModel::new(options)?, progress_interval)),
         "grants" => Ok(search::search(&grants::GrantsModel::new(options)?, progress_interval)),
+        "reads" => Ok(search::search(&reads::ReadsModel::new(options)?, progress_interval)),
         "moves" => Ok(search::search(&moves::MovesModel::new(options)?, progress_interval)),
         "cut-over" => Ok(search::search(&cut_over::CutOverModel::new(options)?, progress_interval)),
-        _ => Err(format!("unknown model {model}: use shard, grants, moves or cut-over")),
+        _ => Err(format!("unknown model {model}: use shard, grants, reads, moves or cut-over")),
     }
 }

@@ -1,6 +1,6 @@
 //! Small searches: the protocols hold, and every mutation is caught. `ci/full model` runs the large ones.
 
-use ringmaster_model::{MutationInfo, Outcome, check, cut_over, grants, moves, shard};
+use ringmaster_model::{MutationInfo, Outcome, check, cut_over, grants, moves, reads, shard};
 
 /// The expected numbers of states show that a change to a model has not silently made some states unreachable.
 #[test]
@@ -8,6 +8,7 @@ fn small_configurations_hold_in_all_of_their_states() {
     for (model, options, states, transitions, depth) in [
         ("shard", "writes=1 failovers=1 additions=1", 61_688, 299_265, 22),
         ("grants", "commits=1 false-deaths=2 withdrawals=1", 10_898, 58_554, 14),
+        ("reads", "writes=1 moves=1 commits=1 acks-changes=1", 132_321, 793_442, 25),
         ("moves", "source=2 writes=1 failovers=1", 36_418, 195_523, 28),
         ("cut-over", "writes=1 failovers=1 crashes=1 aborts=1", 99_927, 405_137, 59),
     ] {
@@ -23,6 +24,11 @@ fn every_broken_rule_of_a_shard_is_caught() {
 #[test]
 fn every_broken_rule_of_leases_from_replicas_is_caught() {
     grants::Mutation::ALL.iter().for_each(|mutation| assert_caught("grants", mutation));
+}
+
+#[test]
+fn every_broken_rule_of_reads_at_replicas_is_caught() {
+    reads::Mutation::ALL.iter().for_each(|mutation| assert_caught("reads", mutation));
 }
 
 #[test]
@@ -45,7 +51,7 @@ fn assert_caught(model: &str, mutation: &MutationInfo) {
 #[test]
 fn invalid_options_are_rejected() {
     for (model, options, message) in [
-        ("ring", "", "unknown model ring: use shard, grants, moves or cut-over"),
+        ("ring", "", "unknown model ring: use shard, grants, reads, moves or cut-over"),
         ("shard", "write=1", "unknown option write"),
         ("shard", "writes", "writes is not KEY=VALUE"),
         ("moves", "writes=4", "writes must be between 0 and 3"),
