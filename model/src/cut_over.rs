@@ -115,7 +115,7 @@ impl Model for CutOverModel {
 
     fn recovers(&self, mut state: State) -> bool {
         state.remaining = Limits::default();
-        while self.take_step(&mut state, |_| true) {}
+        self.take_all(&mut state, |_| true);
         state.is_serving
     }
 }

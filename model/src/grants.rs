@@ -105,10 +105,6 @@ impl GrantsModel {
         };
         state.running().filter(may_reply).map(|id| state.view(id).epoch)
     }
-
-    fn take_all(&self, state: &mut State, is_wanted: impl Fn(&Step) -> bool) {
-        while self.take_step(state, &is_wanted) {}
-    }
 }
 
 impl Model for GrantsModel {

@@ -15,8 +15,9 @@ mod state;
 
 pub use mutation::Mutation;
 
-use self::state::{Id, Limits, Set, State, bit, ids};
+use self::state::{Id, Limits, State, ids};
 use crate::Violation;
+use crate::collections::Set;
 use crate::options::Options;
 use crate::search::{Model, Successors};
 
@@ -36,7 +37,7 @@ pub(crate) enum Step {
     GiveBack,
     ReceiveGiveBack,
 
-    Write { at: Id, is_from_readers_client: bool },
+    Write(Id),
     Replicate { from: Id, to: Id },
     Commit(Id),
     ShowUncommitted,
@@ -89,14 +90,10 @@ impl ReadsModel {
         let member = state.member(id);
         let awaits_reader = member.issued_ticks > 0 && !self.has(Mutation::CommitIgnoresReadLease);
         if member.role.acks_alone {
-            bit(id)
+            Set::from_iter([id])
         } else {
-            bit(id) | state.view(id).in_sync | if awaits_reader { bit(self.reader) } else { 0 }
+            state.view(id).in_sync.union(awaits_reader.then_some(self.reader).into_iter().collect())
         }
-    }
-
-    fn take_all(&self, state: &mut State, is_wanted: impl Fn(&Step) -> bool) {
-        while self.take_step(state, &is_wanted) {}
     }
 }
 
@@ -127,9 +124,10 @@ impl Model for ReadsModel {
         if write.is_visible && state.serving().any(|id| !write.is_held_by(id)) {
             return Some(Violation::LostWrite);
         }
-        let is_bypassed = state.ring().slots_have_moved
-            || state.serving().any(|id| self.needed_by(state, id) & bit(self.reader) == 0);
-        let is_overtaking = write.is_from_readers_client && self.has(Mutation::ReadOvertakesWrite);
+        let is_bypassed =
+            state.ring().slots_have_moved || state.serving().any(|id| !self.needed_by(state, id).contains(self.reader));
+        // With this mutation, the reader has forwarded the write, and the same client's read follows.
+        let is_overtaking = !write.holders.is_empty() && self.has(Mutation::ReadOvertakesWrite);
         let is_behind = (write.is_visible || is_overtaking) && !write.is_held_by(self.reader);
         (self.may_read(state) && (is_bypassed || is_behind || state.has_stale_reply)).then_some(Violation::StaleRead)
     }

@@ -39,6 +39,11 @@ pub(crate) trait Model: Sized {
         *state = next;
         true
     }
+
+    /// Takes wanted steps until none is possible.
+    fn take_all(&self, state: &mut Self::State, is_wanted: impl Fn(&Self::Step) -> bool) {
+        while self.take_step(state, &is_wanted) {}
+    }
 }
 
 /// Collects the steps that are possible in one state, with the states that they lead to.

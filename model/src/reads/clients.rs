@@ -1,7 +1,7 @@
 //! The steps of one write, and the reads that only mutations allow. A correct read needs no step: it is possible in
 //! every state in which the reader may read, and the properties judge those states.
 
-use super::state::{Id, bit, ids};
+use super::state::{Id, ids};
 use super::{Mutation, Next, Step};
 
 pub(super) fn add_steps(next: &mut Next<'_>) {
@@ -10,11 +10,11 @@ pub(super) fn add_steps(next: &mut Next<'_>) {
         execute(next, id);
         if write.is_held_by(id) {
             for to in ids().filter(|to| state.follows(*to, id)) {
-                next.add(Step::Replicate { from: id, to }, |state| state.write.holders |= bit(to));
+                next.add(Step::Replicate { from: id, to }, |state| state.write.holders.insert(to));
             }
         }
     }
-    for id in state.serving().filter(|id| !write.is_visible && model.needed_by(state, *id) & !write.holders == 0) {
+    for id in state.serving().filter(|id| !write.is_visible && model.needed_by(state, *id).is_subset(write.holders)) {
         let may_be_lost = state.member(id).role.acks_alone;
         next.add(Step::Commit(id), |state| (state.write.is_visible, state.write.may_be_lost) = (true, may_be_lost));
     }
@@ -29,10 +29,9 @@ pub(super) fn add_steps(next: &mut Next<'_>) {
 
 fn execute(next: &mut Next<'_>, at: Id) {
     if next.state.remaining.writes > 0 {
-        let is_from_readers_client = next.model.has(Mutation::ReadOvertakesWrite);
-        next.add(Step::Write { at, is_from_readers_client }, |state| {
+        next.add(Step::Write(at), |state| {
             state.remaining.writes -= 1;
-            (state.write.holders, state.write.is_from_readers_client) = (bit(at), is_from_readers_client);
+            state.write.holders.insert(at);
         });
     }
 }

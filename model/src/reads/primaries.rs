@@ -1,6 +1,6 @@
 //! The steps by which a member becomes the primary, holds its own lease, and gives up the shard or its slots.
 
-use super::state::{Id, LEASE_TICKS, ReadLease, Role, bit, ids};
+use super::state::{Id, LEASE_TICKS, ReadLease, Role, ids};
 use super::{Mutation, Next, Step};
 
 pub(super) fn add_steps(next: &mut Next<'_>, id: Id) {
@@ -30,7 +30,7 @@ fn learn(next: &mut Next<'_>, id: Id) {
             if newer.epoch != view.epoch {
                 learner.role = Role::default();
                 learner.owes_release =
-                    member.role.is_active && newer.handover_from == bit(id) && newer.epoch == view.epoch + 1;
+                    member.role.is_active && newer.handover_from == Some(id) && newer.epoch == view.epoch + 1;
             }
         });
     }
@@ -73,7 +73,7 @@ fn release(next: &mut Next<'_>, id: Id) {
         next.add(Step::Release(id), |state| {
             (state.released, state.member_mut(id).owes_release) = (state.released.max(view.epoch), false);
             if state.write.is_held_by(id) {
-                state.write.holders |= bit(view.primary);
+                state.write.holders.insert(view.primary);
             }
         });
     }
@@ -83,7 +83,7 @@ fn release(next: &mut Next<'_>, id: Id) {
 /// own read lease, but still honours those that it issued in an earlier epoch (rules R3 and R5).
 fn activate(next: &mut Next<'_>, id: Id) {
     let (model, state, view) = (next.model, next.state, next.state.view(id));
-    let is_over = state.member(id).granted_ticks == 0 && (view.handover_from == 0 || state.leader_ticks == 0);
+    let is_over = state.member(id).granted_ticks == 0 && (view.handover_from.is_none() || state.leader_ticks == 0);
     if state.released != view.epoch && !is_over {
         return;
     }

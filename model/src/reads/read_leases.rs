@@ -1,7 +1,7 @@
 //! The steps that issue a read lease and give it back. The reader asks at the moment at which the primary answers,
 //! because an earlier request could only shorten the lease.
 
-use super::state::{Id, LEASE_TICKS, ReadLease, bit, ids_in};
+use super::state::{Id, LEASE_TICKS, ReadLease};
 use super::{Mutation, Next, Step};
 
 pub(super) fn add_steps(next: &mut Next<'_>) {
@@ -27,7 +27,7 @@ fn issue(next: &mut Next<'_>, id: Id) {
         state.member_mut(id).issued_ticks = member.issued_ticks.max(ticks);
         state.read_lease_in_flight = ReadLease { ticks, issuer: id, version, needs_write: state.write.is_held_by(id) };
         if !model.has(Mutation::OlderGiveBackCounts) {
-            state.give_back_in_flight &= !bit(id);
+            state.give_back_in_flight.take_if(|to| *to == id);
         }
     });
 }
@@ -37,7 +37,7 @@ fn give_back(next: &mut Next<'_>) {
     let (model, state) = (next.model, next.state);
     if state.read_lease.ticks > 0 {
         next.add(Step::GiveBack, |state| {
-            state.give_back_in_flight = bit(state.read_lease.issuer);
+            state.give_back_in_flight = Some(state.read_lease.issuer);
             if !model.has(Mutation::ReadsAfterGiveBack) {
                 state.read_lease = ReadLease::default();
             }
@@ -46,9 +46,9 @@ fn give_back(next: &mut Next<'_>) {
             }
         });
     }
-    for id in ids_in(state.give_back_in_flight) {
+    if let Some(id) = state.give_back_in_flight {
         next.add(Step::ReceiveGiveBack, |state| {
-            (state.give_back_in_flight, state.member_mut(id).issued_ticks) = (0, 0)
+            (state.give_back_in_flight, state.member_mut(id).issued_ticks) = (None, 0);
         });
     }
 }

@@ -1,8 +1,9 @@
 //! The steps that the ring commits. Each is proposed and committed at once, because the other models cover the time in
 //! between.
 
-use super::state::{Id, Ring, bit, ids_in};
+use super::state::{Id, Ring, ids};
 use super::{Mutation, Next, Step};
+use crate::collections::Set;
 
 pub(super) fn add_steps(next: &mut Next<'_>) {
     let (state, ring) = (next.state, next.state.ring());
@@ -12,11 +13,11 @@ pub(super) fn add_steps(next: &mut Next<'_>) {
     let primary = state.member(ring.primary);
     // A handover counts as done once the successor serves, which saves a commit.
     let has_begun = primary.role.is_active && state.view(ring.primary).epoch == ring.epoch;
-    for id in ids_in(ring.in_sync & !bit(ring.primary)) {
-        let promoted = Ring { epoch: ring.epoch + 1, primary: id, handover_from: 0, ..ring };
-        commit(next, Step::Remove(id), Ring { in_sync: ring.in_sync & !bit(id), ..ring });
-        if ring.handover_from == 0 || has_begun {
-            commit(next, Step::Handover(id), Ring { handover_from: bit(ring.primary), ..promoted });
+    for id in ring.replicas() {
+        let promoted = Ring { epoch: ring.epoch + 1, primary: id, handover_from: None, ..ring };
+        commit(next, Step::Remove(id), Ring { in_sync: ring.in_sync.without(Set::from_iter([id])), ..ring });
+        if ring.handover_from.is_none() || has_begun {
+            commit(next, Step::Handover(id), Ring { handover_from: Some(ring.primary), ..promoted });
         }
         if state.leader_ticks == 0 {
             commit(next, Step::Failover(id), promoted);
@@ -25,7 +26,7 @@ pub(super) fn add_steps(next: &mut Next<'_>) {
     if primary.version != state.version || !has_begun {
         return;
     }
-    ids_in(!ring.in_sync).for_each(|id| add(next, ring, id));
+    ids().filter(|id| !ring.in_sync.contains(*id)).for_each(|id| add(next, ring, id));
     if primary.role.has_frozen_slots && !ring.slots_have_moved {
         commit(next, Step::TakeSlots, Ring { slots_have_moved: true, ..ring });
     }
@@ -40,7 +41,7 @@ fn commit(next: &mut Next<'_>, step: Step, ring: Ring) {
 fn add(next: &mut Next<'_>, ring: Ring, id: Id) {
     let is_exempt = next.model.has(Mutation::AdditionShortensLease);
     next.try_add(Step::Add(id), |state| {
-        state.commit(Ring { in_sync: ring.in_sync | bit(id), ..ring });
+        state.commit(Ring { in_sync: ring.in_sync.union(Set::from_iter([id])), ..ring });
         let version = state.version;
         let primary = state.member_mut(ring.primary);
         (primary.version, primary.role.has_frozen_slots) = (version, false);

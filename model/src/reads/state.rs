@@ -1,26 +1,16 @@
 //! The state of the model `reads`. Each timer is the number of ticks until it expires.
 
-#![allow(clippy::indexing_slicing, reason = "the options bound member numbers and versions")]
+use crate::collections::{Set, Table};
 
 pub(crate) type Id = u8;
-/// Members, one bit each.
-pub(crate) type Set = u8;
 
 const MEMBERS: usize = 3;
 pub(super) const COMMITS_MAX: u8 = 5;
 /// With two ticks, one lease can outlast another.
 pub(super) const LEASE_TICKS: u8 = 2;
 
-pub(super) fn bit(id: Id) -> Set {
-    1 << id
-}
-
 pub(super) fn ids() -> impl Iterator<Item = Id> {
     0..MEMBERS as Id
-}
-
-pub(super) fn ids_in(set: Set) -> impl Iterator<Item = Id> {
-    ids().filter(move |id| set & bit(*id) != 0)
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -37,8 +27,15 @@ pub(super) struct Ring {
     pub epoch: u8,
     pub primary: Id,
     pub in_sync: Set,
-    pub handover_from: Set,
+    pub handover_from: Option<Id>,
     pub slots_have_moved: bool,
+}
+
+impl Ring {
+    /// The in-sync members besides the primary.
+    pub fn replicas(self) -> impl Iterator<Item = Id> {
+        ids().filter(move |id| self.in_sync.contains(*id) && *id != self.primary)
+    }
 }
 
 /// A primary's state within one epoch.
@@ -47,7 +44,7 @@ pub(super) struct Role {
     pub is_active: bool,
     /// Its lease from the leader, and its grant from each replica.
     pub lease_ticks: u8,
-    pub grant_ticks: [u8; MEMBERS],
+    pub grant_ticks: Table<u8, MEMBERS>,
     pub has_frozen_slots: bool,
     /// It acts on `acks: primary`.
     pub acks_alone: bool,
@@ -84,22 +81,20 @@ pub(super) struct Write {
     pub is_visible: bool,
     /// It was acknowledged under `acks: primary`, so a promotion may lose it.
     pub may_be_lost: bool,
-    /// The reader has forwarded it, and the same client's read follows.
-    pub is_from_readers_client: bool,
 }
 
 impl Write {
     pub fn is_held_by(self, id: Id) -> bool {
-        self.holders & bit(id) != 0
+        self.holders.contains(id)
     }
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct State {
     /// Indexed by version.
-    rings: [Ring; COMMITS_MAX as usize + 1],
+    rings: Table<Ring, { COMMITS_MAX as usize + 1 }>,
     pub(super) version: u8,
-    members: [Member; MEMBERS],
+    members: Table<Member, MEMBERS>,
     /// The leader's last lease for any member.
     pub(super) leader_ticks: u8,
     /// The newest epoch whose primary was told by its predecessor that the predecessor has stopped.
@@ -107,7 +102,7 @@ pub(crate) struct State {
     pub(super) read_lease: ReadLease,
     pub(super) read_lease_in_flight: ReadLease,
     /// The member to which the reader has sent that it gives its lease back.
-    pub(super) give_back_in_flight: Set,
+    pub(super) give_back_in_flight: Option<Id>,
     pub(super) write: Write,
     /// Only a mutation sets this: the reader holds a reply that misses a visible write.
     pub(super) has_stale_reply: bool,
@@ -117,13 +112,13 @@ pub(crate) struct State {
 impl State {
     pub(super) fn new(in_sync: u8, remaining: Limits) -> Self {
         let mut state = Self { remaining, ..Self::default() };
-        state.rings[0] = Ring { epoch: 1, in_sync: bit(in_sync) - 1, ..Ring::default() };
+        state.rings[0] = Ring { epoch: 1, in_sync: (0..in_sync).collect(), ..Ring::default() };
         state.member_mut(0).role.is_active = true;
         state
     }
 
     pub(super) fn ring_at(&self, version: u8) -> Ring {
-        self.rings[usize::from(version)]
+        self.rings[version]
     }
 
     pub(super) fn ring(&self) -> Ring {
@@ -137,26 +132,26 @@ impl State {
     pub(super) fn commit(&mut self, ring: Ring) {
         self.remaining.commits -= 1;
         self.version += 1;
-        self.rings[usize::from(self.version)] = ring;
+        self.rings[self.version] = ring;
     }
 
     pub(super) fn member(&self, id: Id) -> Member {
-        self.members[usize::from(id)]
+        self.members[id]
     }
 
     pub(super) fn member_mut(&mut self, id: Id) -> &mut Member {
-        &mut self.members[usize::from(id)]
+        &mut self.members[id]
     }
 
     pub(super) fn grant(&mut self, from: Id, to: Id) {
         self.member_mut(from).granted_ticks = LEASE_TICKS;
-        self.member_mut(to).role.grant_ticks[usize::from(from)] = LEASE_TICKS;
+        self.member_mut(to).role.grant_ticks[from] = LEASE_TICKS;
     }
 
     /// The rest of a primary's own lease: from the leader, or from all of its in-sync replicas.
     pub(super) fn lease_ticks(&self, id: Id) -> u8 {
         let role = self.member(id).role;
-        let grants = ids_in(self.view(id).in_sync & !bit(id)).map(|from| role.grant_ticks[usize::from(from)]);
+        let grants = self.view(id).replicas().map(|from| role.grant_ticks[from]);
         role.lease_ticks.max(grants.min().unwrap_or(0))
     }
 
@@ -172,8 +167,8 @@ impl State {
     }
 
     pub(super) fn tick(&mut self, spares_lease_in_flight: bool) {
-        let of_members = self.members.iter_mut().flat_map(|Member { role, granted_ticks, issued_ticks, .. }| {
-            [&mut role.lease_ticks, granted_ticks, issued_ticks].into_iter().chain(&mut role.grant_ticks)
+        let of_members = self.members.0.iter_mut().flat_map(|Member { role, granted_ticks, issued_ticks, .. }| {
+            [&mut role.lease_ticks, granted_ticks, issued_ticks].into_iter().chain(&mut role.grant_ticks.0)
         });
         let in_flight = (!spares_lease_in_flight).then_some(&mut self.read_lease_in_flight.ticks);
         for ticks in of_members.chain([&mut self.leader_ticks, &mut self.read_lease.ticks]).chain(in_flight) {
