@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use ringmaster_engine::ReplyBuf;
 use ringmaster_replica::{Access, Admission, Ticket};
-use ringmaster_ring::{Holder, Member, MemberId, ReplicaStatus, Ring, Seq};
+use ringmaster_ring::{Holder, MemberId, ReplicaStatus, Ring, Seq};
 use ringmaster_runtime::control_plane::Replication;
 
 use super::{Call, RequestOutcome, parse};
@@ -196,8 +196,7 @@ fn in_sync_replicas(call: &Call<'_>, topology: Option<&Topology>, replication: &
 }
 
 fn is_departing(ring: &Ring, id: MemberId) -> bool {
-    let is_replacement = |member: &Member| member.replaces.as_ref().is_some_and(|replaced| replaced.member == id);
-    ring.members.get(&id).is_none_or(|member| member.leaving) || ring.members.values().any(is_replacement)
+    ring.members.get(&id).is_none_or(|member| member.leaving) || ring.spare_of(id).is_some()
 }
 
 /// A member's address. It must match the one in other replies, because clients compare them.
