@@ -4,6 +4,7 @@
 //! thread that evicts keys or scans the keyspace only tries to lock further lanes. So does a script that locks them on
 //! demand: see `script::locking`.
 
+mod any_copy;
 mod blocking;
 mod buckets;
 mod cas;
@@ -314,6 +315,20 @@ impl Engine {
         ctx: &Ctx<'_>,
         reply: &mut ReplyBuf,
     ) -> ExecOutcome {
+        self.execute_if(slot, first_key, (spec, args), ctx, reply, |_| true)
+    }
+
+    /// Executes a command if `condition` holds once its lanes are locked.
+    #[inline(always)]
+    fn execute_if(
+        &self,
+        slot: Option<Slot>,
+        first_key: Option<KeyLocation>,
+        (spec, args): (&CommandSpec, &[&[u8]]),
+        ctx: &Ctx<'_>,
+        reply: &mut ReplyBuf,
+        condition: impl FnOnce(&Txn<'_>) -> bool,
+    ) -> ExecOutcome {
         let mut txn = match self.prepare(slot, spec, args, ctx, reply) {
             Ok(txn) => txn,
             Err(outcome) => return outcome,
@@ -322,7 +337,7 @@ impl Engine {
         if let (Some(location), [_, key, ..]) = (first_key, args) {
             txn.cache_key(key, location);
         }
-        if self.try_run(spec, args, &mut txn, reply) {
+        if condition(&txn) && self.try_run(spec, args, &mut txn, reply) {
             return self.finish(&mut txn);
         }
         self.defer(txn)
