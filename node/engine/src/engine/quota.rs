@@ -53,8 +53,7 @@ impl Txn<'_> {
     }
 
     pub(super) fn bucket_size(&self) -> BucketSize {
-        let lane_bytes = self.held().map(|lane| lane.used_bytes()).sum();
-        BucketSize { total_bytes: self.engine.shared.tallies.bytes(self.db), lane_bytes }
+        BucketSize { total_bytes: self.engine.shared.tallies.bytes(self.db), lane_bytes: self.held_data_bytes() }
     }
 
     /// Whether the execution has grown its bucket since `before`, and leaves it above the hard limit.

@@ -28,6 +28,8 @@ pub(super) struct Savepoint {
     record_len: usize,
     /// The size of the held lanes' data and of the record.
     footprint_bytes: usize,
+    /// The size of the held lanes' data alone.
+    data_bytes: usize,
 }
 
 impl Savepoint {
@@ -43,8 +45,8 @@ impl Savepoint {
 impl Txn<'_> {
     pub(super) fn set_savepoint(&mut self) {
         let record_len = self.first.as_ref().map_or(0, |lane| lane.record.len());
-        let footprint_bytes = self.footprint_bytes();
-        self.savepoint = Some(Box::new(Savepoint { record_len, footprint_bytes, ..Savepoint::default() }));
+        let (footprint_bytes, data_bytes) = (self.footprint_bytes(), self.held_data_bytes());
+        self.savepoint = Some(Box::new(Savepoint { record_len, footprint_bytes, data_bytes, ..Savepoint::default() }));
     }
 
     /// Keeps the changes since the savepoint, if there is one, and notifies observers of them.
@@ -110,6 +112,15 @@ impl Txn<'_> {
             }
         }
         self.savepoint = Some(savepoint);
+    }
+
+    /// By how much the held lanes' data has shrunk since the savepoint.
+    pub(super) fn freed_since_savepoint(&self) -> usize {
+        self.savepoint.as_ref().map_or(0, |savepoint| savepoint.data_bytes.saturating_sub(self.held_data_bytes()))
+    }
+
+    pub(super) fn held_data_bytes(&self) -> usize {
+        self.held().map(|lane| lane.used_bytes()).sum()
     }
 
     fn footprint_bytes(&self) -> usize {

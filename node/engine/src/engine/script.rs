@@ -222,6 +222,12 @@ impl ScriptTxn<'_, '_> {
         self.txn.bytes_since_savepoint()
     }
 
+    /// By how much the script has shrunk its bucket, if that bucket is on one shard. Otherwise 0.
+    #[must_use]
+    pub fn freed_bytes(&self) -> usize {
+        if self.txn.db.slot().is_some() { self.txn.freed_since_savepoint() } else { 0 }
+    }
+
     /// Whether the script has grown a non-evicting bucket beyond its hard limit. If that is still true when the script
     /// ends, it must be rolled back.
     #[must_use]

@@ -74,7 +74,7 @@ const LIVE: &[LiveSetting] = &[
     },
     LiveSetting {
         name: SCRIPT_TIME,
-        form: ValueType::Integer(1, 5_000),
+        form: ValueType::Integer(1, super::scripts::TIME_LIMIT_MS_MAX as i64),
         show: |shared| shared.scripts.bucket_time_limit_ms.load(Relaxed).to_string(),
         set: |shared, ms| shared.scripts.bucket_time_limit_ms.store(number(ms), Relaxed),
     },

@@ -29,6 +29,7 @@ use ringmaster_runtime::env::boot_now;
 use ringmaster_script::{Fiber, Interpreter, Limits, Progress, ResumeAction, Stack, Tick, suspend};
 
 use self::budget::Budget;
+pub(crate) use self::budget::TIME_LIMIT_MS_MAX;
 use super::registry::Client;
 use super::{REDIS_VERSION, Shared, tracking};
 
@@ -209,11 +210,11 @@ impl<'a> TimeSlices<'a> {
     /// Adds the CPU time used so far to the bucket's count. Returns whether the limit is reached.
     pub(crate) fn charge(&self) -> bool {
         self.budget.iter().for_each(|budget| budget.charge(&self.shared.scripts, &self.shared.clock));
-        self.is_out_of_time()
+        self.is_out_of_time(|| 0)
     }
 
-    fn is_out_of_time(&self) -> bool {
-        self.budget.as_ref().is_some_and(|budget| budget.is_spent(&self.shared.scripts))
+    fn is_out_of_time(&self, freed_bytes: impl FnOnce() -> usize) -> bool {
+        self.budget.as_ref().is_some_and(|budget| budget.is_spent(&self.shared.scripts, freed_bytes))
     }
 
     pub(crate) fn is_over(&mut self, now: Mono) -> bool {
@@ -413,7 +414,7 @@ impl<'a, 's> Supervisor<'a, 's> {
 
     /// Decides whether the script continues. If its slice is over, it yields first.
     pub(crate) fn tick(&mut self, txn: &mut ScriptTxn<'_, '_>, memory_bytes: usize) -> Tick {
-        if self.slices.is_out_of_time() {
+        if self.slices.is_out_of_time(|| txn.freed_bytes()) {
             return Tick::Abort(OUT_OF_TIME);
         }
         let now = boot_now();

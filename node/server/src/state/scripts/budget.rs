@@ -13,6 +13,12 @@ use crate::state::clock::Clock;
 /// Otherwise a pipeline of long scripts would retake the lanes before any other tenant could.
 const SHORT: Duration = Duration::from_millis(10);
 
+/// A script gets the time limit once more for each this many bytes that it has freed, so that a queue can drop its
+/// backlog. A runaway loop frees nothing, and still ends at the plain limit.
+const FREED_BYTES_PER_LIMIT: usize = 256 << 10;
+/// The highest time limit, with or without that extra time.
+pub(crate) const TIME_LIMIT_MS_MAX: u32 = 5_000;
+
 /// The CPU time of one request: a script, or a transaction from its first script on.
 #[derive(Debug)]
 pub(super) struct Budget {
@@ -45,7 +51,30 @@ impl Budget {
         self.charged_at.set(thread_cpu_time());
     }
 
-    pub(super) fn is_spent(&self, scripts: &Scripts) -> bool {
-        self.used.get() >= Duration::from_millis(scripts.bucket_time_limit_ms.load(Ordering::Relaxed))
+    pub(super) fn is_spent(&self, scripts: &Scripts, freed_bytes: impl FnOnce() -> usize) -> bool {
+        let limit_ms = scripts.bucket_time_limit_ms.load(Ordering::Relaxed);
+        let has_used = |ms: u64| self.used.get() >= Duration::from_millis(ms.min(TIME_LIMIT_MS_MAX.into()));
+        has_used(limit_ms) && has_used(limit_ms.saturating_mul(1 + (freed_bytes() / FREED_BYTES_PER_LIMIT) as u64))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn freed_data_earns_more_time_up_to_the_highest_limit() {
+        let (scripts, budget) = (Scripts::default(), Budget::new(16));
+        for (used_ms, freed_kib, is_spent) in [
+            (499, 0, false),
+            (500, 255, true),
+            (999, 256, false),
+            (1_000, 256, true),
+            (4_999, 1 << 20, false),
+            (5_000, 1 << 20, true),
+        ] {
+            budget.used.set(Duration::from_millis(used_ms));
+            assert_eq!(budget.is_spent(&scripts, || freed_kib << 10), is_spent, "{used_ms} ms, {freed_kib} KiB");
+        }
     }
 }
