@@ -234,7 +234,7 @@ impl Member {
             source_secret_dir: options.source_secret_dir.clone(),
         };
         let shared = Shared::new(holder, Arc::clone(&engine), Arc::clone(&gate), services);
-        let (wake_shared, held) = (Arc::clone(&shared), Arc::clone(&shared));
+        let (wake_shared, held, watched) = (Arc::clone(&shared), Arc::clone(&shared), Arc::clone(&shared));
         let lazy_free = LazyFree::open(Arc::clone(&engine))?;
         let replica = options.shard.map(|shard| {
             let core = MemberCore::new(MemberCoreConfig {
@@ -259,6 +259,7 @@ impl Member {
             lead: LeaderCore::default(),
             wake: Box::new(move || wake_shared.wake()),
             hold_writes: Box::new(move |duration| held.hold_writes(duration)),
+            wants_all_reads: Box::new(move || watched.wants_all_reads()),
             free_data: Box::new(lazy_free::for_discarded(Arc::clone(&gate))),
             fatal: Box::new(|why| {
                 tracing::error!(why, "this process cannot go on");

@@ -110,6 +110,7 @@ async fn start_at_level(
         lead: LeaderCore::default(),
         wake: Box::new(|| {}),
         hold_writes: Box::new(move |duration| *held.lock().unwrap() = Instant::now() + duration),
+        wants_all_reads: Box::new(|| false),
         free_data: Box::new(drop),
         fatal: Box::new(move |why| {
             eprintln!("member {member} ends: {why}");

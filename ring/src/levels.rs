@@ -132,6 +132,9 @@ pub enum Feature {
     KeyOperations,
     /// Members count data at its compact size. Below this level they count what an older member would need for it.
     CompactSizes,
+    /// In-sync replicas answer reads under a lease from their primary: new stream frames. Members tell each other how
+    /// they use a pooled connection (`CLIENT FORWARDED POOLED`), and a bucket may list its own clients.
+    ReplicaReads,
 }
 
 impl Feature {
@@ -163,7 +166,8 @@ impl Feature {
             | Self::PipelinedRestores
             | Self::QuotedHeaders
             | Self::KeyOperations
-            | Self::CompactSizes => FeatureLevel(14),
+            | Self::CompactSizes
+            | Self::ReplicaReads => FeatureLevel(14),
         }
     }
 }

@@ -153,6 +153,9 @@ pub enum Rule {
     LossOutwaitsLastGrant,
     /// A terminating process neither gives nor accepts lease renewals.
     LeavingEndsGrants,
+
+    /// A replica answers a read that must not be stale only under a read lease.
+    ReadsNeedLease,
 }
 
 impl Rule {
@@ -234,6 +237,9 @@ impl Rule {
         Self::LossOutwaitsLastGrant,
         Self::LeavingEndsGrants,
     ];
+
+    /// The rules of reads at replicas.
+    pub const OF_READS: [Self; 1] = [Self::ReadsNeedLease];
 
     /// Whether this rule is enforced. Always true, unless a test disabled it.
     #[cfg(not(feature = "mutations"))]

@@ -20,7 +20,7 @@ use crate::client::{MEMBERS, Mode, Workload};
 use crate::env::SimEnv;
 use crate::net::SimStream;
 use crate::scenario::SLOT_RANGES;
-use crate::serve::{CLIENT_PORT, Request, Response};
+use crate::serve::{CLIENT_PORT, ReadFrom, Request, Response};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 /// Long enough for a failover. With a longer timeout, a run would end after only a few requests.
@@ -110,7 +110,7 @@ impl CacheClient {
     /// Sends a request until a member executes it. Returns whether a reply arrived.
     async fn perform(&mut self, range: u16, db: u8, action: Action) -> bool {
         let Some(op) = self.workload.ledger.lock().cache.begin(range, db, action) else { return false };
-        let request = Request { args: op.args(), db, at_replica: false };
+        let request = Request { args: op.args(), db, read_from: ReadFrom::Primary };
         for _ in 0..ATTEMPTS_MAX {
             let known = self.servers.remove(&range);
             let Some(server) = known.or_else(|| self.any_member()) else { break };

@@ -19,7 +19,7 @@ use crate::env::{Directory, SimEnv};
 use crate::ledger::{Action, KeyKind, Ledger, Operation};
 use crate::net::SimStream;
 use crate::scenario::{FaultProfile, ROUNDS, Scenario};
-use crate::serve::{CLIENT_PORT, Execution, Request, Response};
+use crate::serve::{CLIENT_PORT, Execution, ReadFrom, Request, Response};
 use crate::trace::Trace;
 
 /// The name that resolves to all members, like a headless Service.
@@ -32,6 +32,8 @@ const COUNTERS: u64 = 3;
 /// The average number of rounds in a client's burst. A fault during a burst hits many requests, and the pauses between
 /// bursts are cheap to simulate.
 const BURST_ROUNDS: u64 = 10;
+/// One round in this many ends with a read at a random member, which must not be stale.
+const ROUNDS_PER_LEASED_READ: u64 = 2;
 /// The longest pause within a burst, and between two bursts.
 const PAUSE_MS: u64 = 8;
 const BURST_GAP_MS: u64 = 300;
@@ -203,24 +205,30 @@ impl Client {
             ops.extend(self.random_op(ring, shard, may_set));
         }
         self.run_ops(ops, shard).await;
+        if self.random_below(ROUNDS_PER_LEASED_READ) == 0 {
+            self.read_from_any_copy(ring, shard).await;
+        }
+    }
+
+    /// Reads a counter from a random member. The ledger checks the value like one from the primary.
+    async fn read_from_any_copy(&mut self, ring: &Ring, shard: ShardId) {
+        let Some(key) = self.random_counter(ring, shard) else { return };
+        let operation = self.workload.ledger.lock().begin(&key, KeyKind::Counter, shard, Action::Get);
+        let request = Request { read_from: ReadFrom::AnyCopy, ..request_for(&operation) };
+        let op = PendingOp { operation, request, began: self.env.now(), register: None };
+        match self.ask_any_member(&op.request).await {
+            Some(executed) => drop(self.finish(&op, &executed)),
+            None => self.workload.ledger.lock().cancel(&op.operation),
+        }
     }
 
     /// Reads a counter from a random member, as a READONLY client would.
     async fn read_from_replica(&mut self, ring: &Ring, shard: ShardId) {
-        let era = self.workload.ledger.lock().era(shard);
-        let Some(key) = key_in_shard(ring, shard, &format!("c{}:{era}", self.random_below(COUNTERS))) else { return };
-        let Some(server) = self.any_member() else { return };
-        let Some(mut stream) = self.connection(&server).await else { return };
+        let Some(key) = self.random_counter(ring, shard) else { return };
         let earlier_reads = self.workload.ledger.lock().replica_reads(&key);
-        let request = Request { args: vec![b"GET".to_vec(), key.clone().into_bytes()], db: 0, at_replica: true };
-        if write_frame(&mut stream, &request).await.is_err() || stream.flush().await.is_err() {
-            return;
-        }
-        let Some(Ok(response)) = within(&self.env, CONNECT_TIMEOUT, read_frame::<Response>(&mut stream)).await else {
-            return;
-        };
-        self.connections.insert(server, stream);
-        if let Response::Reply(Execution { bytes, by, .. }) = response
+        let args = vec![b"GET".to_vec(), key.clone().into_bytes()];
+        let request = Request { args, db: 0, read_from: ReadFrom::Replica };
+        if let Some(Execution { bytes, by, .. }) = self.ask_any_member(&request).await
             && let Some(value) = parse_value(&bytes, Action::Get)
         {
             self.workload
@@ -228,6 +236,22 @@ impl Client {
                 .log(format_args!("client {} {key} = {value} by {} as a replica", self.number, by.member));
             self.workload.ledger.lock().record_replica_read(&key, value, by, &earlier_reads);
         }
+    }
+
+    fn random_counter(&self, ring: &Ring, shard: ShardId) -> Option<String> {
+        let era = self.workload.ledger.lock().era(shard);
+        key_in_shard(ring, shard, &format!("c{}:{era}", self.random_below(COUNTERS)))
+    }
+
+    /// Sends a read to a random member. Returns `None` unless that member answers it promptly.
+    async fn ask_any_member(&mut self, request: &Request) -> Option<Execution> {
+        let server = self.any_member()?;
+        let mut stream = self.connection(&server).await?;
+        write_frame(&mut stream, request).await.ok()?;
+        stream.flush().await.ok()?;
+        let response = within(&self.env, CONNECT_TIMEOUT, read_frame::<Response>(&mut stream)).await?.ok()?;
+        self.connections.insert(server, stream);
+        if let Response::Reply(executed) = response { Some(executed) } else { None }
     }
 
     fn random_op(&mut self, ring: &Ring, shard: ShardId, may_set: bool) -> Option<PendingOp> {
@@ -425,7 +449,7 @@ fn request_for(operation: &Operation) -> Request {
         Action::Delete(_) => vec![b"DEL".to_vec(), key],
         Action::Get => vec![b"GET".to_vec(), key],
     };
-    Request { args, db: 0, at_replica: false }
+    Request { args, db: 0, read_from: ReadFrom::Primary }
 }
 
 /// Finds a key that starts with `name` and hashes to the shard.

@@ -47,7 +47,7 @@ struct Arguments {
     #[arg(long, value_parser = clap::value_parser!(u16).range(8..=200), conflicts_with_all = ["weather", "plot", "storage", "moves"])]
     shards: Option<u16>,
     /// A rule of the protocol to do without, by its name in the code. Only in a program that was built with `--features mutations`.
-    #[arg(long, value_parser = |text: &str| parse_name(text, &[&Rule::OF_SHARDS[..], &Rule::OF_MOVES, &Rule::OF_DISKS, &Rule::OF_GRANTS].concat()))]
+    #[arg(long, value_parser = |text: &str| parse_name(text, &[&Rule::OF_SHARDS[..], &Rule::OF_MOVES, &Rule::OF_DISKS, &Rule::OF_GRANTS, &Rule::OF_READS].concat()))]
     without: Option<Rule>,
     /// Threads; each runs whole seeds.
     #[arg(long, default_value_t = 2)]

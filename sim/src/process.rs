@@ -289,6 +289,7 @@ async fn run_member(
                 wakeup.notify_waiters();
             });
         }),
+        wants_all_reads: Box::new(|| false),
         free_data: Box::new(drop),
         fatal: Box::new(move |why| {
             if let Some(failing_node) = fatal_node.upgrade() {

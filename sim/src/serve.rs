@@ -43,8 +43,17 @@ pub(crate) const FLUSH_HERE: &str = "FLUSHTAG.HERE";
 pub(crate) struct Request {
     pub(crate) args: Vec<Vec<u8>>,
     pub(crate) db: u8,
-    /// The command is a read that a replica may answer.
-    pub(crate) at_replica: bool,
+    pub(crate) read_from: ReadFrom,
+}
+
+/// Which copies may answer a read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ReadFrom {
+    Primary,
+    /// Also a replica, whose answer may be stale, as after READONLY.
+    Replica,
+    /// Also a replica with a read lease.
+    AnyCopy,
 }
 
 /// The response to a [`Request`].
@@ -220,11 +229,15 @@ impl Server {
         if shard != self.shard {
             return Some(State::Ready(self.redirect(&ring, shard)));
         }
-        let access = match name {
-            b"GET" if request.at_replica => Access::ReplicaRead,
-            b"GET" => Access::Read,
+        let access = match (name, request.read_from) {
+            (b"GET", ReadFrom::Primary) => Access::Read,
+            (b"GET", ReadFrom::Replica) => Access::ReplicaRead,
+            (b"GET", ReadFrom::AnyCopy) => Access::AnyCopyRead,
             _ => Access::Write,
         };
+        if access == Access::AnyCopyRead {
+            self.gate.record_reader();
+        }
         if access == Access::Write && cached_now < *self.node.clients.writes_held_until.lock() {
             return None;
         }
@@ -259,6 +272,9 @@ impl Server {
         };
         match executed {
             ExecOutcome::Replied { after, wrote } => {
+                if access == Access::AnyCopyRead && !self.gate.is_primary() && after > self.gate.replica_mark() {
+                    self.control.driver().await_commit(after);
+                }
                 let bytes = reply.as_bytes().to_vec();
                 let (by, epoch) = (self.holder, ticket.epoch);
                 let execution = Execution { bytes, by, shard, epoch, after, wrote };
@@ -281,6 +297,7 @@ struct Connection {
 
 struct QueuedRequest {
     request: Request,
+    arrived_at: Mono,
     state: State,
 }
 
@@ -309,14 +326,18 @@ struct Disconnect;
 
 impl Connection {
     fn enqueue(&mut self, request: Request) {
-        *self.server.node.clients.used_at.lock() = Some(self.server.env.now());
-        self.queue.push_back(QueuedRequest { request, state: State::Pending });
+        let arrived_at = self.server.env.now();
+        *self.server.node.clients.used_at.lock() = Some(arrived_at);
+        self.queue.push_back(QueuedRequest { request, arrived_at, state: State::Pending });
     }
 
     fn execute_pending(&mut self, cached_now: Mono) {
         for item in &mut self.queue {
             if matches!(item.state, State::Pending) {
-                match self.server.execute(&item.request, cached_now) {
+                // A read lease counts only by a time that is not older than the request (rule R1).
+                let is_leased = item.request.read_from == ReadFrom::AnyCopy;
+                let now = if is_leased { cached_now.max(item.arrived_at) } else { cached_now };
+                match self.server.execute(&item.request, now) {
                     Some(state) => item.state = state,
                     None => return,
                 }

@@ -98,6 +98,7 @@ fn detector(rule: Rule) -> Detector {
         Rule::AllReplicasGrant | Rule::AdditionMustGrant | Rule::LossOutwaitsLastGrant | Rule::LeavingEndsGrants => {
             Detector::Schedule
         }
+        Rule::ReadsNeedLease => Detector::Scripted(ScriptedScenario::PrimariesCutOff),
     }
 }
 
@@ -125,8 +126,10 @@ fn check(rule: Rule) {
 
 #[test]
 fn every_rule_is_needed() {
-    let (rules, next) =
-        ([&Rule::OF_SHARDS[..], &Rule::OF_MOVES, &Rule::OF_DISKS, &Rule::OF_GRANTS].concat(), AtomicUsize::new(0));
+    let (rules, next) = (
+        [&Rule::OF_SHARDS[..], &Rule::OF_MOVES, &Rule::OF_DISKS, &Rule::OF_GRANTS, &Rule::OF_READS].concat(),
+        AtomicUsize::new(0),
+    );
     let work = || {
         while let Some(rule) = rules.get(next.fetch_add(1, Ordering::Relaxed)) {
             check(*rule);

@@ -83,6 +83,8 @@ pub struct MemberParts<E: Env> {
     pub wake: Box<dyn Fn() + Send + Sync>,
     /// Delays client writes for the given duration.
     pub hold_writes: Box<dyn Fn(Duration) + Send + Sync>,
+    /// Whether this member has to see every read of its shard, so that its replicas must answer none.
+    pub wants_all_reads: Box<dyn Fn() -> bool + Send + Sync>,
     pub free_data: Box<dyn Fn(GarbageBatch) + Send + Sync>,
     /// Exits the process after an unrecoverable error, so that a new process starts from a clean state.
     pub fatal: Box<dyn Fn(&str) + Send + Sync>,
@@ -141,8 +143,20 @@ impl<E: Env> Control<E> {
     pub async fn start(
         parts: MemberParts<E>,
     ) -> Result<(Arc<Self>, mpsc::UnboundedReceiver<AcceptedStream<E>>), ControlError> {
-        let MemberParts { env, identity, config, engine, gate, replica, lead, wake, hold_writes, free_data, fatal } =
-            parts;
+        let MemberParts {
+            env,
+            identity,
+            config,
+            engine,
+            gate,
+            replica,
+            lead,
+            wake,
+            hold_writes,
+            wants_all_reads,
+            free_data,
+            fatal,
+        } = parts;
         let port = config.address.peer_port;
         let listener = env.listen(port).await.map_err(|error| ControlError::Listen { port, error })?;
         let consensus = Consensus::open(env.clone(), &identity, config.raft, config.feature_level).await?;
@@ -157,6 +171,7 @@ impl<E: Env> Control<E> {
             view: view.clone(),
             wake,
             hold_writes,
+            wants_all_reads,
             requests,
             free_data,
             fatal,

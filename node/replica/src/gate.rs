@@ -5,9 +5,10 @@
 //!
 //! A command takes a [`Ticket`], then calls [`Gate::may_execute`] while it holds its lane. Its reply is withheld until
 //! [`Gate::answer`] returns `Send` for the last log record written in the lanes that it touched. Safety depends on
-//! checking the lease *when the reply is sent*, because a thread may pause between any two instructions.
+//! checking a primary's lease *when the reply is sent*, because a thread may pause between any two instructions. A
+//! replica's read lease counts when the read is executed (rule R1).
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use ringmaster_ring::{Acks, Rule, Seq, ShardEpoch};
 
@@ -58,6 +59,8 @@ pub struct GateState {
     pub reads_uncommitted: bool,
     /// Until when a replica may answer READONLY reads.
     pub fresh_until: Mono,
+    /// The end of a replica's read lease.
+    pub read_until: Mono,
     pub acks: Acks,
 }
 
@@ -74,6 +77,7 @@ impl Default for GateState {
             disk_is_stopped: false,
             reads_uncommitted: false,
             fresh_until: Mono::ZERO,
+            read_until: Mono::ZERO,
             acks: Acks::InSync,
         }
     }
@@ -86,6 +90,9 @@ pub enum Access {
     Write,
     /// A read on a connection that asked for READONLY: a replica may answer it.
     ReplicaRead,
+    /// A read that must not be stale. The primary may answer it, or a replica with a read lease. The time by which it
+    /// is admitted must have been read after the request arrived.
+    AnyCopyRead,
 }
 
 /// Whether a command may run now.
@@ -152,6 +159,9 @@ pub struct Gate {
     replica_mark: AtomicU64,
     lineage: AtomicU64,
     fresh_until: AtomicU64,
+    read_until: AtomicU64,
+    /// Set by the serving threads: see [`Gate::record_reader`].
+    has_readers: AtomicBool,
 }
 
 impl Default for Gate {
@@ -165,6 +175,8 @@ impl Default for Gate {
             replica_mark: AtomicU64::new(0),
             lineage: AtomicU64::new(0),
             fresh_until: AtomicU64::new(0),
+            read_until: AtomicU64::new(0),
+            has_readers: AtomicBool::new(false),
         }
     }
 }
@@ -178,8 +190,10 @@ impl Gate {
         let lineage = self.lineage.load(Ordering::Acquire);
         let kind = match access {
             Access::Write => TicketKind::Write,
-            Access::ReplicaRead if role.state() == State::Is(Phase::Replica) => TicketKind::ReplicaRead,
-            Access::Read | Access::ReplicaRead => TicketKind::Read,
+            Access::ReplicaRead | Access::AnyCopyRead if role.state() == State::Is(Phase::Replica) => {
+                TicketKind::ReplicaRead
+            }
+            Access::Read | Access::ReplicaRead | Access::AnyCopyRead => TicketKind::Read,
         };
         Ticket { epoch: role.epoch(), lineage, kind }
     }
@@ -201,8 +215,14 @@ impl Gate {
                 }
             }
             State::Is(Phase::Replica) => {
-                let fresh = now.0 < self.fresh_until.load(Ordering::Acquire);
-                if access == Access::ReplicaRead && fresh { Admission::Yes } else { Admission::Elsewhere }
+                let may_read = match access {
+                    Access::Read | Access::Write => false,
+                    Access::ReplicaRead => now.0 < self.fresh_until.load(Ordering::Acquire),
+                    Access::AnyCopyRead => {
+                        now.0 < self.read_until.load(Ordering::Acquire) || !Rule::ReadsNeedLease.holds()
+                    }
+                };
+                if may_read { Admission::Yes } else { Admission::Elsewhere }
             }
             State::Is(Phase::Idle | Phase::Retired) => Admission::Elsewhere,
         }
@@ -235,6 +255,28 @@ impl Gate {
     #[must_use]
     pub fn acks_at_primary(&self) -> bool {
         PackedRole(self.role.load(Ordering::Acquire)).acks_at_primary()
+    }
+
+    /// Records a request for [`Access::AnyCopyRead`]. A replica asks for read leases only while it has such requests.
+    #[inline]
+    pub fn record_reader(&self) {
+        // Load first, so that most reads do not write to a shared cache line.
+        if !self.has_readers.load(Ordering::Relaxed) {
+            self.has_readers.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether [`Self::record_reader`] was called since the last call.
+    #[must_use]
+    pub fn take_readers(&self) -> bool {
+        self.has_readers.swap(false, Ordering::Relaxed)
+    }
+
+    /// See [`Phase::Primary`].
+    #[inline]
+    #[must_use]
+    pub fn is_primary(&self) -> bool {
+        matches!(PackedRole(self.role.load(Ordering::Acquire)).state(), State::Is(Phase::Primary))
     }
 
     /// See [`Phase::Retired`].
@@ -283,6 +325,7 @@ impl Gate {
             disk_is_stopped: _,
             reads_uncommitted: _,
             fresh_until,
+            read_until,
             acks: _,
         } = *state;
         let (role, before) = (PackedRole::of(state), PackedRole(self.role.load(Ordering::Relaxed)));
@@ -300,6 +343,8 @@ impl Gate {
         // redirected.
         let was_fresh = self.fresh_until.swap(fresh_until.0, Ordering::AcqRel) != 0;
         changed |= was_fresh && fresh_until.0 == 0;
+        // Nothing waits for a read lease: without one, a read goes to the primary.
+        self.read_until.store(read_until.0, Ordering::Release);
         self.role.store(role.0, Ordering::Release);
         changed
     }
@@ -576,6 +621,25 @@ mod tests {
         assert_eq!(gate.answer(&ticket, Seq(5), NOW), Answer::Send);
         assert_eq!(gate.answer(&ticket, Seq(6), NOW), Answer::Wait);
         assert_eq!(gate.answer(&ticket, Seq(5), Mono(60)), Answer::Rerun);
+    }
+
+    #[test]
+    fn a_read_lease_counts_at_the_execution_and_the_reply_waits_for_the_commit() {
+        let replica = GateState {
+            phase: Phase::Replica,
+            replica_mark: Seq(5),
+            fresh_until: Mono(1_000),
+            read_until: LEASED,
+            ..GateState::default()
+        };
+        let gate = gate(replica);
+        let ticket = gate.ticket(Access::AnyCopyRead);
+        assert_eq!(gate.may_execute(Access::AnyCopyRead, NOW), Admission::Yes);
+        assert_eq!(gate.may_execute(Access::AnyCopyRead, LEASED), Admission::Elsewhere);
+        assert_eq!(gate.answer(&ticket, Seq(5), LEASED), Answer::Send);
+        assert_eq!(gate.answer(&ticket, Seq(6), NOW), Answer::Wait);
+        assert!(gate.publish(&GateState { fresh_until: Mono::ZERO, ..replica }));
+        assert_eq!(gate.answer(&ticket, Seq(6), NOW), Answer::Rerun, "the stream has ended");
     }
 
     #[test]

@@ -12,6 +12,7 @@
 //! | `moves`, `import` | as primary: outgoing and incoming slot migrations |
 //! | `slots` | which slots are served, and which are emptied |
 //! | `lease`, `grants` | leases from the ring's leader, and from replicas |
+//! | `reads` | read leases, which a primary issues to its replicas |
 //! | `log` | the extent of the local log |
 //! | `disk` | how far the disk is synced, and so what may be acknowledged |
 //! | `leave` | a terminating process |
@@ -27,6 +28,7 @@ mod leave;
 mod log;
 mod moves;
 mod progress;
+mod reads;
 mod replica;
 mod serve;
 mod slots;
@@ -50,6 +52,7 @@ use self::leave::Termination;
 use self::log::{Data, Log};
 use self::moves::{SlotRequest, Source};
 use self::progress::ReplicaProgress;
+use self::reads::ReadLeases;
 use self::serve::Subscription;
 use self::slots::{DepartedSlots, SharesKey, StaleSlots};
 use crate::proposals::Proposals;
@@ -119,6 +122,7 @@ pub struct MemberCore {
     lease: Lease,
     long_lease: Duration,
     grants: Grants,
+    reads: ReadLeases,
     /// The progress of this primary's replicas. Present from when this member starts to serve an epoch until it follows
     /// another primary.
     progress: Option<ReplicaProgress>,
@@ -182,6 +186,7 @@ impl MemberCore {
             lease: Lease::default(),
             long_lease: LONG_LEASE,
             grants: Grants::default(),
+            reads: ReadLeases::default(),
             progress: None,
             executing: false,
             draining: false,
@@ -221,15 +226,12 @@ impl MemberCore {
     /// Handles one input at time `now`, and appends the resulting actions to `out`.
     pub fn handle(&mut self, input: Input, now: Mono, out: &mut Vec<Output>) {
         self.discount_pause(now);
+        self.expire_read_leases(now);
         let mut after = AfterPublish::default();
         match input {
             Input::Ring(ring) => self.on_ring(ring, now),
             Input::Tick => {}
-            Input::LogEnd(end) => {
-                if self.executing || self.draining {
-                    self.log.end = self.log.end.max(end);
-                }
-            }
+            Input::LogEnd(end) => self.on_log_end(end),
             Input::LeaseGranted { ask, prev_over, is_long } => {
                 if let Some(terms) = self.lease_terms() {
                     self.lease.on_granted(ask, prev_over, is_long, now, terms);
@@ -237,6 +239,13 @@ impl MemberCore {
             }
             Input::GrantAsked { stream, request } => self.on_grant_asked(stream, request, now, out),
             Input::Granted { from, epoch, asked_at } => self.on_granted(from, epoch, asked_at, now),
+            Input::HasReaders => self.reads.record_readers(now),
+            Input::ReadLeaseAsked { stream, from, asked_at, log_end } => {
+                self.on_log_end(log_end);
+                self.on_read_lease_asked(stream, from, asked_at, now, out);
+            }
+            Input::ReadLease { stream, lease } => self.on_read_lease(stream, lease, now),
+            Input::ReadLeaseReturned { stream, from } => self.on_read_lease_returned(stream, from),
             Input::Leave => self.termination = Some(Termination::Requested(now)),
             Input::Stay => self.termination = Some(Termination::Withdrawn),
             Input::Loaded { held, boots, written_ms } => self.on_loaded(held, boots, written_ms),
@@ -303,6 +312,12 @@ impl MemberCore {
         self.advance(now, after, out);
     }
 
+    fn on_log_end(&mut self, end: Seq) {
+        if self.executing || self.draining {
+            self.log.end = self.log.end.max(end);
+        }
+    }
+
     /// Takes every step that the current state allows, and publishes the new gate state.
     fn advance(&mut self, now: Mono, mut after: AfterPublish, out: &mut Vec<Output>) {
         if let Some(ring) = self.view.clone().filter(|_| !self.is_loading()) {
@@ -351,6 +366,7 @@ impl MemberCore {
             self.advance_streams(ring, shard, now, out);
             self.follow_primary(ring, shard, now, after, out);
         }
+        self.extend_read_lease(ring);
         self.update_committed(shard, now);
         self.advance_exports(ring, shard, now, after);
         self.advance_imports(ring, shard, now, after);
@@ -389,6 +405,7 @@ impl MemberCore {
         self.is_retired |= me.map_or(self.me.member < ring.next_serial, |member| !member.is_active());
         self.follow.retry_now();
         self.view = Some(ring);
+        self.forget_retired_replicas();
     }
 
     /// Records which of this member's writes survived a finished handover. The new primary started from a prefix of the
@@ -505,10 +522,11 @@ impl MemberCore {
     fn update_committed(&mut self, shard: &Shard, now: Mono) {
         let ackable = self.ackable(Rule::CommitFollowsSync);
         let is_leased = now < self.lease_until(shard);
+        let end = self.log.end.min(self.held_by_readers());
         if let Some(progress) = &mut self.progress {
             progress.start_ack_timers(self.log.end, now);
             if is_leased {
-                progress.update_committed(self.me, shard, self.log.end, ackable);
+                progress.update_committed(self.me, shard, end, ackable);
             }
         }
     }
@@ -540,6 +558,10 @@ impl MemberCore {
                 changes.push(ShardChange::HandoverDone { start: Position { epoch, seq: progress.start() } });
             }
         }
+        // A joining replica may have shortened this primary's lease, which has to cover all read leases (rule R4).
+        changes.retain(|change| {
+            !matches!(change, ShardChange::Add(_)) || self.read_leases_end() <= self.lease_until(shard)
+        });
         changes.extend(self.end_of_freeze(ring, now));
         changes.extend(self.hand_over(ring, shard, now).or_else(|| self.hand_over_for_disk(ring, shard, now)));
         let of_shard = changes.into_iter().filter_map(|change| Command::on_shard(ring, self.shard_id, change));
@@ -603,7 +625,10 @@ impl MemberCore {
         }
         let Some(ring) = &self.view else { return idle };
         let Some(shard) = ring.shards.get(&self.shard_id) else { return idle };
-        let idle = GateState { acks: if self.syncs_first() { Acks::InSync } else { ring.settings.acks }, ..idle };
+        // Writes wait for the holders of read leases, whatever the settings say (rule R9).
+        let has_readers = self.reads.are_issued();
+        let acks = if self.syncs_first() || has_readers { Acks::InSync } else { ring.settings.acks };
+        let idle = GateState { acks, ..idle };
         if let Some(progress) = &self.progress {
             let unfrozen = self.is_frozen(shard) && self.unfreezes_by_timer(ring, now);
             let phase = match () {
@@ -616,7 +641,9 @@ impl MemberCore {
                 return GateState {
                     phase,
                     disk_is_stopped,
-                    reads_uncommitted: disk_is_stopped && progress.needed(self.me, shard).next().is_none(),
+                    reads_uncommitted: disk_is_stopped
+                        && !has_readers
+                        && progress.needed(self.me, shard).next().is_none(),
                     epoch: progress.epoch,
                     lease_until: self.lease_until(shard),
                     committed: progress.committed,
@@ -635,6 +662,7 @@ impl MemberCore {
                 epoch: self.accepted,
                 replica_mark: self.replica_mark().max(self.survived),
                 fresh_until: self.fresh_until(ring, shard),
+                read_until: self.read_until(shard),
                 ..idle
             };
         }

@@ -10,7 +10,8 @@ use ringmaster_ring::{Rule, Slot};
 #[inline]
 #[must_use]
 pub fn admission_to_slot(slots: &SlotStates, slot: Option<Slot>, access: Access) -> Admission {
-    if access == Access::ReplicaRead && !slots.is_current() && Rule::ReplicasGoByNoOlderRing.holds() {
+    let is_for_replicas = matches!(access, Access::ReplicaRead | Access::AnyCopyRead);
+    if is_for_replicas && !slots.is_current() && Rule::ReplicasGoByNoOlderRing.holds() {
         // The primary had a newer ring than this replica when it cleared or imported some slots. The read waits until
         // this replica has that ring, which says whether those slots may be read here.
         return Admission::Park;

@@ -6,7 +6,7 @@ use ringmaster_engine::Tag;
 use ringmaster_engine::export::ExportError;
 use ringmaster_replica::Mono;
 use ringmaster_ring::{
-    Command, Database, Position, Rejection, ReplicaStatus, RingEpoch, StorageProblem, StorageState, StorageStatus,
+    Command, Database, Position, Rejection, ReplicaStatus, RingEpoch, Seq, StorageProblem, StorageState, StorageStatus,
     SyncProgress,
 };
 use ringmaster_store::DiskSpace;
@@ -25,6 +25,14 @@ pub trait ControlPlane: Send + Sync {
     fn replication(&self) -> Replication {
         Replication::default()
     }
+
+    /// When the last read lease that this member has issued to a replica expires.
+    fn read_leases_end(&self) -> Mono {
+        Mono::ZERO
+    }
+
+    /// On a replica with a read lease: asks the primary to report the commit of a record without delay.
+    fn await_commit(&self, _seq: Seq) {}
 
     /// Whether settings and ACL users are changed for the whole cluster, through [`Self::propose`]. Otherwise each
     /// member has its own.

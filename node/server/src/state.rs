@@ -247,6 +247,12 @@ impl Shared {
         self.pause.is_requested(self.clock.now_ms())
     }
 
+    /// Whether a MONITOR or a CLIENT PAUSE here has to cover every read of the shard, so that replicas may answer none.
+    pub fn wants_all_reads(&self) -> bool {
+        let now_ms = self.clock.now_ms();
+        self.monitors.is_wanted(now_ms) || self.pause.is_requested(now_ms) && !self.pause.allows_reads()
+    }
+
     /// The setting `activedefrag`.
     pub fn defragments(&self) -> bool {
         self.stored_settings.defragments()

@@ -96,6 +96,7 @@ impl Member {
         let env = RealEnv::new("127.0.0.1", RealDisk::open(&folder.path().join(id.to_string())).unwrap());
         let failure = Arc::new(Mutex::new(None));
         let (wake, hold, failed) = (Arc::clone(&shared), Arc::clone(&shared), Arc::clone(&failure));
+        let watched = Arc::clone(&shared);
         let parts = MemberParts {
             env: env.clone(),
             identity,
@@ -122,6 +123,7 @@ impl Member {
             lead: LeaderCore::default(),
             wake: Box::new(move || wake.wake()),
             hold_writes: Box::new(move |duration| hold.hold_writes(duration)),
+            wants_all_reads: Box::new(move || watched.wants_all_reads()),
             free_data: Box::new(drop),
             fatal: Box::new(move |why| {
                 eprintln!("member {id} ends: {why}");

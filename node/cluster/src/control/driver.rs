@@ -9,12 +9,13 @@
 mod check;
 mod disk;
 mod memory;
+mod reads;
 mod streams;
 mod ticks;
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -58,6 +59,8 @@ pub struct DriverParts<E: Env> {
     pub wake: Box<dyn Fn() + Send + Sync>,
     /// Makes clients' writes wait for this long.
     pub hold_writes: Box<dyn Fn(Duration) + Send + Sync>,
+    /// Whether this member has to see every read of its shard, and so issues no read leases.
+    pub wants_all_reads: Box<dyn Fn() -> bool + Send + Sync>,
     pub requests: mpsc::UnboundedSender<RingRequest>,
     /// Frees all data of a member that is not serving. Returns once the memory is free, because new data will replace
     /// it.
@@ -76,6 +79,7 @@ pub struct Driver<E: Env> {
     view: KnownRing,
     wake: Box<dyn Fn() + Send + Sync>,
     hold_writes: Box<dyn Fn(Duration) + Send + Sync>,
+    wants_all_reads: Box<dyn Fn() -> bool + Send + Sync>,
     requests: mpsc::UnboundedSender<RingRequest>,
     free_data: Box<dyn Fn(GarbageBatch) + Send + Sync>,
     fatal: Box<dyn Fn(&str) + Send + Sync>,
@@ -95,6 +99,8 @@ pub struct Driver<E: Env> {
     scan_stream: watch::Sender<Option<StreamId>>,
     /// The channel for sending acknowledgements to the primary, and the stream that it belongs to.
     acks: Mutex<Option<(StreamId, mpsc::UnboundedSender<ReplicaFrame>)>>,
+    /// The last record whose commit the primary was asked to report, on the current stream.
+    awaited_commit: AtomicU64,
     appended: Arc<Notify>,
     /// Like `appended`, but only for appends by threads that do not batch their writes.
     appended_unbatched: Arc<Notify>,
@@ -169,8 +175,20 @@ impl<E: Env> std::fmt::Debug for Driver<E> {
 
 impl<E: Env> Driver<E> {
     pub fn new(parts: DriverParts<E>) -> Arc<Self> {
-        let DriverParts { env, holder, replica, engine, gate, view, wake, hold_writes, requests, free_data, fatal } =
-            parts;
+        let DriverParts {
+            env,
+            holder,
+            replica,
+            engine,
+            gate,
+            view,
+            wake,
+            hold_writes,
+            wants_all_reads,
+            requests,
+            free_data,
+            fatal,
+        } = parts;
         let appended = Arc::new(Notify::new());
         let log_grew = Arc::new(AtomicBool::new(false));
         let (notify, grew) = (Arc::clone(&appended), Arc::clone(&log_grew));
@@ -205,6 +223,7 @@ impl<E: Env> Driver<E> {
             view,
             wake,
             hold_writes,
+            wants_all_reads,
             requests,
             free_data,
             fatal,
@@ -218,6 +237,7 @@ impl<E: Env> Driver<E> {
             activity: ticks::Activity::default(),
             scan_stream: watch::Sender::new(None),
             acks: Mutex::default(),
+            awaited_commit: AtomicU64::new(0),
             appended,
             appended_unbatched,
             committed_moved: Arc::default(),
@@ -312,12 +332,15 @@ impl<E: Env> Driver<E> {
             Output::SendGrant { stream, epoch, asked_at, to: _ } => {
                 self.reply(stream, ReplicaFrame::Grant { epoch, asked_at })
             }
+            Output::AskReadLease { stream, asked_at } => self.reply(stream, ReplicaFrame::AskReadLease { asked_at }),
+            Output::ReturnReadLease { stream } => self.reply(stream, ReplicaFrame::ReturnReadLease),
             Output::OpenStream { stream, to, .. } => {
                 self.close_other_streams(to.member, stream);
                 self.send_order(to, stream, output);
             }
             Output::RefuseStream { stream, to, .. }
             | Output::CloseStream { stream, to }
+            | Output::SendReadLease { stream, to, .. }
             | Output::Release { stream, to, .. } => self.send_order(to, stream, output),
             Output::BeginScan { stream } => {
                 self.scan_stream.send_replace(Some(stream));
@@ -467,6 +490,7 @@ impl<E: Env> Driver<E> {
 
     pub(crate) fn set_ack_channel(&self, stream: StreamId, acks: mpsc::UnboundedSender<ReplicaFrame>) {
         *self.acks.lock() = Some((stream, acks));
+        self.awaited_commit.store(0, Ordering::Relaxed);
     }
 
     /// The address of a process, according to the ring.
@@ -600,6 +624,7 @@ mod tests {
             view: KnownRing::default(),
             wake: Box::new(|| {}),
             hold_writes: Box::new(|_| {}),
+            wants_all_reads: Box::new(|| false),
             requests: mpsc::unbounded_channel().0,
             free_data: Box::new(drop),
             fatal: Box::new(|why| panic!("{why}")),

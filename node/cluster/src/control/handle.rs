@@ -3,7 +3,8 @@
 use std::sync::{Arc, Weak};
 
 use ringmaster_engine::Tag;
-use ringmaster_ring::{Command, Database};
+use ringmaster_replica::{MemberCore, Mono};
+use ringmaster_ring::{Command, Database, Seq};
 use ringmaster_runtime::control_plane::{ControlPlane, ExportEvent, OnFlushed, OnProposed, Replication};
 use ringmaster_runtime::env::RealEnv;
 use tokio::runtime::Handle;
@@ -28,6 +29,17 @@ impl ControlHandle {
 impl ControlPlane for ControlHandle {
     fn replication(&self) -> Replication {
         self.control.upgrade().map(|control| control.driver().replication()).unwrap_or_default()
+    }
+
+    fn read_leases_end(&self) -> Mono {
+        let control = self.control.upgrade();
+        control.and_then(|control| control.driver().inspect(MemberCore::read_leases_end)).unwrap_or_default()
+    }
+
+    fn await_commit(&self, seq: Seq) {
+        if let Some(control) = self.control.upgrade() {
+            control.driver().await_commit(seq);
+        }
     }
 
     fn accepts_proposals(&self) -> bool {

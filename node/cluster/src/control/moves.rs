@@ -372,6 +372,7 @@ mod tests {
                 view: view.clone(),
                 wake: Box::new(|| {}),
                 hold_writes: Box::new(|_| {}),
+                wants_all_reads: Box::new(|| false),
                 requests: sender,
                 free_data: Box::new(drop),
                 fatal: Box::new(|why| panic!("{why}")),

@@ -187,6 +187,7 @@ impl<E: Env> Session<E> {
                 | PrimaryFrame::Refused { .. }
                 | PrimaryFrame::Release { .. }
                 | PrimaryFrame::AskGrant(_)
+                | PrimaryFrame::ReadLease(_)
                 | PrimaryFrame::Probe { .. }
                 | PrimaryFrame::History { .. } => {
                     return Err(StreamError::Unexpected);
@@ -221,7 +222,13 @@ impl<E: Env> Session<E> {
                 self.driver.handle(Input::Heartbeat { stream, epoch, end, committed });
             }
             PrimaryFrame::AskGrant(request) => {
+                if self.driver.gate().take_readers() {
+                    self.driver.handle(Input::HasReaders);
+                }
                 self.driver.handle(Input::GrantAsked { stream, request });
+            }
+            PrimaryFrame::ReadLease(lease) => {
+                self.driver.handle(Input::ReadLease { stream, lease });
             }
             PrimaryFrame::Probe { at } => self.driver.answer_probe(self.following, at, &payload),
             PrimaryFrame::Hints => self.driver.engine().apply_primary_hints(&payload, self.wall()),

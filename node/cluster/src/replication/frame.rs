@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, BytesMut};
 use ringmaster_engine::{Comparison, Cursor};
-use ringmaster_replica::{DiskAck, GrantRequest, History, Mono, RefuseReason, StreamId, StreamStart};
+use ringmaster_replica::{DiskAck, GrantRequest, History, Mono, ReadLease, RefuseReason, StreamId, StreamStart};
 use ringmaster_ring::{Holder, Position, Seq, ShardEpoch};
 use ringmaster_runtime::memory::Demand;
 use serde::de::DeserializeOwned;
@@ -36,6 +36,13 @@ pub(crate) enum ReplicaFrame {
     /// The keys that clients have read on the replica. Requires
     /// [`Feature::UsageHints`](ringmaster_ring::Feature::UsageHints).
     Hints(Vec<u8>),
+    /// Asks for [`PrimaryFrame::ReadLease`]. This frame and the next two require
+    /// [`Feature::ReplicaReads`](ringmaster_ring::Feature::ReplicaReads).
+    AskReadLease { asked_at: Mono },
+    /// The replica has stopped reading under this stream's leases. It sends nothing more.
+    ReturnReadLease,
+    /// A reply waits until this record is committed, so the primary should report that without delay.
+    AwaitCommit { seq: Seq },
 }
 
 /// From a primary to a replica.
@@ -94,6 +101,8 @@ pub(crate) enum PrimaryFrame {
     /// The payload holds the usage of keys that clients have read. Requires
     /// [`Feature::UsageHints`](ringmaster_ring::Feature::UsageHints).
     Hints,
+    /// Answers [`ReplicaFrame::AskReadLease`].
+    ReadLease(ReadLease),
 }
 
 /// No payload is longer than this many bytes. The longest payloads are single records of the longest values.
@@ -146,7 +155,7 @@ pub(crate) async fn read_piece(
 
 #[cfg(test)]
 mod tests {
-    use ringmaster_ring::{BootId, MemberId, Slot};
+    use ringmaster_ring::{BootId, MemberId, RingEpoch, Slot};
 
     use super::*;
     use crate::peer::write_frame;
@@ -231,6 +240,15 @@ mod tests {
     #[tokio::test]
     async fn the_frames_about_usage_are_these_bytes() {
         assert_golden("frames-of-usage.txt", &[ReplicaFrame::Hints(vec![b'p'])], &[PrimaryFrame::Hints]).await;
+    }
+
+    #[tokio::test]
+    async fn the_frames_about_reads_are_these_bytes() {
+        let (asked_at, seq) = (Mono(300), Seq(301));
+        let replicas =
+            [ReplicaFrame::AskReadLease { asked_at }, ReplicaFrame::ReturnReadLease, ReplicaFrame::AwaitCommit { seq }];
+        let lease = ReadLease { asked_at, length: Duration::from_nanos(302), ring: RingEpoch(3), end: seq };
+        assert_golden("frames-of-reads.txt", &replicas, &[PrimaryFrame::ReadLease(lease)]).await;
     }
 
     async fn assert_golden(name: &str, replicas: &[ReplicaFrame], primaries: &[PrimaryFrame]) {

@@ -43,10 +43,12 @@ const HEARTBEAT: Duration = Duration::from_millis(60);
 /// After this long, a lease renewal request is sent along with the next record or heartbeat.
 const GRANT_INTERVAL: Duration = Duration::from_millis(30);
 /// The committed sequence number is sent with the next record. If no record follows within this time, a heartbeat
-/// carries it.
+/// carries it, or sooner if a reply at the replica waits for it.
 const MARK_DELAY: Duration = Duration::from_millis(2);
 /// The serving thread sends at most this much at a time. For more, the copying costs more than waking another thread.
 const SHARED_BYTES_MAX: usize = 128 << 10;
+/// After a write to a replica has failed, how long the frames that it sent before it closed the stream are still read.
+const LAST_FRAMES_TIMEOUT: Duration = Duration::from_millis(10);
 /// How long a replica may take to send its first frame.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -109,15 +111,23 @@ async fn serve<E: Env>(
         log_bytes: 0,
         progress: Arc::clone(&progress),
         sent_committed: Seq(0),
+        awaited_commit: Seq(0),
         grant_due_at: None,
         checker: Checker::new(Arc::clone(&driver), from),
         hints: HintFeed::default(),
     };
+    let mut acknowledgements = pin!(read_acknowledgements(&driver, &mut reading, id, from, &progress, &to_sender));
     // When either half ends, close the connection, so that the replica notices at once.
     let reason = tokio::select! {
         biased;
-        broken = read_acknowledgements(&driver, &mut reading, id, from, &progress, &to_sender) => broken.to_string(),
-        ended = sender.run() => ended.err().map(|error| error.to_string()).unwrap_or_default(),
+        broken = &mut acknowledgements => broken.to_string(),
+        ended = sender.run() => {
+            if matches!(ended, Err(StreamError::Frame(_))) {
+                // The replica's last frame may give its read lease back.
+                within(&env, LAST_FRAMES_TIMEOUT, acknowledgements).await;
+            }
+            ended.err().map(|error| error.to_string()).unwrap_or_default()
+        }
     };
     sender.task.go_home().await;
     tracing::debug!(replica = %from.member, version = peer.version, reason, "stream ended");
@@ -136,6 +146,8 @@ async fn read_acknowledgements<E: Env>(
     // Without a buffer each frame would take three system calls: for its length, for its bytes, and to learn that no
     // more has come.
     let mut reading = BufReader::with_capacity(ACKS_BYTES, reading);
+    // This fails only if the stream is ending.
+    let send_order = |order| _ = to_sender.upgrade().map(|orders| orders.send(order).is_ok());
     loop {
         let (epoch, seq, disk) = match read_frame::<ReplicaFrame>(&mut reading).await {
             Ok(ReplicaFrame::Ack { epoch, seq }) => (epoch, seq, None),
@@ -149,10 +161,19 @@ async fn read_acknowledgements<E: Env>(
                 continue;
             }
             Ok(ReplicaFrame::Compared { comparison, took }) => {
-                if let Some(orders) = to_sender.upgrade() {
-                    // This fails only if the stream is ending.
-                    drop(orders.send(Order::Compared { comparison, took }));
-                }
+                send_order(Order::Compared { comparison, took });
+                continue;
+            }
+            Ok(ReplicaFrame::AskReadLease { asked_at }) => {
+                driver.handle_read_lease_request(stream, from, asked_at);
+                continue;
+            }
+            Ok(ReplicaFrame::ReturnReadLease) => {
+                driver.handle(Input::ReadLeaseReturned { stream, from });
+                continue;
+            }
+            Ok(ReplicaFrame::AwaitCommit { seq }) => {
+                send_order(Order::AwaitCommit(seq));
                 continue;
             }
             Ok(ReplicaFrame::Hints(hints)) => {
@@ -200,6 +221,8 @@ pub(crate) enum Order {
         comparison: Comparison,
         took: Duration,
     },
+    /// A reply at the replica waits until this record is committed.
+    AwaitCommit(Seq),
     Broken,
 }
 
@@ -217,6 +240,8 @@ struct Sender<E: Env> {
     log_bytes: usize,
     progress: Arc<Progress>,
     sent_committed: Seq,
+    /// Commits up to this record are reported without delay.
+    awaited_commit: Seq,
     /// When the next lease renewal request is due. `None` until the stream follows the log.
     grant_due_at: Option<Mono>,
     checker: Checker<E>,
@@ -236,7 +261,7 @@ impl<E: Env> Sender<E> {
                     self.to.flush().await.map_err(FrameError::from)?;
                     return Ok(());
                 }
-                Order::Core(_) | Order::Check(_) | Order::Compared { .. } => {}
+                Order::Core(_) | Order::Check(_) | Order::Compared { .. } | Order::AwaitCommit(_) => {}
                 Order::Broken => return Err(StreamError::Closed),
             }
         };
@@ -351,12 +376,16 @@ impl<E: Env> Sender<E> {
         let (mut is_idle, mut sent_before) = (true, self.sent);
         loop {
             let appended = self.driver.next_append();
-            let moved = OptionFuture::from(is_idle.then(|| self.driver.next_commit()));
             // Read the log's end before the orders, so that no record written after a close order is sent.
             let end = self.driver.engine().log().end().seq;
             self.handle_orders().await?;
+            let awaits_commit = is_idle || self.awaited_commit > self.sent_committed;
+            let moved = OptionFuture::from(awaits_commit.then(|| self.driver.next_commit()));
             self.send_log_through(end).await?;
             self.send_hints().await?;
+            if self.awaited_commit.min(self.driver.committed()) > self.sent_committed {
+                self.heartbeat().await?;
+            }
             self.to.flush().await.map_err(FrameError::from)?;
             if self.checker.poll(self.epoch, end) {
                 self.send_probe().await?;
@@ -369,7 +398,7 @@ impl<E: Env> Sender<E> {
                 biased;
                 order = self.orders.recv() => self.handle_order(order.unwrap_or(Order::Broken)).await?,
                 () = appended => {}
-                _ = moved, if is_idle => {}
+                _ = moved, if awaits_commit => {}
                 () = &mut timer => {
                     is_idle = std::mem::replace(&mut sent_before, self.sent) == self.sent;
                     if is_idle {
@@ -427,6 +456,7 @@ impl<E: Env> Sender<E> {
     async fn handle_order(&mut self, order: Order) -> Result<(), StreamError> {
         match order {
             Order::Core(Output::Release { epoch, last, .. }) => self.release(epoch, last).await,
+            Order::Core(Output::SendReadLease { lease, .. }) => self.send(&PrimaryFrame::ReadLease(lease), &[]).await,
             Order::Core(Output::CloseStream { .. }) | Order::Broken => Err(StreamError::Closed),
             Order::Check(result) => {
                 self.checker.request(result);
@@ -434,6 +464,10 @@ impl<E: Env> Sender<E> {
             }
             Order::Compared { comparison, took } => {
                 self.checker.receive(comparison, took);
+                Ok(())
+            }
+            Order::AwaitCommit(seq) => {
+                self.awaited_commit = self.awaited_commit.max(seq);
                 Ok(())
             }
             Order::Core(_) => Ok(()),

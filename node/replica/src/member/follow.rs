@@ -7,6 +7,7 @@ use std::time::Duration;
 use ringmaster_ring::{Holder, Seq, ShardEpoch};
 
 use super::StreamId;
+use super::reads::HeldReadLease;
 use crate::Mono;
 
 /// The first backoff after a stream fails. It is short so that it does not delay a handover.
@@ -43,6 +44,7 @@ pub(super) struct Stream {
     pub(super) fresh_at: Mono,
     /// The end of the primary's log, as last reported.
     pub(super) primary_end: Seq,
+    pub(super) read_lease: HeldReadLease,
 }
 
 impl Stream {
@@ -69,8 +71,16 @@ impl Follower {
             return None;
         }
         let id = self.next_id();
-        let stage = Stage::Requested;
-        self.stream = Some(Stream { id, primary, epoch, stage, received_at: now, fresh_at: now, primary_end: Seq(0) });
+        self.stream = Some(Stream {
+            id,
+            primary,
+            epoch,
+            stage: Stage::Requested,
+            received_at: now,
+            fresh_at: now,
+            primary_end: Seq(0),
+            read_lease: HeldReadLease::default(),
+        });
         Some(id)
     }
 

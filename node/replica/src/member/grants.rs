@@ -51,7 +51,7 @@ impl MemberCore {
         Some(GrantRequest { asked_at: now, is_stuck })
     }
 
-    /// The next time at which a lease renewal expires or becomes overdue.
+    /// The next time at which a lease renewal expires or becomes overdue, or a read lease expires.
     #[must_use]
     pub fn next_deadline(&self, now: Mono) -> Option<Mono> {
         let (ring, shard) = self.own_shard()?;
@@ -61,10 +61,10 @@ impl MemberCore {
             () if self.is_mine(shard) => self.grants.given_until,
             () => self.grants.healthy_at.plus(half),
         };
-        (deadline > now).then_some(deadline)
+        self.reads.next_expiry().into_iter().chain([deadline]).filter(|deadline| *deadline > now).min()
     }
 
-    fn own_shard(&self) -> Option<(&Ring, &Shard)> {
+    pub(super) fn own_shard(&self) -> Option<(&Ring, &Shard)> {
         let ring = self.view.as_deref()?;
         Some((ring, ring.shards.get(&self.shard_id)?))
     }
@@ -159,6 +159,7 @@ impl MemberCore {
         if !request.is_stuck {
             self.grants.healthy_at = now;
         }
+        self.request_read_lease(now, out);
     }
 
     /// Reports a suspect primary to the leader, which does not monitor primaries whose leases are renewed by replicas.

@@ -270,7 +270,8 @@ impl MemberCore {
 
     fn all_hold(&self, shard: &Shard, own: Seq) -> bool {
         let Some(progress) = &self.progress else { return false };
-        let is_held = progress.all_hold(self.me, shard, own) || !Rule::TakeNeedsCopies.holds();
+        let is_held = progress.all_hold(self.me, shard, own) && own <= self.held_by_readers();
+        let is_held = is_held || !Rule::TakeNeedsCopies.holds();
         let is_on_disks = self.is_on_disk(own) && progress.all_disks_hold(self.me, shard, own);
         is_held && (is_on_disks || !Rule::TakeNeedsDisks.holds())
     }

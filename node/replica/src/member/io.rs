@@ -1,6 +1,7 @@
 //! The inputs and outputs of a [`MemberCore`](super::MemberCore).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use ringmaster_ring::{
     Command, DiskBoot, Holder, Position, Ring, RingEpoch, Seq, ShardEpoch, ShardId, SlotRange, Version,
@@ -28,6 +29,18 @@ pub struct GrantRequest {
     pub asked_at: Mono,
     /// The primary needs a lease from the ring's leader, but gets none.
     pub is_stuck: bool,
+}
+
+/// A primary's promise to a replica that no member acknowledges a write without it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadLease {
+    /// The time of the request on the replica's clock.
+    pub asked_at: Mono,
+    /// How long the promise lasts, on the primary's clock.
+    pub length: Duration,
+    /// The primary's ring, and the end of its log. The replica needs both before it reads.
+    pub ring: RingEpoch,
+    pub end: Seq,
 }
 
 /// An in-sync replica's report to the leader that its primary is silent or stuck, or that their stream is broken.
@@ -104,6 +117,14 @@ pub enum Input {
     GrantAsked { stream: StreamId, request: GrantRequest },
     /// As primary: a replica's [`Output::SendGrant`] has arrived.
     Granted { from: Holder, epoch: ShardEpoch, asked_at: Mono },
+    /// As replica: clients have sent reads that a read lease would let this member answer.
+    HasReaders,
+    /// As primary: a replica's [`Output::AskReadLease`] has arrived. `log_end` must be read while the core is locked.
+    ReadLeaseAsked { stream: StreamId, from: Holder, asked_at: Mono, log_end: Seq },
+    /// As replica: the primary's [`Output::SendReadLease`] has arrived.
+    ReadLease { stream: StreamId, lease: ReadLease },
+    /// As primary: a replica's [`Output::ReturnReadLease`] has arrived.
+    ReadLeaseReturned { stream: StreamId, from: Holder },
     /// The process was asked to terminate, and requests a replacement from the ring.
     Leave,
     /// Withdraws [`Input::Leave`].
@@ -252,10 +273,24 @@ pub enum Output {
         epoch: ShardEpoch,
         asked_at: Mono,
     },
+    /// Ask the primary for a read lease. It may refuse by not answering.
+    AskReadLease {
+        stream: StreamId,
+        asked_at: Mono,
+    },
+    SendReadLease {
+        stream: StreamId,
+        to: Holder,
+        lease: ReadLease,
+    },
+    /// Tell the primary that this member has stopped reading under the leases of this stream. The stream then ends.
+    ReturnReadLease {
+        stream: StreamId,
+    },
     /// Propose this command to the ring. Only the ring shows its outcome (rule 5). The proposal is repeated while it is
     /// still needed.
     Propose(Command),
-    /// Publish this state to the serving threads. Within one call, it comes after [`Output::Serve`] and before
+    /// Publish this state to the serving threads. Within one call, a new role comes after [`Output::Serve`] and before
     /// [`Output::Barrier`] and [`Output::Propose`].
     Publish(GateState),
 

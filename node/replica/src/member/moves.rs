@@ -141,9 +141,7 @@ impl MemberCore {
     /// Called once no command is running in the slots that were paused when [`Output::Freeze`] was emitted.
     pub(super) fn on_frozen(&mut self, end: Seq) {
         self.source.is_stopping = false;
-        if self.executing || self.draining {
-            self.log.end = self.log.end.max(end);
-        }
+        self.on_log_end(end);
         if let Some(freeze) = &mut self.source.freeze {
             freeze.end = Some(end);
         }
@@ -266,7 +264,9 @@ impl MemberCore {
         let has_leader = self.lease.is_valid(shard.epoch, now.plus(lease / 2));
         let is_prompt =
             progress.all_ack_within(self.me, shard, now, ACK_DELAY_MAX) || !Rule::ReleaseNeedsCopies.holds();
-        has_leader && shard.pending_from.is_none() && progress.adding.is_none() && is_prompt
+        // A replica with a read lease would go on reading the slots (rule R7).
+        let has_readers = self.reads.are_issued();
+        has_leader && shard.pending_from.is_none() && progress.adding.is_none() && is_prompt && !has_readers
     }
 
     /// Tells the target shard that it may take the paused slots, once every in-sync copy of this shard holds all their

@@ -195,7 +195,7 @@ impl ReplicaProgress {
         shard.has_in_sync(replica) || self.needed(me, shard).any(|needed| needed == replica)
     }
 
-    fn acked(&self, replica: Holder) -> Option<Seq> {
+    pub(super) fn acked(&self, replica: Holder) -> Option<Seq> {
         let state = self.replicas.get(&replica.member)?;
         let same = state.boot == replica.boot || !Rule::AcksNameBoot.holds();
         state.acked.filter(|_| same)
@@ -295,7 +295,6 @@ impl ReplicaProgress {
         for (member, boot) in &shard.in_sync {
             self.replicas.entry(*member).or_insert_with(|| ReplicaState::new(*boot, now));
         }
-        self.replicas.retain(|member, _| ring.members.get(member).is_none_or(ringmaster_ring::Member::is_active));
     }
 
     /// Starts the timeout of each replica that has not acknowledged `end`, unless one is already running.

@@ -62,6 +62,7 @@ impl MemberCore {
 
     pub(super) fn unfollow(&mut self, out: &mut Vec<Output>) {
         if let Some(stream) = self.follow.stream.take() {
+            self.return_read_lease(&stream, out);
             out.push(Output::Unfollow { stream: stream.id });
         }
     }

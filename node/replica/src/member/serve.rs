@@ -173,13 +173,14 @@ impl MemberCore {
     }
 
     /// During a handover, the old primary keeps only the new primary's stream open, so that other replicas do not
-    /// assume that it still serves.
+    /// assume that it still serves. A replica with a read lease needs its stream to give the lease back.
     fn close_streams_of_frozen(&mut self, shard: &Shard, out: &mut Vec<Output>) {
         let keep = self.is_frozen(shard).then_some(shard.primary);
         let Some(progress) = self.progress.as_mut().filter(|progress| progress.epoch < shard.epoch) else { return };
         for (member, state) in &mut progress.replicas {
             let to = Holder { member: *member, boot: state.boot };
             if keep != Some(to)
+                && !self.reads.is_issued_to(to)
                 && let Some(stream) = state.stream.take()
             {
                 out.push(Output::CloseStream { stream, to });
@@ -194,6 +195,10 @@ impl MemberCore {
             return;
         }
         let to = shard.primary;
+        // The new primary knows nothing of the other replicas' read leases (rule R5).
+        if self.reads.holders().any(|holder| holder != to) {
+            return;
+        }
         let state = self.progress.as_ref().and_then(|progress| progress.replicas.get(&to.member));
         let stream = state.filter(|state| state.boot == to.boot).and_then(|state| state.stream);
         if let Some(stream) = stream.filter(|stream| self.released_on != Some(*stream)) {

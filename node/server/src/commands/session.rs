@@ -135,11 +135,7 @@ impl<'a> Call<'a> {
             SessionCommand::Lastsave => persistence::lastsave(&self, reply),
             SessionCommand::Latency => latency::latency(&self, reply),
             SessionCommand::Module => process::module(&self, reply),
-            SessionCommand::Monitor => {
-                let (shared, client) = (&self.thread.shared, &self.session.client);
-                self.session.monitoring.get_or_insert_with(|| MonitorGuard::begin(shared, client));
-                reply.ok();
-            }
+            SessionCommand::Monitor => return self.monitor(reply),
             SessionCommand::Ping if self.closes_at_ping() => return RequestOutcome::Close,
             SessionCommand::Ping => ping(self.args, self.session.is_resp2_subscriber(reply.protocol()), reply),
             SessionCommand::Psubscribe => return pubsub::subscribe(&mut self, Kind::Pattern, reply),
@@ -241,6 +237,18 @@ impl<'a> Call<'a> {
     /// table were refused earlier.
     fn wrong_arguments(&self, reply: &mut ReplyBuf) {
         reply.error(&SubcommandError::arguments(self.args).to_string());
+    }
+
+    /// MONITOR. It begins once this member sees every read of its shard.
+    fn monitor(&mut self, reply: &mut ReplyBuf) -> RequestOutcome {
+        let shared = &self.thread.shared;
+        if let Some(until_ms) = shared.prepare_monitor(self.now).filter(|_| !self.session.request.in_transaction) {
+            self.session.request.paused_until_ms = until_ms;
+            return RequestOutcome::Parked;
+        }
+        self.session.monitoring.get_or_insert_with(|| MonitorGuard::begin(shared, &self.session.client));
+        reply.ok();
+        RequestOutcome::Replied
     }
 
     fn select(&mut self, reply: &mut ReplyBuf) {

@@ -4,10 +4,11 @@
 
 use std::io::Write as _;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use ringmaster_engine::{CommandSpec, Flags};
+use ringmaster_replica::Mono;
 use ringmaster_ring::Database;
 use ringmaster_runtime::env::wall_now_us;
 
@@ -16,9 +17,14 @@ use super::command_log::redacted;
 use super::mail::Message;
 use super::registry::Client;
 
+/// How long a monitor that waits to begin keeps read leases from being issued, after the last one has expired.
+const START_TIMEOUT_MS: u64 = 1_000;
+
 #[derive(Debug, Default)]
 pub(crate) struct Monitors {
     count: AtomicUsize,
+    /// Until when a monitor is expected to begin, in ms since startup.
+    expected_until_ms: AtomicU64,
     clients: Mutex<Vec<Arc<Client>>>,
 }
 
@@ -48,7 +54,27 @@ impl Drop for MonitorGuard {
     }
 }
 
+impl Shared {
+    /// Stops issuing read leases, so that a new monitor misses no read. If some are still valid, returns when they end,
+    /// in ms since startup.
+    pub(crate) fn prepare_monitor(&self, now: Mono) -> Option<u64> {
+        let expect_at = |at: Mono| {
+            let until_ms = self.clock.ms_of(at).saturating_add(START_TIMEOUT_MS);
+            self.monitors.expected_until_ms.fetch_max(until_ms, Ordering::Relaxed);
+        };
+        expect_at(now);
+        let leases_end = self.control().read_leases_end();
+        expect_at(leases_end);
+        (leases_end > now).then(|| self.clock.ms_of(leases_end))
+    }
+}
+
 impl Monitors {
+    /// Whether a monitor is active, or about to begin.
+    pub(super) fn is_wanted(&self, now_ms: u64) -> bool {
+        self.is_active() || now_ms < self.expected_until_ms.load(Ordering::Relaxed)
+    }
+
     #[inline]
     pub(crate) fn is_active(&self) -> bool {
         self.count.load(Ordering::Relaxed) > 0

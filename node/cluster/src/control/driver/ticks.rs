@@ -45,12 +45,22 @@ pub(super) fn is_routine(input: &Input) -> bool {
             | Input::AckWithDisk { .. }
             | Input::GrantAsked { .. }
             | Input::Granted { .. }
+            | Input::HasReaders
+            | Input::ReadLeaseAsked { .. }
+            | Input::ReadLease { .. }
             | Input::Synced { .. }
     )
 }
 
 pub(super) fn is_routine_output(output: &Output) -> bool {
-    matches!(output, Output::Publish(_) | Output::SendAck { .. } | Output::SendGrant { .. })
+    matches!(
+        output,
+        Output::Publish(_)
+            | Output::SendAck { .. }
+            | Output::SendGrant { .. }
+            | Output::AskReadLease { .. }
+            | Output::SendReadLease { .. }
+    )
 }
 
 impl<E: Env> Driver<E> {

@@ -254,7 +254,7 @@ impl<E: Env> Source<'_, E> {
                     return self.flush().await;
                 }
                 Order::Core(Output::CloseMove { .. }) | Order::Broken => return Err(StreamError::Closed),
-                Order::Core(_) | Order::Check(_) | Order::Compared { .. } => {}
+                Order::Core(_) | Order::Check(_) | Order::Compared { .. } | Order::AwaitCommit(_) => {}
             }
         };
         let (position, whole) = match (start, has) {
@@ -391,7 +391,7 @@ impl<E: Env> Source<'_, E> {
         match order {
             Order::Core(Output::ReleaseMove { epoch, version, last, .. }) => self.release(epoch, version, last).await,
             Order::Core(Output::CloseMove { .. }) | Order::Broken => Err(StreamError::Closed),
-            Order::Core(_) | Order::Check(_) | Order::Compared { .. } => Ok(()),
+            Order::Core(_) | Order::Check(_) | Order::Compared { .. } | Order::AwaitCommit(_) => Ok(()),
         }
     }
 

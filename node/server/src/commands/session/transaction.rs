@@ -449,7 +449,7 @@ pub(crate) fn execute(
     let access = accesses.fold(Access::ReplicaRead, |strictest, access| match (strictest, access) {
         (Access::Write, _) | (_, Access::Write) => Access::Write,
         (Access::Read, _) | (_, Access::Read) => Access::Read,
-        (Access::ReplicaRead, Access::ReplicaRead) => Access::ReplicaRead,
+        _ => Access::ReplicaRead,
     });
     if let Some(slot) = transaction.slot
         && !routing::is_own_slot(thread, slot)
