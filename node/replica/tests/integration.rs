@@ -15,3 +15,4 @@ mod leave;
 mod member;
 mod moves;
 mod protocol;
+mod reads;

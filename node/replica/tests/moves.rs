@@ -383,3 +383,19 @@ fn there_are_no_slot_outputs_below_the_feature_level_of_moves() {
     assert_eq!(shares(&out), Some((vec![SlotRange::ALL], vec![])));
     assert!(!has(&out, |output| matches!(output, Output::Empty { .. })), "all slots are its own");
 }
+
+#[test]
+fn slots_are_frozen_only_once_the_read_leases_have_expired() {
+    let ring = moving();
+    let before = Arc::new(Ring { epoch: RingEpoch(ring.epoch.0 - 1), moves: Vec::new(), ..Ring::clone(&ring) });
+    let mut member = serving(SOURCE, &before);
+    member.ack(first(1), 1, 0);
+    assert!(crate::reads::ask(&mut member, 1, 1).is_some());
+    member.learn(&ring);
+    request_slots(&mut member, &ring, None);
+    let mut out = member.handle(Input::MoveReached { stream: STREAM, from: first(2), is_close: true });
+    out.extend(member.run_for(200));
+    assert!(!has(&out, |output| matches!(output, Output::Freeze)));
+    assert_eq!(crate::reads::ask(&mut member, 1, 1), None);
+    assert!(has(&member.run_for(50), |output| matches!(output, Output::Freeze)));
+}
