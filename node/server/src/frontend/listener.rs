@@ -459,6 +459,9 @@ async fn sweep(thread: Rc<Thread>) {
         let (now, totals) = (boot_now(), shared.stats.totals());
         shared.rates.update(&totals_before, &totals, now.ms_since(before));
         shared.memory.sample_peak(shared.engine.used_bytes());
+        for (bucket, used) in shared.engine.bucket_uses() {
+            shared.memory.sample_bucket_peak(bucket, used.bytes);
+        }
         (before, totals_before) = (now, totals);
         let now_ms = shared.clock.ms_of(now);
         let idle_ms_max = thread.limits().idle_s_max.saturating_mul(1_000);

@@ -111,6 +111,7 @@ pub(crate) fn apply_ring(shared: &Shared, former: &Arc<Buckets>, ring: &Ring, is
     for bucket in ring.buckets.buckets.values() {
         if !former.buckets.values().any(|former| former.uid == bucket.uid) {
             shared.stats.reset_bucket(bucket.db);
+            shared.memory.reset_bucket_peak(bucket.db);
         }
     }
     shared.pubsub.set_buckets(&ring.buckets);

@@ -123,16 +123,28 @@ pub(crate) struct MemoryStats {
     /// The process's resident memory before it held any data.
     pub(crate) startup_bytes: u64,
     peak_bytes: AtomicU64,
+    bucket_peak_bytes: Mutex<BTreeMap<u8, u64>>,
 }
 
 impl MemoryStats {
     pub(super) fn at_startup() -> Self {
-        Self { startup_bytes: ringmaster_runtime::memory::resident_bytes().unwrap_or(0), peak_bytes: AtomicU64::new(0) }
+        let startup_bytes = ringmaster_runtime::memory::resident_bytes().unwrap_or(0);
+        Self { startup_bytes, peak_bytes: AtomicU64::new(0), bucket_peak_bytes: Mutex::default() }
     }
 
     /// Records the data's current size, and returns the highest size so far.
     pub(crate) fn sample_peak(&self, used_bytes: u64) -> u64 {
         self.peak_bytes.fetch_max(used_bytes, Ordering::Relaxed).max(used_bytes)
+    }
+
+    /// Like [`Self::sample_peak`], for the data of one bucket.
+    pub(crate) fn sample_bucket_peak(&self, bucket: u8, used_bytes: u64) -> u64 {
+        let mut peaks = self.bucket_peak_bytes.lock();
+        *peaks.entry(bucket).and_modify(|peak| *peak = used_bytes.max(*peak)).or_insert(used_bytes)
+    }
+
+    pub(super) fn reset_bucket_peak(&self, bucket: u8) {
+        self.bucket_peak_bytes.lock().remove(&bucket);
     }
 }
 

@@ -73,6 +73,11 @@ impl Lines {
         self.add(name, bytes);
         self.0.extend([name, "_human:", &human(bytes), "\r\n"]);
     }
+
+    fn add_peak(&mut self, used_bytes: u64, peak_bytes: u64) {
+        self.add_bytes("used_memory_peak", peak_bytes);
+        self.add("used_memory_peak_perc", format_args!("{:.2}%", percent(used_bytes, peak_bytes)));
+    }
 }
 
 /// `INFO [section…]`, where `all`, `everything` and `default` each select several sections.
@@ -179,8 +184,7 @@ fn memory(call: &Call<'_>, lines: &mut Lines) {
     let (scripts, script_bytes) = engine.script_caches.size();
     lines.add_bytes("used_memory", used);
     lines.add_bytes("used_memory_rss", resident);
-    lines.add_bytes("used_memory_peak", peak);
-    lines.add("used_memory_peak_perc", format_args!("{:.2}%", percent(used, peak)));
+    lines.add_peak(used, peak);
     // The overhead is the memory at startup, plus the buffers for clients and replicas.
     let backlog = engine.log().lag_after(engine.log().kept_after()).lacks_bytes as u64;
     let (startup, clients) = (shared.memory.startup_bytes, shared.registry.memory_bytes() as u64);
@@ -353,7 +357,9 @@ fn bucket_stats(call: &Call<'_>, lines: &mut Lines) {
 
 fn bucket_memory(call: &Call<'_>, lines: &mut Lines) {
     let (engine, db) = (&call.shared().engine, call.session.db);
-    lines.add_bytes("used_memory", engine.bucket_use(db.account()).bytes);
+    let used = engine.bucket_use(db.account()).bytes;
+    lines.add_bytes("used_memory", used);
+    lines.add_peak(used, call.shared().memory.sample_bucket_peak(db.account(), used));
     lines.add_bytes("maxmemory", engine.bucket_bytes_max(db) as u64);
     lines.add("maxmemory_policy", engine.bucket_eviction(db));
 }
