@@ -8,6 +8,7 @@ mod diversion;
 mod gated;
 pub(crate) mod logging;
 pub(crate) mod moment;
+mod own_copy;
 mod pausing;
 pub(crate) mod pending;
 pub(crate) mod proxying;

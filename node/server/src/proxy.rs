@@ -2,7 +2,7 @@
 //! connections to the migration source.
 
 pub(crate) mod connection_state;
-mod info;
+pub(crate) mod info;
 pub(crate) mod introduction;
 pub(crate) mod merge;
 pub(crate) mod pinned;

@@ -39,6 +39,7 @@ pub(crate) mod watchdog;
 
 use std::fmt;
 use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -112,6 +113,8 @@ pub struct Shared {
     pub(crate) monitors: Monitors,
     pub(crate) traffic: traffic::Traffic,
     pub(crate) stored_settings: StoredSettings,
+    /// The setting `linearizable-replica-reads`.
+    pub(crate) reads_own_copy: AtomicBool,
     pub(crate) limits: Limits,
     pub(crate) bus: Option<Bus>,
     pub(crate) secrets: Option<Secrets>,
@@ -153,6 +156,7 @@ impl Shared {
             monitors: Monitors::default(),
             traffic: traffic::Traffic::default(),
             stored_settings: StoredSettings::default(),
+            reads_own_copy: AtomicBool::new(true),
             limits: Limits::default(),
             bus,
             secrets,

@@ -68,8 +68,8 @@ fn requests(spec: &CommandSpec, name: &[&str]) -> Vec<String> {
 }
 
 /// The commands that a bucket may use, apart from those that name their keys in the request.
-const PERMITTED_WITHOUT_KEYS: &str = "asking auth client|caching client|capa client|forwarded client|getname client|getredir client|id client|info client|maint_notifications client|no-touch client|reply \
-    client|setinfo client|setname client|tracking client|trackinginfo \
+const PERMITTED_WITHOUT_KEYS: &str = "asking auth client|caching client|capa client|forwarded client|getname client|getredir client|id client|info client|list \
+    client|maint_notifications client|no-touch client|reply client|setinfo client|setname client|tracking client|trackinginfo \
     cluster|info cluster|keyslot cluster|myid cluster|myshardid cluster|nodes cluster|replicas cluster|shards \
     cluster|slaves cluster|slots clusterscan command|count command|docs command|getkeys command|getkeysandflags command|help command|info command|list config|get config|set dbsize discard echo \
     eval eval_ro evalsha evalsha_ro \

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ringmaster_node::bus::{Message, Scope};
-use ringmaster_ring::FeatureLevel;
+use ringmaster_ring::{FeatureLevel, MemberId, ShardId, SlotRange};
 
 use super::forwarding::Pair;
 use super::harness::{Client, Node, until, with_secrets};
@@ -11,7 +11,13 @@ use super::harness::{Client, Node, until, with_secrets};
 /// Two members at the current feature level. The first one is the primary.
 fn pair() -> Pair {
     let mut pair = Pair::with_services(with_secrets, |_| {});
-    pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
+    pair.publish_ring(|ring| {
+        ring.feature_level = FeatureLevel::SUPPORTED;
+        // The harness's second shard is not running, and requests to all members would wait for it.
+        ring.members.remove(&MemberId(3));
+        ring.shards.remove(&ShardId(1));
+        ring.shards.values_mut().for_each(|shard| shard.slots = vec![SlotRange::ALL]);
+    });
     pair
 }
 
@@ -177,7 +183,7 @@ fn tracking_clients_at_any_member_get_invalidations() {
         push = cache.reply();
     }
     assert_eq!(push, "[invalidate [a]]");
-    // The target of its REDIRECT has a different client ID at the new primary, so this client has to reconnect.
+    // The new primary may not know the target of its REDIRECT yet, so this client has to reconnect.
     old.expect_closed();
 }
 

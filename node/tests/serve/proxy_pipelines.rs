@@ -64,7 +64,8 @@ fn a_lost_read_is_not_repeated_after_the_write_that_followed_it() {
     let (mut other, mut client) = (proxy_client(&node), proxy_client(&node));
     other.send("SET b 1");
     node.until_executed(1);
-    client.send("GET b").send("SET b 2");
+    // Unlike GET, this read always uses the pool.
+    client.send("TTL b").send("SET b 2");
     node.until_executed(2);
     node.publish(|state| (state.lineage, state.committed) = (1, Seq(2)));
     client.expect_eof();

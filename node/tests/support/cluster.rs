@@ -61,6 +61,7 @@ pub struct Shape {
     pub long_timeouts: bool,
     /// Whether each server is attached to its control plane. If not, each has its own users and settings.
     pub is_attached: bool,
+    pub cluster_mode: bool,
 }
 
 pub const SHAPE: Shape = Shape {
@@ -72,6 +73,7 @@ pub const SHAPE: Shape = Shape {
     have_secret: true,
     long_timeouts: false,
     is_attached: true,
+    cluster_mode: true,
 };
 
 impl Member {
@@ -84,7 +86,7 @@ impl Member {
         let engine = Arc::new(Engine::new(EngineConfig {
             log_bytes_max: LOG_BYTES_MAX,
             hash_seed,
-            cluster_mode: true,
+            cluster_mode: shape.cluster_mode,
             ..EngineConfig::default()
         }));
         let gate = Arc::new(Gate::default());
@@ -156,6 +158,7 @@ impl Member {
         }
         let guest_port = free_port();
         let config = ServeConfig {
+            cluster_mode: shape.cluster_mode,
             client_port: port,
             proxy_port: ProxyPort::At(0),
             guest_port: Some(guest_port),

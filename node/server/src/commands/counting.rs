@@ -8,7 +8,7 @@ use std::time::Duration;
 use ringmaster_engine::{CommandSpec, Flags, Handler, Lookups, ReplyBuf, SessionCommand, lookup};
 
 use super::session::{Peer, RequestOutcome, Session, is_internal};
-use crate::proxy::upstream::NOT_PRIMARY;
+use crate::proxy::upstream::{NOT_PRIMARY, STALLED};
 use crate::state::acl::CommandId;
 use crate::state::registry::Client;
 use crate::state::thread::Thread;
@@ -62,9 +62,9 @@ impl DispatchResult<'_> {
         match (self.outcome, self.spec.handler) {
             (RequestOutcome::Gated { .. }, _) => true,
             (RequestOutcome::Forward(_) | RequestOutcome::Proxied(_), _) => false,
-            (RequestOutcome::Close, _) => self.replied != NOT_PRIMARY,
+            (RequestOutcome::Close, _) => self.replied != NOT_PRIMARY && self.replied != STALLED,
             // The primary receives this MULTI with the rest of the transaction, and counts it.
-            (_, Handler::Session(SessionCommand::Multi)) => !peer.at_proxy_port,
+            (_, Handler::Session(SessionCommand::Multi)) => !peer.needs_proxy(),
             _ => !is_internal(self.spec, self.args),
         }
     }

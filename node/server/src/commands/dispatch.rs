@@ -21,9 +21,8 @@ use super::session::following::{self, SourceRequest};
 use super::session::{
     Call, NEEDS_AUTH, RequestOutcome, Session, is_immediate, is_internal, queue_command, unknown_command,
 };
-use super::{pausing, rate_limit, sentinel};
+use super::{own_copy, pausing, rate_limit, sentinel};
 use crate::proxy::upstream::DONE;
-use crate::routing::needs_primary;
 use crate::state::acl::{Acl, CommandId};
 use crate::state::thread::Thread;
 use crate::state::{buckets, tracking};
@@ -42,7 +41,7 @@ struct Request<'a> {
 /// Where a request is executed.
 enum Destination {
     Local,
-    /// The members that serve a client of the proxy port, over pooled connections.
+    /// Other members, over pooled connections.
     Members(PooledPlan),
     /// The migration source.
     Source(SourceRequest),
@@ -67,9 +66,14 @@ pub(crate) fn request(
     moment: Moment,
     reply: &mut ReplyBuf,
 ) -> RequestOutcome {
-    let Some(spec) = args.first().and_then(|name| lookup(name)) else {
-        return answer_unknown(thread, session, args, reply);
-    };
+    if !thread.config.cluster_mode {
+        session.peer.is_at_replica = !thread.shared.gate.is_primary() && proxying::can_use_pool(thread, session);
+    }
+    let spec = args.first().and_then(|name| lookup(name));
+    if session.peer.needs_proxy() && own_copy::must_wait(session, spec, args) {
+        return RequestOutcome::Parked;
+    }
+    let Some(spec) = spec else { return answer_unknown(thread, session, args, reply) };
     let request = Request { thread, id: CommandId::of_request(spec, args), spec, args, located, moment };
     if let Break(outcome) = request.admit(session, reply) {
         return outcome;
@@ -84,9 +88,12 @@ pub(crate) fn request(
         }
         tracking::Batch::begin(session.writer)
     });
-    let outcome = match request.route(session, reply.protocol()) {
-        Ok(destination) => request.execute(session, destination, reply),
-        Err(diversion) => diversion.apply(thread, reply),
+    let outcome = match request.read_own_copy(session, reply) {
+        Some(outcome) => outcome,
+        None => match request.route(session, reply.protocol()) {
+            Ok(destination) => request.execute(session, destination, reply),
+            Err(diversion) => diversion.apply(thread, reply),
+        },
     };
     request.record(session, measurement, &outcome, reply);
     outcome
@@ -157,17 +164,27 @@ impl<'a> Request<'a> {
         Measurement { mark, timed_from: (may_be_slow(spec) || is_sampled || times_all).then(boot_now), is_observed }
     }
 
+    /// Answers a read that would otherwise be proxied, if this member's copy is certain to be current.
+    #[inline(always)]
+    fn read_own_copy(self, session: &mut Session, reply: &mut ReplyBuf) -> Option<RequestOutcome> {
+        let Self { thread, spec, args, located, moment, .. } = self;
+        let applies = session.peer.needs_proxy() || session.request.tries_own_copy;
+        if applies { own_copy::read(thread, session, spec, (args, located), moment, reply) } else { None }
+    }
+
     /// Decides where the request is executed. Writes no reply.
     #[inline(always)]
     fn route(self, session: &mut Session, protocol: Protocol) -> Result<Destination, Diversion> {
         let Self { thread, spec, args, .. } = self;
-        if session.peer.at_proxy_port
+        if proxying::may_apply(thread, session, spec)
             && let Some(plan) = proxying::plan(self.call(session), protocol)?
         {
             return Ok(Destination::Members(plan));
         }
         let is_following = !session.following.is_over && following::is_active(thread, session)?;
-        if matches!(spec.handler, Handler::Session(_)) && needs_primary(thread, session.db, spec, args) {
+        if matches!(spec.handler, Handler::Session(_))
+            && proxying::needs_primary(thread, session, TxnCommand { spec, args })
+        {
             return Err(Diversion::elsewhere(thread, session, None, Access::Write));
         }
         if is_following && let Some(request) = following::plan(self.call(session))? {
@@ -230,21 +247,20 @@ impl<'a> Request<'a> {
         if waits {
             session.request.took_before_wait = took.unwrap_or_default();
         }
+        // A request that another member executes is logged there.
+        let is_logged = !waits && !matches!(outcome, RequestOutcome::Proxied(_) | RequestOutcome::Forward(_));
         if let Some(took) = took {
             session.turn.time = session.turn.time.saturating_add(took);
             // The commands of a transaction are logged individually.
             if thread.shared.command_logs.wants(took)
-                && !waits
+                && is_logged
                 && !matches!(spec.handler, Handler::Session(SessionCommand::Exec))
             {
                 log_duration(thread, &session.client, (spec, args), took, moment);
             }
         }
         let (replied, reply_bytes) = (reply.as_bytes().get(mark..).unwrap_or_default(), reply.bytes_from(mark));
-        if thread.shared.command_logs.may_be_long(session.request.bytes.max(reply_bytes))
-            && !waits
-            && !matches!(outcome, RequestOutcome::Proxied(_) | RequestOutcome::Forward(_))
-        {
+        if thread.shared.command_logs.may_be_long(session.request.bytes.max(reply_bytes)) && is_logged {
             log_sizes(thread, &session.client, (spec, args), (session.request.bytes, reply_bytes), moment);
         }
         let took = took.filter(|_| timed_from.is_some());

@@ -9,7 +9,7 @@ use ringmaster_ring::Slot;
 
 use super::session::{RequestOutcome, Session};
 use super::temp_forwarding::{keyless_forward_slot, should_forward};
-use crate::proxy::upstream::NOT_PRIMARY;
+use crate::proxy::upstream::{NOT_PRIMARY, STALLED};
 use crate::routing::is_primary;
 use crate::routing::redirect_loop::would_loop;
 use crate::state::registry::Client;
@@ -35,6 +35,8 @@ pub(crate) enum Diversion {
     /// Tells the forwarding member that neither this request nor any later one is executed here. That member resends
     /// them all to the primary, which it looks up in its own ring.
     NotPrimary,
+    /// Like `NotPrimary`, but the request would hold up the other clients of a shared connection.
+    Stalled,
     /// The client gets this error.
     Refuse(&'static str),
     /// The request would have no effect, so it just gets OK.
@@ -126,8 +128,8 @@ impl Diversion {
                     return RequestOutcome::Close;
                 }
             }
-            Self::NotPrimary => {
-                reply.raw(NOT_PRIMARY);
+            Self::NotPrimary | Self::Stalled => {
+                reply.raw(if matches!(self, Self::Stalled) { STALLED } else { NOT_PRIMARY });
                 return RequestOutcome::Close;
             }
             Self::Refuse(error) => reply.error(error),

@@ -4,14 +4,16 @@
 //! lanes. If it may not, the ring is read afterwards to find the member that can run it.
 
 use std::cell::Cell;
+use std::time::Duration;
 
 use ringmaster_engine::{CommandSpec, Ctx, ExecOutcome, Flags, Keys, ReplyBuf};
-use ringmaster_replica::{Access, Admission, TicketKind};
+use ringmaster_replica::{Access, Admission, Mono, TicketKind};
 use ringmaster_ring::{Seq, Slot};
 
 use super::diversion::Diversion;
 use super::moment::Moment;
 use super::session::{RequestOutcome, RerunKind, Session};
+use crate::proxy::pool::Sharing;
 use crate::routing::admission;
 use crate::state::gate_access;
 use crate::state::scripts::BUSY;
@@ -21,6 +23,10 @@ const TOO_FEW_COPIES: &str = "NOREPLICAS Not enough good replicas to write.";
 const DISK_STOPPED: &str =
     "MISCONF The disk takes no writes, and storage.sync is always: see the status of the cluster.";
 const LOADING: &str = "LOADING The cluster is being restored from a backup";
+/// On a connection that clients share, a request waits for a script only until that script has run this long.
+const SHARED_WAIT_MAX: Duration = Duration::from_millis(20);
+/// A read with a longer reply is executed again on a private connection.
+const SHARED_REPLY_BYTES_MAX: usize = 16 << 20;
 
 /// The outcome of an execution under the gate.
 #[derive(Clone, Copy, Debug)]
@@ -92,6 +98,12 @@ pub(crate) fn run_gated_with_session(
         // The engine rejected the command as malformed, before it accessed any data.
         GatedOutcome::Replied { .. } if verdict.get().is_none() => RequestOutcome::Replied,
         GatedOutcome::Waiting => RequestOutcome::Blocked(None),
+        GatedOutcome::Replied { wrote: false, .. }
+            if is_shared(session) && is_too_large_to_share(thread, reply.bytes_from(mark)) =>
+        {
+            reply.truncate(mark);
+            Diversion::Stalled.apply(thread, reply)
+        }
         GatedOutcome::Replied { after, wrote } => {
             let ticket = ticket.wrote(wrote);
             if wrote {
@@ -113,11 +125,33 @@ pub(crate) fn run_gated_with_session(
                 // The command was permitted but not executed: a suspended script holds its lanes, or its log record has
                 // to wait for replicas.
                 Some(Admission::Yes) | None if thread.shared.scripts.are_busy() => Diversion::Refuse(BUSY),
+                None if is_shared(session) => wait_briefly(thread, session, moment.now),
                 Some(Admission::Park | Admission::Yes) | None => Diversion::Park,
             };
             diversion.apply(thread, reply)
         }
     }
+}
+
+#[inline]
+fn is_shared(session: &Session) -> bool {
+    session.peer.pooled == Some(Sharing::Shared)
+}
+
+/// Whether a reply would hold up the other clients of a shared connection, or might get it closed.
+fn is_too_large_to_share(thread: &Thread, reply_bytes: usize) -> bool {
+    reply_bytes > SHARED_REPLY_BYTES_MAX.min(thread.limits().replies.hard_bytes() / 2)
+}
+
+/// Lets a request on a shared connection wait for a script's lanes, unless the script takes long.
+#[cold]
+fn wait_briefly(thread: &Thread, session: &mut Session, now: Mono) -> Diversion {
+    let until = thread.shared.scripts.oldest_began().map(|began| began.plus(SHARED_WAIT_MAX));
+    if until.is_some_and(|until| now >= until) {
+        return Diversion::Stalled;
+    }
+    session.request.paused_until_ms = thread.shared.clock.ms_of(until.unwrap_or(now.plus(SHARED_WAIT_MAX)));
+    Diversion::Park
 }
 
 /// The access that a command needs from the gate. `None` if the command neither reads nor writes data.

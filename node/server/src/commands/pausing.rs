@@ -4,6 +4,7 @@ use ringmaster_engine::{Flags, Handler, SessionCommand, TxnCommand};
 
 use super::session::Session;
 use super::session::script::declares_no_writes;
+use crate::proxy::pool::Sharing;
 use crate::state::thread::Thread;
 
 /// Whether a request has to wait for the end of the active pause.
@@ -14,6 +15,9 @@ pub(super) fn must_wait(
     request @ TxnCommand { spec, args }: TxnCommand<'_>,
 ) -> bool {
     // CLIENT UNPAUSE must get through, even when another member forwards it.
+    if session.peer.pooled == Some(Sharing::Admin) {
+        return false;
+    }
     let is_exempt = |word: &&[u8]| word.eq_ignore_ascii_case(b"unpause") || word.eq_ignore_ascii_case(b"forwarded");
     if matches!(spec.handler, Handler::Session(SessionCommand::Client)) && args.get(1).is_some_and(is_exempt) {
         return false;

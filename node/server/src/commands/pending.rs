@@ -37,6 +37,8 @@ pub(crate) struct Replies {
     /// How many bytes at the front of the buffer may be sent.
     ready: usize,
     held: VecDeque<HeldReply>,
+    /// A reply was held for the gate since `held` was last empty.
+    has_gated: bool,
     /// The size of the replies that were last written together.
     last_bytes: usize,
 }
@@ -100,7 +102,7 @@ impl Replies {
     pub(crate) fn new() -> Self {
         let mut buf = ReplyBuf::new(Protocol::Resp2);
         buf.set_sharing(true);
-        Self { buf, written: 0, ready: 0, held: VecDeque::new(), last_bytes: 0 }
+        Self { buf, written: 0, ready: 0, held: VecDeque::new(), has_gated: false, last_bytes: 0 }
     }
 
     /// Call before executing requests. Takes a pooled buffer if the last replies were large, as the next ones probably
@@ -143,6 +145,18 @@ impl Replies {
     ) {
         let bytes = self.buf.len().saturating_sub(mark);
         self.held.push_back(HeldReply { bytes, since, reason: HoldReason::Gate { ticket, after, source } });
+        self.has_gated = true;
+    }
+
+    /// Whether a reply waits for the gate, or is held behind one that did.
+    pub(crate) fn awaits_gate(&self) -> bool {
+        self.has_gated
+    }
+
+    fn discard_held(&mut self) {
+        self.held.clear();
+        self.has_gated = false;
+        self.buf.truncate(self.ready);
     }
 
     /// Holds the bytes written since `mark` until the barrier opens and all earlier replies have been released.
@@ -196,8 +210,7 @@ impl Replies {
                 HoldReason::Proxied { proxied, silent } => match proxied.progress() {
                     Progress::InFlight => return HoldStatus::Remote,
                     Progress::Lost => {
-                        self.held.clear();
-                        self.buf.truncate(self.ready);
+                        self.discard_held();
                         return HoldStatus::Lost;
                     }
                     Progress::Answered => {
@@ -230,6 +243,7 @@ impl Replies {
             self.ready = self.ready.saturating_add(front.bytes);
             self.held.pop_front();
         }
+        self.has_gated = false;
         HoldStatus::NoneHeld
     }
 
@@ -291,8 +305,7 @@ impl Replies {
         if !self.held.iter().all(|held| request_of(held).is_some()) {
             return None;
         }
-        self.held.clear();
-        self.buf.truncate(self.ready);
+        self.discard_held();
         Some(first)
     }
 

@@ -1,22 +1,26 @@
-//! Proxies requests that arrive at the proxy port, where a sharded cluster looks like one server.
+//! Proxies the requests of a client that sees the cluster as one server: at the proxy port, or with cluster mode off.
 //!
-//! Data is never accessed directly here, even if this member has it. All of a client's requests therefore use the same
-//! upstream connections, and stay in order within each shard. A request whose effect reaches beyond one shard waits for
-//! the requests before it.
+//! Apart from the reads in [`own_copy`](super::own_copy), the proxy port accesses no data directly, even if this member
+//! is the primary. A client's requests to one shard therefore use the same upstream connection, and stay in order. A
+//! request whose effect reaches beyond one shard waits for the requests before it.
+
+mod members;
+mod one_server;
 
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use ringmaster_engine::{CommandSpec, Flags, Handler, Merge, Protocol, ReplyBuf, SessionCommand, TxnCommand};
-use ringmaster_ring::{Acks, Feature, Holder, Slot};
+pub(super) use one_server::{can_use_pool, must_pin, needs_primary};
+use ringmaster_engine::{CommandSpec, Flags, Handler, Keys, Merge, Protocol, ReplyBuf, SessionCommand, TxnCommand};
+use ringmaster_ring::{Acks, Feature, Slot};
 use ringmaster_runtime::feed::Barrier;
 
 use super::diversion::{Diversion, NO_RING};
 use super::session::{Call, RequestOutcome, Session};
 use crate::proxy::merge::Join;
 use crate::proxy::pool::{ClientSettings, Pool};
-use crate::proxy::proxied::{Caller, Part, ProxiedRequest, Target};
+use crate::proxy::proxied::{Caller, Constraints, Part, ProxiedRequest, Target};
 use crate::proxy::split;
 use crate::routing::{ClientMode, Route, route, slot_of};
 use crate::state::registry::Client;
@@ -29,11 +33,13 @@ const REFUSED_BY_PRIMARY: &str = "ERR the member that has the data refuses this 
 const WAIT_SPANS_SHARDS: &str =
     "ERR with acks: primary, WAIT covers one shard: send it after each write, or use acks: inSync";
 const WATCH_CROSS_SLOT: &str = "CROSSSLOT Keys that are watched have to be in one slot: give them the same {tag}";
+/// A request of this size would hold up the other clients of a shared connection.
+const LARGE_REQUEST_BYTES: usize = 1 << 20;
 
 /// How a request that is not executed locally reaches the members that execute it.
 pub(super) enum Transport {
     Pooled(Vec<Part>, Join),
-    /// A dedicated connection, because the request may take long or leaves state on the connection.
+    /// A dedicated connection, because the request may block or leaves state on the connection.
     Pinned(Slot),
     /// The request would have no effect, so it just gets OK.
     NoOp,
@@ -77,6 +83,12 @@ impl ProxyState {
         *has_spread_writes = !std::mem::take(has_waited) && (*has_spread_writes || last.is_some_and(is_elsewhere));
     }
 
+    /// Whether requests are in flight.
+    #[inline]
+    pub(crate) fn is_busy(&self) -> bool {
+        self.caller.as_ref().is_some_and(|caller| !caller.is_idle())
+    }
+
     /// The bytes held for requests in flight.
     pub(crate) fn held_bytes(&self) -> usize {
         self.caller.as_ref().map_or(0, |caller| caller.held_bytes())
@@ -86,30 +98,47 @@ impl ProxyState {
 /// A request that is ready to be sent over pooled connections.
 pub(super) struct PooledPlan {
     topology: Rc<Topology>,
-    route: Route,
     parts: Vec<Part>,
     join: Join,
+}
+
+/// Whether a request needs a [`plan`]. With cluster mode off, the primary involves other members in few requests.
+#[inline]
+pub(super) fn may_apply(thread: &Thread, session: &Session, spec: &CommandSpec) -> bool {
+    session.peer.needs_proxy()
+        || !thread.config.cluster_mode && (session.proxy.is_busy() || one_server::may_cover_replicas(spec))
 }
 
 /// Decides how a request reaches the members that execute it. Returns `None` if this member should execute it directly.
 pub(super) fn plan(call: Call<'_>, protocol: Protocol) -> Result<Option<PooledPlan>, Diversion> {
     let Call { thread, session, spec, args, now, .. } = call;
-    let topology = thread.rings.newest();
-    let mode = ClientMode::Proxy { is_sharded: topology.as_deref().is_none_or(Topology::is_sharded) };
-    let route = route(mode, session.db, spec, args);
-    let Some(transport) = transport(thread, session, route, TxnCommand { spec, args }, topology.as_deref()) else {
-        let must_wait = session.proxy.caller().is_some_and(|caller| !caller.is_idle()) && !may_overtake(spec, args);
-        return if must_wait { Err(Diversion::Park) } else { Ok(None) };
+    let (topology, request) = (thread.rings.newest(), TxnCommand { spec, args });
+    let transport = match topology.as_deref() {
+        topology if session.peer.at_proxy_port => transport(thread, session, request, topology),
+        Some(topology) if one_server::has_pool(thread, topology) => {
+            one_server::transport(thread, session, request, topology)
+        }
+        _ => return Ok(None),
+    };
+    // An earlier read may have to be executed again, and an earlier write may turn out to be lost.
+    if session.request.follows_gated_reply && transport.is_some() {
+        return Err(Diversion::Park);
+    }
+    let Some(transport) = transport else {
+        return if session.proxy.is_busy() && !may_overtake(spec, args) { Err(Diversion::Park) } else { Ok(None) };
     };
     let topology = topology.ok_or(NO_RING)?;
     if !topology.ring.has(Feature::HandoverForwarding) || thread.shared.secrets.is_none() {
         return Err(Diversion::Refuse(NEEDS_UPGRADE));
     }
-    thread.shared.clock.record_use(now);
+    if session.peer.needs_proxy() {
+        thread.shared.clock.record_use(now);
+    }
     session.proxy.has_waited |= matches!(spec.handler, Handler::Session(SessionCommand::Wait));
     match transport {
         Transport::Refused(error) => Err(Diversion::Refuse(error)),
         Transport::NoOp => Err(Diversion::NoOp),
+        Transport::Pinned(_) if !session.peer.at_proxy_port => Err(Diversion::Forward(None)),
         Transport::Pinned(_) if session.forwarding.take_refusal() => Err(Diversion::Refuse(REFUSED_BY_PRIMARY)),
         Transport::Pinned(slot) => {
             if spec.name != "wait" {
@@ -121,41 +150,36 @@ pub(super) fn plan(call: Call<'_>, protocol: Protocol) -> Result<Option<PooledPl
         Transport::Pooled(..) if session.proxy.subscribe_barrier.as_ref().is_some_and(|it| !it.is_open()) => {
             Err(Diversion::Park)
         }
-        Transport::Pooled(parts, join) => Ok(Some(PooledPlan { topology, route, parts, join })),
+        Transport::Pooled(parts, join) => Ok(Some(PooledPlan { topology, parts, join })),
     }
 }
 
 impl PooledPlan {
     /// Sends the request, or queues it for a retry if it has to wait for the client's earlier requests.
     pub(super) fn send(self, call: Call<'_>, protocol: Protocol) -> RequestOutcome {
-        let Self { topology, route, parts, join } = self;
         let Call { thread, session, spec, .. } = call;
-        let is_admin = matches!(route, Route::AllMembers(_));
-        for part in parts.iter().filter(|part| !part.is_read) {
-            if let Target::Slot(slot) | Target::Shard(_, slot) = part.target {
-                session.proxy.record_write(&topology, slot);
-            }
+        let constraints = self.constraints(thread, session, spec);
+        let Self { topology, parts, join } = self;
+        for slot in parts.iter().filter(|part| !part.is_read).filter_map(|part| part.slot_by(None)) {
+            session.proxy.record_write(&topology, slot);
         }
-        let settings = client_settings(session, protocol, is_admin);
-        // Ordering on each shard's connection is not enough for these requests: a slot may migrate in the meantime, and
-        // a published message may announce a write to any shard.
-        let is_exclusive =
-            matches!(route, Route::AllShards(_)) || spec.flags.has(Flags::PUBSUB) || session.has_queued_publish();
+        let settings = client_settings(thread, session, protocol);
         let caller = session.proxy.caller_for(thread, &session.client);
-        if !caller.try_begin(topology.ring.epoch, &settings, is_exclusive) {
+        if !caller.try_begin(topology.ring.epoch, &settings, constraints) {
             return RequestOutcome::Parked;
         }
+        parts.iter().for_each(|part| part.is_private.set(caller.is_slow()));
+        let own_part = parts.iter().position(|part| part.target.member() == Some(thread.shared.holder));
         let proxied = ProxiedRequest::new(caller, &settings, parts, join);
-        match spec.handler {
-            // The first part of the request is for this member. It runs in this session, because only this session
-            // knows the calling client.
-            Handler::Session(command) if is_admin => {
+        match (spec.handler, own_part) {
+            // This member's part runs in this session, because only this session knows the calling client.
+            (Handler::Session(command), Some(number)) => {
                 let mut own = ReplyBuf::new(protocol);
                 let outcome = Call { session, ..call }.run(command, &mut own);
                 session.proxy.closes_after_reply = matches!(outcome, RequestOutcome::Close);
-                proxied.set_reply(0, own.take());
+                proxied.set_reply(number, own.take());
             }
-            Handler::Session(SessionCommand::Exec) => {
+            (Handler::Session(SessionCommand::Exec), _) => {
                 session.track_queued_reads(thread, protocol);
                 session.abort_transaction();
             }
@@ -163,6 +187,29 @@ impl PooledPlan {
         }
         Pool::of_thread().send(thread, Some(&topology), &proxied);
         RequestOutcome::Proxied(proxied)
+    }
+
+    fn constraints(&self, thread: &Thread, session: &Session, spec: &CommandSpec) -> Constraints {
+        let slots =
+            || self.parts.iter().map(|part| if let Target::Slot(slot) = part.target { Some(slot) } else { None });
+        let primaries = slots().map(|slot| self.topology.primary_of(slot?));
+        let may_take_long = match spec.handler {
+            Handler::Session(SessionCommand::Exec) => session.has_sliced_transaction(),
+            // Many clients send INFO when they connect.
+            Handler::Session(SessionCommand::Info) => false,
+            _ => spec.flags.has(Flags::SCRIPT) || spec.keys == Keys::None && !spec.flags.has(Flags::FAST),
+        };
+        let is_large = self.parts.iter().any(|part| part.requests.wire().len() >= LARGE_REQUEST_BYTES)
+            || session.proxy.caller().is_some_and(|caller| caller.expects_large_reply());
+        let publishes = spec.flags.has(Flags::PUBSUB) || session.has_queued_publish();
+        Constraints {
+            // Ordering on each shard's connection is not enough for requests to whole shards or members, since a slot
+            // may migrate in the meantime. Nor is it for a message, which may announce a write to any shard.
+            is_exclusive: slots().any(|slot| slot.is_none()) || publishes && thread.config.cluster_mode,
+            is_slow: may_take_long || is_large,
+            primary: primaries.reduce(|first, next| first.filter(|_| first == next)).flatten(),
+            uses_own_shard: slots().flatten().any(|slot| self.topology.is_mine(slot)),
+        }
     }
 }
 
@@ -175,15 +222,14 @@ fn may_overtake(spec: &CommandSpec, args: &[&[u8]]) -> bool {
 }
 
 /// The client's current settings. They are usually unchanged since its last request, and then are reused.
-pub(crate) fn client_settings(session: &mut Session, protocol: Protocol, is_admin: bool) -> Rc<ClientSettings> {
+pub(crate) fn client_settings(thread: &Thread, session: &mut Session, protocol: Protocol) -> Rc<ClientSettings> {
     let user = session.identity.has_authenticated().then(|| session.identity.full_user_name());
     let (db, touches, rejects_when_throttled) =
         (session.db.number(), session.touches, session.peer.rejects_when_throttled);
     if let Some(settings) = &session.proxy.settings
         && (settings.user.as_deref(), settings.protocol, settings.db, settings.writer)
             == (user, protocol, db, session.writer)
-        && (settings.touches, settings.rejects_when_throttled, settings.is_admin)
-            == (touches, rejects_when_throttled, is_admin)
+        && (settings.touches, settings.rejects_when_throttled) == (touches, rejects_when_throttled)
     {
         return Rc::clone(settings);
     }
@@ -192,7 +238,7 @@ pub(crate) fn client_settings(session: &mut Session, protocol: Protocol, is_admi
         user: user.map(<[u8]>::to_vec),
         protocol,
         db,
-        is_admin,
+        cluster_mode: thread.config.cluster_mode,
         writer: session.writer,
         touches,
         over_tls,
@@ -201,21 +247,21 @@ pub(crate) fn client_settings(session: &mut Session, protocol: Protocol, is_admi
     Rc::clone(session.proxy.settings.insert(Rc::new(settings)))
 }
 
-/// `None` if this member executes the request.
+/// The transport of a request at the proxy port. `None` if this member executes the request.
 fn transport(
     thread: &Thread,
     session: &Session,
-    route: Route,
     request @ TxnCommand { spec, args }: TxnCommand<'_>,
     topology: Option<&Topology>,
 ) -> Option<Transport> {
     let ring = topology.map(|topology| &topology.ring);
     let part = |target| Part::new(target, args, is_repeatable(request));
-    Some(match route {
+    let mode = ClientMode::Proxy { is_sharded: topology.is_none_or(Topology::is_sharded) };
+    let transport = match route(mode, session.db, spec, args) {
         Route::Local => return None,
         Route::Refused(error) => Transport::Refused(error),
         Route::History => stateful_transport(thread, session, request, topology)?,
-        Route::Primary(slot) if spec.flags.has(Flags::SCRIPT) || is_blocking(spec, args) => Transport::Pinned(slot),
+        Route::Primary(slot) if is_blocking(spec, args) => Transport::Pinned(slot),
         Route::Primary(slot) => Transport::Pooled(vec![part(Target::Slot(slot))], Join::ONE),
         Route::Split => {
             let (parts, join) = split::request(request, is_repeatable(request));
@@ -233,11 +279,12 @@ fn transport(
         Route::AllMembers(merge) => {
             // Older members assign overlapping client IDs, so one ID would match a client on each member.
             let ring = ring.filter(|ring| ring.has(Feature::OneServer))?;
-            let me = thread.shared.holder;
-            let all = ring.members.iter().filter_map(|(id, member)| Some(Holder { member: *id, boot: member.boot()? }));
-            let members = std::iter::once(me).chain(all.filter(|other| other.member != me.member));
-            Transport::Pooled(members.map(Target::Member).map(part).collect(), Join::of(merge, args))
+            members::to_all(thread, ring, request, merge)?
         }
+    };
+    Some(match topology {
+        Some(topology) => members::add_statistics(topology, request, transport),
+        None => transport,
     })
 }
 

@@ -25,10 +25,10 @@ pub(crate) fn delay_ms(rates: &BucketRates, session: &mut Session, spec: &Comman
 /// Requests that set up a connection are exempt. A proxied request is charged at the member that executes it.
 fn is_exempt(peer: Peer, spec: &CommandSpec) -> bool {
     match spec.handler {
-        Handler::Session(SessionCommand::Exec | SessionCommand::Multi) => peer.at_proxy_port,
-        Handler::Session(_) if spec.flags.has(Flags::SCRIPT) => peer.at_proxy_port,
+        Handler::Session(SessionCommand::Exec | SessionCommand::Multi) => peer.needs_proxy(),
+        Handler::Session(_) if spec.flags.has(Flags::SCRIPT) => peer.needs_proxy(),
         Handler::Session(command) => spec.flags.has(Flags::NO_AUTH) || command == SessionCommand::Client,
-        Handler::Data(_) => peer.at_proxy_port && spec.accesses_data(),
+        Handler::Data(_) => peer.needs_proxy() && spec.accesses_data(),
     }
 }
 

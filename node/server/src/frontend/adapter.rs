@@ -394,7 +394,7 @@ impl Adapter {
         if let Some(spec) = args.first().and_then(|name| lookup(name)) {
             self.session.client.record_command(spec, shared.clock.ms_of(moment.now));
         }
-        let settings = client_settings(&mut self.session, Protocol::Resp2, false);
+        let settings = client_settings(&self.thread, &mut self.session, Protocol::Resp2);
         // Passed as a write, so that only the adapter retries it: this member may be the next primary.
         let proxied =
             ProxiedRequest::new(&self.caller, &settings, vec![Part::new(Target::Slot(slot), args, false)], Join::ONE);

@@ -37,6 +37,7 @@ use crate::net::buffer_pool::LONG_BYTES;
 use crate::net::input::Input;
 use crate::net::stream::ClientStream;
 use crate::proxy::pinned::{self, ResumedConnection};
+use crate::proxy::pool::Pool;
 use crate::proxy::source::relay::IN_FLIGHT_MAX;
 use crate::proxy::upstream::ENDED;
 use crate::routing::redirect_loop::should_reconnect;
@@ -249,6 +250,9 @@ impl Connection {
             }
         }
         self.waiter.stop();
+        if let Some(caller) = self.session.proxy.caller().filter(|caller| !caller.is_idle()) {
+            Pool::of_thread().withdraw(caller);
+        }
         if self.session.sync.transfer.is_some() && self.replies.is_drained() {
             return Box::pin(self.send_rdb()).await;
         }
@@ -260,7 +264,8 @@ impl Connection {
             // member has died. A failed write means that it has disconnected, and is ignored.
             let _ = self.stream.try_write(ENDED);
         }
-        if self.is_refused {
+        // Closing a socket with unread requests resets it, and the other member could lose the replies to many clients.
+        if self.is_refused || self.session.peer.pooled.is_some() && self.replies.is_drained() {
             self.discard_input().await;
         }
     }
@@ -287,9 +292,14 @@ impl Connection {
             // If the forwarded request blocks, the messages that were held back may be delivered.
             session.client.poke();
         }
-        let transfer = session.export_state(replies.buf().protocol())?;
+        let mut transfer = session.export_state(replies.buf().protocol())?;
         let watches = input.args().next().is_some_and(|name| name.eq_ignore_ascii_case(b"watch"));
         let temporary = slot.map(|slot| session.begin_forwarding(&thread, slot, watches));
+        if temporary.is_none() {
+            // From now on the primary lists this client, under the same id.
+            registration.client.is_unlisted.store(true, Ordering::Relaxed);
+            transfer.state.set_id(registration.client.id);
+        }
         let retained = temporary.is_some().then_some((session, replies));
         let pinned_thread = Rc::clone(&thread);
         let parts = pinned::Parts {
@@ -313,11 +323,11 @@ impl Connection {
         Some(Box::new(Self { session, replies, input, is_input_closed, waits_until, ..new }))
     }
 
-    /// Checks whether a proxy-port client of a retired member should reconnect to another member now. If that is due
+    /// Checks whether a proxied client of a retired member should reconnect to another member now. If that is due
     /// later, sets a timer to check again.
     fn check_retirement(&mut self) -> RetirementClose {
         let is_idle = matches!(self.front, Front::Free) && !self.session.is_queueing() && self.input.unparsed() == 0;
-        if !self.session.peer.at_proxy_port || !is_idle {
+        if !self.session.peer.needs_proxy() || !is_idle {
             return RetirementClose::None;
         }
         if !self.replies.is_drained() {
@@ -410,6 +420,7 @@ impl Connection {
             if holds_mail && !matches!(self.front, Front::Elsewhere(_)) {
                 self.client().poke();
             }
+            let was_behind_gate = matches!(self.front, Front::Parked) && self.replies.awaits_gate();
             // Read the clock again: a lease may have expired during execution.
             let status = self.settle(moment.refreshed())?;
             self.input.forget(self.replies.input_needed_from());
@@ -417,6 +428,10 @@ impl Connection {
             self.check_sizes()?;
             if self.session.turn.needs_fiber {
                 return ControlFlow::Continue(());
+            }
+            // A parked request may only have waited for the replies before it.
+            if was_behind_gate && !self.replies.awaits_gate() {
+                continue;
             }
             if !self.prepare_to_wait(status) {
                 return ControlFlow::Continue(());
@@ -551,7 +566,7 @@ impl Connection {
         let proxy = &self.session.proxy;
         let bytes = self.replies.bytes().saturating_add(proxy.held_bytes());
         let awaits_replies =
-            self.session.peer.at_proxy_port && proxy.caller().is_some_and(|caller| caller.is_window_full());
+            self.session.peer.needs_proxy() && proxy.caller().is_some_and(|caller| caller.is_window_full());
         awaits_replies
             || bytes >= bytes_max
             || self.replies.held_count()

@@ -90,9 +90,7 @@ pub fn start(config: ServeConfig, shared: Arc<Shared>) -> Result<ServeHandle, Se
     shared.scripts.configure(config.busy_reply_threshold_ms, config.script_memory_bytes_max);
     shared.tracking.set_keys_max(config.limits.tracked_keys_max());
     shared.limit_clients(|limits| *limits = config.limits);
-    if config.cluster_mode {
-        shared.registry.seed_ids(shared.holder.member);
-    }
+    shared.registry.seed_ids(shared.holder.member);
     let count = config.threads.max(1);
     let config = Arc::new(config);
     let (stop, stopped) = watch::channel(false);

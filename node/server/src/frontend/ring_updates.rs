@@ -39,6 +39,10 @@ pub(crate) async fn follow(thread: Rc<Thread>) {
             if have_changed && !thread.config.cluster_mode {
                 // Subscribers and tracking clients of this member move to the new primary.
                 shared.registry.poke_role_listeners();
+                if topology.is_retired() {
+                    // Idle connections set the timer for their close.
+                    shared.registry.all().iter().for_each(|client| client.poke());
+                }
             }
             if have_changed && thread.config.cluster_mode {
                 let clients = shared.registry.all();

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ringmaster_engine::Protocol;
 
+use super::pool::Sharing;
 use crate::net::requests::Requests;
 use crate::state::acl::{Acl, DEFAULT};
 use crate::state::pubsub::Kind;
@@ -13,7 +14,9 @@ use crate::state::pubsub::Kind;
 /// The single-valued settings, in the order in which they are replayed at the next member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Setting {
+    Pooled,
     User,
+    Id,
     Protocol,
     Name,
     LibraryName,
@@ -88,7 +91,7 @@ impl ConnectionState {
                 (b"no-evict", _) => self.set(Setting::Evict, args),
                 (b"no-touch", _) => self.set(Setting::Touch, args),
                 (b"tracking", _) if value.eq_ignore_ascii_case(b"on") => {
-                    // The client id after REDIRECT would refer to a different connection at another member.
+                    // Another member may not know the client after REDIRECT.
                     self.is_bound |= args.iter().any(|arg| arg.eq_ignore_ascii_case(b"redirect"));
                     self.tracking.add(args);
                 }
@@ -135,6 +138,16 @@ impl ConnectionState {
     /// Makes the primary reject requests that exceed the rate limit of the client's bucket, instead of delaying them.
     pub(crate) fn reject_when_throttled(&mut self) {
         self.set(Setting::RejectWhenThrottled, &[b"CLIENT", b"FORWARDED", b"IMPATIENT"]);
+    }
+
+    /// Tells the other member how a pooled connection is used. Older members ignore this.
+    pub(crate) fn set_pooled(&mut self, sharing: Sharing) {
+        self.set(Setting::Pooled, &[b"CLIENT", b"FORWARDED", sharing.name()]);
+    }
+
+    /// Makes the primary show this id for the client. Older members ignore this.
+    pub(crate) fn set_id(&mut self, id: u64) {
+        self.set(Setting::Id, &[b"CLIENT", b"FORWARDED", b"ID", id.to_string().as_bytes()]);
     }
 
     /// Tells the primary that the client treats the cluster as one server. Older members ignore this.

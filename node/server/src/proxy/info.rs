@@ -1,9 +1,12 @@
-//! INFO at the proxy port: the texts of all primaries, merged into that of one standalone server.
+//! INFO for a client that sees one server: the texts of all primaries, merged into that of one standalone server.
 //!
 //! Counts and sizes are added, and ratios are computed from the sums. Fields that describe a process (its version,
-//! uptime and replicas) are taken from the first primary.
+//! uptime and replicas) are taken from the first primary. The other members add their clients, and the requests that
+//! they have answered themselves.
 
 use std::collections::BTreeMap;
+
+use ringmaster_engine::{Flags, lookup};
 
 use crate::state::stats::human;
 
@@ -16,6 +19,21 @@ const GREATEST: &str = "loading aof_enabled rdb_bgsave_in_progress active_defrag
     aof_current_rewrite_time_sec";
 /// Status values that any other value overrides, so that a problem in one shard is visible.
 const HEALTHY: [&str; 3] = ["ok", "none", "Writing"];
+/// The starts of the lines that count for every member, not only for primaries.
+const OF_EVERY_MEMBER: &str = "connected_clients: total_connections_received: total_commands_processed: \
+    instantaneous_ops_per_sec: keyspace_hits: keyspace_misses: total_error_replies: replica_reads: cmdstat_ errorstat_ \
+    memcached_";
+
+/// Removes the fields that count only for primaries from a member's text.
+pub(crate) fn of_every_member(text: &str) -> String {
+    // A replica's writes are from its time as a primary. Monitors of writes must not see them come and go with it.
+    let counts_writes = |line: &str| {
+        let command = line.strip_prefix("cmdstat_").and_then(|rest| lookup(rest.split([':', '|']).next()?.as_bytes()));
+        command.is_some_and(|spec| spec.flags.has(Flags::WRITE) || spec.flags.has(Flags::SCRIPT))
+    };
+    let counts = |line: &str| OF_EVERY_MEMBER.split(' ').any(|start| line.starts_with(start)) && !counts_writes(line);
+    text.split_inclusive('\n').filter(|line| line.starts_with(['#', '\r']) || counts(line)).collect()
+}
 
 /// The values that the primaries have for each name, and the names in the order of their first appearance.
 #[derive(Default)]

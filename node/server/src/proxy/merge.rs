@@ -6,7 +6,7 @@ use ringmaster_engine::{Merge, parse_int};
 use ringmaster_ring::frames::ReplyFramer;
 use ringmaster_runtime::env::boot_now;
 
-use super::info::merge_info;
+use super::info::{merge_info, of_every_member};
 
 /// How many log entries a request without a count returns.
 const LOG_ENTRIES: i64 = 10;
@@ -33,6 +33,17 @@ impl Join {
         }
         let count = args.get(2).and_then(|count| parse_int(count)).unwrap_or(LOG_ENTRIES);
         Self::Newest(usize::try_from(count).unwrap_or(usize::MAX))
+    }
+
+    /// What counts of the reply of an optional member. An empty result is skipped.
+    pub(super) fn of_optional(&self, reply: Vec<u8>) -> Vec<u8> {
+        match self {
+            _ if reply.is_empty() || is_error(&reply) => Vec::new(),
+            Self::Plain(Merge::Info) => {
+                text_like(&reply, of_every_member(&String::from_utf8_lossy(text(&reply))).as_bytes())
+            }
+            _ => reply,
+        }
     }
 
     pub(crate) fn apply(&self, replies: &[&[u8]]) -> Vec<u8> {

@@ -1,8 +1,8 @@
 //! A pinned connection: this member forwards one client's requests to the primary over a dedicated upstream connection.
 //!
 //! With cluster mode off, a client that is not cluster-aware may connect to any member, and stays connected while the
-//! primary changes. The primary answers all of its requests, so the members together act as one server. In cluster mode
-//! a connection is pinned only temporarily, such as for data commands just after a handover ([`TempForwarding`]).
+//! primary changes. Its connection is pinned for good at the first request that cannot use a pooled connection. In
+//! cluster mode a connection is pinned only temporarily, such as just after a handover ([`TempForwarding`]).
 //!
 //! This module owns the client's socket from the first request that this member may not execute, until the connection
 //! or the temporary forwarding ends. Replies are streamed to the client as they arrive, and each request is kept until
@@ -547,7 +547,7 @@ impl PinnedConnection {
                     // Drop the confirmation of a replayed subscription: the client has already received one.
                 }
                 Ok(Some(Reply::Moved)) if self.fail_temporary(Failure::NotPrimary) => return ControlFlow::Continue(()),
-                Ok(Some(Reply::Moved)) => {
+                Ok(Some(Reply::Moved | Reply::Stalled)) => {
                     self.attempts = self.attempts.max(1);
                     self.leave_primary(true)?;
                 }

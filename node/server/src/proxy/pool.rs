@@ -1,9 +1,10 @@
 //! A pool of connections to other members, which the clients of one thread share. It is for requests that leave no
 //! state on a connection.
 //!
-//! There is one connection for each member and each combination of client settings ([`ClientSettings`]). A connection
-//! queues the parts of proxied requests in the order in which their replies arrive. Each part ends in one of three
-//! ways: it gets a reply, a former primary reports that it was not executed, or its outcome is unknown.
+//! Clients share one connection for each member and each combination of their settings ([`ClientSettings`]). A request
+//! that may take long borrows a private one ([`Sharing`]). A connection queues the parts of proxied requests in the
+//! order in which their replies arrive. Each part ends in one of three ways: it gets a reply, the other member reports
+//! that it was not executed, or its outcome is unknown.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -17,7 +18,7 @@ use tokio::sync::Notify;
 
 use super::connection_state::ConnectionState;
 use super::introduction::Introduction;
-use super::proxied::{Caller, ProxiedRequest, SHARD_GONE, Target};
+use super::proxied::{Caller, Part, ProxiedRequest, SHARD_GONE, Target};
 use super::upstream::{
     self, DIAL_TIMEOUT, Destination, READ_AHEAD_BYTES_MAX, REPLY_TIMEOUT, RETRY, Reply, ReplyOptions, Upstream,
     UpstreamError, UpstreamEvent, lacks_tls, sleep_or_pending, tls_to_members,
@@ -34,6 +35,42 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const REFUSALS_MAX: u32 = 100;
 /// The longest pause before a primary is tried again, in steps of [`RETRY`].
 const PAUSE_STEPS_MAX: u32 = 4;
+/// How long an [optional](Target::Optional) member may take to reply.
+const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Which requests a connection carries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Sharing {
+    /// Requests of many clients. The primary hands them back if one waits for a long script, or has a huge reply.
+    Shared,
+    /// Requests of one client at a time, which may take long.
+    Private,
+    /// Requests for a particular member, whatever its role. No pause delays them.
+    Admin,
+}
+
+impl Sharing {
+    fn of(part: &Part) -> Self {
+        match part.target.member() {
+            Some(_) => Self::Admin,
+            None if part.is_private.get() => Self::Private,
+            None => Self::Shared,
+        }
+    }
+
+    /// The argument of `CLIENT FORWARDED`.
+    pub(super) fn name(self) -> &'static [u8] {
+        match self {
+            Self::Shared => b"SHARED",
+            Self::Private => b"PRIVATE",
+            Self::Admin => b"ADMIN",
+        }
+    }
+
+    pub(crate) fn parse(name: &[u8]) -> Option<Self> {
+        [Self::Shared, Self::Private, Self::Admin].into_iter().find(|sharing| sharing.name() == name)
+    }
+}
 
 /// The settings of a client that affect how another member executes its requests.
 #[derive(Debug, PartialEq, Eq)]
@@ -43,9 +80,7 @@ pub(crate) struct ClientSettings {
     pub(crate) protocol: Protocol,
     /// The database number, as the client sees it.
     pub(crate) db: u8,
-    /// The requests address a particular member, whatever its role. They use separate connections, so that paused
-    /// writes do not delay them.
-    pub(crate) is_admin: bool,
+    pub(crate) cluster_mode: bool,
     /// The id that marks the writes of a client with `CLIENT TRACKING NOLOOP`. 0 for other clients.
     pub(crate) writer: u64,
     pub(crate) touches: bool,
@@ -55,9 +90,12 @@ pub(crate) struct ClientSettings {
 }
 
 impl ClientSettings {
-    fn to_state(&self) -> ConnectionState {
+    fn to_state(&self, sharing: Sharing) -> ConnectionState {
         let mut state = ConnectionState::default();
-        state.set_proxied(self.writer);
+        state.set_pooled(sharing);
+        if self.cluster_mode {
+            state.set_proxied(self.writer);
+        }
         if let Some(user) = &self.user {
             state.set_user(user);
         }
@@ -95,10 +133,13 @@ struct Failures {
 #[derive(Debug)]
 struct PooledConnection {
     to: Option<Holder>,
+    sharing: Sharing,
     settings: Rc<ClientSettings>,
     queue: RefCell<VecDeque<(Rc<ProxiedRequest>, usize)>>,
     /// How many parts at the front of `queue` may have reached the primary.
     sent: Cell<usize>,
+    /// The client of this private connection no longer waits for its replies.
+    is_abandoned: Cell<bool>,
     has_more: Notify,
 }
 
@@ -109,6 +150,8 @@ enum End {
     NotExecuted,
     /// The primary has refused the client, so no request was executed.
     Refused(String),
+    /// The unanswered requests were not executed, because the first of them would hold up the others.
+    Stalled,
     /// The outcome of the requests that were sent is unknown.
     Lost,
     /// The connection is no longer needed. The unanswered requests were not executed.
@@ -131,28 +174,34 @@ impl Pool {
         for (number, part) in proxied.take_unsent() {
             let to = match (part.target, part.slot_by(ring.map(Arc::as_ref))) {
                 // A member that neither answers nor holds data is treated as gone, together with its clients.
-                (Target::Member(member), _)
-                    if part.has_failed.get() && !ring.is_some_and(|ring| is_in_sync(ring, member)) =>
+                (Target::Member(member) | Target::Optional(member), _)
+                    if part.has_failed.get()
+                        && (is_optional(part) || !ring.is_some_and(|ring| is_in_sync(ring, member))) =>
                 {
                     proxied.set_reply(number, Vec::new());
                     continue;
                 }
-                (Target::Member(member), _) => Some(member),
+                (Target::Member(member) | Target::Optional(member), _) => Some(member),
                 (_, Some(slot)) => topology.and_then(|topology| topology.primary_of(slot)),
                 (_, None) => {
                     proxied.set_reply(number, format!("-{SHARD_GONE}\r\n").into());
                     continue;
                 }
             };
-            let connection = self.connection_to(to, proxied, &thread.shared, ring);
+            let connection = self.connection_to((to, Sharing::of(part)), proxied, &thread.shared, ring);
             connection.queue.borrow_mut().push_back((Rc::clone(proxied), number));
             connection.has_more.notify_one();
         }
     }
 
     /// Drops the unsent requests of a caller that no longer waits for them. They would pile up if a primary is stuck.
+    /// So would its private connections, which are closed.
     pub(crate) fn withdraw(&self, caller: &Rc<Caller>) {
         for connection in self.open.borrow().values().flatten() {
+            if connection.sharing == Sharing::Private && connection.is_used_by(caller) {
+                connection.is_abandoned.set(true);
+                connection.has_more.notify_one();
+            }
             let mut queue = connection.queue.borrow_mut();
             let sent = connection.sent.get().min(queue.len());
             let unsent = queue.split_off(sent);
@@ -160,24 +209,37 @@ impl Pool {
         }
     }
 
-    /// Returns the connection to the member `to` with the request's settings, and opens it if necessary.
+    /// Returns a connection to the member `to` with the request's settings, and opens it if necessary. A private
+    /// connection belongs to the client whose requests it carries, and is free once they are answered.
     fn connection_to(
         self: &Rc<Self>,
-        to: Option<Holder>,
+        (to, sharing): (Option<Holder>, Sharing),
         proxied: &ProxiedRequest,
         shared: &Arc<Shared>,
         ring: Option<&Arc<Ring>>,
     ) -> Rc<PooledConnection> {
         let mut open = self.open.borrow_mut();
         let connections = open.entry(to).or_default();
-        if let Some(connection) = connections.iter().find(|connection| connection.settings == proxied.settings) {
+        let find = |is_usable: &dyn Fn(&PooledConnection) -> bool| {
+            let mut live = connections.iter().filter(|it| it.sharing == sharing && !it.is_abandoned.get());
+            live.find(|it| is_usable(it) && it.settings == proxied.settings)
+        };
+        let found = match sharing {
+            Sharing::Shared | Sharing::Admin => find(&|_| true),
+            Sharing::Private => {
+                find(&|it| it.is_used_by(&proxied.caller)).or_else(|| find(&|it| it.queue.borrow().is_empty()))
+            }
+        };
+        if let Some(connection) = found {
             return Rc::clone(connection);
         }
         let connection = Rc::new(PooledConnection {
             to,
+            sharing,
             settings: Rc::clone(&proxied.settings),
             queue: RefCell::default(),
             sent: Cell::default(),
+            is_abandoned: Cell::default(),
             has_more: Notify::new(),
         });
         connections.push(Rc::clone(&connection));
@@ -222,6 +284,7 @@ impl Pool {
                         format!("-ERR the member that has the data refuses this client: {why}\r\n").into(),
                     );
                 }
+                End::Stalled => proxied.requeue_privately(number),
                 End::NotExecuted | End::Refused(_) | End::Lost | End::Obsolete => proxied.requeue(number),
             }
         }
@@ -245,7 +308,11 @@ impl Pool {
     }
 }
 
-fn is_in_sync(ring: &Ring, member: Holder) -> bool {
+fn is_optional(part: &Part) -> bool {
+    matches!(part.target, Target::Optional(_))
+}
+
+pub(crate) fn is_in_sync(ring: &Ring, member: Holder) -> bool {
     ring.shard_of_member(member.member).is_some() && ring.is_ready(member)
 }
 
@@ -268,7 +335,7 @@ fn dial(
         primary: address,
         connect_timeout: DIAL_TIMEOUT,
         marks: true,
-        state: &connection.settings.to_state(),
+        state: &connection.settings.to_state(connection.sharing),
         begun: &Requests::default(),
         answered: 0,
     };
@@ -279,12 +346,17 @@ async fn transfer(pool: &Pool, connection: &PooledConnection, upstream: Upstream
     let mut upstream = Some(upstream);
     let mut rings = shared.rings.get().cloned();
     let (mut reply, mut reply_timeout, mut is_proven) = (Vec::new(), None, false);
-    let (mut is_former, mut waits_for_tls) = (false, false);
+    let (mut is_former, mut waits_for_tls, is_admin) = (false, false, connection.sharing == Sharing::Admin);
     // How many replies the oldest part has had.
     let mut replies = 0;
     let (mut idle, mut was_used) = (std::pin::pin!(tokio::time::sleep(IDLE_TIMEOUT)), false);
     let options = ReplyOptions { protocol: connection.settings.protocol, is_silent: false };
+    let holds_data = |ring: &Ring| connection.to.is_some_and(|to| is_in_sync(ring, to));
+    let was_in_sync = shared.ring().is_some_and(|ring| holds_data(&ring));
     loop {
+        if connection.is_abandoned.get() {
+            return End::Lost;
+        }
         match (waits_for_tls, connection.sent.get()) {
             (true, 0) => return End::Obsolete,
             (true, _) => {}
@@ -296,8 +368,10 @@ async fn transfer(pool: &Pool, connection: &PooledConnection, upstream: Upstream
             // A former primary that is alive reports immediately which requests it has not executed.
             (true, _) => drop(reply_timeout.get_or_insert_with(|| Box::pin(tokio::time::sleep(REPLY_TIMEOUT)))),
             // Admin requests need a timeout too: no ring change ends the wait for a member that holds no data.
-            (false, _) if connection.settings.is_admin && !is_empty => {
-                reply_timeout.get_or_insert_with(|| Box::pin(tokio::time::sleep(REPLY_TIMEOUT)));
+            (false, _) if is_admin && !is_empty => {
+                let timeout =
+                    if connection.with_oldest(is_optional) == Some(true) { OPTIONAL_TIMEOUT } else { REPLY_TIMEOUT };
+                reply_timeout.get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
             }
             (false, _) => reply_timeout = None,
         }
@@ -306,9 +380,13 @@ async fn transfer(pool: &Pool, connection: &PooledConnection, upstream: Upstream
             () = connection.has_more.notified() => continue,
             () = ring_changes(&mut rings) => {
                 let ring = rings.as_ref().and_then(|rings| rings.borrow().clone());
+                // A member that has dropped out is probably not answering, and may now be skipped.
+                if is_admin && was_in_sync && !is_empty && ring.as_deref().is_some_and(|ring| !holds_data(ring)) {
+                    return End::Lost;
+                }
                 let tls = shared.tls.as_deref();
                 waits_for_tls = ring.as_ref().is_some_and(|ring| lacks_tls(upstream.as_ref(), tls, ring));
-                let primary = connection.to.filter(|_| !connection.settings.is_admin);
+                let primary = connection.to.filter(|_| !is_admin);
                 is_former = primary.zip(ring).is_some_and(|(to, ring)| !ring.shards.values().any(|shard| shard.primary == to));
                 continue;
             }
@@ -335,11 +413,11 @@ async fn transfer(pool: &Pool, connection: &PooledConnection, upstream: Upstream
                         pool.forget_failures(connection.to);
                     }
                     (replies, was_used) = (replies + 1, true);
-                    if connection.replies_due().is_some_and(|due| replies < due) {
+                    if connection.with_oldest(|part| replies < part.requests.replies()) == Some(true) {
                         reply.clear();
                         continue;
                     }
-                    replies = 0;
+                    (replies, reply_timeout) = (0, None);
                     connection.sent.set(connection.sent.get().saturating_sub(1));
                     let answered = connection.queue.borrow_mut().pop_front();
                     if let Some((proxied, number)) = answered {
@@ -349,6 +427,7 @@ async fn transfer(pool: &Pool, connection: &PooledConnection, upstream: Upstream
                 // Pooled connections have no subscriptions and no tracking.
                 Ok(Some(Reply::Message(_))) => {}
                 Ok(Some(Reply::Moved | Reply::Ended)) => return End::NotExecuted,
+                Ok(Some(Reply::Stalled)) => return End::Stalled,
                 Err(UpstreamError::Greeting(why)) => return End::Refused(why),
                 Err(error @ UpstreamError::InvalidReply(_)) => {
                     tracing::warn!(%error, "a member that executes requests of this one's clients");
@@ -360,11 +439,15 @@ async fn transfer(pool: &Pool, connection: &PooledConnection, upstream: Upstream
 }
 
 impl PooledConnection {
-    /// How many replies the oldest part expects.
-    fn replies_due(&self) -> Option<usize> {
+    /// Inspects the oldest part that has no reply.
+    fn with_oldest<T>(&self, inspect: impl FnOnce(&Part) -> T) -> Option<T> {
         let queue = self.queue.borrow();
         let (proxied, number) = queue.front()?;
-        Some(proxied.part(*number)?.requests.replies())
+        proxied.part(*number).map(inspect)
+    }
+
+    fn is_used_by(&self, caller: &Rc<Caller>) -> bool {
+        self.queue.borrow().front().is_some_and(|(proxied, _)| Rc::ptr_eq(&proxied.caller, caller))
     }
 
     /// Writes the queued parts to the upstream connection, up to its buffer limit.

@@ -17,6 +17,19 @@ use super::window::ReplyWindow;
 use crate::net::requests::Requests;
 use crate::state::registry::Client;
 
+/// What decides whether a request may be in flight together with others of its client.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Constraints {
+    /// The request overlaps with no other.
+    pub(crate) is_exclusive: bool,
+    /// The request may take long, so it needs a private connection. Only requests to the same primary may follow it,
+    /// and they use that connection too.
+    pub(crate) is_slow: bool,
+    /// The primary that executes all of the request, if there is one.
+    pub(crate) primary: Option<Holder>,
+    pub(crate) uses_own_shard: bool,
+}
+
 /// The state that the proxied requests of one client connection share.
 #[derive(Debug)]
 pub(crate) struct Caller {
@@ -26,8 +39,8 @@ pub(crate) struct Caller {
     ring: Cell<RingEpoch>,
     settings: RefCell<Option<Rc<ClientSettings>>>,
     in_flight: Cell<usize>,
-    /// No other request may start until those in flight have ended.
-    is_exclusive: Cell<bool>,
+    /// The constraints of the requests in flight, taken together.
+    constraints: Cell<Constraints>,
     /// The memory use of the caller's proxied requests, in bytes.
     bytes: Cell<usize>,
     window: ReplyWindow,
@@ -41,7 +54,7 @@ impl Caller {
             ring: Cell::default(),
             settings: RefCell::default(),
             in_flight: Cell::default(),
-            is_exclusive: Cell::default(),
+            constraints: Cell::default(),
             bytes: Cell::default(),
             window: ReplyWindow::default(),
             has_requeued: Cell::default(),
@@ -49,13 +62,20 @@ impl Caller {
     }
 
     /// Returns whether a request may be sent now with this ring and these settings. Requests that were sent with
-    /// different ones must be answered first. An exclusive request overlaps with no other.
-    pub(crate) fn try_begin(&self, ring: RingEpoch, settings: &Rc<ClientSettings>, is_exclusive: bool) -> bool {
+    /// different ones must be answered first.
+    pub(crate) fn try_begin(&self, ring: RingEpoch, settings: &Rc<ClientSettings>, next: Constraints) -> bool {
         let is_same = self.ring.get() == ring && self.settings.borrow().as_ref() == Some(settings);
         if !self.is_idle() {
-            return is_same && !is_exclusive && !self.is_exclusive.get();
+            let earlier = self.constraints.get();
+            let keeps_order = match earlier.is_slow {
+                true => next.primary.is_some() && next.primary == earlier.primary,
+                false => !next.is_slow,
+            };
+            self.constraints
+                .set(Constraints { uses_own_shard: earlier.uses_own_shard || next.uses_own_shard, ..earlier });
+            return is_same && keeps_order && !next.is_exclusive && !earlier.is_exclusive;
         }
-        self.is_exclusive.set(is_exclusive);
+        self.constraints.set(next);
         if !is_same {
             self.ring.set(ring);
             self.settings.replace(Some(Rc::clone(settings)));
@@ -65,6 +85,26 @@ impl Caller {
 
     pub(crate) fn is_idle(&self) -> bool {
         self.in_flight.get() == 0
+    }
+
+    /// Whether the requests in flight use private connections.
+    pub(crate) fn is_slow(&self) -> bool {
+        self.constraints.get().is_slow
+    }
+
+    /// Whether a read of this member's shard may run now, because no request in flight has to take effect before it.
+    pub(crate) fn leaves_own_shard_alone(&self, ring: RingEpoch) -> bool {
+        let Constraints { is_exclusive, is_slow, uses_own_shard, primary: _ } = self.constraints.get();
+        self.is_idle() || self.ring.get() == ring && !is_exclusive && !is_slow && !uses_own_shard
+    }
+
+    /// Lets no other request start until those in flight have ended.
+    fn make_exclusive(&self) {
+        self.constraints.update(|constraints| Constraints { is_exclusive: true, ..constraints });
+    }
+
+    pub(crate) fn expects_large_reply(&self) -> bool {
+        self.window.expects_large_reply()
     }
 
     /// Whether replies have to arrive before the next request is sent.
@@ -100,6 +140,18 @@ pub(crate) enum Target {
     /// initially.
     Shard(ShardId, Slot),
     Member(Holder),
+    /// A member that is skipped if it fails or is slow. To INFO it only adds its counts.
+    Optional(Holder),
+}
+
+impl Target {
+    /// The member, if the part is for it whatever its role.
+    pub(crate) fn member(self) -> Option<Holder> {
+        match self {
+            Self::Slot(_) | Self::Shard(..) => None,
+            Self::Member(member) | Self::Optional(member) => Some(member),
+        }
+    }
 }
 
 /// The part of a request that one member executes.
@@ -110,6 +162,8 @@ pub(crate) struct Part {
     pub(crate) requests: Requests,
     /// The part changes nothing, so it may be executed twice.
     pub(crate) is_read: bool,
+    /// The part needs a connection that no other client is using.
+    pub(crate) is_private: Cell<bool>,
     reply: RefCell<PartReply>,
     /// The part was already lost once. If its reply is too long, the primary closes the connection, which loses every
     /// request on it.
@@ -130,6 +184,7 @@ impl Part {
             target,
             requests,
             is_read,
+            is_private: Cell::default(),
             reply: RefCell::new(PartReply::Unsent),
             was_lost: Cell::default(),
             has_failed: Cell::default(),
@@ -142,7 +197,7 @@ impl Part {
         match (self.target, ring) {
             (Target::Shard(shard, slot), Some(ring)) => slot_of_shard(ring, shard).or(self.is_read.then_some(slot)),
             (Target::Shard(_, slot) | Target::Slot(slot), _) => Some(slot),
-            (Target::Member(_), _) => None,
+            (Target::Member(_) | Target::Optional(_), _) => None,
         }
     }
 }
@@ -244,6 +299,13 @@ impl ProxiedRequest {
         self.update_part(number, PartReply::Unsent);
     }
 
+    /// Requeues a part for a private connection. Later requests wait, because they could overtake it on a shared one.
+    pub(crate) fn requeue_privately(&self, number: usize) {
+        self.part(number).iter().for_each(|part| part.is_private.set(true));
+        self.caller.make_exclusive();
+        self.requeue(number);
+    }
+
     /// Handles a part whose outcome is unknown. A read is retried once, unless it could then observe a later write of
     /// its client.
     pub(crate) fn mark_lost(&self, number: usize, precedes_write: bool) {
@@ -251,7 +313,7 @@ impl ProxiedRequest {
             return self.requeue(number);
         }
         self.is_lost.set(true);
-        self.caller.is_exclusive.set(true);
+        self.caller.make_exclusive();
         self.caller.client.poke();
     }
 
@@ -269,6 +331,9 @@ impl ProxiedRequest {
     /// skipped.
     pub(crate) fn reply(&self) -> Vec<u8> {
         let take = |part: &Part| match &mut *part.reply.borrow_mut() {
+            PartReply::Received(reply) if matches!(part.target, Target::Optional(_)) => {
+                self.join.of_optional(std::mem::take(reply))
+            }
             PartReply::Received(reply) => std::mem::take(reply),
             PartReply::Unsent | PartReply::InFlight => Vec::new(),
         };
@@ -311,7 +376,7 @@ mod tests {
             user: None,
             protocol: ringmaster_engine::Protocol::Resp2,
             db: 0,
-            is_admin: false,
+            cluster_mode: true,
             writer: 0,
             touches,
             over_tls: false,
@@ -321,15 +386,31 @@ mod tests {
 
     #[test]
     fn requests_with_another_ring_or_settings_wait_for_earlier_ones() {
-        let (caller, current, next) = (caller(), settings(true), settings(false));
-        assert!(caller.try_begin(RingEpoch(1), &current, false));
+        let (caller, current, next, plain) = (caller(), settings(true), settings(false), Constraints::default());
+        assert!(caller.try_begin(RingEpoch(1), &current, plain));
         let proxied = ProxiedRequest::new(&caller, &current, Vec::new(), Join::ONE);
         assert!(
-            caller.try_begin(RingEpoch(1), &settings(true), false) && !caller.try_begin(RingEpoch(1), &next, false)
+            caller.try_begin(RingEpoch(1), &settings(true), plain) && !caller.try_begin(RingEpoch(1), &next, plain)
         );
-        assert!(!caller.try_begin(RingEpoch(2), &current, false));
+        assert!(!caller.try_begin(RingEpoch(2), &current, plain));
         drop(proxied);
-        assert!(caller.try_begin(RingEpoch(2), &next, false));
+        assert!(caller.try_begin(RingEpoch(2), &next, plain));
+    }
+
+    #[test]
+    fn a_slow_request_overlaps_only_with_later_ones_to_its_primary() {
+        let (caller, settings, ring) = (caller(), settings(true), RingEpoch(1));
+        let to = |member, is_slow| {
+            let primary = Holder { member: ringmaster_ring::MemberId(member), boot: ringmaster_ring::BootId(1) };
+            Constraints { primary: Some(primary), is_slow, ..Constraints::default() }
+        };
+        for (first, overlaps) in [(true, [true, true, false, false]), (false, [false, true, false, true])] {
+            assert!(caller.try_begin(ring, &settings, to(1, first)));
+            let _in_flight = ProxiedRequest::new(&caller, &settings, Vec::new(), Join::ONE);
+            let next = [to(1, true), to(1, false), to(2, true), to(2, false)];
+            assert_eq!(next.map(|next| caller.try_begin(ring, &settings, next)), overlaps);
+            assert_eq!((caller.is_slow(), caller.leaves_own_shard_alone(ring)), (first, !first));
+        }
     }
 
     #[test]

@@ -29,6 +29,8 @@ use crate::state::tls::Tls;
 /// Tells a member that forwards requests that another member is the primary. No command and no script replies with this
 /// kind of error.
 pub(crate) const NOT_PRIMARY: &[u8] = b"!5\r\nMOVED\r\n";
+/// Like [`NOT_PRIMARY`], but the request would hold up the other clients of a shared connection.
+pub(crate) const STALLED: &[u8] = b"!7\r\nSTALLED\r\n";
 /// The request was executed, and has no reply. As with [`NOT_PRIMARY`], no command and no script replies with this kind
 /// of error.
 pub(crate) const DONE: &[u8] = b"!4\r\nDONE\r\n";
@@ -115,6 +117,8 @@ pub(crate) enum Reply {
     Message(Vec<u8>),
     /// Another member is the primary; this request and those after it were not executed.
     Moved,
+    /// This request would hold up other clients; it and those after it were not executed.
+    Stalled,
     /// The client's connection must be closed.
     Ended,
 }
@@ -299,6 +303,7 @@ impl Upstream {
             }
             match self.frame {
                 Frame::Mark if self.message == NOT_PRIMARY => break Some(Reply::Moved),
+                Frame::Mark if self.message == STALLED => break Some(Reply::Stalled),
                 Frame::Mark if self.message == ENDED => break Some(Reply::Ended),
                 Frame::Mark if raw_content(&self.message).is_some() => {
                     to_client.extend_from_slice(raw_content(&self.message).unwrap_or_default())

@@ -23,6 +23,11 @@ impl ReplyWindow {
         self.reads.expected_bytes().saturating_add(self.writes.expected_bytes()) >= WINDOW_BYTES
     }
 
+    /// Whether the last reply to a read would have filled the window by itself.
+    pub(super) fn expects_large_reply(&self) -> bool {
+        self.reads.reply_bytes.get() >= WINDOW_BYTES
+    }
+
     pub(super) fn begin(&self, is_read: bool) {
         self.in_flight(is_read).requests.update(|count| count.saturating_add(1));
     }

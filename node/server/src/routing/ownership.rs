@@ -2,13 +2,11 @@
 
 use std::sync::atomic::Ordering;
 
-use ringmaster_engine::{CommandSpec, SlotState};
+use ringmaster_engine::SlotState;
 use ringmaster_replica::{Access, Admission, Mono};
-use ringmaster_ring::{Database, Slot};
+use ringmaster_ring::Slot;
 use ringmaster_runtime::admission::admission_to_slot;
 
-use super::scope::{can_forward_listeners, forwards_to_primary};
-use super::{ClientMode, Route, route};
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
 
@@ -54,10 +52,4 @@ pub(crate) fn is_replica(thread: &Thread, now: Mono) -> bool {
 pub(crate) fn slot_of_primary(thread: &Thread, now: Mono) -> Option<Slot> {
     let is_serving = || thread.shared.gate.may_execute(Access::Write, now) != Admission::Elsewhere;
     if !thread.config.cluster_mode || is_serving() { None } else { thread.rings.first_of_mine() }
-}
-
-/// With cluster mode off: whether this replica must forward a command that does not pass through the gate.
-pub(crate) fn needs_primary(thread: &Thread, db: Database, spec: &CommandSpec, args: &[&[u8]]) -> bool {
-    let mode = || ClientMode::Standalone { forwards_listeners: can_forward_listeners(thread) };
-    forwards_to_primary(thread) && route(mode(), db, spec, args) != Route::Local
 }

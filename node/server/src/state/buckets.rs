@@ -47,6 +47,13 @@ impl Default for BucketRates {
     }
 }
 
+impl BucketRates {
+    pub(crate) fn is_limited(&self, db: Database) -> bool {
+        let rate = db.bucket().and_then(|bucket| self.0.get(usize::from(bucket)));
+        rate.is_some_and(|rate| rate.interval_ns.load(Ordering::Relaxed) > 0)
+    }
+}
+
 impl Rate {
     /// Returns when a request may run, and reserves that time. Reserves nothing if the time is later than `now` and
     /// `waits` is false.

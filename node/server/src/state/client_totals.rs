@@ -6,7 +6,6 @@ use super::registry::Client;
 
 #[derive(Debug, Default)]
 pub(crate) struct ClientTotals {
-    pub(crate) connected: usize,
     /// The clients whose request waits for anything, including the gate.
     pub(crate) blocked: usize,
     /// The clients that wait in a command such as BLPOP, and those among them whose wait has a timeout.
@@ -25,7 +24,6 @@ impl ClientTotals {
         let mut totals = Self::default();
         for client in clients {
             let watched_keys = client.info.watched.load(Relaxed);
-            totals.connected += 1;
             totals.blocked += usize::from(client.blocked.load(Relaxed));
             totals.awaiting_data += usize::from(client.block.is_waiting());
             totals.awaiting_timeout += usize::from(client.block.has_timeout());

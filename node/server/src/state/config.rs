@@ -51,7 +51,8 @@ const MAX: i64 = i64::MAX;
 const PERCENTILES: &str = "latency-tracking-info-percentiles";
 const TRACKING: &str = "latency-tracking";
 const DEFRAG: &str = "activedefrag";
-// Valkey has neither of these two.
+// Valkey has none of these three.
+const REPLICA_READS: &str = "linearizable-replica-reads";
 const SCRIPT_TIME: &str = "bucket-script-time-limit";
 const SPLIT: &str = "proxy-split-transactions";
 /// This setting is fixed, except that a cluster which migrates from this one sets it to [`FENCED`] to stop writes, as
@@ -143,6 +144,12 @@ const LIVE: &[LiveSetting] = &[
         form: ValueType::Percentiles,
         show: |shared| shared.stored_settings.percentiles_text(),
         set: |shared, percentiles| shared.stored_settings.put(PERCENTILES, percentiles),
+    },
+    LiveSetting {
+        name: REPLICA_READS,
+        form: ValueType::YesNo,
+        show: |shared| if shared.reads_own_copy.load(Relaxed) { "yes" } else { "no" }.to_owned(),
+        set: |shared, enabled| shared.reads_own_copy.store(enabled == "yes", Relaxed),
     },
     LiveSetting {
         name: "notify-keyspace-events",
@@ -412,7 +419,7 @@ mod tests {
         let mut names: Vec<&str> = names.chain(WITHOUT_EFFECT.iter().map(|(name, ..)| *name)).collect();
         assert!(ALIASES.iter().all(|(_, name)| names.contains(name)));
         names.extend(ALIASES.iter().map(|(alias, _)| *alias));
-        names.retain(|name| ![SCRIPT_TIME, SPLIT].contains(name));
+        names.retain(|name| ![REPLICA_READS, SCRIPT_TIME, SPLIT].contains(name));
         names.sort_unstable();
         assert_eq!(names, NAMES_OF_VALKEY.lines().collect::<Vec<_>>());
     }

@@ -70,6 +70,12 @@ impl Notifications {
         }
     }
 
+    /// Whether a read of a missing key causes a notification.
+    pub(crate) fn reports_misses(&self, namespace: Namespace) -> bool {
+        let classes = self.classes(namespace);
+        classes.0 != 0 && classes.has(b'm')
+    }
+
     pub(crate) fn classes(&self, namespace: Namespace) -> Classes {
         let own = namespace.and_then(|bucket| self.buckets.get(usize::from(bucket)));
         let own = own.map(|own| own.load(Ordering::Relaxed)).filter(|own| *own != INHERITED);

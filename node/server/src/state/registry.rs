@@ -4,6 +4,7 @@
 //! registry also sums the memory that clients hold, and chooses which clients to close when the sum is too large.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fmt::{self, Write as _};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU16, AtomicU64, AtomicUsize, Ordering, fence};
@@ -33,6 +34,8 @@ pub(crate) struct Registry {
     count: AtomicUsize,
     forwarded: AtomicUsize,
     clients: Mutex<BTreeMap<u64, Arc<Client>>>,
+    /// The connection that serves each pinned client of another member, by the id that the client has there.
+    pinned: Mutex<BTreeMap<u64, u64>>,
     memory: Arc<Memory>,
     /// When a TLS connection was last closed.
     tls_ended: Mutex<Option<Mono>>,
@@ -126,7 +129,16 @@ impl Registry {
         }
     }
 
+    /// Lets a pinned client keep the id that the member it connected to has given it.
+    pub(crate) fn keep_id(&self, client: &Client, id: u64) {
+        if client.kept_id.set(id).is_ok() {
+            self.pinned.lock().insert(id, client.id);
+        }
+    }
+
+    /// The client with this [public id](Client::public_id).
     pub(crate) fn find(&self, id: u64) -> Option<Arc<Client>> {
+        let id = self.pinned.lock().get(&id).copied().unwrap_or(id);
         self.clients.lock().get(&id).cloned()
     }
 
@@ -178,6 +190,12 @@ impl Drop for Registration {
             *self.registry.tls_ended.lock() = Some(boot_now());
         }
         self.registry.clients.lock().remove(&self.client.id);
+        if let Some(&id) = self.client.kept_id.get()
+            && let Entry::Occupied(entry) = self.registry.pinned.lock().entry(id)
+            && *entry.get() == self.client.id
+        {
+            entry.remove();
+        }
         let Registry { count, forwarded, .. } = &*self.registry;
         let counted = if self.client.is_limit_exempt.load(Ordering::Relaxed) { forwarded } else { count };
         counted.fetch_sub(1, Ordering::Relaxed);
@@ -198,6 +216,7 @@ impl Drop for Client {
 #[derive(Debug)]
 pub(crate) struct Client {
     pub(crate) id: u64,
+    kept_id: OnceLock<u64>,
     pub(crate) addr: ClientAddr,
     pub(crate) laddr: SocketAddr,
     connected_ms: u64,
@@ -227,6 +246,9 @@ pub(crate) struct Client {
     pub(crate) certified_names: OnceLock<Vec<String>>,
     /// The client connected to the proxy port while cluster mode is on.
     pub(crate) at_proxy_port: AtomicBool,
+    /// The connection is pooled, or the primary has a connection of its own for this client. With cluster mode off,
+    /// `CLIENT LIST` omits it.
+    pub(crate) is_unlisted: AtomicBool,
     /// Another member forwards this client's requests, so it does not count against `maxclients`.
     is_limit_exempt: AtomicBool,
     pub(crate) info: ClientInfo,
@@ -328,6 +350,7 @@ impl Client {
     fn new(id: u64, addr: SocketAddr, laddr: SocketAddr, now_ms: u64, memory: Arc<Memory>) -> Self {
         Self {
             id,
+            kept_id: OnceLock::new(),
             addr: ClientAddr { peer: addr, origin: OnceLock::new() },
             laddr,
             connected_ms: now_ms,
@@ -346,6 +369,7 @@ impl Client {
             over_tls: AtomicBool::new(false),
             certified_names: OnceLock::new(),
             at_proxy_port: AtomicBool::new(false),
+            is_unlisted: AtomicBool::new(false),
             is_limit_exempt: AtomicBool::new(false),
             info: ClientInfo {
                 db: AtomicU8::new(0),
@@ -586,6 +610,11 @@ impl Client {
         flags
     }
 
+    /// The id that clients see. A pinned client has the same one at every member that serves it.
+    pub(crate) fn public_id(&self) -> u64 {
+        self.kept_id.get().copied().unwrap_or(self.id)
+    }
+
     /// One line of CLIENT LIST, without its line break.
     pub(crate) fn describe(&self, now_ms: u64) -> String {
         let (names, info) = (self.names.lock().clone(), &self.info);
@@ -599,7 +628,7 @@ impl Client {
             "id={} addr={} laddr={} fd=0 name={} age={} idle={} flags={flags} capa={capa} db={} sub={} psub={} ssub={} multi={multi} watch={} \
              qbuf={} qbuf-free={} argv-mem=0 multi-mem={} rbs=0 rbp=0 obl=0 oll=0 omem={} tot-mem={} events=r cmd={command} \
              user={} redir={redirect} resp={} lib-name={} lib-ver={} tot-cmds={}",
-            self.id,
+            self.public_id(),
             self.addr,
             self.laddr,
             names.name,

@@ -121,6 +121,11 @@ impl Scripts {
         self.busy.load(Ordering::Relaxed) > 0
     }
 
+    /// When the oldest suspended script began.
+    pub(crate) fn oldest_began(&self) -> Option<Mono> {
+        self.running.lock().iter().map(|running| running.began).min()
+    }
+
     /// The arguments of a long-running function call, and how long it has run.
     pub(crate) fn running_function(&self) -> Option<(Vec<Vec<u8>>, Duration)> {
         let running = self.running.lock();

@@ -99,6 +99,8 @@ counters! {
     moved,
     /// Connections that were forwarded to the primary, with cluster mode off.
     forwarded,
+    /// Reads that this member answered as a replica, under a read lease.
+    replica_reads,
     /// Requests that had to wait because the member's role was about to change.
     parked,
     /// Reads that were executed again because a role change invalidated the first reply.

@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ringmaster_ring::{Holder, Member, MemberId, Ring, SLOT_COUNT, Shard, ShardId, Slot, SlotRange, StableAddress};
+use ringmaster_ring::{
+    Feature, Holder, Member, MemberId, Ring, SLOT_COUNT, Shard, ShardId, Slot, SlotRange, StableAddress,
+};
 use tokio::sync::watch;
 
 use super::tls::Tls;
@@ -100,7 +102,7 @@ impl Topology {
     }
 
     /// Whether this member holds a copy of the slot's shard.
-    fn is_mine(&self, slot: Slot) -> bool {
+    pub(crate) fn is_mine(&self, slot: Slot) -> bool {
         let number = usize::from(slot.number());
         self.mine.get(number / 64).is_some_and(|bits| bits >> (number % 64) & 1 == 1)
     }
@@ -112,6 +114,12 @@ impl Topology {
     pub(crate) fn owner_of(&self, slot: Slot) -> Option<&Owner> {
         let number = self.owner_of_slot.get(usize::from(slot.number())).copied().unwrap_or(0);
         self.owners.get(usize::from(number).checked_sub(1)?)
+    }
+
+    /// The members whose statistics count: every in-sync copy, once replicas answer reads.
+    pub(crate) fn counting_members(&self) -> impl Iterator<Item = Holder> {
+        let shards = self.ring.shards.values().filter(|_| self.ring.has(Feature::ReplicaReads));
+        shards.flat_map(|shard| &shard.in_sync).map(|(member, boot)| Holder { member: *member, boot: *boot })
     }
 
     /// The shard that this member holds a copy of.

@@ -63,6 +63,9 @@ async fn monitor_short_lived(source: &Source, address: &str, server: &Connection
     stream.write_all(&cmd("MONITOR").get_packed_command()).await.and(stream.flush().await).ok()?;
     drop(timeout(MONITOR_DURATION, stream.take(MONITOR_BYTES_MAX).read_to_end(&mut output)).await);
     listed += &client_list(server).await.ok()?;
+    // A Ringmaster replica forwards the requests of many clients, ours included, under its own address.
+    let replication = Info::read(server, &["replication"]).await.ok()?;
+    listed.extend(replication.replicas().map(|replica| format!(" addr={replica} ")));
     Some(short_lived_applications(&String::from_utf8_lossy(&output), &listed))
 }
 

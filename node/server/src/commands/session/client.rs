@@ -10,6 +10,7 @@ use super::{Call, NEEDS_AUTH, RequestOutcome, client_filter, is_valid_name, pars
 use crate::commands::diversion::Diversion;
 use crate::proxy::connection_state::ReplyMode;
 use crate::proxy::introduction::Introduction;
+use crate::proxy::pool::Sharing;
 use crate::routing::is_primary;
 use crate::state::registry::Client;
 use crate::state::retirement::moving::Notifications;
@@ -106,7 +107,9 @@ const HELP: &[&str] = &[
 ///
 /// - `CLIENT FORWARDED IMPATIENT`: requests over their bucket's rate limit are refused instead of delayed.
 /// - `CLIENT FORWARDED WRITER id`: the client's writes carry this ID, for NOLOOP.
+/// - `CLIENT FORWARDED ID id`: the client is pinned, and has this id at the sender.
 /// - `CLIENT FORWARDED PROXIED`: the client sees the cluster as one server.
+/// - `CLIENT FORWARDED SHARED`, `PRIVATE` or `ADMIN`: the connection is pooled. See [`Sharing`].
 fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let shared = call.shared();
     // Read the version first, so that a concurrent change of users causes another lookup.
@@ -134,6 +137,15 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     call.session.peer.is_proxied |= call.arg(2).eq_ignore_ascii_case(b"proxied");
     call.session.client.mail.is_proxied.store(call.session.peer.is_proxied, Ordering::Relaxed);
     call.session.peer.rejects_when_throttled |= call.arg(2).eq_ignore_ascii_case(b"impatient");
+    // Only a proven member may claim an id, or a pooled connection, which is unlisted and may be exempt from pauses.
+    if call.session.client.addr.is_forwarded() {
+        if let Some(sharing) = Sharing::parse(call.arg(2)) {
+            call.session.peer.pooled = Some(sharing);
+            call.session.client.is_unlisted.store(true, Ordering::Relaxed);
+        } else if let Some(id) = parse(call.arg(3)).filter(|_| call.arg(2).eq_ignore_ascii_case(b"id")) {
+            shared.registry.keep_id(&call.session.client, id);
+        }
+    }
     if call.arg(2).eq_ignore_ascii_case(b"marked") {
         call.session.peer.marks_replies = true;
         reply.mark_pushes();
@@ -185,8 +197,8 @@ fn unblock(call: &Call<'_>, reply: &mut ReplyBuf) {
     reply.integer(i64::from(unblocked.is_some()));
 }
 
-fn id_of(client: &Client) -> i64 {
-    i64::try_from(client.id).unwrap_or(i64::MAX)
+pub(super) fn id_of(client: &Client) -> i64 {
+    i64::try_from(client.public_id()).unwrap_or(i64::MAX)
 }
 
 fn on_or_off(arg: &[u8]) -> Option<bool> {

@@ -31,19 +31,26 @@ pub(super) fn select(call: &Call<'_>, mut skips_me: bool) -> Result<Vec<Arc<Clie
             option => drop(filters.insert(option.to_owned(), parse_filter(call, option, value)?)),
         }
     }
-    other_ids.extend(skips_me.then_some(call.session.client.id));
+    other_ids.extend(skips_me.then(|| call.session.client.public_id()));
     let mut clients = visible(call);
-    clients.retain(|client| (ids.is_empty() || ids.contains(&client.id)) && !other_ids.contains(&client.id));
+    let is_selected = |id| (ids.is_empty() || ids.contains(&id)) && !other_ids.contains(&id);
+    clients.retain(|client| is_selected(client.public_id()));
     clients.retain(|client| filters.values().all(|filter| filter(client)));
     Ok(clients)
 }
 
-/// The clients of this member. A request through the proxy port goes to all members, so forwarded clients are then
-/// omitted: the member that they connected to lists them.
+/// The clients of this member that the caller may see. A bucket sees only its own. If the caller sees the cluster as
+/// one server, its request goes to all members, so each client must be listed by only one of them.
 pub(super) fn visible(call: &Call<'_>) -> Vec<Arc<Client>> {
     let mut clients = call.shared().registry.all();
-    if call.session.peer.at_proxy_port || call.session.peer.is_proxied {
+    if !call.thread.config.cluster_mode {
+        clients.retain(|client| !client.is_unlisted.load(Ordering::Relaxed));
+    } else if call.session.peer.at_proxy_port || call.session.peer.is_proxied {
         clients.retain(|client| !client.addr.is_forwarded());
+    }
+    if call.session.identity.bucket().is_some() {
+        let bucket = call.session.client.names.lock().user.clone();
+        clients.retain(|client| client.names.lock().user == bucket);
     }
     clients
 }
@@ -77,7 +84,10 @@ fn parse_filter(call: &Call<'_>, option: &str, value: &[u8]) -> Result<Filter, S
         "LIB-NAME" => Box::new(move |client| client.names.lock().lib_name == text),
         "LIB-VER" => Box::new(move |client| client.names.lock().lib_ver == text),
         "USER" => {
-            call.shared().acl.user(value).ok_or_else(|| format!("ERR No such user '{text}'"))?;
+            // A bucket must not learn which other users exist.
+            if call.session.identity.bucket().is_none() && call.shared().acl.user(value).is_none() {
+                return Err(format!("ERR No such user '{text}'"));
+            }
             let user = value.to_vec();
             Box::new(move |client| client.names.lock().user == user)
         }

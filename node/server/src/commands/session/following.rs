@@ -174,7 +174,7 @@ pub(super) fn send(
         Operation::Request(request) => request.commands.wire().len(),
         _ => session.request.bytes,
     };
-    let settings = client_settings(session, protocol, false);
+    let settings = client_settings(thread, session, protocol);
     let proxied = ProxiedRequest::with_source(session.proxy.caller_for(thread, &session.client), &settings, bytes);
     let job = Job { operation, permit, proxied: Rc::clone(&proxied) };
     session.following.relay.get_or_insert_with(|| Relay::start(thread)).send(job);

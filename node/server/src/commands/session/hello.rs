@@ -3,10 +3,11 @@
 use ringmaster_engine::{Protocol, ReplyBuf, text_of};
 use ringmaster_replica::Access;
 
+use super::client::id_of;
 use super::permission::log_refusal;
 use super::{Call, RequestOutcome, parse, set_name};
 use crate::commands::diversion::Diversion;
-use crate::routing::scope::forwards_to_primary;
+use crate::commands::proxying::must_pin;
 use crate::state::REDIS_VERSION;
 use crate::state::acl::{Context, DEFAULT};
 use crate::state::config::availability_zone;
@@ -38,7 +39,7 @@ pub(super) fn hello(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
     match negotiate(call, reply) {
         // The primary writes the reply, because it answers this client's requests from now on. It receives the
         // connection state negotiated here.
-        Some(_) if forwards_to_primary(call.thread) => {
+        Some(_) if must_pin(call.thread, call.session.peer) => {
             return Diversion::elsewhere(call.thread, call.session, None, Access::Write).apply(call.thread, reply);
         }
         Some(protocol) => write_server_info(call, protocol, reply),
@@ -111,9 +112,9 @@ fn write_server_info(call: &Call<'_>, protocol: Protocol, reply: &mut ReplyBuf) 
     reply.bulk(b"proto");
     reply.integer(if protocol == Protocol::Resp3 { 3 } else { 2 });
     reply.bulk(b"id");
-    reply.integer(i64::try_from(call.session.client.id).unwrap_or(i64::MAX));
+    reply.integer(id_of(&call.session.client));
     text(reply, "mode", if call.is_cluster_client() { "cluster" } else { "standalone" });
-    text(reply, "role", if call.is_master() || call.session.peer.at_proxy_port { "master" } else { "replica" });
+    text(reply, "role", if call.is_master() || call.session.peer.needs_proxy() { "master" } else { "replica" });
     reply.bulk(b"modules");
     reply.array(0);
     if !zone.is_empty() {

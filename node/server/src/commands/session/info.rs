@@ -10,7 +10,7 @@ use ringmaster_engine::{AwaitedKeys, ReplyBuf};
 use ringmaster_ring::Database;
 use ringmaster_runtime::memory::defrag;
 
-use super::{Call, replication};
+use super::{Call, client_filter, replication};
 use crate::state::pubsub::Kind;
 use crate::state::stats::human;
 use crate::state::{REDIS_VERSION, config, process};
@@ -37,8 +37,9 @@ const SECTIONS: [(&str, &str, bool, Section); 14] = [
 ];
 
 /// The sections for a bucket's clients, which reveal nothing about the activity of other tenants.
-const BUCKET_SECTIONS: [(&str, &str, bool, Section); 8] = [
+const BUCKET_SECTIONS: [(&str, &str, bool, Section); 9] = [
     ("server", "Server", true, server),
+    ("clients", "Clients", true, connected_clients),
     ("memory", "Memory", true, bucket_memory),
     ("persistence", "Persistence", true, |call, lines| lines.add("loading", u8::from(call.topology().is_none()))),
     ("stats", "Stats", true, bucket_stats),
@@ -150,10 +151,14 @@ fn server(call: &Call<'_>, lines: &mut Lines) {
     lines.add("availability_zone", config::availability_zone(shared).replace(['\r', '\n'], " "));
 }
 
+fn connected_clients(call: &Call<'_>, lines: &mut Lines) {
+    lines.add("connected_clients", client_filter::visible(call).len());
+}
+
 fn clients(call: &Call<'_>, lines: &mut Lines) {
     let shared = call.shared();
     let clients = shared.registry.totals();
-    lines.add("connected_clients", clients.connected);
+    connected_clients(call, lines);
     lines.add("cluster_connections", 0);
     lines.add("maxclients", call.thread.limits().connections_max);
     lines.add("client_recent_max_input_buffer", clients.largest_query_bytes);
@@ -273,6 +278,7 @@ fn stats(call: &Call<'_>, lines: &mut Lines) {
     lines.add("client_output_buffer_limit_disconnections", totals.slow_readers);
     // Fields that only Ringmaster has.
     lines.add("moved_replies", totals.moved);
+    lines.add("replica_reads", totals.replica_reads);
     lines.add("parked_requests", totals.parked);
     lines.add("rerun_reads", totals.rerun);
     lines.add("unanswerable_connections", totals.unanswerable);

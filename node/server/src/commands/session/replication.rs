@@ -95,7 +95,9 @@ pub(super) fn wait(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         );
         return RequestOutcome::Replied;
     }
-    if call.session.peer.is_proxied || call.session.peer.is_forwarded && call.session.last_write.is_none() {
+    let has_used_pool =
+        call.session.peer.is_proxied || !call.thread.config.cluster_mode && call.session.proxy.caller().is_some();
+    if has_used_pool || call.session.peer.is_forwarded && call.session.last_write.is_none() {
         // WAIT must also cover the client's writes at earlier primaries and over pooled connections. A serving primary
         // has all of them in its log, so wait for the end of the log.
         let (gate, log) = (&call.shared().gate, call.shared().engine.log());

@@ -16,6 +16,7 @@ use super::{Transaction, sync, tracking, transaction};
 use crate::commands::proxying::ProxyState;
 use crate::proxy::connection_state::{ConnectionState, ReplyMode};
 use crate::proxy::pinned::{ForwardingState, SessionTransfer};
+use crate::proxy::pool::Sharing;
 use crate::state::acl::{Acl, AclFileRequest};
 use crate::state::buckets::RateTurn;
 use crate::state::flush::{Flush, PendingFlush};
@@ -67,6 +68,10 @@ pub(crate) struct Session {
 pub(crate) struct Peer {
     /// The client is connected to the proxy port, and sees one server although cluster mode is on.
     pub(crate) at_proxy_port: bool,
+    /// Cluster mode is off, another member is the primary, and the client's requests can use pooled connections.
+    pub(crate) is_at_replica: bool,
+    /// Set if the peer is another member, and this connection belongs to its pool.
+    pub(crate) pooled: Option<Sharing>,
     /// The peer is another member that forwards a client's requests. It is notified if this member is not the primary.
     pub(crate) is_forwarded: bool,
     /// The forwarded client is connected to a proxy port, and sees the cluster as one server.
@@ -75,6 +80,14 @@ pub(crate) struct Peer {
     pub(crate) marks_replies: bool,
     /// Whether a request over the rate limit is refused instead of delayed.
     pub(crate) rejects_when_throttled: bool,
+}
+
+impl Peer {
+    /// Whether this member passes the client's requests on to primaries, apart from the reads that it answers itself.
+    #[inline]
+    pub(crate) fn needs_proxy(self) -> bool {
+        self.at_proxy_port || self.is_at_replica
+    }
 }
 
 /// The request at the front of the connection, and the context in which it runs.
@@ -94,6 +107,10 @@ pub(crate) struct CurrentRequest {
     pub(crate) took_before_wait: Duration,
     /// The current request is being executed again, because its first reply could not be sent.
     pub(crate) is_rerun: bool,
+    /// An earlier reply of the connection is waiting for the gate.
+    pub(crate) follows_gated_reply: bool,
+    /// The current request is a memcached or HTTP client's read, which this member may answer as a replica.
+    pub(crate) tries_own_copy: bool,
     /// The current request touches no key, so it may run while the cluster migrates from a source.
     pub(crate) ignores_restore: bool,
     /// The current command is part of a transaction, so its reply is an element of EXEC's reply.

@@ -158,6 +158,12 @@ impl Transaction {
         })
     }
 
+    /// Whether the transaction runs in time slices, because it is long or has scripts.
+    fn is_sliced(&self) -> bool {
+        self.commands.len() > UNSLICED_COMMANDS_MAX
+            || self.commands.iter().any(|command| command.spec.flags.has(Flags::SCRIPT))
+    }
+
     fn push(&mut self, spec: &'static CommandSpec, args: &[&[u8]]) {
         for arg in args {
             reserve_for(&mut self.args, arg.len());
@@ -432,8 +438,7 @@ pub(crate) fn execute(
     reply: &mut ReplyBuf,
 ) -> RequestOutcome {
     let is_long = transaction.commands.len() > UNSLICED_COMMANDS_MAX;
-    let runs_scripts = || transaction.commands.iter().any(|command| command.spec.flags.has(Flags::SCRIPT));
-    if (is_long || runs_scripts())
+    if transaction.is_sliced()
         && let ControlFlow::Break(outcome) = super::script::require_fiber(thread, session, reply)
     {
         return outcome;

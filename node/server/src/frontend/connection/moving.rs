@@ -1,4 +1,4 @@
-//! The `MOVING` push on the proxy port of a retired member.
+//! The `MOVING` push for the proxied clients of a retired member.
 
 use std::sync::atomic::Ordering;
 

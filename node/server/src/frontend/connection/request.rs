@@ -20,7 +20,7 @@ const ARGS_INLINE: usize = 16;
 impl Connection {
     /// Executes the request at the front of the input, of `len` bytes. Returns whether the next request may follow.
     pub(super) fn execute_one(&mut self, len: usize, moment: Moment) -> bool {
-        if self.session.peer.at_proxy_port {
+        if self.session.peer.needs_proxy() {
             self.announce_move(moment.now);
         }
         let Self { thread, session, input, replies, waits_until, .. } = self;
@@ -32,7 +32,7 @@ impl Connection {
         let mark = replies.mark();
         let (mode, db) = (session.reply_mode, session.db);
         let located = input.located();
-        session.request.bytes = len;
+        (session.request.bytes, session.request.follows_gated_reply) = (len, replies.awaits_gate());
         let outcome = with_args(input.args(), |args| match args {
             [] => None,
             args => Some(dispatch::request(thread, session, (args, located), moment, replies.buf())),

@@ -62,6 +62,10 @@ impl Connection {
     /// Executes the request of the oldest held reply again and, if possible, replaces that reply.
     fn execute_again(&mut self, source: &RerunSource, moment: Moment) -> Rerun {
         let Self { thread, session, input, replies, ending, .. } = self;
+        if session.peer.at_proxy_port {
+            // Such a client is never redirected, so its request has to be routed again.
+            return Rerun::Elsewhere;
+        }
         let mut reply = ReplyBuf::new(replies.buf().protocol());
         let (RerunSource::Request { db, .. } | RerunSource::Transaction { db, .. }) = source;
         let current_db = std::mem::replace(&mut session.db, *db);

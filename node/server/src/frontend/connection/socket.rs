@@ -65,9 +65,9 @@ impl Connection {
     /// Whether the connection has more to do once replies have been written.
     fn waits_for_room(&self) -> bool {
         let is_halted = matches!(self.front, Front::Full | Front::Elsewhere(_));
-        // A retired member closes a proxy-port connection only while no reply is pending.
+        // A retired member closes a proxied client's connection only while no reply is pending.
         let may_close =
-            self.session.peer.at_proxy_port && self.thread.rings.newest().is_some_and(|ring| ring.is_retired());
+            self.session.peer.needs_proxy() && self.thread.rings.newest().is_some_and(|ring| ring.is_retired());
         self.ending || self.follows_primary || self.is_input_closed || is_halted || may_close
     }
 
@@ -77,8 +77,12 @@ impl Connection {
     fn has_pending_replies(&self) -> bool {
         let continues = match self.front {
             Front::Free | Front::Full | Front::Elsewhere(_) => true,
-            // At the proxy port, a parked request may only be waiting for the client's earlier requests.
-            Front::Parked => self.session.peer.at_proxy_port,
+            // A request for other members may only be waiting for the client's earlier requests.
+            Front::Parked => {
+                let awaits_earlier =
+                    self.session.proxy.is_busy() || self.replies.awaits_gate() && !self.thread.config.cluster_mode;
+                self.session.peer.needs_proxy() || awaits_earlier
+            }
             _ => false,
         };
         continues && !self.replies.is_drained() || self.waits_briefly()

@@ -66,7 +66,9 @@ fn user_of(name: &str, bucket: &Bucket, level: FeatureLevel) -> User {
         true => EVENT_RULES.split_ascii_whitespace().map(str::to_owned).collect(),
         false => Vec::from_iter(has_shared_channels(name).then(|| format!("&{name}:*"))),
     };
-    for rule in bucket.passwords().map(|password| format!("#{}", password.0)).chain(channels) {
+    // Older members would list the clients of all tenants.
+    let listing = level.has(Feature::ReplicaReads).then(|| "+client|list".to_owned());
+    for rule in bucket.passwords().map(|password| format!("#{}", password.0)).chain(channels).chain(listing) {
         if let Err(error) = user.apply(rule.as_bytes()) {
             tracing::warn!(bucket = name, %error, "a password of a bucket does not hold");
         }

@@ -52,6 +52,12 @@ impl Info {
         self.counts("errorstat_", "count").find(|(other, _)| *other == code).map_or(0, |(_, count)| count)
     }
 
+    /// The `host:port` of each connected replica.
+    pub(crate) fn replicas(&self) -> impl Iterator<Item = String> {
+        let replicas = self.fields().filter(|(field, _)| field.starts_with("slave"));
+        replicas.filter_map(|(_, value)| Some(format!("{}:{}", subfield(value, "ip")?, subfield(value, "port")?)))
+    }
+
     pub(crate) fn is_ringmaster(&self) -> bool {
         self.text("ringmaster_version").is_some()
     }

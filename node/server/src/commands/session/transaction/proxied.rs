@@ -1,9 +1,10 @@
-//! Transactions at the proxy port: the member queues them, and EXEC sends them to the primaries of their keys.
+//! Transactions at the proxy port, and at a replica with cluster mode off. The member queues them, and EXEC sends them
+//! to the primaries of their keys.
 
 use ringmaster_engine::{CommandSpec, Flags, Handler, Protocol, Routing, TxnCommand};
 use ringmaster_ring::{Database, Slot};
 
-use super::{Transaction, UNSLICED_COMMANDS_MAX};
+use super::Transaction;
 use crate::commands::proxying::{Transport, is_repeatable};
 use crate::commands::session::Session;
 use crate::proxy::merge::Join;
@@ -37,6 +38,15 @@ pub(super) fn slot_to_queue(
     }
 }
 
+impl Transaction {
+    fn pooled(&self, slot: Slot, commands: &[TxnCommand<'_>]) -> Transport {
+        let mut requests = self.as_requests();
+        requests.add(&[b"EXEC"]);
+        let is_read = commands.iter().copied().all(is_repeatable);
+        Transport::Pooled(vec![Part::of_requests(Target::Slot(slot), requests, is_read)], Join::ONE)
+    }
+}
+
 impl Session {
     /// How EXEC is sent to the primaries. `None` if its reply is already known.
     pub(in crate::commands) fn exec_transport(&self, thread: &Thread) -> Option<Transport> {
@@ -51,15 +61,24 @@ impl Session {
             return Some(Transport::Pooled(parts, join));
         }
         let slot = transaction.slot.or(watched).or(self.db.slot()).unwrap_or(Slot::FIRST);
-        let needs_pinning =
-            |command: &TxnCommand<'_>| command.spec.flags.has(Flags::SCRIPT) || command.spec.name == "select";
-        if watched.is_some() || commands.len() > UNSLICED_COMMANDS_MAX || commands.iter().any(needs_pinning) {
+        if watched.is_some() || commands.iter().any(|command| command.spec.name == "select") {
             return Some(Transport::Pinned(slot));
         }
-        let mut requests = transaction.as_requests();
-        requests.add(&[b"EXEC"]);
-        let is_read = commands.into_iter().all(is_repeatable);
-        Some(Transport::Pooled(vec![Part::of_requests(Target::Slot(slot), requests, is_read)], Join::ONE))
+        Some(transaction.pooled(slot, &commands))
+    }
+
+    /// Like [`Self::exec_transport`], with cluster mode off.
+    pub(in crate::commands) fn exec_transport_to_primary(&self) -> Option<Transport> {
+        let transaction = self.transaction.as_ref().filter(|transaction| !transaction.refused)?;
+        Some(match transaction.is_stateless() {
+            true => transaction.pooled(Slot::FIRST, &transaction.queued(&transaction.args())),
+            false => Transport::Pinned(Slot::FIRST),
+        })
+    }
+
+    /// Whether the open transaction may be suspended while it runs.
+    pub(in crate::commands) fn has_sliced_transaction(&self) -> bool {
+        self.transaction.as_ref().is_some_and(|transaction| transaction.is_sliced())
     }
 
     /// Whether the open transaction publishes a message.

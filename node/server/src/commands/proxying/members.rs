@@ -1,0 +1,60 @@
+//! Requests that go to members whatever their role, because each member has its own clients and statistics.
+
+use ringmaster_engine::{Handler, Merge, Routing, SessionCommand, TxnCommand};
+use ringmaster_ring::{Holder, Ring};
+
+use super::{Transport, is_repeatable};
+use crate::proxy::merge::Join;
+use crate::proxy::pool::is_in_sync;
+use crate::proxy::proxied::{Part, Target};
+use crate::state::thread::Thread;
+use crate::state::topology::Topology;
+
+/// The sections of INFO, and the names for several of them, to which replicas contribute.
+const COUNTING_SECTIONS: [&str; 8] =
+    ["all", "clients", "commandstats", "default", "errorstats", "everything", "memcached", "stats"];
+
+/// Sends a request to this member and to all others that may have clients. `None` if there are no others.
+pub(super) fn to_all(thread: &Thread, ring: &Ring, request: TxnCommand<'_>, merge: Merge) -> Option<Transport> {
+    let me = thread.shared.holder;
+    let others = ring.members.iter().filter(|(id, member)| **id != me.member && member.shard.is_some());
+    let others = others.filter_map(|(id, member)| Some(Holder { member: *id, boot: member.boot()? }));
+    // A member that is starting, failing or retired must not hold the request up for long.
+    let target = |member| {
+        if member == me || is_in_sync(ring, member) { Target::Member(member) } else { Target::Optional(member) }
+    };
+    let part = |member| Part::new(target(member), request.args, is_repeatable(request));
+    let parts: Vec<Part> = std::iter::once(me).chain(others).map(part).collect();
+    (parts.len() > 1).then(|| Transport::Pooled(parts, Join::of(merge, request.args)))
+}
+
+/// If a request is about statistics, adds a part for each in-sync member that it does not reach yet. Those members have
+/// clients too, and answer reads.
+pub(super) fn add_statistics(topology: &Topology, request: TxnCommand<'_>, transport: Transport) -> Transport {
+    match (transport, merge_of_statistics(request)) {
+        (Transport::Pooled(mut parts, _), Some(merge)) => {
+            let member_of = |part: &Part| part.target.member().or_else(|| topology.primary_of(part.slot_by(None)?));
+            let reached: Vec<Holder> = parts.iter().filter_map(member_of).collect();
+            let others = topology.counting_members().filter(|member| !reached.contains(member));
+            parts.extend(others.map(|member| Part::new(Target::Optional(member), request.args, true)));
+            Transport::Pooled(parts, Join::of(merge, request.args))
+        }
+        (transport, _) => transport,
+    }
+}
+
+/// How to merge the replies to a request about statistics. `None` for any other request.
+fn merge_of_statistics(TxnCommand { spec, args }: TxnCommand<'_>) -> Option<Merge> {
+    let counts = |section: &&[u8]| COUNTING_SECTIONS.iter().any(|name| section.eq_ignore_ascii_case(name.as_bytes()));
+    let is_about_statistics = match (spec.handler, args) {
+        (Handler::Session(SessionCommand::Info), [_, sections @ ..]) => {
+            sections.is_empty() || sections.iter().any(counts)
+        }
+        (Handler::Session(SessionCommand::Commandlog | SessionCommand::Slowlog), _) => true,
+        _ => false,
+    };
+    match is_about_statistics.then(|| spec.routing(args))? {
+        Some(Routing::AllShards(merge)) => Some(merge),
+        _ => None,
+    }
+}
