@@ -1,25 +1,21 @@
 //! Executes Redis commands for a memcached or HTTP client, on whichever member owns their keys.
 //!
-//! The adapter holds one batch of requests until each has a reply. This member executes the requests for its own slots,
-//! under the gate, and proxies the others over pooled connections. Requests for one slot are executed in order. No
-//! request waits forever or closes the client's connection: if it times out, or its outcome is unknown, it gets an
-//! error reply.
+//! The adapter holds one batch of requests until each has a reply. A primary executes the requests for its own slots,
+//! and a replica some of the reads. The others are proxied over pooled connections. Requests for one slot are executed
+//! in order. No request waits forever or closes the client's connection: if it times out, or its outcome is unknown, it
+//! gets an error reply.
 
+mod progress;
 mod reply;
 
-use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::ops::Range;
-use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::task::Poll;
 use std::time::Duration;
 
 pub(crate) use reply::{Refusal, ScanPage, Values};
 use ringmaster_engine::{Flags, KeyLocation, Protocol, ReplyBuf, lookup};
-use ringmaster_replica::{Answer, Mono, Ticket, TicketKind};
+use ringmaster_replica::{Mono, Ticket, TicketKind};
 use ringmaster_ring::{Feature, Holder, RingEpoch, Seq, ShardId, Slot};
 
 use crate::commands::dispatch;
@@ -28,19 +24,17 @@ use crate::commands::proxying::client_settings;
 use crate::commands::session::{RequestOutcome, Session};
 use crate::proxy::merge::Join;
 use crate::proxy::pool::Pool;
-use crate::proxy::proxied::{Caller, Part, Progress, ProxiedRequest, SHARD_GONE, Target, slot_of_shard};
-use crate::proxy::upstream::RETRY;
+use crate::proxy::proxied::{Caller, Part, ProxiedRequest, SHARD_GONE, Target, slot_of_shard};
 use crate::routing::{ClientMode, Route, route};
 use crate::state::following::follows;
 use crate::state::registry::{Client, MemoryUsage};
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
-use crate::state::wake::{WaitCondition, Waiter};
+use crate::state::wake::Waiter;
 
 const NOT_EXECUTED: &str =
     "TRYAGAIN the request waited too long for the key's primary or for its bucket's rate, and was not executed";
 const UNKNOWN: &str = "TRYAGAIN the key's primary has not confirmed the request, which may have been executed";
-const UNFINISHED: &str = "TRYAGAIN the request has waited too long, and may have been executed in part";
 const TOO_EARLY: &str = "TRYAGAIN this port serves data once all members have a version that knows it";
 const FOLLOWING: &str = "FOLLOWING this port is not available until the cut-over";
 
@@ -50,10 +44,6 @@ const BATCH_BYTES: usize = 1 << 20;
 /// advance, so the limit grows only while replies are short.
 const BATCH_STEPS_FIRST: usize = 32;
 const BATCH_STEPS_MAX: usize = 512;
-/// The maximum number of requests in flight once a batch has hit its bucket's rate limit.
-const THROTTLED_STEPS: usize = 8;
-/// Large values take time to transfer, so each request byte adds this many nanoseconds to the batch's timeout.
-const TIMEOUT_NS_PER_BYTE: u64 = 50;
 /// Buffers that grew beyond this are freed after their batch.
 const RETAINED_BYTES_MAX: usize = 64 << 10;
 /// About how many bytes a connection takes besides its buffers.
@@ -69,6 +59,8 @@ enum Executor {
     /// The primary of a shard. The request is proxied even if the primary is this member, because some commands need a
     /// full RESP connection. The slot only keeps such requests in order, and may migrate to another shard meanwhile.
     Shard(ShardId, Slot),
+    /// A member that only adds its statistics. The request is not retried.
+    Optional(Holder),
 }
 
 /// A request's arguments, and the location of its key if that was already looked up.
@@ -101,6 +93,13 @@ pub(crate) struct Adapter {
     /// The client's bucket has a rate limit. Another member may then reject one request and execute the next, so each
     /// slot has only one request in flight.
     has_rate_limit: bool,
+    /// A primary has handed a request back because it would hold up others. The rest of the batch then uses private
+    /// connections, again with one request in flight for each slot.
+    is_stalled: bool,
+    /// A request for this member's shard was proxied, and a read from its own copy could overtake it.
+    has_proxied_own_slot: bool,
+    /// A read from this replica's copy waits for a commit. It may have to be retried, so no request may overtake it.
+    awaits_commit: bool,
     /// When the batch may resume, if it has hit the rate limit.
     resumes_at: Option<Mono>,
     /// The total size of the batch's requests.
@@ -135,10 +134,17 @@ enum State {
     Replied(Range<usize>),
 }
 
+impl State {
+    /// Whether this member has answered a read as a replica, and the gate has yet to approve the reply.
+    fn awaits_commit(&self) -> bool {
+        matches!(self, Self::Gated { ticket, .. } if ticket.kind == TicketKind::ReplicaRead)
+    }
+}
+
 impl Executor {
     fn slot(self) -> Option<Slot> {
         match self {
-            Self::Local => None,
+            Self::Local | Self::Optional(_) => None,
             Self::Key(slot) | Self::Shard(_, slot) => Some(slot),
         }
     }
@@ -165,6 +171,9 @@ impl Adapter {
             began: None,
             has_backlog: false,
             has_rate_limit: false,
+            is_stalled: false,
+            has_proxied_own_slot: false,
+            awaits_commit: false,
             resumes_at: None,
             request_bytes: 0,
             others_bytes: 0,
@@ -243,64 +252,22 @@ impl Adapter {
         first..self.steps.len()
     }
 
+    /// Adds a request for each replica that has statistics of its own, and returns the step numbers.
+    pub(crate) fn add_for_replicas(&mut self, args: &[&[u8]]) -> Range<usize> {
+        let first = self.steps.len();
+        if let Some(topology) = self.thread.rings.newest() {
+            let is_replica = |member: &Holder| topology.ring.shards.values().all(|shard| shard.primary != *member);
+            for replica in topology.counting_members().filter(is_replica) {
+                self.add_request(Executor::Optional(replica), (args, None));
+            }
+        }
+        first..self.steps.len()
+    }
+
     pub(crate) fn is_full(&self) -> bool {
         // The reply sizes of queued requests are unknown too, so keep the batch small.
         let steps_max = if self.has_backlog { self.steps_max.min(BATCH_STEPS_FIRST) } else { self.steps_max };
         self.steps.len() >= steps_max || self.request_bytes + self.replies.len() >= BATCH_BYTES
-    }
-
-    /// Waits until each request of the batch has a reply.
-    pub(crate) async fn complete(&mut self) -> Result<(), Disconnect> {
-        let client = Arc::clone(&self.session.client);
-        let (mut pending_before, mut deadline, mut is_listed) = (usize::MAX, Mono::ZERO, false);
-        let outcome = loop {
-            // Clear the wakeup flag before checking its cause, so that no wakeup is lost.
-            client.take_poke();
-            // Read the clock again: a lease may have expired during execution.
-            let moment = Moment::read();
-            let waits = self.advance(moment);
-            if client.should_close() {
-                break Err(Disconnect);
-            }
-            if waits.pending == 0 {
-                break Ok(());
-            }
-            if waits.pending < std::mem::replace(&mut pending_before, waits.pending) {
-                let for_size = Duration::from_nanos(TIMEOUT_NS_PER_BYTE.saturating_mul(self.request_bytes as u64));
-                deadline = moment.now.plus(self.timeout.saturating_add(for_size));
-            } else if moment.now >= deadline {
-                self.fail_unanswered();
-                break Ok(());
-            }
-            client.blocked.store(true, Ordering::Relaxed);
-            let was_listed = is_listed && self.waiter.is_waiting();
-            is_listed = waits.gate.is_some();
-            if let Some(until) = waits.gate {
-                let writes = matches!(until, WaitCondition::Answered(ticket, _) if ticket.kind == TicketKind::Write);
-                let since = self.began.filter(|_| writes).map(|(began, _)| began.now);
-                self.thread.waiters.wait(&self.waiter, until, since);
-                if !was_listed {
-                    // The gate may have changed just before the waiter was registered.
-                    continue;
-                }
-            }
-            self.record_memory(self.others_bytes, 0);
-            let left = deadline.since(moment.now);
-            // Poll while requests are queued: a new ring or the end of a pause lets them start without changing the
-            // gate.
-            let mut alarm = pin!(tokio::time::sleep(if waits.has_queued { left.min(RETRY) } else { left }));
-            poll_fn(|cx| {
-                client.register(cx.waker());
-                let is_woken = client.should_close() || client.is_poked() || is_listed && !self.waiter.is_waiting();
-                if is_woken { Poll::Ready(()) } else { alarm.as_mut().poll(cx) }
-            })
-            .await;
-        };
-        self.rejects_when_throttled = false;
-        self.session.clear_fetches();
-        self.waiter.stop();
-        client.blocked.store(false, Ordering::Relaxed);
-        outcome
     }
 
     /// The reply to one request, after [`Self::complete`].
@@ -340,6 +307,7 @@ impl Adapter {
         self.arg_bytes.clear();
         self.replies.clear();
         (self.began, self.has_backlog, self.resumes_at, self.request_bytes) = (None, false, None, 0);
+        (self.is_stalled, self.has_proxied_own_slot, self.awaits_commit) = (false, false, false);
         if self.arg_bytes.capacity().max(self.replies.capacity()) > RETAINED_BYTES_MAX {
             self.shrink();
         }
@@ -372,6 +340,7 @@ impl Adapter {
     ) -> State {
         let slot = match (executor, topology) {
             (Executor::Local, _) => return self.execute(request, moment),
+            (Executor::Optional(member), _) => return self.proxy(Target::Optional(member), member, args, topology),
             (Executor::Key(slot), _) | (Executor::Shard(_, slot), None) => Some(slot),
             (Executor::Shard(shard, _), Some(topology)) => slot_of_shard(&topology.ring, shard),
         };
@@ -386,20 +355,51 @@ impl Adapter {
         if follows(&topology.ring) {
             return self.fail(FOLLOWING);
         }
-        let shared = &self.thread.shared;
-        if primary == shared.holder && matches!(executor, Executor::Key(_)) {
+        let is_own_key = matches!(executor, Executor::Key(_)) && topology.is_mine(slot);
+        if is_own_key && primary == self.thread.shared.holder {
             return self.execute(request, moment);
         }
-        shared.clock.record_use(moment.now);
-        if let Some(spec) = args.first().and_then(|name| lookup(name)) {
-            self.session.client.record_command(spec, shared.clock.ms_of(moment.now));
+        let spec = args.first().and_then(|name| lookup(name));
+        if is_own_key && !self.has_proxied_own_slot && spec.is_some_and(|spec| spec.suits_any_copy(args)) {
+            match self.read_own_copy(request, moment) {
+                State::Queued => {}
+                state => return state,
+            }
         }
+        if topology.is_mine(slot) {
+            if self.awaits_commit {
+                return State::Queued;
+            }
+            self.has_proxied_own_slot = true;
+        }
+        let clock = &self.thread.shared.clock;
+        clock.record_use(moment.now);
+        if let Some(spec) = spec {
+            self.session.client.record_command(spec, clock.ms_of(moment.now));
+        }
+        self.proxy(Target::Slot(slot), primary, args, Some(topology))
+    }
+
+    fn proxy(&mut self, target: Target, to: Holder, args: &[&[u8]], topology: Option<&Topology>) -> State {
         let settings = client_settings(&self.thread, &mut self.session, Protocol::Resp2);
         // Passed as a write, so that only the adapter retries it: this member may be the next primary.
-        let proxied =
-            ProxiedRequest::new(&self.caller, &settings, vec![Part::new(Target::Slot(slot), args, false)], Join::ONE);
-        Pool::of_thread().send(&self.thread, Some(topology), &proxied);
-        State::Proxied { proxied, to: primary }
+        let part = Part::new(target, args, false);
+        part.is_private.set(self.is_stalled);
+        let proxied = ProxiedRequest::new(&self.caller, &settings, vec![part], Join::ONE);
+        Pool::of_thread().send(&self.thread, topology, &proxied);
+        State::Proxied { proxied, to }
+    }
+
+    /// Tries to answer a read as a replica. A bucket's rate limit is enforced by the primary alone.
+    fn read_own_copy(&mut self, request: Request<'_>, moment: Moment) -> State {
+        if self.has_rate_limit {
+            return State::Queued;
+        }
+        (self.session.request.tries_own_copy, self.session.request.follows_gated_reply) = (true, self.awaits_commit);
+        let state = self.execute(request, moment);
+        (self.session.request.tries_own_copy, self.session.request.follows_gated_reply) = (false, false);
+        self.awaits_commit |= state.awaits_commit();
+        state
     }
 
     fn execute(&mut self, request @ (args, _): Request<'_>, moment: Moment) -> State {
@@ -436,159 +436,4 @@ impl Adapter {
         self.replies.error(error);
         State::Replied(mark..self.replies.len())
     }
-
-    /// Makes as much progress as is possible without waiting.
-    fn advance(&mut self, moment: Moment) -> BatchWait {
-        let mut steps = std::mem::take(&mut self.steps);
-        self.take_replies(&mut steps, moment.now);
-        let mut waits = BatchWait::default();
-        if steps.iter().any(|step| matches!(step.state, State::Queued)) && self.begin_queued(&mut steps, moment) {
-            self.take_replies(&mut steps, moment.refreshed().now);
-        }
-        for step in &steps {
-            match step.state {
-                State::Replied(_) => continue,
-                State::Queued => (waits.has_queued, waits.gate) = (true, Some(WaitCondition::Changed)),
-                State::Gated { ticket, after, .. } => {
-                    waits.gate = waits.gate.or(Some(WaitCondition::Answered(ticket, after)))
-                }
-                State::Proxied { .. } => {}
-            }
-            waits.pending += 1;
-        }
-        self.steps = steps;
-        waits
-    }
-
-    /// Collects the replies that may be sent, and queues the requests that must be retried.
-    fn take_replies(&mut self, mut steps: &mut [Step], now: Mono) {
-        let thread = Rc::clone(&self.thread);
-        let snapshot = thread.shared.gate.snapshot(now);
-        while let Some((step, rest)) = std::mem::take(&mut steps).split_first_mut() {
-            let slot = step.executor.slot();
-            // A retried request must not observe the effects of a later one.
-            let is_overtaken = || {
-                rest.iter().any(|later| {
-                    later.executor.slot() == slot && !later.is_read && !matches!(later.state, State::Queued)
-                })
-            };
-            let next = match &mut step.state {
-                State::Queued | State::Replied(_) => None,
-                State::Gated { ticket, after, reply } => match snapshot.answer(ticket, *after) {
-                    Answer::Send => {
-                        if let Some((began, _)) = self.began.filter(|_| ticket.kind == TicketKind::Write) {
-                            thread.counters.longest_writes.record(began.now, now);
-                        }
-                        Some(State::Replied(reply.clone()))
-                    }
-                    Answer::Wait => {
-                        snapshot.record_lease(ticket);
-                        None
-                    }
-                    Answer::Close => Some(self.fail(UNKNOWN)),
-                    Answer::Rerun if is_overtaken() => Some(self.fail(NOT_EXECUTED)),
-                    Answer::Rerun => {
-                        thread.counters.rerun().add(1);
-                        Some(State::Queued)
-                    }
-                },
-                State::Proxied { proxied, .. } => match proxied.progress() {
-                    Progress::Answered => {
-                        let mark = self.replies.len();
-                        self.replies.raw(&proxied.reply());
-                        match self.take_reply(mark, now) {
-                            State::Queued if is_overtaken() => Some(self.fail(NOT_EXECUTED)),
-                            next => Some(next),
-                        }
-                    }
-                    // Retry only once: this read's oversized reply may be the reason why the connection was closed.
-                    Progress::Lost if step.is_read && !step.was_lost && !is_overtaken() => {
-                        step.was_lost = true;
-                        Some(State::Queued)
-                    }
-                    Progress::Lost => Some(self.fail(UNKNOWN)),
-                    Progress::InFlight => proxied.take_unsent().next().map(|_| State::Queued),
-                },
-            };
-            if let Some(next) = next {
-                step.state = next;
-            }
-            steps = rest;
-        }
-    }
-
-    /// Starts the queued requests that cannot overtake an earlier request for their slot. Returns whether any started.
-    fn begin_queued(&mut self, steps: &mut [Step], moment: Moment) -> bool {
-        let topology = self.thread.rings.newest();
-        let (arg_bytes, arg_ends) = (std::mem::take(&mut self.arg_bytes), std::mem::take(&mut self.arg_ends));
-        // For each slot, the member to which its earlier requests were sent. `None` if later requests must wait.
-        let mut earlier: BTreeMap<Option<Slot>, Option<Holder>> = BTreeMap::new();
-        let mut has_begun = false;
-        let mut in_flight = steps.iter().filter(|step| matches!(step.state, State::Proxied { .. })).count();
-        for step in steps {
-            if self.resumes_at.is_some_and(|at| moment.now < at || in_flight >= THROTTLED_STEPS)
-                || self.exceeds_limits()
-            {
-                break;
-            }
-            let slot = step.executor.slot();
-            let primary = || topology.as_ref()?.primary_of(slot?);
-            if matches!(step.state, State::Queued)
-                && earlier.get(&slot).is_none_or(|to| to.is_some() && *to == primary())
-            {
-                let start =
-                    |number: usize| number.checked_sub(1).and_then(|last| arg_ends.get(last).copied()).unwrap_or(0);
-                let arg = |number: usize| arg_bytes.get(start(number)..start(number + 1)).unwrap_or_default();
-                let args: Vec<&[u8]> = step.args.clone().map(arg).collect();
-                step.state = self.begin(step.executor, (&args, None), topology.as_deref(), moment);
-                has_begun |= !matches!(step.state, State::Queued);
-                in_flight += usize::from(matches!(step.state, State::Proxied { .. }));
-            }
-            match step.state {
-                State::Queued => drop(earlier.insert(slot, None)),
-                State::Proxied { .. } if self.has_rate_limit => drop(earlier.insert(slot, None)),
-                State::Proxied { to, .. } => drop(earlier.entry(slot).or_insert(Some(to))),
-                State::Gated { .. } | State::Replied(_) => {}
-            }
-        }
-        (self.arg_bytes, self.arg_ends) = (arg_bytes, arg_ends);
-        has_begun
-    }
-
-    /// Enforces the client's memory limits, and returns whether the connection must be closed. Delayed requests may
-    /// have replies of any size, which count against the same limits as a RESP client's.
-    fn exceeds_limits(&mut self) -> bool {
-        if self.replies.len() > BATCH_BYTES {
-            self.record_memory(self.others_bytes, 0);
-            if self.replies.len() > self.thread.limits().replies.hard_bytes() {
-                self.session.client.request_close();
-            }
-        }
-        self.session.client.should_close()
-    }
-
-    /// Sets an error reply for each request that has none.
-    fn fail_unanswered(&mut self) {
-        self.session.pending.abandon_tag_flush();
-        Pool::of_thread().withdraw(&self.caller);
-        let mut steps = std::mem::take(&mut self.steps);
-        for step in &mut steps {
-            match step.state {
-                State::Replied(_) => {}
-                State::Queued if matches!(step.executor, Executor::Local) => step.state = self.fail(UNFINISHED),
-                State::Queued => step.state = self.fail(NOT_EXECUTED),
-                State::Gated { .. } | State::Proxied { .. } => step.state = self.fail(UNKNOWN),
-            }
-        }
-        self.steps = steps;
-    }
-}
-
-/// What the requests of a batch wait for.
-#[derive(Default)]
-struct BatchWait {
-    /// The number of requests without a reply.
-    pending: usize,
-    has_queued: bool,
-    gate: Option<WaitCondition>,
 }

@@ -1,5 +1,5 @@
 //! The `stats` command: sums the `INFO` and `DBSIZE` replies that all primaries give this user, and reports them under
-//! memcached's names.
+//! memcached's names. Replicas add their clients, and the reads that they have answered.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +11,7 @@ use ringmaster_runtime::env::wall_now_ms;
 use super::VERSION;
 use super::replies::ReplyFormat;
 use crate::frontend::adapter::{Adapter, Disconnect, Refusal, Values};
+use crate::proxy::info::of_every_member;
 
 /// Each statistic, and the `INFO` fields that it sums. If a name is listed twice, the first entry whose fields all
 /// primaries report is used.
@@ -95,7 +96,8 @@ async fn items(adapter: &mut Adapter) -> Result<Result<Stats, Refusal<'_>>, Disc
 async fn general(adapter: &mut Adapter) -> Result<Result<Stats, Refusal<'_>>, Disconnect> {
     adapter.clear();
     let sizes = adapter.add(&[b"DBSIZE"]);
-    let infos = adapter.add(&[b"INFO", b"clients", b"memory", b"stats", b"cpu", b"memcached"]);
+    let info: [&[u8]; 6] = [b"INFO", b"clients", b"memory", b"stats", b"cpu", b"memcached"];
+    let (infos, of_replicas) = (adapter.add(&info), adapter.add_for_replicas(&info));
     adapter.complete().await?;
     let adapter = &*adapter;
     let mut refusals = sizes.clone().chain(infos.clone()).filter_map(|step| adapter.reply(step).err());
@@ -116,21 +118,28 @@ async fn general(adapter: &mut Adapter) -> Result<Result<Stats, Refusal<'_>>, Di
     ];
     let items: Option<u64> = sizes.map(|step| text(step).parse::<u64>().ok()).sum();
     stats.extend(items.map(|items| ("curr_items", items.to_string())));
-    stats.extend(merge(infos.map(text), adapter.session.db.slot().is_some()));
+    let of_replicas: String = of_replicas.map(text).map(of_every_member).collect();
+    stats.extend(merge(infos.map(text), &of_replicas, adapter.session.db.slot().is_some()));
     Ok(Ok(stats))
 }
 
-/// Computes the statistics from each primary's `INFO`.
-fn merge<'a>(infos: impl Iterator<Item = &'a str>, is_on_one_shard: bool) -> BTreeMap<&'static str, String> {
-    let infos: Vec<BTreeMap<_, _>> =
-        infos.map(|info| info.lines().filter_map(|line| line.split_once(':')).collect()).collect();
+/// Computes the statistics from each primary's `INFO`, and from the lines that replicas add.
+fn merge<'a>(
+    infos: impl Iterator<Item = &'a str>,
+    of_replicas: &'a str,
+    is_on_one_shard: bool,
+) -> BTreeMap<&'static str, String> {
+    let fields_of = |info: &'a str| info.lines().filter_map(|line| line.split_once(':'));
+    let infos: Vec<BTreeMap<_, _>> = infos.map(|info| fields_of(info).collect()).collect();
     let mut stats = BTreeMap::new();
     let mut add = |name: &'static str, fields: &[&str]| {
         // Some values must not be summed: every shard counts each flush, and every shard reports the whole limit of a
         // single-shard bucket.
         let is_repeated = name == "cmd_flush" || name == "limit_maxbytes" && is_on_one_shard;
         let combine = if is_repeated { u64::max } else { u64::saturating_add };
-        let mut values = infos.iter().flat_map(|info| fields.iter().map(|field| info.get(*field)));
+        let added = fields_of(of_replicas).filter(|(field, _)| fields.contains(field)).map(|(_, value)| Some(value));
+        let mut values =
+            infos.iter().flat_map(|info| fields.iter().map(|field| info.get(*field).copied())).chain(added);
         if let Some(total) = values.try_fold(0, |total, value| Some(combine(total, value?.parse().ok()?))) {
             stats.entry(name).or_insert(total.to_string());
         }
