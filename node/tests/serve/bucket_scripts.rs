@@ -22,7 +22,7 @@ pub fn eval(client: &mut Client, body: &str, keys: &[&str]) -> String {
     send_eval(client, body, keys).reply()
 }
 
-fn send_eval<'c>(client: &'c mut Client, body: &str, keys: &[&str]) -> &'c mut Client {
+pub fn send_eval<'c>(client: &'c mut Client, body: &str, keys: &[&str]) -> &'c mut Client {
     let count = keys.len().to_string();
     let args = [&["EVAL", body, &count], keys].concat();
     client.send_args(&args.iter().map(|arg| arg.as_bytes()).collect::<Vec<_>>())
@@ -56,7 +56,7 @@ fn node(limit_ms: u32) -> Node {
     node
 }
 
-fn log_in(port: u16, name: &str) -> Client {
+pub fn log_in(port: u16, name: &str) -> Client {
     let auth = format!("AUTH {name} {PASSWORD}");
     until("the member knows the bucket", || Client::connect(port).ask(&auth) == "OK");
     let mut client = Client::connect(port);
