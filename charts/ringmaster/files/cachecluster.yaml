@@ -960,7 +960,7 @@ spec:
                 - name
                 type: object
               service:
-                description: 'Annotations for the cluster''s Services. Default: none. Changes apply without replacing members.'
+                description: 'Annotations and routing for the cluster''s Services. Default: none. Changes apply without replacing members.'
                 nullable: true
                 properties:
                   annotations:
@@ -977,6 +977,18 @@ spec:
                       Annotations for the Services that lead to individual members: `NAME-members` and the stable addresses. Default:
                       none.
                     type: object
+                  trafficDistribution:
+                    description: |-
+                      Makes the Services of the cluster and of its buckets prefer members close to the client, so that most reads stay
+                      in the client's zone. `PreferSameZone` and `PreferSameNode` need Kubernetes 1.34. Default: no preference.
+                      Example: `PreferClose`.
+                    enum:
+                    - PreferClose
+                    - PreferSameZone
+                    - PreferSameNode
+                    - null
+                    nullable: true
+                    type: string
                 type: object
               shards:
                 description: |-

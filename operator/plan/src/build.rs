@@ -37,6 +37,7 @@ pub use resize::{resized_pod, resized_stateful_set};
 pub use resources::MemberMemory;
 pub use room_check::{ROOM_CHECK, room_check};
 pub use scheduling::with_less_affinity;
+pub(crate) use services::for_clients;
 pub use services::services;
 pub use stateful_set::{CONTAINER, GRACE_S, has_foreign_seeds, stateful_set};
 pub(crate) use stateful_set::{restricted_container, restricted_pod, token_volume};

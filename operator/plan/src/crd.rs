@@ -44,7 +44,7 @@ pub use follow::{
     VerificationStatus,
 };
 pub use maintenance::{Day, Maintenance, OnCordon, OnNoRoom, Window};
-pub use network::{NetworkPolicySettings, ServiceSettings};
+pub use network::{NetworkPolicySettings, ServiceSettings, TrafficDistribution};
 pub(crate) use pod::OWN_LABELS;
 pub use pod::PodSettings;
 pub use status::*;
@@ -196,7 +196,7 @@ pub struct CacheClusterSpec {
     /// Changes apply without replacing members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expose: Option<Expose>,
-    /// Annotations for the cluster's Services. Default: none. Changes apply without replacing members.
+    /// Annotations and routing for the cluster's Services. Default: none. Changes apply without replacing members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<ServiceSettings>,
     /// Creates a NetworkPolicy that admits only the operator, the cluster's own pods and the listed peers to the

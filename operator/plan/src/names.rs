@@ -57,6 +57,8 @@ pub const LABEL_VELERO_RESTORE: &str = "velero.io/restore-name";
 pub const ANNOTATION_ARGO_SYNC: &str = "argocd.argoproj.io/sync-options";
 /// On a Service: the keys of the annotations from `spec.service`. It changes when one of them is removed.
 pub const ANNOTATION_KEYS: &str = "ringmaster.dev/annotations";
+/// On a Service: its `trafficDistribution` is from `spec.service`. The operator leaves any other one alone.
+pub const ANNOTATION_TRAFFIC_DISTRIBUTION: &str = "ringmaster.dev/traffic-distribution";
 /// The reason of a pod's problem if a sidecar keeps the member from starting.
 pub const SIDECAR_NOT_STARTED: &str = "SidecarNotStarted";
 /// The reason of a pod's problem if the member is ready and a sidecar is not.

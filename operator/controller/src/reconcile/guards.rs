@@ -121,7 +121,9 @@ pub(super) fn belongs_to(object: &impl Resource, owner_uid: &str) -> bool {
 /// Whether the present object contains everything in the wanted one. Additions by others, such as the API server's
 /// defaults, are ignored.
 fn covers<K: Resource + Serialize>(present: &K, wanted: &K) -> bool {
-    if present.annotations().get(names::ANNOTATION_KEYS) != wanted.annotations().get(names::ANNOTATION_KEYS) {
+    // These annotations show that the user has removed something from the spec.
+    let differs = |key: &&str| present.annotations().get(*key) != wanted.annotations().get(*key);
+    if [names::ANNOTATION_KEYS, names::ANNOTATION_TRAFFIC_DISTRIBUTION].iter().any(differs) {
         return false;
     }
     match (serde_json::to_value(present), serde_json::to_value(wanted)) {

@@ -32,7 +32,8 @@ pub fn service(resource: &CacheBucket, cluster: &CacheCluster, bucket: &Bucket) 
         ..ServicePort::default()
     });
     let spec = ServiceSpec { selector: Some(selector), ports: Some(ports.to_vec()), ..ServiceSpec::default() };
-    Service { metadata: owned(resource), spec: Some(spec), ..Service::default() }
+    let distribution = cluster.spec.service.as_ref().and_then(|service| service.traffic_distribution);
+    crate::build::for_clients(owned(resource), spec, distribution)
 }
 
 /// The database of this cluster that a Service exposes without a password, if any.

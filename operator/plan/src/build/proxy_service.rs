@@ -35,5 +35,5 @@ pub fn proxy_service(spec: &Spec, ring: Option<&Ring>) -> Option<Service> {
         ports: Some(vec![port]),
         ..ServiceSpec::default()
     };
-    Some(Service { metadata, spec: Some(service), ..Service::default() })
+    Some(super::for_clients(metadata, service, spec.service.traffic_distribution))
 }

@@ -7,6 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::owned;
+use crate::crd::TrafficDistribution;
 use crate::{Spec, names};
 
 #[must_use]
@@ -30,11 +31,23 @@ pub fn services(spec: &Spec) -> [Service; 2] {
     };
     let of_client = annotated(spec, names::client_service(&spec.name), &spec.service.annotations);
     let of_members = annotated(spec, names::member_service(&spec.name), &spec.service.member_annotations);
-    [(of_client, client), (of_members, members)].map(|(metadata, service)| Service {
-        metadata,
-        spec: Some(service),
-        ..Service::default()
-    })
+    [
+        for_clients(of_client, client, spec.service.traffic_distribution),
+        Service { metadata: of_members, spec: Some(members), ..Service::default() },
+    ]
+}
+
+/// A Service that spreads clients over members.
+pub(crate) fn for_clients(
+    mut metadata: ObjectMeta,
+    spec: ServiceSpec,
+    distribution: Option<TrafficDistribution>,
+) -> Service {
+    let traffic_distribution = distribution.map(|distribution| format!("{distribution:?}"));
+    if let Some(name) = traffic_distribution.clone() {
+        metadata.annotations.get_or_insert_default().insert(names::ANNOTATION_TRAFFIC_DISTRIBUTION.to_owned(), name);
+    }
+    Service { metadata, spec: Some(ServiceSpec { traffic_distribution, ..spec }), ..Service::default() }
 }
 
 /// The metadata of a Service with the user's annotations.

@@ -19,6 +19,18 @@ pub struct ServiceSettings {
     /// none.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub member_annotations: BTreeMap<String, String>,
+    /// Makes the Services of the cluster and of its buckets prefer members close to the client, so that most reads stay
+    /// in the client's zone. `PreferSameZone` and `PreferSameNode` need Kubernetes 1.34. Default: no preference.
+    /// Example: `PreferClose`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub traffic_distribution: Option<TrafficDistribution>,
+}
+
+#[derive(JsonSchema, Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TrafficDistribution {
+    PreferClose,
+    PreferSameZone,
+    PreferSameNode,
 }
 
 /// Who may connect to the members, in addition to the operator and the cluster's own pods.

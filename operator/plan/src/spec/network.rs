@@ -50,7 +50,7 @@ fn is_cidr(range: &str) -> bool {
 /// Validates Service annotations. With an invalid one the API server would reject the whole Service, and its address
 /// could not follow a replacement.
 pub(super) fn check_annotations(service: &ServiceSettings, reject: &mut impl FnMut(&'static str, &str)) {
-    let ServiceSettings { annotations, member_annotations } = service;
+    let ServiceSettings { annotations, member_annotations, traffic_distribution: _ } = service;
     for (field, all) in
         [("spec.service.annotations", annotations), ("spec.service.memberAnnotations", member_annotations)]
     {
