@@ -143,8 +143,17 @@ impl Topology {
 
     /// A random in-sync copy, as a Service would choose it.
     pub fn any_copy(&self) -> Option<&Process> {
+        self.copies().choose(&mut rand::thread_rng())
+    }
+
+    /// The in-sync copy with this index, modulo their number.
+    pub fn copy(&self, index: usize) -> Option<&Process> {
+        self.copies().nth(index.checked_rem(self.copies().count())?)
+    }
+
+    fn copies(&self) -> impl Iterator<Item = &Process> {
         let copies = self.ring.shards.values().flat_map(|shard| shard.in_sync.keys());
-        copies.filter_map(|member| self.process(*member)).choose(&mut rand::thread_rng())
+        copies.filter_map(|member| self.process(*member))
     }
 }
 

@@ -10,6 +10,7 @@ use ringmaster_ring::MemberStatus;
 use rustix::process::{Signal, kill_process};
 
 use crate::cluster::{Cluster, Topology, wait_for};
+use crate::cut_off::cut_off;
 use crate::history::History;
 use crate::monitor::Monitor;
 use crate::scenario::NAME;
@@ -28,6 +29,11 @@ pub enum Event {
         target: usize,
     },
     Pause {
+        target: usize,
+        duration: Duration,
+    },
+    /// A replica hears nothing from other members, but its clients still reach it.
+    CutOff {
         target: usize,
         duration: Duration,
     },
@@ -74,6 +80,12 @@ impl<'a> EventRunner<'a> {
                 self.signal(&victim, Signal::STOP);
                 std::thread::sleep(duration);
                 self.signal(&victim, Signal::CONT);
+            }
+            Event::CutOff { target, duration } => {
+                let victim =
+                    self.choose(target, |topology, process| is_replica(topology, process).then(|| process.clone()))?;
+                self.history.record(format_args!("cuts off {} for {duration:?}", victim.member));
+                cut_off(victim.pid.as_raw_nonzero().get(), duration)?;
             }
             Event::PowerCut => self.cluster.playground.processes().iter().for_each(|process| self.kill(process)),
         }
@@ -135,6 +147,12 @@ fn has_other_copy(topology: &Topology, victim: &Process) -> bool {
         // A copy that is being replaced may be retired at any moment.
         others.any(|other| topology.ring.spare_of(*other).is_none() && topology.process(*other).is_some_and(is_in_sync))
     })
+}
+
+fn is_replica(topology: &Topology, process: &Process) -> bool {
+    let shard = topology.ring.shard_of_member(process.member);
+    shard
+        .is_some_and(|(_, shard)| shard.primary.member != process.member && shard.in_sync.contains_key(&process.member))
 }
 
 fn is_in_sync(process: &Process) -> bool {

@@ -14,6 +14,7 @@
 #![allow(clippy::indexing_slicing, reason = "a panic fails the test, like any other finding")]
 
 mod cluster;
+mod cut_off;
 mod events;
 mod history;
 mod migration;

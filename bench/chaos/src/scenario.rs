@@ -156,7 +156,7 @@ impl Scenario {
         while self.events.len() < EVENTS {
             let (target, new_shards) = (rng.gen_range(0..60), rng.gen_range(1..=SHARDS_MAX));
             let has_room = new_shards > shards || !self.tenants[0].may_get_oom;
-            let event = match rng.gen_range(0..20) {
+            let event = match rng.gen_range(0..22) {
                 0..4 => Event::Cordon { target },
                 4..9 if self.cluster_mode && new_shards != shards && has_room => {
                     shards = new_shards;
@@ -165,6 +165,9 @@ impl Scenario {
                 9..13 if self.copies > 1 || self.is_durable() => Event::Kill { target },
                 13..17 => Event::Pause { target, duration: Duration::from_millis(rng.gen_range(100..2_500)) },
                 17..19 if self.is_durable() => Event::PowerCut,
+                19..22 if self.copies > 1 => {
+                    Event::CutOff { target, duration: Duration::from_millis(rng.gen_range(100..2_500)) }
+                }
                 _ => continue,
             };
             self.events.push((Duration::from_millis(rng.gen_range(200..3_500)), event));

@@ -27,6 +27,8 @@ pub enum Route {
     ClientPort,
     /// The proxy port of any copy.
     ProxyPort,
+    /// The proxy port of the in-sync copy with this index, modulo their number.
+    Copy(usize),
     /// The Service's address, as returned by the Sentinel port.
     Sentinel,
     /// Like `ClientPort`, but in cluster mode the session connects to replicas and sends `READONLY`.
@@ -197,6 +199,7 @@ impl<'a> Session<'a> {
                 unless_disconnected(cluster.playground.port("Sentinel").map_or(Ok(None), ask_sentinel))?.flatten()
             }
             (None, Route::ProxyPort) => self.topology.any_copy().map(|process| process.proxy_port),
+            (None, Route::Copy(index)) => self.topology.copy(index).map(|process| process.proxy_port),
             (None, _) => self.topology.any_copy().map(|process| process.client_port),
         })
     }

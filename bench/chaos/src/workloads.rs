@@ -7,6 +7,7 @@ mod collections;
 mod commands;
 mod copy_checks;
 mod filler;
+mod fresh_reads;
 mod listing;
 mod memcached;
 mod notifications;
@@ -60,7 +61,7 @@ enum Tenants {
 }
 
 /// Name, database, tenants and constructor. A workload that flushes has a database to itself.
-const KINDS: [(&str, u8, Tenants, Constructor); 19] = [
+const KINDS: [(&str, u8, Tenants, Constructor); 20] = [
     ("copy-checks", 0, Tenants::Ordinary, copy_checks::start),
     ("filler", 0, Tenants::All, filler::start_writer),
     ("reader", 0, Tenants::Random, filler::start_reader),
@@ -80,6 +81,7 @@ const KINDS: [(&str, u8, Tenants, Constructor); 19] = [
     ("register-memcached", 0, Tenants::Shared, registers::start_memcached),
     ("register-http", 0, Tenants::Shared, registers::start_http),
     ("listing", 0, Tenants::All, listing::start),
+    ("fresh-reads", 0, Tenants::Random, fresh_reads::start),
 ];
 
 pub struct Client<'a> {

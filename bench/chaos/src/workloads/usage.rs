@@ -24,8 +24,10 @@ struct IdleKey<'a> {
 
 pub fn start<'a>(client: &'a Client<'a>, mut rng: StdRng) -> NewWorkload<'a> {
     let scenario = &client.cluster.scenario;
-    let pause =
-        |(_, event): &(_, Event)| if let Event::Pause { duration, .. } = event { *duration } else { Duration::ZERO };
+    let pause = |(_, event): &(_, Event)| match event {
+        Event::Pause { duration, .. } | Event::CutOff { duration, .. } => *duration,
+        _ => Duration::ZERO,
+    };
     let shortfall_max = TRANSIT_TIME + scenario.events.iter().map(pause).sum::<Duration>();
     let mut session = client.session(&mut rng);
     let is_written = session.call(request!("SET idle 1"))?.is_acknowledged()?;
