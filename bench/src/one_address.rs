@@ -4,7 +4,7 @@
 mod deployment;
 
 use std::collections::BTreeMap;
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
 use anyhow::Context as _;
@@ -31,6 +31,8 @@ struct Row {
 enum Entry {
     Primary,
     Replica,
+    /// Half of the connections go to each member of a pair, as through its Service.
+    Both,
     /// twemproxy, or the proxy port of a primary.
     Proxy,
     ProxyAtReplica,
@@ -42,10 +44,11 @@ const fn row(name: &'static str, topology: Topology, entry: Entry, user: Option<
 }
 
 const BASELINE: Row = row("Valkey with a replica, µs", Topology::Valkey, Entry::Primary, None);
-const ROWS: [Row; 9] = [
+const ROWS: [Row; 10] = [
     row("primary of 1 × 2", Topology::OneShard, Entry::Primary, None),
     row("primary of 1 × 2, before", Topology::OneShardBefore, Entry::Primary, None),
     row("replica of 1 × 2", Topology::OneShard, Entry::Replica, None),
+    row("both members of 1 × 2", Topology::OneShard, Entry::Both, None),
     row("port 6378 of 3 × 2, at a primary", Topology::ThreeShards, Entry::Proxy, Some("default")),
     row("port 6378 of 3 × 2, at a replica", Topology::ThreeShards, Entry::ProxyAtReplica, Some("default")),
     row("bucket of 3 × 2, at a primary", Topology::ThreeShards, Entry::Proxy, Some("spread")),
@@ -95,8 +98,12 @@ pub(crate) fn run(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
 
 /// The CPU time per request of each row under one load, in microseconds.
 fn measure(bench: &Bench<'_>, targets: &[Target<'_>], column: &Column) -> anyhow::Result<Measure> {
-    // HTTP clients do not pipeline.
-    let targets = targets.iter().filter(|target| target.row.entry != Entry::Http || column.depth == 1);
+    let targets = targets.iter().filter(|target| match target.row.entry {
+        // HTTP clients do not pipeline.
+        Entry::Http => column.depth == 1,
+        Entry::Both => column.clients > 1,
+        _ => true,
+    });
     let sized = targets.map(|target| Ok((target, target.warm_up(column).context(target.row.name)?)));
     let sized = sized.collect::<anyhow::Result<Vec<_>>>()?;
     let mut costs = Measure::new(column.name);
@@ -135,7 +142,11 @@ impl Target<'_> {
     }
 
     fn fill(&self) -> anyhow::Result<()> {
-        let entry = if self.row.entry == Entry::Http { Entry::Proxy } else { self.row.entry };
+        let entry = match self.row.entry {
+            Entry::Http => Entry::Proxy,
+            Entry::Both => Entry::Primary,
+            entry => entry,
+        };
         let mut client = Client::connect(self.deployment.port(entry)?, Protocol::Resp, 4, 1)?;
         if let Some(user) = self.row.user {
             client.authenticate(user, PASSWORD)?;
@@ -161,22 +172,36 @@ impl Target<'_> {
 
     /// Returns how many requests were answered. An error reply fails the run.
     fn send(&self, column: &Column, batches: usize, round: usize) -> anyhow::Result<u64> {
-        let (port, load) = (self.deployment.port(self.row.entry)?, self.load(column.request));
-        if self.row.entry == Entry::Http {
-            let mut client = Client::connect(port, deployment::HTTP, column.clients, seed(round))?;
-            return Ok(client.closed_loop(load, column.depth, StopAfter::Time(self.bench.duration))?.operations);
+        let entries = match self.row.entry {
+            Entry::Http => {
+                let port = self.deployment.port(Entry::Http)?;
+                let mut client = Client::connect(port, deployment::HTTP, column.clients, seed(round))?;
+                let (load, stop) = (self.load(column.request), StopAfter::Time(self.bench.duration));
+                return Ok(client.closed_loop(load, column.depth, stop)?.operations);
+            }
+            Entry::Both => vec![Entry::Primary, Entry::Replica],
+            entry => vec![entry],
+        };
+        let part = Column { clients: column.clients / entries.len(), ..*column };
+        let requests = batches * part.clients * part.depth;
+        let running = entries.iter().map(|entry| self.start_clients(*entry, &part, requests, round));
+        for child in running.collect::<anyhow::Result<Vec<_>>>()? {
+            let output = child.wait_with_output()?;
+            let errors = String::from_utf8_lossy(&output.stderr);
+            anyhow::ensure!(output.status.success(), "valkey-benchmark failed: {errors}");
         }
-        let requests = batches * column.clients * column.depth;
+        Ok((requests * entries.len()) as u64)
+    }
+
+    fn start_clients(&self, entry: Entry, column: &Column, requests: usize, round: usize) -> anyhow::Result<Child> {
+        let (port, load) = (self.deployment.port(entry)?, self.load(column.request));
         let mut command = Command::new(&self.bench.programs.valkey_benchmark);
         command.args(["-h", "127.0.0.1", "-p", &port.to_string(), "-q", "-t", &load.request.name()]);
         command.args(["-r", &load.keys.to_string(), "-d", &load.value_bytes.to_string()]);
         command.args(["-c", &column.clients.to_string(), "-P", &column.depth.to_string()]);
         command.args(["-n", &requests.to_string(), "--seed", &(round + 1).to_string()]);
         command.args(self.row.user.iter().flat_map(|user| ["--user", user, "-a", PASSWORD]));
-        let output = command.output()?;
-        let errors = String::from_utf8_lossy(&output.stderr);
-        anyhow::ensure!(output.status.success(), "valkey-benchmark failed: {errors}");
-        Ok(requests as u64)
+        Ok(command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?)
     }
 }
 
