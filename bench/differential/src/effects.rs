@@ -92,8 +92,13 @@ fn counters(info: &str) -> BTreeMap<String, i64> {
 }
 
 /// Returns each kind of effect in which a step differs between the servers, with a description of both sides.
-pub fn differences(step: &Step, at_proxy: bool, mut sides: [Effects; 2]) -> Vec<(&'static str, String)> {
-    drop_known_differences(step, at_proxy, &mut sides);
+pub fn differences(
+    step: &Step,
+    at_proxy: bool,
+    at_replica: bool,
+    mut sides: [Effects; 2],
+) -> Vec<(&'static str, String)> {
+    drop_known_differences(step, at_proxy, at_replica, &mut sides);
     let counters = sides.each_ref().map(|effects| format!("{:?}", effects.counters));
     let events = sides.each_ref().map(|effects| {
         effects.events.iter().map(|Event { key, name }| format!("{name} {key}")).collect::<Vec<_>>().join(", ")
@@ -104,7 +109,7 @@ pub fn differences(step: &Step, at_proxy: bool, mut sides: [Effects; 2]) -> Vec<
 
 /// Removes the effects that are allowed to differ. `compatibility.md` and `statistics.md` in `docs/reference` give the
 /// reasons.
-fn drop_known_differences(step: &Step, at_proxy: bool, sides: &mut [Effects; 2]) {
+fn drop_known_differences(step: &Step, at_proxy: bool, at_replica: bool, sides: &mut [Effects; 2]) {
     let [valkey, ours] = sides.clone();
     let has_word = |word: &str| step.commands().into_iter().flatten().any(|arg| arg == word.as_bytes());
     // The counters also include commands that scripts have called.
@@ -147,9 +152,10 @@ fn drop_known_differences(step: &Step, at_proxy: bool, sides: &mut [Effects; 2])
     if ran("hsetex") && valkey.events.iter().any(|event| event.name == "hexpired") {
         dropped.extend(["new", "hset", "hexpire", "hexpired", "del"]);
     }
-    if at_proxy {
-        // Members send these commands when they open proxy connections to each other.
-        dropped.extend(["cmdstat_hello.", "cmdstat_client|"]);
+    if at_proxy || at_replica {
+        // Members send these commands when they open connections to each other.
+        dropped.push("cmdstat_hello.");
+        dropped.extend(at_proxy.then_some("cmdstat_client|"));
         dropped.extend(valkey.counters.contains_key("errorstat_EXECABORT.count").then_some("cmdstat_multi."));
     }
     for Effects { counters, events } in sides {

@@ -137,6 +137,21 @@ impl<'g> Generator<'g> {
         step
     }
 
+    /// A step that a replica answers, or forwards over a pooled connection: it needs no state at the primary.
+    pub fn stateless_step(&mut self) -> Step {
+        let is_stateless = |command: &Command| {
+            lookup(&command[0]).is_some_and(|spec| {
+                spec.flags.has(Flags::SCRIPT) || spec.accesses_data() && !spec.flags.has(Flags::BLOCKING)
+            })
+        };
+        loop {
+            let step = self.step();
+            if matches!(step, Step::One(_) | Step::Transaction(_)) && step.commands().into_iter().all(is_stateless) {
+                return step;
+            }
+        }
+    }
+
     /// A command whose keys are spread over the shards.
     fn split_command(&mut self) -> Command {
         const NAMES: [&str; 7] = ["MSET", "MSET", "MGET", "EXISTS", "TOUCH", "DEL", "UNLINK"];

@@ -47,6 +47,7 @@ pub struct Sequence<'a> {
     steps_done: usize,
     in_cluster: bool,
     at_proxy: bool,
+    at_replica: bool,
     /// The observers of Valkey and of Ringmaster, if effects are compared.
     observers: Option<[Observer; 2]>,
 }
@@ -98,19 +99,27 @@ impl<'a> Sequence<'a> {
         };
         let in_cluster = matches!(subject, Subject::Cluster(cluster) if cluster.route != Route::Replica);
         let at_proxy = matches!(subject, Subject::Cluster(cluster) if cluster.route == Route::Proxy);
+        let at_replica = matches!(subject, Subject::Cluster(cluster) if cluster.route == Route::Replica);
         let has_replica = matches!(subject, Subject::Cluster(_)) && !at_proxy;
         let profile = TargetProfile { in_cluster, at_proxy, has_replica, protocol, now_ms: wall_clock().0 };
         let generator = Generator::new(grammar, templates, StdRng::seed_from_u64(seed), profile);
         let theirs = Server::connect(valkey, protocol)?;
         let mut sequence =
-            Self { seed, theirs, ours, generator, tally, steps_done: 0, in_cluster, at_proxy, observers };
+            Self { seed, theirs, ours, generator, tally, steps_done: 0, in_cluster, at_proxy, at_replica, observers };
         sequence.clear()?;
+        if at_replica && let Subject::Cluster(cluster) = subject {
+            // Clearing has pinned the connection to the primary.
+            (sequence.ours, _) = connect(cluster.endpoint(seed)?)?;
+        }
         Ok(sequence)
     }
 
     pub fn run(mut self, steps: usize) -> anyhow::Result<()> {
         while self.steps_done < steps {
-            let batch: Vec<Step> = (0..BATCH_STEPS).map(|_| self.generator.step()).collect();
+            // A replica pins a connection at the first step that needs state, so those come in the second half.
+            let is_stateless = self.at_replica && self.steps_done < steps / 2;
+            let next_step = if is_stateless { Generator::stateless_step } else { Generator::step };
+            let batch: Vec<Step> = (0..BATCH_STEPS).map(|_| next_step(&mut self.generator)).collect();
             if let SubjectClient::Node(node, _) = &self.ours {
                 node.expire_keys();
             }
@@ -167,7 +176,7 @@ impl<'a> Sequence<'a> {
             let sides = self.take_effects()?;
             self.tally.counters += sides[0].counters.len();
             self.tally.events += sides[0].events.len();
-            for (kind, sides) in effects::differences(step, self.at_proxy, sides) {
+            for (kind, sides) in effects::differences(step, self.at_proxy, self.at_replica, sides) {
                 let name =
                     step.commands().first().map(|command| command[0].escape_ascii().to_string()).unwrap_or_default();
                 let text = format!("seed {}, step {}: {}{sides}", self.seed, self.steps_done + offset, show(step));

@@ -129,9 +129,10 @@ impl Connection {
         };
         let mut connection = Self { stream, replies: BufReader::new(replies), id: Vec::new() };
         let version: &[u8] = if protocol == Protocol::Resp3 { b"3" } else { b"2" };
-        connection.call(&command(&[b"HELLO", version]))?;
-        let id = connection.call(&command(&[b"CLIENT", b"ID"]))?;
-        connection.id = id.integer().context("CLIENT ID is no number")?.to_string().into();
+        // Take the id from HELLO, because CLIENT ID would pin a connection to a replica.
+        let hello = connection.call(&command(&[b"HELLO", version]))?;
+        let id = hello.elements().chunks_exact(2).find(|pair| pair[0].text() == b"id").and_then(|id| id[1].integer());
+        connection.id = id.context("HELLO reports no id")?.to_string().into();
         Ok(connection)
     }
 
