@@ -52,6 +52,8 @@ fn each_client_is_listed_once_whether_it_is_direct_pooled_or_pinned() {
     for client in [&mut direct, &mut pinned, &mut pooled] {
         assert_eq!(names(client), ["direct", "pinned", "pooled"]);
         assert_eq!(info(client, "connected_clients"), 3);
+        let own = format!(" addr={} ", client.stream.local_addr().unwrap());
+        assert!(client.ask("CLIENT LIST").lines().any(|line| line.contains(&own) && line.contains("cmd=client|list")));
     }
     assert_eq!(direct.ask("CLIENT KILL TYPE normal"), "2");
     pooled.expect_closed();
@@ -176,6 +178,10 @@ fn a_bucket_sees_its_own_clients_at_all_members() {
     until("only the named clients are left", || names(jobs) == ["jobs-0", "jobs-1", "jobs-2", "jobs-3"]);
     assert_eq!(info(jobs, "connected_clients"), 4);
     assert_eq!([jobs.ask("CLIENT LIST USER shop"), jobs.ask("CLIENT LIST USER nobody")], ["", ""]);
+    for member in &cluster.members {
+        let list = log_in(member.port(), "jobs").ask("CLIENT LIST");
+        assert!(!list.lines().any(|line| line.contains("name= ") && line.contains("cmd=set")), "pooled: {list}");
+    }
     assert!(jobs.ask("CLIENT KILL TYPE normal").starts_with("-NOPERM"));
     let peak = info(jobs, "used_memory");
     assert_eq!(jobs.ask("DEL k"), "1");

@@ -129,12 +129,14 @@ fn statistics_include_the_reads_of_the_replica() {
     primary.ask("SET k v");
     until_at_replica(&cluster, &mut reader, "GET k", "v");
     assert_eq!(reader.ask("CONFIG RESETSTAT"), "OK");
-    for request in ["GET k", "GET k", "GET missing"] {
+    for request in ["GET k", "GET k", "GET missing", "SET k"] {
         reader.ask(request);
     }
     for client in [&mut primary, &mut reader] {
         assert_eq!([info(client, "keyspace_hits"), info(client, "keyspace_misses")], [2, 1]);
-        assert!(client.ask("INFO commandstats").contains("cmdstat_get:calls=3,"));
+        let commands = client.ask("INFO commandstats");
+        assert!(commands.contains("cmdstat_get:calls=3,"), "{commands}");
+        assert!(commands.contains("cmdstat_set:calls=0,usec=0,usec_per_call=0.00,rejected_calls=1,"), "{commands}");
         assert!(client.ask("INFO").contains("db0:keys=1,"));
     }
     assert_eq!(primary.ask("CONFIG SET commandlog-reply-larger-than 0"), "OK");

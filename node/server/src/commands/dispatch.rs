@@ -211,7 +211,10 @@ impl<'a> Request<'a> {
                 }
                 outcome
             }
-            (Destination::Members(plan), _) => plan.send(self.call(session), reply.protocol()),
+            (Destination::Members(plan), _) => {
+                session.client.set_last_command(id);
+                plan.send(self.call(session), reply.protocol())
+            }
             (Destination::Source(request), _) => {
                 let sent = request.send(self.call(session), reply.protocol());
                 sent.unwrap_or_else(|diversion| diversion.apply(thread, reply))

@@ -26,13 +26,22 @@ const OF_EVERY_MEMBER: &str = "connected_clients: total_connections_received: to
 
 /// Removes the fields that count only for primaries from a member's text.
 pub(crate) fn of_every_member(text: &str) -> String {
-    // A replica's writes are from its time as a primary. Monitors of writes must not see them come and go with it.
-    let counts_writes = |line: &str| {
-        let command = line.strip_prefix("cmdstat_").and_then(|rest| lookup(rest.split([':', '|']).next()?.as_bytes()));
+    let is_write = |name: &str| {
+        let command = name.strip_prefix("cmdstat_").and_then(|rest| lookup(rest.split('|').next()?.as_bytes()));
         command.is_some_and(|spec| spec.flags.has(Flags::WRITE) || spec.flags.has(Flags::SCRIPT))
     };
-    let counts = |line: &str| OF_EVERY_MEMBER.split(' ').any(|start| line.starts_with(start)) && !counts_writes(line);
-    text.split_inclusive('\n').filter(|line| line.starts_with(['#', '\r']) || counts(line)).collect()
+    let counts =
+        |line: &&str| line.starts_with(['#', '\r']) || OF_EVERY_MEMBER.split(' ').any(|it| line.starts_with(it));
+    // The writes that a replica has executed are from its time as a primary. Monitors of writes must not see them come
+    // and go with it. But it rejects malformed and forbidden writes itself.
+    let without_writes = |line: &str| match line.split_once(':') {
+        Some((name, values)) if is_write(name) => {
+            let rejected = values.split(',').find(|it| it.starts_with("rejected_calls=") && !it.ends_with("=0"))?;
+            Some(format!("{name}:calls=0,usec=0,usec_per_call=0.00,{rejected},failed_calls=0\r\n"))
+        }
+        _ => Some(line.to_owned()),
+    };
+    text.split_inclusive('\n').filter(counts).filter_map(without_writes).collect()
 }
 
 /// The values that the primaries have for each name, and the names in the order of their first appearance.

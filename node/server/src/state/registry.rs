@@ -246,8 +246,8 @@ pub(crate) struct Client {
     pub(crate) certified_names: OnceLock<Vec<String>>,
     /// The client connected to the proxy port while cluster mode is on.
     pub(crate) at_proxy_port: AtomicBool,
-    /// The connection is pooled, or the primary has a connection of its own for this client. With cluster mode off,
-    /// `CLIENT LIST` omits it.
+    /// The connection is pooled, or the primary has a connection of its own for this client. `CLIENT LIST` omits it
+    /// with cluster mode off, and for a bucket.
     pub(crate) is_unlisted: AtomicBool,
     /// Another member forwards this client's requests, so it does not count against `maxclients`.
     is_limit_exempt: AtomicBool,

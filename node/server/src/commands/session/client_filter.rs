@@ -50,7 +50,7 @@ pub(super) fn visible(call: &Call<'_>) -> Vec<Arc<Client>> {
     }
     if call.session.identity.bucket().is_some() {
         let bucket = call.session.client.names.lock().user.clone();
-        clients.retain(|client| client.names.lock().user == bucket);
+        clients.retain(|client| client.names.lock().user == bucket && !client.is_unlisted.load(Ordering::Relaxed));
     }
     clients
 }
