@@ -141,7 +141,12 @@ fn no_reply_depends_on_neighbours_and_no_request_changes_them() {
         }
         clients.iter_mut().for_each(|client| drop(client.ask("DEL k 0 1 17 *")));
     }
-    assert_eq!(clients[0].ask("FLUSHALL"), "OK");
+    for client in &mut clients {
+        // The peak is sampled, so give it a value that no earlier sample exceeds.
+        assert_eq!(client.ask("SETRANGE k 999999 v"), "1000000");
+        client.ask("INFO memory");
+        assert_eq!(client.ask("FLUSHALL"), "OK");
+    }
     assert_eq!(digests(), before);
     neighbours[0].expect_silence();
     let counts =

@@ -179,8 +179,8 @@ fn a_bucket_sees_its_own_clients_at_all_members() {
     assert_eq!(info(jobs, "connected_clients"), 4);
     assert_eq!([jobs.ask("CLIENT LIST USER shop"), jobs.ask("CLIENT LIST USER nobody")], ["", ""]);
     for member in &cluster.members {
-        let list = log_in(member.port(), "jobs").ask("CLIENT LIST");
-        assert!(!list.lines().any(|line| line.contains("name= ") && line.contains("cmd=set")), "pooled: {list}");
+        let mut unnamed = log_in(member.port(), "jobs");
+        until("no pooled connection is listed", || unnamed.ask("CLIENT LIST").matches(" name= ").count() == 1);
     }
     assert!(jobs.ask("CLIENT KILL TYPE normal").starts_with("-NOPERM"));
     let peak = info(jobs, "used_memory");
