@@ -58,6 +58,9 @@ pub struct Bucket {
     /// Whether the bucket rejects writes above its quota, instead of evicting keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rejects_when_full: bool,
+    /// Whether primaries compress the bucket's strings. Requires [`Feature::Compression`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub compresses: bool,
 }
 
 /// Which slots a bucket's keys are in.

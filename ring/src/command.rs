@@ -193,6 +193,9 @@ impl Command {
                 Feature::SharedConfig.level()
             }
             Self::Users(UsersChange { author: Author::Resource | Author::Client, .. }) => Feature::SharedUsers.level(),
+            Self::Buckets(change) if change.buckets.values().any(|bucket| bucket.compresses) => {
+                Feature::Compression.level()
+            }
             // An older member would drop these fields, and then put keys into the wrong slots or evict them.
             Self::Buckets(change) if change.buckets.values().any(crate::Bucket::needs_one_server) => {
                 Feature::OneServer.level()

@@ -93,6 +93,9 @@ pub struct Settings {
     /// [`Feature::QuickLinger`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub quick_linger: bool,
+    /// Whether primaries compress the strings outside buckets. Requires [`Feature::Compression`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub compresses: bool,
 }
 
 impl Default for Settings {
@@ -113,6 +116,7 @@ impl Default for Settings {
             restoring: None,
             following: None,
             quick_linger: false,
+            compresses: false,
         }
     }
 }
@@ -145,6 +149,7 @@ impl Settings {
             restoring,
             following,
             quick_linger,
+            compresses,
         } = self;
         let quick_linger = quick_linger && level.has(Feature::QuickLinger);
         let following = following.filter(|_| level.has(Feature::Following));
@@ -156,6 +161,7 @@ impl Settings {
             restoring,
             following,
             quick_linger,
+            compresses: compresses && level.has(Feature::Compression),
             ..self
         }
     }

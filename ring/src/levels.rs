@@ -135,6 +135,8 @@ pub enum Feature {
     /// In-sync replicas answer reads under a lease from their primary: new stream frames. Members tell each other how
     /// they use a pooled connection (`CLIENT FORWARDED POOLED`), and a bucket may list its own clients.
     ReplicaReads,
+    /// Strings may be compressed: new record operations, and `compresses` in the settings and in a bucket.
+    Compression,
 }
 
 impl Feature {
@@ -167,7 +169,8 @@ impl Feature {
             | Self::QuotedHeaders
             | Self::KeyOperations
             | Self::CompactSizes
-            | Self::ReplicaReads => FeatureLevel(14),
+            | Self::ReplicaReads
+            | Self::Compression => FeatureLevel(14),
         }
     }
 }

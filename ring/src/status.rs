@@ -93,6 +93,9 @@ pub struct MemberStatus {
     /// By bucket name, with the empty name for keys outside buckets. Entries without lookups are omitted.
     #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
     pub hit_curves: std::collections::BTreeMap<String, crate::HitCurve>,
+    /// By bucket number, with 0 for the strings outside buckets. Entries without a dictionary are omitted.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub compression: std::collections::BTreeMap<u8, crate::CompressionUse>,
 }
 
 fn is_none(count: &u64) -> bool {

@@ -6,7 +6,7 @@ use std::ops::AddAssign;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{BucketUse, Database, Slot};
+use crate::{BucketUse, CompressionEstimate, Database, Slot};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -38,6 +38,8 @@ pub struct TopReport {
     pub keys: u64,
     /// How many keys the search for large ones did not reach in time.
     pub unsearched_keys: u64,
+    /// For the keys outside buckets (number 0), and for the largest buckets.
+    pub compression: BTreeMap<u8, CompressionEstimate>,
 }
 
 /// Traffic, per second in a report. A command counts as one operation for each key that it names.
@@ -112,6 +114,9 @@ impl TopReport {
         self.unsearched_keys = self.unsearched_keys.saturating_add(other.unsearched_keys);
         for (bucket, load) in other.bucket_loads {
             *self.bucket_loads.entry(bucket).or_default() += load;
+        }
+        for (bucket, estimate) in other.compression {
+            *self.compression.entry(bucket).or_default() += estimate;
         }
         for (bucket, size) in other.bucket_sizes {
             let sum = self.bucket_sizes.entry(bucket).or_default();

@@ -106,6 +106,7 @@ fn status() -> MemberStatus {
         room_bytes: None,
         rates: None,
         hit_curves: Default::default(),
+        compression: Default::default(),
         storage: None,
     }
 }

@@ -58,6 +58,16 @@ spec:
                   rule: self.size() >= 1 && self.size() <= 40
                 - message: 'cluster cannot be changed, because the keys would not be migrated: create a new CacheBucket'
                   rule: self == oldSelf
+              compression:
+                description: |-
+                  Whether the bucket's strings are compressed, with dictionaries of its own: `Zstd` or `None`. The quota counts
+                  their compressed size. Default: the cluster's `memory.compression`.
+                enum:
+                - None
+                - Zstd
+                - null
+                nullable: true
+                type: string
               deletionProtection:
                 description: |-
                   With `true`, the API server refuses to delete this CacheBucket. It needs the admission policy that the chart
@@ -163,6 +173,11 @@ spec:
                 description: The memory that the bucket's keys and values use, in bytes.
                 format: int64
                 type: integer
+              compressionRatio:
+                description: |-
+                  How many times as much memory the bucket would need without compression, such as `3.1`. Absent if nothing is
+                  compressed.
+                type: string
               conditions:
                 default: []
                 description: |-

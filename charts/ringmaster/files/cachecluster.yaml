@@ -566,6 +566,15 @@ spec:
                     x-kubernetes-validations:
                     - message: memory.clients must be a quantity of at least 64Mi, for example 256Mi
                       rule: string(self) == '' || (string(self).size() <= 32 && isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('64Mi')) >= 0)
+                  compression:
+                    description: |-
+                      With `Zstd`, members compress strings of 128 bytes to 256 KiB with dictionaries that they train themselves, so
+                      that more of them fit in `max`. Clients see the same values, at the cost of CPU time. It needs members of
+                      version 0.3.0 or later. Default: `None`. Changes apply without replacing members.
+                    enum:
+                    - None
+                    - Zstd
+                    type: string
                   max:
                     default: 1Gi
                     description: |-
@@ -1306,6 +1315,12 @@ spec:
                     description: A hash of the spec that the canary was created from.
                     type: string
                 type: object
+              compressionRatio:
+                description: |-
+                  How many times as much memory the data would need without compression, such as `3.1`. Absent if nothing is
+                  compressed.
+                maxLength: 32
+                type: string
               conditions:
                 default: []
                 description: |-

@@ -365,6 +365,7 @@ mod tests {
             room_bytes: None,
             rates: None,
             hit_curves: Default::default(),
+            compression: Default::default(),
             storage: None,
         }
     }

@@ -18,5 +18,6 @@ pub fn bucket(db: u8) -> Bucket {
         is_open: false,
         placement: BucketPlacement::Spread,
         rejects_when_full: false,
+        compresses: false,
     }
 }

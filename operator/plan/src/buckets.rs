@@ -161,6 +161,7 @@ fn admit(
         placement,
         when_full,
         memory,
+        compression,
         requests_per_second,
         ttl,
         memcached,
@@ -221,6 +222,7 @@ fn admit(
         is_open: *memcached == MemcachedAccess::Open,
         placement: (*placement).into(),
         rejects_when_full: *when_full == WhenFull::Reject,
+        compresses: !compression.unwrap_or(cluster.memory.compression).is_none() && ring.has(Feature::Compression),
     };
     if bucket.needs_one_server() && !ring.has(Feature::OneServer) {
         let why = "some members are too old for placement: OneShard and whenFull: Reject: set spec.image of the CacheCluster to the current version";

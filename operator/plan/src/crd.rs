@@ -293,11 +293,35 @@ pub struct Memory {
     /// used only once. `allkeys-density` prefers small and frequently used keys, which usually gives the fewest misses;
     /// it needs members of version 0.3.0 or later. Default: `allkeys-lru`.
     pub policy: EvictionPolicy,
+    /// With `Zstd`, members compress strings of 128 bytes to 256 KiB with dictionaries that they train themselves, so
+    /// that more of them fit in `max`. Clients see the same values, at the cost of CPU time. It needs members of
+    /// version 0.3.0 or later. Default: `None`. Changes apply without replacing members.
+    #[serde(skip_serializing_if = "Compression::is_none")]
+    pub compression: Compression,
 }
 
 impl Default for Memory {
     fn default() -> Self {
-        Self { max: "1Gi".into(), clients: Amount::default(), policy: EvictionPolicy::AllkeysLru }
+        Self {
+            max: "1Gi".into(),
+            clients: Amount::default(),
+            policy: EvictionPolicy::AllkeysLru,
+            compression: Compression::None,
+        }
+    }
+}
+
+/// How strings are compressed in memory.
+#[derive(JsonSchema, Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Compression {
+    None,
+    Zstd,
+}
+
+impl Compression {
+    #[must_use]
+    pub const fn is_none(&self) -> bool {
+        matches!(self, Self::None)
     }
 }
 

@@ -316,6 +316,7 @@ impl Spec {
             // A load balancer may route to a pod long after it stopped being ready.
             quick_linger: self.source.maintenance.linger_s().is_none() && self.source.expose.is_none(),
             memory_bytes_max: Some(self.memory_max.0),
+            compresses: !self.source.memory.compression.is_none(),
             disk_wait_s: self.volumes().map(|_| self.repair_after_s),
             tls: match self.tls.as_ref().map(|tls| tls.mode) {
                 None => TlsUse::Off,

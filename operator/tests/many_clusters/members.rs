@@ -222,6 +222,7 @@ async fn status(State(Member(cluster, id)): State<Member>) -> Response {
         room_bytes: None,
         rates: None,
         hit_curves: Default::default(),
+        compression: Default::default(),
         storage: None,
     };
     Json(status).into_response()

@@ -53,6 +53,7 @@ impl<E: Env> Control<E> {
             room_bytes: None,
             rates: clients.rates(),
             hit_curves: Default::default(),
+            compression: Default::default(),
             storage: None,
         }
     }

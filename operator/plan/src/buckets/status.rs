@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::LocalObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::ResourceExt;
-use ringmaster_ring::{Bucket, BucketUse};
+use ringmaster_ring::{Bucket, BucketUse, CompressionUse};
 
 use super::blocker;
 use super::objects::host;
@@ -45,11 +45,15 @@ impl BucketVerdict {
 
 /// The bucket's usage, summed over all primaries. `None` unless all of them have reported.
 #[must_use]
-pub fn usage(observed: &Observed, bucket: &Bucket) -> Option<BucketUse> {
-    observed.ring.as_ref()?.shards.values().try_fold(BucketUse::default(), |sum, shard| {
-        let own = observed.statuses.get(&shard.primary.member)?.buckets.get(&bucket.db).copied().unwrap_or_default();
-        Some(BucketUse { keys: sum.keys.saturating_add(own.keys), bytes: sum.bytes.saturating_add(own.bytes) })
-    })
+pub fn usage(observed: &Observed, bucket: &Bucket) -> Option<(BucketUse, CompressionUse)> {
+    let (mut sum, mut compressed) = (BucketUse::default(), CompressionUse::default());
+    for shard in observed.ring.as_ref()?.shards.values() {
+        let status = observed.statuses.get(&shard.primary.member)?;
+        let own = status.buckets.get(&bucket.db).copied().unwrap_or_default();
+        sum = BucketUse { keys: sum.keys.saturating_add(own.keys), bytes: sum.bytes.saturating_add(own.bytes) };
+        compressed += status.compression.get(&bucket.db).copied().unwrap_or_default();
+    }
+    Some((sum, compressed))
 }
 
 /// Builds the status. If `used` is `None`, the previous key and byte counts are kept.
@@ -57,7 +61,7 @@ pub fn usage(observed: &Observed, bucket: &Bucket) -> Option<BucketUse> {
 pub fn status(
     resource: &CacheBucket,
     verdict: &BucketVerdict,
-    used: Option<BucketUse>,
+    used: Option<(BucketUse, CompressionUse)>,
     now: Timestamp,
 ) -> CacheBucketStatus {
     let former = resource.status.clone().unwrap_or_default();
@@ -82,7 +86,7 @@ pub fn status(
     };
     let Blocker { reason: state, message } = not_ready.as_ref().or(refusal.as_ref()).unwrap_or(&served).clone();
     let count =
-        |of: fn(BucketUse) -> u64, former| used.map_or(former, |used| i64::try_from(of(used)).unwrap_or(i64::MAX));
+        |of: fn(BucketUse) -> u64, former| used.map_or(former, |(used, _)| i64::try_from(of(used)).unwrap_or(i64::MAX));
     // Once a bucket has an endpoint it keeps it, even while the ring is unknown.
     let has_objects = applied.is_some() || former.binding.is_some();
     let mut conditions = vec![condition("Ready", not_ready, &served), condition("Accepted", refusal, &accepted)];
@@ -99,5 +103,6 @@ pub fn status(
         binding: has_objects.then(|| LocalObjectReference { name: resource.name_any() }),
         keys: count(|used| used.keys, former.keys),
         bytes: count(|used| used.bytes, former.bytes),
+        compression_ratio: used.map_or(former.compression_ratio, |(used, compressed)| compressed.ratio(used.bytes)),
     }
 }

@@ -68,6 +68,10 @@ pub struct CacheBucketSpec {
     #[serde(default = "default_memory")]
     #[x_kube(validation = Rule::new("string(self).size() <= 32 && isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('1Mi')) >= 0").message("memory must be a quantity of at least 1Mi, for example 256Mi"))]
     pub memory: Amount,
+    /// Whether the bucket's strings are compressed, with dictionaries of its own: `Zstd` or `None`. The quota counts
+    /// their compressed size. Default: the cluster's `memory.compression`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compression: Option<super::Compression>,
     /// The rate limit of the bucket, divided among its shards. Requests above the limit are delayed; over HTTP they get
     /// status 429. Default: `0`, which means no limit.
     #[serde(default)]
@@ -162,4 +166,8 @@ pub struct CacheBucketStatus {
     pub keys: i64,
     /// The memory that the bucket's keys and values use, in bytes.
     pub bytes: i64,
+    /// How many times as much memory the bucket would need without compression, such as `3.1`. Absent if nothing is
+    /// compressed.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub compression_ratio: String,
 }

@@ -40,6 +40,11 @@ pub struct CacheClusterStatus {
     #[schemars(length(max = 32))]
     #[serde(skip_serializing_if = "String::is_empty")]
     pub memory: String,
+    /// How many times as much memory the data would need without compression, such as `3.1`. Absent if nothing is
+    /// compressed.
+    #[schemars(length(max = 32))]
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub compression_ratio: String,
     /// How many times the whole cluster was bootstrapped or recovered. A value above 1 means that the ring was lost and
     /// formed again; the condition `DataLost` says whether data was lost.
     #[schemars(with = "i64", range(min = 0))]

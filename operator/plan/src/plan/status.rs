@@ -5,7 +5,7 @@ pub(super) mod migrations;
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
-use ringmaster_ring::{Generation, Member, MemberId, Ring, ShardId, VoterId};
+use ringmaster_ring::{CompressionUse, Generation, Member, MemberId, Ring, ShardId, VoterId};
 
 use super::draft::{Blocker, Draft};
 use super::last_status::LastStatus;
@@ -50,6 +50,7 @@ pub(super) fn report(view: &View<'_>, draft: &Draft) -> CacheClusterStatus {
         binding: crate::connection::binding(view.observed),
         image: spec.image.clone(),
         memory: view.ring.and_then(|ring| most_memory(view, ring)).map(|memory| memory.to_string()).unwrap_or_default(),
+        compression_ratio: view.ring.map(|ring| compression_ratio(view, ring)).unwrap_or_default(),
         ring_generation: generation.map_or(0, |generation| generation.0),
         ring_epoch: generation.and_then(|generation| newest_ring(view, generation)),
         feature_level: generation.and_then(|generation| feature_level(view, generation)),
@@ -122,6 +123,13 @@ fn summarize(conditions: &[Condition]) -> (String, String) {
         .or_else(|| has(differences::COPIES_DIFFER, "True"))
         .or_else(|| conditions.iter().find(|condition| condition.type_ == "Progressing"));
     first.map(|condition| (condition.reason.clone(), condition.message.clone())).unwrap_or_default()
+}
+
+/// The ratio over the primaries that have reported.
+fn compression_ratio(view: &View<'_>, ring: &Ring) -> String {
+    let primaries = || ring.shards.values().filter_map(|shard| view.observed.statuses.get(&shard.primary.member));
+    let compressed: CompressionUse = primaries().flat_map(|status| status.compression.values().copied()).sum();
+    compressed.ratio(primaries().map(|status| status.used_bytes).fold(0, u64::saturating_add))
 }
 
 /// The status of a resource with an invalid spec.

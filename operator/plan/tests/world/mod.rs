@@ -508,6 +508,7 @@ impl World {
             room_bytes: self.reports_capacity.then(|| self.data_capacity(id)),
             rates: None,
             hit_curves: Default::default(),
+            compression: Default::default(),
             storage: self.storage_status(id),
         }
     }
