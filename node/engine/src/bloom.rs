@@ -7,7 +7,7 @@
 use crate::keyspace::sip;
 
 /// The last byte is the version of the layout.
-const MAGIC: [u8; 8] = *b"RMBLOOM\x01";
+pub(crate) const MAGIC: [u8; 8] = *b"RMBLOOM\x01";
 const HEADER_BYTES: usize = 48;
 const LAYER_HEADER_BYTES: usize = 32;
 /// This limit and `HASHES_MAX` bound the work per item, even if the string's headers are forged.

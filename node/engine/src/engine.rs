@@ -10,6 +10,7 @@ mod buckets;
 mod cas;
 mod check;
 mod cold_load;
+mod compression;
 mod config;
 mod copy_budget;
 mod count;
@@ -72,6 +73,7 @@ pub(crate) use cas::ItemKind;
 pub use check::{CheckCursor, Comparison, Probe};
 use cold_load::ColdStubs;
 pub use cold_load::ReadAhead;
+pub use compression::{Compression, Compressor};
 pub use config::EngineConfig;
 pub(crate) use copy_budget::CopyBudget;
 pub use count::RemovalCounts;
@@ -202,6 +204,7 @@ pub struct Engine {
     pub hit_curves: HitCurves,
     pub script_caches: ScriptCaches,
     pub libraries: Libraries,
+    pub compression: Compression,
     /// Keys with blocked requests that could not be served yet and must be retried.
     waiter_retries: blocking::Retries,
     /// How many requests have blocked so far. The count orders the waiters in their queues.
@@ -259,6 +262,7 @@ impl Engine {
             hit_curves: HitCurves::default(),
             script_caches: ScriptCaches::default(),
             libraries: Libraries::default(),
+            compression: Compression::default(),
             waiter_retries: blocking::Retries::default(),
             waiter_arrivals: AtomicU64::new(0),
             refills,

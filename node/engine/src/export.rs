@@ -7,15 +7,17 @@
 mod large;
 mod summary;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use ringmaster_ring::{Database, Ring, Slot, SlotRange};
 use serde::{Deserialize, Serialize};
 pub use summary::{Affected, ExportError, ExportedLibrary, Loss, Summary};
 
+use crate::dictionary::{Compressed, Dictionary};
 use crate::engine::{Engine, Fetches, LaneGuard};
 use crate::keyspace::{
-    Entry, Eviction, Extension, Key, Kind, Lane, LaneShared, Locator, Tokens, ValueRef, describe_cold, lane_of,
+    Cold, Entry, Eviction, Extension, Key, Kind, Lane, LaneShared, Locator, Tokens, ValueRef, describe_cold, lane_of,
     with_value,
 };
 use crate::rdb::write::{self, Offset, Piece};
@@ -118,6 +120,7 @@ struct ColdKey {
     db: Database,
     name: Box<[u8]>,
     kind: Kind,
+    dictionary: Option<Arc<Dictionary>>,
     expires_at: Option<UnixMs>,
     locator: Locator,
 }
@@ -144,17 +147,18 @@ impl<'a> Export<'a> {
                 continue;
             };
             // Compact values expand when they are encoded.
-            let expanded_bytes = entry.bytes_at_level_13();
+            let expanded_bytes = entry.bytes_at_level_13() + entry.compressed().map_or(0, Compressed::len);
             bytes += expanded_bytes;
             if let Some(locator) = entry.cold().map(|cold| cold.locator().clone()) {
                 bytes += locator.len as usize;
                 self.summary.count_extension(entry);
                 let (db, name, expires_at) = (entry.db(), entry.key().into(), entry.expires_at());
-                cold.push(ColdKey { db, name, kind: value.kind(), expires_at, locator });
+                let dictionary = entry.cold().and_then(Cold::dictionary);
+                cold.push(ColdKey { db, name, kind: value.kind(), dictionary, expires_at, locator });
             } else if expanded_bytes > LARGE_KEY_BYTES {
                 large.push((entry.db(), entry.key().to_vec(), entry.bytes()));
             } else {
-                self.write_piece(entry, value, Piece::whole(version));
+                self.write_piece(entry, value, Piece::whole(version))?;
             }
         }
         drop(lane);
@@ -184,7 +188,11 @@ impl<'a> Export<'a> {
     }
 
     /// Writes one piece of the entry's value. Returns the offset of the next piece, if there is one.
-    fn write_piece(&mut self, entry: &Entry, value: ValueRef<'_>, piece: Piece) -> Option<Offset> {
+    fn write_piece(&mut self, entry: &Entry, value: ValueRef<'_>, piece: Piece) -> Result<Option<Offset>, ExportError> {
+        value.with_plain(|value| self.write_plain_piece(entry, value, piece)).map_err(|_| ExportError::Unreadable)
+    }
+
+    fn write_plain_piece(&mut self, entry: &Entry, value: ValueRef<'_>, piece: Piece) -> Option<Offset> {
         if piece.from == 0 {
             self.begin_entry(entry, value, piece.version);
         }
@@ -218,14 +226,21 @@ impl<'a> Export<'a> {
         let (fetches, mut lane) = (Fetches::default(), self.private_lane());
         keys.iter().for_each(|key| self.engine.tier.fetch_for_scan(&key.locator, &fetches));
         fetches.wait(Duration::MAX);
-        for ColdKey { db, name, kind, expires_at, locator } in &keys {
+        for ColdKey { db, name, kind, dictionary, expires_at, locator } in &keys {
             let (key, mut fits) = (Key::new(self.engine.seed, *db, name), true);
             let payload = fetches.payload(locator).map_err(|_| ExportError::Unreadable)?;
-            let described = describe_cold((*kind, &payload), *expires_at, Extension::default(), |change| {
-                fits &= lane.apply(&key, &change, UnixMs(0)).is_ok();
-            });
+            let plain = dictionary.as_ref().map(|dictionary| Compressed { dictionary, bytes: &payload }.decompress());
+            let plain = plain.transpose().map_err(|_| ExportError::Unreadable)?;
+            let described = describe_cold(
+                (*kind, None, plain.as_deref().unwrap_or(&payload)),
+                *expires_at,
+                Extension::default(),
+                |change| {
+                    fits &= lane.apply(&key, &change, UnixMs(0)).is_ok();
+                },
+            );
             let entry = described.and(lane.entry(&key)).filter(|_| fits).ok_or(ExportError::Unreadable)?;
-            self.write_piece(entry, entry.value(), Piece::whole(version));
+            self.write_piece(entry, entry.value(), Piece::whole(version))?;
         }
         Ok(())
     }

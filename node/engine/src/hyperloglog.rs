@@ -19,7 +19,7 @@ mod registers;
 pub(crate) use patches::Patches;
 pub(crate) use registers::Registers;
 
-const MAGIC: &[u8; 4] = b"HYLL";
+pub(crate) const MAGIC: &[u8; 4] = b"HYLL";
 const HEADER_BYTES: usize = 16;
 const INDEX_BITS: u32 = 14;
 /// How many bits of a hash are left for a register's rank.

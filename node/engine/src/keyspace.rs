@@ -46,8 +46,8 @@ mod watches;
 
 pub(crate) use buckets::{ELEMENT_BYTES, is_bucket};
 pub use change::KeyEvent;
+pub(crate) use cold::{Cold, SampleTotals, TierCandidate, describe_cold};
 pub use cold::{Locator, OutgoingValue, Segment};
-pub(crate) use cold::{SampleTotals, TierCandidate, describe_cold};
 pub(crate) use databases::swapped;
 pub use defrag::DefragPass;
 pub(crate) use entry::Entry;

@@ -188,7 +188,7 @@ impl Engine {
 
     /// Like [`scan_chunk`](Self::scan_chunk), for a range of slots that migrates to another shard. The scan starts at
     /// [`Cursor::after_slots`], and reaches [`Cursor::end`] where the range ends. The first chunk also contains the
-    /// scripts and functions, because clients expect to find them at every shard.
+    /// dictionaries, and the scripts and functions, which clients expect to find at every shard.
     pub fn scan_slots(
         &self,
         slots: &SlotRange,
@@ -225,9 +225,10 @@ impl Engine {
         let at = self.log().end();
         self.adjust(only, &mut cursor, &mut sent, at.seq)?;
         let mut chunk = Chunk::new(self, bytes_max);
-        // Scripts and libraries belong to no slot, and are sent first. They change before their record is appended, so
-        // each change is in this chunk or in a later record.
+        // Dictionaries, scripts and libraries belong to no slot, and are sent first. They change before their record is
+        // appended, so each change is in this chunk or in a later record.
         if cursor == start {
+            lane.dictionaries.describe().for_each(|(owner, add)| chunk.writer.push(&Effect::Dictionary(owner, add)));
             self.script_caches.describe(|effect| chunk.writer.push(effect));
             self.libraries.describe().for_each(|change| chunk.writer.push(&Effect::Libraries { change: &change }));
         }
@@ -389,10 +390,14 @@ impl Chunk {
         self.entries += 1;
         let full_at = self.bytes_max.saturating_sub(self.cold_bytes);
         let mut scan = ValueScan { entry, seed: self.seed, writer: &mut self.writer, full_at };
-        let rest = with_value!(entry.value(), value => value.scan_value(from, &mut scan), cold => {
-            // A cold value is sent whole, and replaces any parts of it that the receiver has.
-            self.cold_bytes += cold.locator().len as usize;
-            self.cold.push(ColdEntry::new(entry, cold.locator().clone()));
+        let rest = with_value!(entry.value(), value => value.scan_value(from, &mut scan), _ => {
+            // A cold or compressed value is sent whole, and replaces any parts of it that the receiver has.
+            if let Some(cold) = entry.cold() {
+                self.cold_bytes += cold.locator().len as usize;
+                self.cold.push(ColdEntry::new(entry, cold));
+            } else {
+                entry.describe(|change| self.writer.push(&Effect::Keyed { db: entry.db(), key: entry.key(), change }));
+            }
             None
         });
         if let (None, Some(now)) = (&rest, self.usage_at) {

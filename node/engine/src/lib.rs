@@ -19,6 +19,7 @@
 
 mod bloom;
 mod commands;
+mod dictionary;
 mod engine;
 pub mod export;
 mod hyperloglog;
@@ -53,6 +54,7 @@ pub use engine::{
 };
 pub use engine::{CheckCursor, Comparison, Probe};
 pub use engine::{ColdStore, Fetch, Fetches, OffloadBatch, ReadAhead, TierConfig, TierCounts, UnreadableValue};
+pub use engine::{Compression, Compressor};
 pub use engine::{Fingerprint, KeySize, SlotSize};
 pub use engine::{FollowError, FollowPiece, FollowSteps, SourcePosition, SourceProgress, SourceState};
 pub use keyspace::{

@@ -303,6 +303,11 @@ impl ShardLog {
         has_room
     }
 
+    /// Whether the slowest reader lacks over a quarter of the budget, so that background work should not add records.
+    pub fn has_slow_reader(&self) -> bool {
+        self.lock().bytes_after(self.held().all).0 > self.log_bytes_max / 4
+    }
+
     /// Whether a command was deferred since the last call, to wait for replicas to catch up. Clears the flag.
     pub fn is_awaited(&self) -> bool {
         self.is_awaited.load(Ordering::Relaxed) && self.is_awaited.swap(false, Ordering::Relaxed)
@@ -547,6 +552,16 @@ mod tests {
         assert_eq!(log.kept_after(), Seq(3), "one of them is kept for a replica in a full sync");
         assert_eq!(log.keep_for_in_sync_only(), 0);
         assert_eq!(log.kept_after(), Seq(4));
+    }
+
+    #[test]
+    fn a_reader_is_slow_while_it_lacks_a_quarter_of_the_budget() {
+        let log = ShardLog::new(1 << 20);
+        let appended = Vec::from_iter((0..300).map(|_| log.append(permit(), &framed(&[7; 1_000]))));
+        for (all, is_slow) in [(appended[0], true), (appended[100], false)] {
+            log.set_held(HeldThrough { in_sync: log.end().seq, all });
+            assert_eq!(log.has_slow_reader(), is_slow);
+        }
     }
 
     #[test]

@@ -24,6 +24,7 @@ mod writer;
 
 use ringmaster_ring::{Database, Position, RingEpoch, Seq, ShardEpoch, ShardId, Slot, SlotRange};
 
+use crate::dictionary::{DictionaryChange, DictionaryId, Frame, Owner};
 use crate::keyspace::{Extension, Marks, StreamChange, Tag, UsageHint, UsageKind};
 use crate::time::UnixMs;
 
@@ -55,6 +56,18 @@ pub(crate) enum Change<'a> {
         value: &'a [u8],
         expires_at: Option<UnixMs>,
         extension: Extension<'a>,
+    },
+    /// Like `PutExtended`, for a compressed string. This and `Recompress` require
+    /// [`Feature::Compression`](ringmaster_ring::Feature::Compression).
+    PutCompressed {
+        frame: Frame<'a>,
+        expires_at: Option<UnixMs>,
+        extension: Extension<'a>,
+    },
+    /// Stores a string in another form: with this dictionary, or plain. No client can observe that.
+    Recompress {
+        dictionary: Option<DictionaryId>,
+        bytes: &'a [u8],
     },
     /// Sets a string's memcached metadata: its flags, stale bit and CAS value.
     Mark {
@@ -134,6 +147,16 @@ impl<'a> Change<'a> {
         }
     }
 
+    /// Whether it sets the key to a string, whatever the key held before.
+    pub(crate) fn is_put(&self) -> bool {
+        matches!(self, Self::Put { .. } | Self::PutExtended { .. } | Self::PutCompressed { .. })
+    }
+
+    /// Whether clients can tell that the change was made.
+    pub(crate) fn is_observable(&self) -> bool {
+        !matches!(self, Self::Recompress { .. })
+    }
+
     /// Whether it adds or sets an element of a hash, set, sorted set or list.
     pub(crate) fn adds_element(&self) -> bool {
         matches!(self, Self::HashSet { .. } | Self::SetAdd { .. } | Self::ZSet { .. } | Self::ListInsert { .. })
@@ -197,6 +220,8 @@ pub(crate) enum Effect<'a> {
     Libraries {
         change: &'a [u8],
     },
+    /// Requires [`Feature::Compression`](ringmaster_ring::Feature::Compression).
+    Dictionary(Owner, DictionaryChange<'a>),
     /// Deletes the keys of these slots, in one database or in all. It replaces `Flush` when the member holds slots that
     /// its shard does not own.
     FlushSlots {
@@ -241,6 +266,10 @@ pub enum BadRecord {
     OutOfSequence { first: u64, end: u64 },
     #[error("a record does not fit the data it changes")]
     Diverged,
+    #[error("a compression dictionary is damaged or missing")]
+    Dictionary,
+    #[error("a compressed value is damaged")]
+    Compressed,
     /// Nothing is wrong with the record itself.
     #[error("a record builds on a value that cannot be read from the disk tier")]
     Unreadable,
@@ -283,6 +312,11 @@ mod op {
     pub(super) const COPY: u8 = 26;
     pub(super) const SWAP: u8 = 27;
     pub(super) const Z_DEL_RANGE: u8 = 28;
+    /// These four require `Feature::Compression`. A dictionary's ID has eight bytes, and 0 stands for none.
+    pub(super) const PUT_COMPRESSED: u8 = 29;
+    pub(super) const RECOMPRESS: u8 = 30;
+    pub(super) const ADD_DICTIONARY: u8 = 31;
+    pub(super) const DROP_DICTIONARY: u8 = 32;
     pub(super) const SCRIPT: u8 = 64;
     pub(super) const PINNED_SCRIPT: u8 = 65;
     pub(super) const FLUSH_SCRIPTS: u8 = 66;
@@ -388,6 +422,7 @@ impl<'a> Effects<'a> {
                 let mut take = || take_database(rest).filter(|db| db.bucket().is_none()).ok_or(BadRecord::Short);
                 return Ok(Effect::Swap([take()?, take()?]));
             }
+            op::ADD_DICTIONARY | op::DROP_DICTIONARY => return read_dictionary(tagged, rest).ok_or(BadRecord::Short),
             op::FLUSH_SLOTS..=op::FLUSH_TAG => return read_slot_effect(tagged, rest).ok_or(BadRecord::Short),
             _ => {}
         }
@@ -426,6 +461,17 @@ fn read_hint(rest: &mut &[u8]) -> Option<UsageHint> {
     Some(UsageHint { kind, count: take_u8(rest)?, idle_ticks: take_varint(rest)? })
 }
 
+fn read_dictionary<'a>(op: u8, rest: &mut &'a [u8]) -> Option<Effect<'a>> {
+    let owner = Owner::of(take_database(rest)?);
+    let change = match op {
+        op::ADD_DICTIONARY => {
+            DictionaryChange::Add { trained_at: UnixMs(take_varint(rest)?), content: take_bytes(rest)? }
+        }
+        _ => DictionaryChange::Drop(DictionaryId(take_u64(rest)?)),
+    };
+    Some(Effect::Dictionary(owner, change))
+}
+
 /// Reads an effect on whole slots. `None` if the bytes end early or a slot number is invalid.
 fn read_slot_effect(op: u8, rest: &mut &[u8]) -> Option<Effect<'static>> {
     Some(match op {
@@ -462,6 +508,15 @@ fn read_change<'a>(op: u8, rest: &mut &'a [u8]) -> Result<Option<Change<'a>>, Ba
                 let expires_at = take_varint(rest)?.checked_sub(1).map(UnixMs);
                 let extension = Extension::read(take_bytes(rest)?)?;
                 Change::PutExtended { value: take_bytes(rest)?, expires_at, extension }
+            }
+            op::PUT_COMPRESSED => Change::PutCompressed {
+                expires_at: take_varint(rest)?.checked_sub(1).map(UnixMs),
+                extension: Extension::read(take_bytes(rest)?)?,
+                frame: Frame { dictionary: DictionaryId(take_u64(rest)?), bytes: take_bytes(rest)? },
+            },
+            op::RECOMPRESS => {
+                let dictionary = Some(take_u64(rest)?).filter(|id| *id != 0).map(DictionaryId);
+                Change::Recompress { dictionary, bytes: take_bytes(rest)? }
             }
             op::MARK => Change::Mark { marks: Extension::read(take_bytes(rest)?)?.marks },
             op::SPLICE => Change::Splice { offset: take_varint(rest)?, bytes: take_bytes(rest)? },

@@ -1,9 +1,13 @@
 //! Bitmap commands, which treat a string as an array of bits. Bit 0 is the most significant bit of the first byte.
 
+use std::borrow::Cow;
+
 use super::options::{byte_range, clamped_byte_range, int, is};
 use super::{CommandError, CommandResult};
+use crate::dictionary::Compressed;
 use crate::engine::Txn;
 use crate::keyspace::{Key, STRING_BYTES_MAX};
+use crate::log::LONG_RECORD_BYTES;
 use crate::record::Change;
 use crate::resp::{ReplyBuf, parse_int};
 use crate::simd::vectorized;
@@ -12,7 +16,7 @@ use crate::simd::vectorized;
 fn with_string<R>(txn: &mut Txn<'_>, key: &Key<'_>, read: impl FnOnce(&[u8]) -> R) -> Result<R, CommandError> {
     match txn.entry(key) {
         None => Ok(read(&[])),
-        Some(entry) => entry.value().with_string(read).ok_or(CommandError::WrongType),
+        Some(entry) => Ok(entry.value().with_string(read)?),
     }
 }
 
@@ -264,15 +268,23 @@ pub(crate) fn bitop(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
         let name = String::from_utf8_lossy(name).to_ascii_uppercase();
         return Err(CommandError::Formatted(format!("ERR BITOP {name} must be called with at least two source keys.")));
     }
-    let mut len = 0;
+    let (mut len, mut decompressed_bytes) = (0, 0);
     for key in keys {
         let key = txn.key(key);
         txn.count_next_lookup();
-        len = len.max(with_string(txn, &key, <[u8]>::len)?);
+        if let Some(entry) = txn.entry(&key) {
+            len = len.max(entry.value().string_len().ok_or(CommandError::WrongType)?);
+            decompressed_bytes += entry.compressed().map_or(0, Compressed::len);
+        }
+    }
+    txn.check_copies(decompressed_bytes)?;
+    if decompressed_bytes > LONG_RECORD_BYTES && txn.engine.lacks_memory_for_copies(decompressed_bytes) {
+        return Err(CommandError::OutOfMemory);
     }
     txn.reserve_record(len)?;
-    let source = |key: &&[u8]| txn.peek(&txn.key(key)).and_then(|entry| entry.value().string()).unwrap_or_default();
-    let sources: Vec<&[u8]> = keys.iter().map(source).collect();
+    let source = |key: &&[u8]| txn.peek(&txn.key(key)).map_or(Ok(Cow::default()), |entry| entry.value().string());
+    let sources: Vec<Cow<'_, [u8]>> = keys.iter().map(source).collect::<Result<_, _>>()?;
+    let sources: Vec<&[u8]> = sources.iter().map(AsRef::as_ref).collect();
     let (first, others) = sources.split_first().ok_or(CommandError::Syntax)?;
     let result = vectorized(
         #[inline(always)]

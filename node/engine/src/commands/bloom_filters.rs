@@ -177,7 +177,7 @@ fn add(txn: &mut Txn<'_>, key: &Key<'_>, filter: &mut Filter, item: &[u8]) -> Re
 }
 
 fn read(txn: &mut Txn<'_>, key: &Key<'_>) -> Result<Option<Filter>, CommandError> {
-    let filter = |entry: &Entry| entry.value().with_string(Filter::read).flatten().ok_or(CommandError::WrongType);
+    let filter = |entry: &Entry| entry.value().with_string(Filter::read)?.ok_or(CommandError::WrongType);
     txn.entry(key).map(filter).transpose()
 }
 

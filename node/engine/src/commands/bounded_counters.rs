@@ -1,10 +1,12 @@
 //! INCREX: an increment with optional bounds and an expiry, for rate limiters.
 
+use std::borrow::Cow;
+
 use super::expiry::ExpiryOption;
 use super::options::{float, int, is};
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
-use crate::keyspace::Entry;
+use crate::keyspace::{Entry, StringError};
 use crate::record::Change;
 use crate::resp::{ReplyBuf, fixed_add, parse_double, parse_int};
 
@@ -20,7 +22,11 @@ pub(crate) fn increx(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let key = txn.key(key);
     let entry = txn.entry(&key);
     let keeps_expiry = options.keeps_expiry && entry.and_then(Entry::expires_at).is_some();
-    let old = entry.map_or(Some(&b"0"[..]), |entry| entry.value().string());
+    let old = match entry.map_or(Ok(Cow::Borrowed(&b"0"[..])), |entry| entry.value().string()) {
+        Err(StringError::WrongType) => None,
+        old => Some(old?),
+    };
+    let old = old.as_deref();
     let sum = if options.is_float { options.add_float(old, reply)? } else { options.add_integer(old, reply)? };
     match (sum, expiry.filter(|_| !keeps_expiry)) {
         (None, _) => txn.void_tokens(&key),

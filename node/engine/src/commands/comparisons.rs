@@ -46,7 +46,7 @@ pub(crate) fn digest(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let key = txn.key(key);
     match txn.entry(&key) {
         None => reply.null(),
-        Some(entry) => reply.bulk(entry.value().with_string(digest_of).ok_or(CommandError::WrongType)?.as_bytes()),
+        Some(entry) => reply.bulk(entry.value().with_string(digest_of)?.as_bytes()),
     }
     Ok(())
 }
@@ -60,8 +60,9 @@ pub(crate) fn delex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     let holds = match (condition, txn.peek(&key)) {
         ([], _) | ([_, _], None) => true,
         ([word, operand], Some(entry)) => {
-            let value = entry.value().string().ok_or(NOT_STRING)?;
-            Comparison::parse(word, operand).ok_or(BAD_CONDITION)?.holds_for(Some(value))?
+            entry.value().string_len().ok_or(NOT_STRING)?;
+            let value = entry.value().string()?;
+            Comparison::parse(word, operand).ok_or(BAD_CONDITION)?.holds_for(Some(&value))?
         }
         _ => return Err(CommandError::Arity("delex")),
     };

@@ -19,7 +19,8 @@ pub(crate) fn dump(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     };
     // A payload can be many times as large as a compact value. Beyond twice its size, there must be memory for it.
     let bytes_max = entry.bytes().saturating_mul(2).max(txn.engine.buffer_bytes_max());
-    reply.bulk(&rdb::dump_within(entry.value(), bytes_max).ok_or(CommandError::OutOfMemory)?);
+    let payload = entry.value().with_plain(|value| rdb::dump_within(value, bytes_max));
+    reply.bulk(&payload.map_err(|_| CommandError::Damaged)?.ok_or(CommandError::OutOfMemory)?);
     Ok(())
 }
 

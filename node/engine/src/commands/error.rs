@@ -1,5 +1,6 @@
 //! The errors of commands. The texts are the same as in Redis, because clients and test suites match on them.
 
+use crate::keyspace::StringError;
 use crate::resp::{OUT_OF_MEMORY, STRING_TOO_LONG};
 use crate::table::SubcommandError;
 
@@ -83,10 +84,21 @@ pub(crate) enum CommandError {
     BucketDeleted,
     #[error("IOERR the value cannot be read from the disk tier: see the status of the cluster")]
     Unreadable,
+    #[error("IOERR the compressed value is damaged: delete the key, or write it again")]
+    Damaged,
     /// An error that only one command uses, with a message that is built at run time.
     #[error("{0}")]
     Formatted(String),
     /// An error that only one command uses, with a fixed message.
     #[error("{0}")]
     Other(&'static str),
+}
+
+impl From<StringError> for CommandError {
+    fn from(error: StringError) -> Self {
+        match error {
+            StringError::WrongType => Self::WrongType,
+            StringError::Damaged => Self::Damaged,
+        }
+    }
 }

@@ -4,7 +4,7 @@
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
 use crate::hyperloglog::{Corrupt, HyperLogLog, Patches, Registers, View};
-use crate::keyspace::Key;
+use crate::keyspace::{Key, ValueRef};
 use crate::record::Change;
 use crate::resp::ReplyBuf;
 
@@ -87,18 +87,23 @@ fn union(txn: &mut Txn<'_>, keys: &[&[u8]]) -> Result<(Registers, bool), Command
 
 fn read<'t>(txn: &'t mut Txn<'_>, key: &Key<'_>) -> Result<Option<View<'t>>, CommandError> {
     let Some(entry) = txn.entry(key) else { return Ok(None) };
-    let bytes = entry.value().string().ok_or(CommandError::WrongType)?;
+    let bytes = match entry.value() {
+        ValueRef::String(bytes) => bytes,
+        // A HyperLogLog is never compressed.
+        ValueRef::Compressed(_) => &[],
+        _ => return Err(CommandError::WrongType),
+    };
     View::new(bytes).map(Some).ok_or(CommandError::Other("WRONGTYPE Key is not a valid HyperLogLog string value."))
 }
 
 /// Stores `after`. If the length is unchanged, records only the bytes that differ.
 fn write(txn: &mut Txn<'_>, key: &Key<'_>, after: &HyperLogLog) {
     let after = after.as_bytes();
-    let before = txn.peek(key).and_then(|entry| entry.value().string());
+    let before = txn.peek(key).and_then(|entry| entry.value().string().ok());
     let Some(before) = before.filter(|before| before.len() == after.len()) else {
         return txn.replace_string(key, after);
     };
-    let patches = Patches::between(before, after);
+    let patches = Patches::between(&before, after);
     if patches.is_empty() {
         // PFMERGE may add nothing, but clients that watch the key must still see a change.
         txn.apply(key, &Change::Splice { offset: 0, bytes: after.get(..1).unwrap_or_default() });

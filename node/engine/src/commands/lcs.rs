@@ -3,7 +3,7 @@
 use super::options::{int, is};
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
-use crate::keyspace::{Entry, ValueRef};
+use crate::keyspace::{Entry, Kind};
 use crate::resp::ReplyBuf;
 
 #[derive(Debug, Default)]
@@ -53,7 +53,7 @@ fn text_of_key(txn: &mut Txn<'_>, name: &[u8]) -> Result<Vec<u8>, CommandError> 
     txn.count_next_lookup();
     match txn.entry(&key).map(Entry::value) {
         None => Ok(Vec::new()),
-        Some(ValueRef::String(text)) => Ok(text.to_vec()),
+        Some(value) if value.kind() == Kind::String => Ok(value.string()?.into_owned()),
         Some(_) => Err(CommandError::Other("ERR The specified keys must contain string values")),
     }
 }

@@ -28,8 +28,7 @@ pub(crate) fn memcached(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf)
     let [name, key, line, rest @ ..] = args else { return Err(CommandError::Syntax) };
     // Fast path for the most common request, which needs no parsing and only one key lookup.
     if *line == b"get" && rest.is_empty() && is(name, "mc.get") {
-        read::plain_get(txn, &txn.key(key), reply);
-        return Ok(());
+        return read::plain_get(txn, &txn.key(key), reply);
     }
     if *line == LISTING_LINE && is(name, "mc.get") {
         return read::list(txn, &txn.key(key), reply);
@@ -73,7 +72,7 @@ struct Item {
 impl Item {
     fn find(txn: &Txn<'_>, key: &Key<'_>) -> Result<Option<Self>, CommandError> {
         let Some(entry) = txn.peek(key) else { return Ok(None) };
-        let len = entry.value().with_string(<[u8]>::len).ok_or(CommandError::WrongType)?;
+        let len = entry.value().string_len().ok_or(CommandError::WrongType)?;
         let Extension { marks, tags } = entry.extension();
         Ok(Some(Self { marks, expires_at: entry.expires_at(), len, has_tags: !tags.is_empty() }))
     }

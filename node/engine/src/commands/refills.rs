@@ -23,7 +23,7 @@ pub(super) fn getex_fill(txn: &mut Txn<'_>, key: &[u8], options: &[&[u8]], reply
             (true, false)
         }
         Some(entry) => {
-            entry.value().with_string(|value| reply.bulk(value)).ok_or(CommandError::WrongType)?;
+            entry.value().with_string(|value| reply.bulk(value))?;
             (false, entry.expires_at().is_some_and(|at| at.0.saturating_sub(now_ms) < below_ms))
         }
     };

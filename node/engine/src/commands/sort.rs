@@ -60,25 +60,27 @@ impl<'a> Pattern<'a> {
         home: Option<Slot>,
         element: &[u8],
         read: impl FnOnce(Option<&[u8]>) -> R,
-    ) -> R {
+    ) -> Result<R, CommandError> {
         let (prefix, suffix, field) = match self {
-            Self::Element => return read(Some(element)),
-            Self::NoKey => return read(None),
+            Self::Element => return Ok(read(Some(element))),
+            Self::NoKey => return Ok(read(None)),
             Self::Key { prefix, suffix, field } => (prefix, suffix, field),
         };
         let name = [prefix, element, suffix].concat();
         // Check the slot again, because an element can contain a `}` that closes a hash tag opened by the pattern.
         if home.is_some_and(|home| home != Slot::of_key(&name)) {
-            return read(None);
+            return Ok(read(None));
         }
         let (key, seed, now) = (txn.key(&name), txn.engine.seed, txn.now);
         txn.count_next_lookup();
         let value = match (txn.entry(&key).map(Entry::value), field) {
-            (Some(ValueRef::String(value)), None) => Some(Item::Bytes(value)),
+            (Some(value @ (ValueRef::String(_) | ValueRef::Compressed(_))), None) => {
+                return Ok(read(Some(&value.string()?)));
+            }
             (Some(ValueRef::Hash(hash)), Some(field)) => hash.at(now).get(seed, field),
             _ => None,
         };
-        read(value.map(Item::text).as_deref())
+        Ok(read(value.map(Item::text).as_deref()))
     }
 }
 
@@ -228,15 +230,16 @@ fn sort_elements(txn: &mut Txn<'_>, args: &[&[u8]], may_store: bool, reply: &mut
     let Some(to) = options.store else {
         reply.array(elements.len() * options.get.len().max(1));
         for (pattern, element) in values {
-            pattern.with_value(txn, options.home, element, |value| match value {
+            let replied = pattern.with_value(txn, options.home, element, |value| match value {
                 Some(value) => reply.bulk(value),
                 None => reply.null(),
             });
+            replied.unwrap_or_else(|error| reply.error(&error.to_string()));
         }
         return Ok(());
     };
     let values = values.map(|(pattern, element)| {
-        pattern.with_value(txn, options.home, element, |value| budget.copy(value.unwrap_or_default()))
+        pattern.with_value(txn, options.home, element, |value| budget.copy(value.unwrap_or_default()))?
     });
     let values: Vec<Vec<u8>> = if options.get.is_empty() { elements } else { values.collect::<Result<_, _>>()? };
     // In the replication record, each value also needs an operation code, an index and a length.
@@ -265,7 +268,7 @@ fn sort_by_options(
         let mut weighted: Vec<(Option<Vec<u8>>, Vec<u8>)> = Vec::with_capacity(elements.len());
         for element in std::mem::take(elements) {
             let copy = |weight: Option<&[u8]>| weight.map(|weight| budget.copy(weight)).transpose();
-            weighted.push((by.with_value(txn, options.home, &element, copy)?, element));
+            weighted.push((by.with_value(txn, options.home, &element, copy)??, element));
         }
         // Elements without a weight come first. The sort is stable, so equal weights keep their order.
         weighted.sort_by(|(a, _), (b, _)| directed(a.cmp(b)));
@@ -277,7 +280,7 @@ fn sort_by_options(
     for element in std::mem::take(elements) {
         // A number ends at the first NUL byte, as C strings do in Redis.
         let number = |text: &[u8]| parse_double(text.split(|byte| *byte == 0).next().unwrap_or_default());
-        let weight = by.with_value(txn, options.home, &element, |weight| weight.map_or(Some(0.0), number));
+        let weight = by.with_value(txn, options.home, &element, |weight| weight.map_or(Some(0.0), number))?;
         let weight = weight.ok_or_else(|| not_a_number.clone())?;
         weighted.push((weight, element));
     }

@@ -6,7 +6,7 @@ use super::options::{Words, byte_range, int, is};
 use super::refills::getex_fill;
 use super::{CommandError, CommandResult};
 use crate::engine::{Token, Txn};
-use crate::keyspace::{Entry, Extension, Key, Tag, ValueRef, tag_of};
+use crate::keyspace::{Entry, Extension, Key, Tag, tag_of};
 use crate::record::Change;
 use crate::resp::{ReplyBuf, fixed_add, parse_double, parse_int, write_int};
 use crate::time::UnixMs;
@@ -40,8 +40,8 @@ pub(crate) fn set(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> Co
         Some(Condition::Absent) => txn.peek(&key).is_none(),
         Some(Condition::Present) => txn.peek(&key).is_some(),
         Some(Condition::Comparison(comparison)) => {
-            let old = txn.peek(&key).map(|entry| entry.value().string().ok_or(CommandError::WrongType));
-            comparison.holds_for(old.transpose()?)?
+            let old = txn.peek(&key).map(|entry| entry.value().string());
+            comparison.holds_for(old.transpose()?.as_deref())?
         }
         Some(Condition::Token(token)) => txn.admit_tagged_refill(&key, token, &options.tags),
     };
@@ -146,8 +146,10 @@ pub(crate) fn mget(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     for key in keys {
         let key = txn.key(key);
         txn.count_next_lookup();
-        if txn.entry(&key).is_none_or(|entry| reply_value(entry, reply).is_err()) {
-            reply.null();
+        match txn.entry(&key).map(|entry| reply_value(entry, reply)) {
+            Some(Ok(())) => {}
+            None | Some(Err(CommandError::WrongType)) => reply.null(),
+            Some(Err(error)) => reply.error(&error.to_string()),
         }
     }
     Ok(())
@@ -214,7 +216,7 @@ pub(crate) fn delifeq(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
     let key = txn.key(key);
     let is_equal = match txn.entry(&key) {
         None => false,
-        Some(entry) => entry.value().with_string(|value| value == *expected).ok_or(CommandError::WrongType)?,
+        Some(entry) => entry.value().with_string(|value| value == *expected)?,
     };
     if is_equal {
         txn.apply(&key, &Change::Del);
@@ -251,7 +253,7 @@ pub(crate) fn incrbyfloat(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
     let key = txn.key(key);
     let old = match txn.entry(&key) {
         None => b"0".to_vec(),
-        Some(entry) => entry.value().with_string(<[u8]>::to_vec).ok_or(CommandError::WrongType)?,
+        Some(entry) => entry.value().string()?.into_owned(),
     };
     if parse_double(&old).is_none() || parse_double(by).is_none() {
         return Err(CommandError::NotFloat);
@@ -296,13 +298,13 @@ pub(crate) fn getrange(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) 
         return Ok(());
     };
     let part = |bytes: &[u8]| reply.bulk(bytes.get(byte_range(start, end, bytes.len())).unwrap_or_default());
-    entry.value().with_string(part).ok_or(CommandError::WrongType)
+    Ok(entry.value().with_string(part)?)
 }
 
 pub(crate) fn strlen(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key] = args else { return Err(CommandError::Syntax) };
     let key = txn.key(key);
-    reply.count(string_len(txn, &key)?);
+    reply.count(txn.entry(&key).map_or(Some(0), |entry| entry.value().string_len()).ok_or(CommandError::WrongType)?);
     Ok(())
 }
 
@@ -394,10 +396,7 @@ fn add(txn: &mut Txn<'_>, key: &[u8], by: i64, reply: &mut ReplyBuf) -> CommandR
     let (old, expires_at, is_plain) = match txn.entry(&key) {
         None => (0, None, true),
         Some(entry) => {
-            let old = match entry.value() {
-                ValueRef::String(bytes) => parse_int(bytes).ok_or(CommandError::NotInteger)?,
-                _ => return Err(CommandError::WrongType),
-            };
+            let old = entry.value().with_string(parse_int)?.ok_or(CommandError::NotInteger)?;
             (old, entry.expires_at(), entry.extension().is_empty())
         }
     };
@@ -434,14 +433,17 @@ fn reply_string(txn: &mut Txn<'_>, key: &Key<'_>, reply: &mut ReplyBuf) -> Comma
 fn reply_value(entry: &Entry, reply: &mut ReplyBuf) -> CommandResult {
     match entry.long_string() {
         Some(long) => reply.bulk_shared(long),
-        None => reply.bulk(entry.value().string().ok_or(CommandError::WrongType)?),
+        // Nobody will get the reply, so it is not worth decompressing more values.
+        None if entry.compressed().is_some() && reply.is_too_long() => {}
+        None => reply.bulk(&entry.value().string()?),
     }
     Ok(())
 }
 
+/// The length of a string that is about to be changed in place. Fails if it cannot be decompressed.
 fn string_len(txn: &mut Txn<'_>, key: &Key<'_>) -> Result<usize, CommandError> {
     match txn.entry(key) {
         None => Ok(0),
-        Some(entry) => entry.value().with_string(<[u8]>::len).ok_or(CommandError::WrongType),
+        Some(entry) => Ok(entry.value().with_string(<[u8]>::len)?),
     }
 }

@@ -12,6 +12,7 @@ use super::memory_limits::OVERSHOOT_DIVISOR;
 use super::victims::{EvictionRequest, VictimQueue};
 use super::{Ctx, Engine, Lanes, Txn};
 use crate::commands::CommandError;
+use crate::dictionary::Owner;
 use crate::keyspace::{ELEMENT_BYTES, Eviction, Key, LANE_COUNT, is_bucket};
 use crate::log::LONG_RECORD_BYTES;
 use crate::memcached::{Counter, Counters};
@@ -159,6 +160,9 @@ impl Engine {
                 limits.memcached.reset();
                 limits.victims.reset();
                 self.hit_curves.reset(Database::from_byte(db));
+            }
+            if before > 0 && config.is_none() {
+                self.compression.retire(Owner(Some(db)));
             }
             if (1..before).contains(&bytes_max) {
                 limits.former_bytes_max.fetch_max(before, Ordering::Relaxed);
@@ -373,9 +377,9 @@ impl Txn<'_> {
             |at: Option<UnixMs>| limited(at.or(Some(UnixMs(now_ms.saturating_add(ttl_ms - jitter_ms)))));
         let mut change = *change;
         match &mut change {
-            Change::Put { expires_at, .. } | Change::PutExtended { expires_at, .. } => {
-                *expires_at = new_key_expiry(*expires_at)
-            }
+            Change::Put { expires_at, .. }
+            | Change::PutExtended { expires_at, .. }
+            | Change::PutCompressed { expires_at, .. } => *expires_at = new_key_expiry(*expires_at),
             Change::Expire { at } => *at = limited(*at),
             _ if self.peek(key).is_none() => {
                 self.apply_verbatim(key, &change);

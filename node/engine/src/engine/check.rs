@@ -179,7 +179,7 @@ fn probe_keys(seed: Seed, lane: &Lane, slot: Slot, bytes_max: usize, probe: &mut
         }
         if lane.is_flushed(entry) {
             probe.spend(0);
-        } else if value_bytes(entry) <= bytes_max || entry.may_be_cold_elsewhere() {
+        } else if value_bytes(entry) <= bytes_max || entry.may_be_cold_elsewhere() || entry.compressed().is_some() {
             probe.push(Item::WholeKey(entry.db(), entry.key()), entry.digest());
             probe.spend(entry.key().len() + value_bytes(entry));
         } else if !probe_parts(seed, entry, probe) {
@@ -245,5 +245,5 @@ fn prefetch_expected(seed: Seed, lane: &Lane, batch: &[ExpectedItem<'_>]) {
 /// About how many bytes a digest of the value reads. A string's spare capacity does not count.
 fn value_bytes(entry: &Entry) -> usize {
     // A digest reads the elements as text, which is how older members store them.
-    entry.value().string().map_or_else(|| entry.bytes_at_level_13().saturating_sub(entry.key().len()), <[u8]>::len)
+    entry.value().string_len().unwrap_or_else(|| entry.bytes_at_level_13().saturating_sub(entry.key().len()))
 }

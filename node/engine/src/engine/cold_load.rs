@@ -17,7 +17,7 @@ use ringmaster_ring::{Database, Slot};
 
 use super::{Engine, Fetches, KeyLocation, Txn, TxnCommand, UnreadableValue};
 use crate::commands::{CommandError, CommandResult};
-use crate::keyspace::{Entry, Key, Lane, lane_of};
+use crate::keyspace::{Cold, Entry, Key, Lane, lane_of};
 use crate::log::Batch;
 use crate::memcached::LISTING_LINE;
 use crate::record::{self, Effect};
@@ -251,12 +251,19 @@ impl Engine {
         Ok(())
     }
 
-    /// Calls `visit` with an entry including its value, which is read from disk if it is cold. The stored entry is
-    /// unchanged.
+    /// Calls `visit` with an entry including its plain value, which is read from disk if it is cold. The stored entry
+    /// is unchanged.
     pub(super) fn with_value<R>(&self, entry: &Entry, visit: impl FnOnce(&Entry) -> R) -> Result<R, UnreadableValue> {
-        let Some(cold) = entry.cold() else { return Ok(visit(entry)) };
-        let payload = self.tier.read_blocking(cold.locator(), BLOCKING_READ_TIMEOUT).payload(cold.locator())?;
-        Ok(visit(&entry.warmed(self.seed, &payload).ok_or(UnreadableValue)?))
+        let read = |cold: &Cold| {
+            let payload = self.tier.read_blocking(cold.locator(), BLOCKING_READ_TIMEOUT).payload(cold.locator())?;
+            entry.warmed(self.seed, &payload).ok_or(UnreadableValue)
+        };
+        let warm = entry.cold().map(read).transpose()?;
+        let entry = warm.as_ref().unwrap_or(entry);
+        let Some(compressed) = entry.compressed() else { return Ok(visit(entry)) };
+        let mut plain = entry.with_string(&compressed.decompress().map_err(|_| UnreadableValue)?);
+        plain.set_usage(entry.usage());
+        Ok(visit(&plain))
     }
 }
 

@@ -121,7 +121,8 @@ impl Engine {
 
     /// An estimate of the memory that the data and the scripts take, in bytes.
     pub fn used_bytes(&self) -> u64 {
-        self.lanes.used_bytes().saturating_add(self.script_caches.bytes()).saturating_add(self.libraries.bytes())
+        let others = [self.script_caches.bytes(), self.libraries.bytes(), self.compression.dictionary_bytes()];
+        others.into_iter().fold(self.lanes.used_bytes(), u64::saturating_add)
     }
 
     fn slot_if_owned(&self, slot: Slot) -> LaneSlots {

@@ -33,7 +33,7 @@ impl Txn<'_> {
     /// Replaces a string's memcached metadata. Its value, expiry and tags are unchanged.
     pub(crate) fn set_marks(&mut self, key: &Key<'_>, marks: Marks) -> Result<(), CommandError> {
         let entry = self.peek(key).ok_or(CommandError::NoSuchKey)?;
-        entry.value().string().ok_or(CommandError::WrongType)?;
+        entry.value().string_len().ok_or(CommandError::WrongType)?;
         if entry.marks() == marks {
             self.void_tokens(key);
             return Ok(());

@@ -22,6 +22,7 @@ impl Txn<'_> {
         };
         flushed.iter().flatten().for_each(|db| self.log_flush(*db));
         flushed.iter().for_each(|db| engine.hit_curves.record_flush(*db));
+        engine.compression.record_flush(db.or(bucket));
         let (mut own, mut has_foreign_keys) = ([LaneSlots::NONE; LANE_COUNT], self.held().count() < LANE_COUNT);
         for lane in self.all_held_mut() {
             let Some(owned) = own.get_mut(lane.number) else { continue };
@@ -63,6 +64,7 @@ impl Txn<'_> {
             self.notify_or_buffer(&KeyChange::all_keys(db, Cause::Command(self.command)));
         }
         self.engine.hit_curves.record_flush(db);
+        self.engine.compression.record_flush(db);
         let now = self.now;
         for lane in self.all_held_mut() {
             let selected = LaneSlots::of_ranges(lane.number, ranges);

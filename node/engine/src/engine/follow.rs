@@ -22,7 +22,7 @@ use super::{BadPiece, Ctx, Engine, Txn, run};
 use crate::commands::CommandError;
 use crate::keyspace::LANE_COUNT;
 use crate::permit::{Access, Permit};
-use crate::record::{BadRecord, Effect};
+use crate::record::{BadRecord, Effect, RecordWriter};
 use crate::resp::{Protocol, ReplyBuf};
 use crate::slots::{LaneSlots, SlotState};
 use crate::table::{Flags, lookup};
@@ -166,6 +166,8 @@ impl Txn<'_> {
 
     fn follow_effects(&mut self, content: &[u8]) -> Result<(), BadRecord> {
         let engine = self.engine;
+        let compressed = self.first.as_ref().and_then(|lane| engine.compression.compress_record(lane, content));
+        let content = compressed.as_ref().map_or(content, RecordWriter::content);
         let outcome = self.with_lanes(|lanes| engine.apply_effects(content, lanes, false));
         if outcome.is_err() {
             // Some effects may have been applied. Replicas receive none of them, so all data must be flushed.

@@ -17,7 +17,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use ringmaster_ring::{Database, RingEpoch, Rule, Seq, Slot, SlotRange};
 
 use super::{Ctx, Engine, ExecOutcome, LaneGuard};
-use crate::keyspace::{lane_of, prefetch_bytes};
+use crate::dictionary::DictionaryChange;
+use crate::keyspace::{LANE_COUNT, lane_of, prefetch_bytes};
 use crate::libraries::Libraries;
 use crate::log::Batch;
 use crate::permit::{Permit, WritePermit};
@@ -308,7 +309,8 @@ fn mark_and_unlock(mut lanes: Vec<LaneGuard<'_>>, mark: impl Fn(&mut LaneGuard<'
 }
 
 /// The lanes that an import's effects touch, in ascending order. There is at least one, so that [`Engine::barrier`]
-/// waits for the import. Fails if an effect concerns anything but the import's slots, scripts and functions.
+/// waits for the import. Fails if an effect concerns anything but the import's slots, scripts, functions and
+/// new dictionaries.
 fn lanes_of_import(import: &Import, contents: &[&[u8]]) -> Result<Vec<usize>, BadRecord> {
     let mut numbers = Vec::new();
     for effect in contents.iter().flat_map(|content| record::effects(content)) {
@@ -329,6 +331,7 @@ fn lanes_of_import(import: &Import, contents: &[&[u8]]) -> Result<Vec<usize>, Ba
                 numbers.extend(lanes_of(&slots));
             }
             Effect::Script { .. } | Effect::BucketScripts { .. } | Effect::Libraries { .. } => numbers.push(0),
+            Effect::Dictionary(_, DictionaryChange::Add { .. }) => numbers.extend(0..LANE_COUNT),
             _ => return Err(BadRecord::Diverged),
         }
     }

@@ -107,7 +107,7 @@ impl Engine {
     }
 
     /// Whether there is no memory for a command's temporary copies, plus a record or reply of the same size.
-    pub(super) fn lacks_memory_for_copies(&self, bytes: usize) -> bool {
+    pub(crate) fn lacks_memory_for_copies(&self, bytes: usize) -> bool {
         self.lacks_memory(2 * bytes as u64, self.log.bytes_over_budget())
     }
 

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use ringmaster_ring::{Feature, Position, Seq};
 
 use super::{Cause, Engine, GarbageBatch, KeyChange, LaneGuard, Txn};
+use crate::dictionary::Dictionaries;
 use crate::keyspace::{Garbage, Key, KeyEvent, KeyNames, LANE_COUNT, Sizing};
 use crate::permit::{Permit, WritePermit};
 use crate::record::{Change, Effect, RecordWriter};
@@ -116,6 +117,7 @@ impl Engine {
         self.slots.reset_required_ring();
         self.slots.flushed.retain(&[]);
         self.libraries.clear();
+        self.compression.replace(Dictionaries::default(), &mut lanes);
         self.hit_curves.reset_all();
         let now = self.now();
         let mut garbage = Garbage::default();

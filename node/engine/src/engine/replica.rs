@@ -136,6 +136,7 @@ impl Engine {
             match effect? {
                 Effect::Flush { db } => {
                     self.hit_curves.record_flush(db);
+                    self.compression.record_flush(db);
                     lanes.iter_mut().for_each(|lane| lane.begin_flush(db, LaneSlots::ALL, now));
                     has_deferred = true;
                     if notifies {
@@ -151,7 +152,9 @@ impl Engine {
                     }
                 }
                 Effect::Transfer(transfer) => self.apply_transfer(transfer, lanes, notifies)?,
+                Effect::Dictionary(owner, change) => self.compression.apply(owner, change, lanes)?,
                 Effect::FlushSlots { db, slots } => {
+                    self.compression.record_flush(db);
                     lanes_in_range(slots, lanes).for_each(|(lane, selected)| lane.flush(db, selected, now));
                     if notifies {
                         self.notifier.notify(&KeyChange::all_keys(db, Cause::Primary));
@@ -197,7 +200,7 @@ impl Engine {
                     }
                     // Do not replay deletions in the hit ratio simulation: a deletion may be an eviction, which a
                     // larger cache would not have needed.
-                    if !matches!(change, Change::Del) {
+                    if change.is_observable() && !matches!(change, Change::Del) {
                         self.hit_curves.record_write(&key, || lane.entry(&key), now);
                     }
                     if is_long && !lane.garbage.is_empty() {
@@ -205,7 +208,7 @@ impl Engine {
                         // may not fit.
                         drop(std::mem::take(&mut lane.garbage));
                     }
-                    if notifies {
+                    if notifies && change.is_observable() {
                         let is_deleted = lane.entry(&key).is_none();
                         let (db, key, event) = (key.db, Some(key.bytes), KeyEvent::of(&change));
                         self.notifier.notify(&KeyChange { db, key, cause: Cause::Primary, event, is_deleted });
@@ -253,7 +256,7 @@ pub(super) fn lanes_of(content: &[u8]) -> Result<Lanes, BadRecord> {
                 numbers.push(lane_of(from_db.slot_of(from)));
                 lane_of(db.slot_of(key))
             }
-            Effect::Flush { .. } | Effect::Swap(_) => {
+            Effect::Flush { .. } | Effect::Swap(_) | Effect::Dictionary(..) => {
                 numbers.extend(0..LANE_COUNT);
                 continue;
             }

@@ -8,10 +8,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use ringmaster_ring::{Database, Seq, Slot, SlotRange};
+use ringmaster_ring::{Database, Feature, Seq, Slot, SlotRange};
 
 use super::replica::lanes_of;
 use super::{Engine, SourcePosition};
+use crate::dictionary::{DictionaryChange, Owner};
 use crate::keyspace::Tag;
 use crate::libraries::Libraries;
 use crate::log::Batch;
@@ -40,6 +41,8 @@ pub enum BadPiece {
     Slot(Slot),
     #[error("it holds keys of database {0}, which needs a newer version on all members")]
     Database(u8),
+    #[error("it holds compressed values, which need a newer version on all members")]
+    Compressed,
 }
 
 impl PieceBuilder {
@@ -109,6 +112,13 @@ impl PieceBuilder {
             Effect::FlushSlots { db, slots } => self.add_flush(db, slots, None),
             Effect::EmptySlots { slots } => self.add_flush(None, slots, None),
             Effect::FlushTag { db, tag, slots } => self.add_flush(Some(db), slots, Some(tag)),
+            Effect::Dictionary(owner, add @ DictionaryChange::Add { .. }) => {
+                if let Some(db) = self.renumbered(owner.database()) {
+                    self.writer.push(&Effect::Dictionary(Owner::of(db), add));
+                }
+            }
+            // Another snapshot's values may need the same dictionary.
+            Effect::Dictionary(_, DictionaryChange::Drop(_)) => {}
             // A restored bucket is a new bucket, with its own script cache.
             Effect::BucketScripts { .. } => {}
             Effect::Import(_) | Effect::KnownRing(_) | Effect::Source { .. } | Effect::Usage { .. } => {}
@@ -180,6 +190,8 @@ impl Engine {
         }
         let mut lanes = self.lanes.lock_many(&numbers);
         let Some(permit) = WritePermit::request(permit) else { return Ok(None) };
+        let compressed = lanes.first().and_then(|lane| self.compression.compress_record(lane, piece));
+        let piece = compressed.as_ref().map_or(piece, RecordWriter::content);
         let mut record = RecordWriter::default();
         let applied = self.apply_effects(piece, &mut lanes, false);
         match applied {
@@ -211,7 +223,11 @@ impl Engine {
                         return Err(BadPiece::Slot(slot));
                     }
                 }
-                Effect::Import(_) | Effect::KnownRing(_) | Effect::EmptySlots { .. } => {
+                Effect::Dictionary(..) if !self.has_feature(Feature::Compression) => return Err(BadPiece::Compressed),
+                Effect::Import(_)
+                | Effect::KnownRing(_)
+                | Effect::EmptySlots { .. }
+                | Effect::Dictionary(_, DictionaryChange::Drop(_)) => {
                     return Err(BadRecord::Diverged.into());
                 }
                 _ => {}

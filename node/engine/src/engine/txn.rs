@@ -230,7 +230,7 @@ impl<'e> Txn<'e> {
                 let (db, cause, event) = (key.db, Cause::Expired, KeyEvent::Del);
                 self.notify_or_buffer(&KeyChange { db, key: Some(key.bytes), cause, event, is_deleted: true });
             }
-            if !matches!(change, Change::Put { .. } | Change::PutExtended { .. }) {
+            if !change.is_put() {
                 self.write(key, &Change::Del);
             }
             if matches!(change, Change::Del) {
@@ -483,7 +483,17 @@ impl<'e> Txn<'e> {
         Ctx { now: self.now, db: self.db, touches: self.touches, permit: self.permit, fetches: self.fetches }
     }
 
+    /// Changes a key and adds the change to the record, without notifying observers. A string may be compressed.
     pub(super) fn write(&mut self, key: &Key<'_>, change: &Change<'_>) {
+        let compression = &self.engine.compression;
+        match compression.is_on_anywhere().then(|| compression.compress(self.lane(key), key.db, change)).flatten() {
+            Some(compressed) => self.write_as_it_is(key, &compressed.change()),
+            None => self.write_as_it_is(key, change),
+        }
+    }
+
+    #[inline]
+    fn write_as_it_is(&mut self, key: &Key<'_>, change: &Change<'_>) {
         if self.change(key, change) {
             self.log_effect(&Effect::Keyed { db: key.db, key: key.bytes, change: *change });
         }

@@ -40,7 +40,7 @@ impl Export<'_> {
                 return Err(key_changed());
             }
             let piece = Piece { seed: Some(self.engine.seed), from, full_at: STEP_BYTES, ..Piece::whole(version) };
-            next = self.write_piece(entry, value, piece);
+            next = self.write_piece(entry, value, piece)?;
         }
         Ok(())
     }
@@ -52,11 +52,14 @@ impl Export<'_> {
         let begin = || Scan::snapshot_from(Cursor::at_key(key.slot, key.hash), engine.log().end(), STEP_BYTES);
         let is_at_key = |scan: &Scan| (scan.cursor().slot, scan.cursor().position) == (key.slot, key.hash);
         let (mut scan, mut copy) = (begin(), self.private_lane());
+        // The key may be overwritten by a compressed string meanwhile.
+        copy.dictionaries = Arc::clone(&self.lock(key.slot)?.dictionaries);
         while is_at_key(&scan) {
             match scan.step(engine, step_bytes) {
                 // A rename or a swap has replaced the value. Larger steps outrun a client that keeps doing so.
                 Ok(ScanStep::Records(_)) if !is_at_key(&scan) => {
                     (scan, copy) = (begin(), self.private_lane());
+                    copy.dictionaries = Arc::clone(&self.lock(key.slot)?.dictionaries);
                     step_bytes = step_bytes.saturating_mul(2).min(engine.buffer_bytes_max());
                 }
                 Ok(ScanStep::Records(batch)) => {
@@ -93,6 +96,10 @@ fn apply(content: &[u8], key: &Key<'_>, copy: &mut Lane) -> Result<(), ExportErr
                 Change::Del
             }
             Effect::EmptySlots { slots } if slots.contains(key.slot) => return Err(ExportError::SlotsMoved),
+            Effect::Dictionary(owner, change) => {
+                copy.dictionaries = Arc::new(copy.dictionaries.changed(owner, change).ok_or(ExportError::Unreadable)?);
+                continue;
+            }
             _ => continue,
         };
         copy.apply(key, &change, UnixMs(0)).map_err(unreadable)?;

@@ -1,13 +1,14 @@
 //! The single allocation that holds an entry.
 //!
 //! ```text
-//! header (8 bytes) │ lengths of key and extension (8, if the key is long or there is an extension) │
-//! expiry (8, if there is room for one) │ value (16, unless there is an area) │ key │ area │ extension │
+//! header (8 bytes) │ lengths of key and extension (8, if key or area is long, or with an extension) │
+//! expiry (8, if there is room for one) │ value (16, unless the area is all) │ key │ area │ extension │
 //! the second byte of the encoded database (if it needs two)
 //! ```
-//! The area stores a short string or a small collection inline. The header describes the whole layout, so a
-//! table needs only an 8-byte pointer per entry, and a lookup that has found the pointer needs just one more memory
-//! access. The table's tag for the entry is stored in the pointer's spare bits (`tagged`).
+//! The area stores a short string or a small collection inline, or the frame of a compressed string, whose value is
+//! its dictionary. The header describes the whole layout, so a table needs only an 8-byte pointer per entry, and a
+//! lookup that has found the pointer needs just one more memory access. The table's tag for the entry is stored in the
+//! pointer's spare bits (`tagged`).
 //!
 //! This module contains `unsafe` code. Its invariants:
 //! 1. `tagged` points to an allocation of `layout(form, key_len, area_len + extension_len + tail_len)` that no other
@@ -50,7 +51,7 @@ struct Shape(u32);
 
 /// Form flag: the block has an expiry field.
 const EXPIRY: u8 = 1;
-/// Form flag: the block holds a `Value` instead of an inline value (an area).
+/// Form flag: the block holds a `Value`. Its area is then empty, or a compressed string.
 const VALUE: u8 = 2;
 /// Form flag: the inline value is a collection.
 const COLLECTION: u8 = 4;
@@ -70,6 +71,8 @@ const AREA_SHIFT: u32 = 12;
 const KEY_SHIFT: u32 = 23;
 /// The maximum length of an inline value.
 pub(super) const AREA_BYTES_MAX: usize = (1 << (KEY_SHIFT - AREA_SHIFT)) - 1;
+/// With [`Lengths`], the area's length also gets the bits that otherwise hold the key's length.
+const LONG_AREA_BYTES_MAX: usize = (1 << (32 - AREA_SHIFT)) - 1;
 const KEY_BYTES_MAX: usize = (1 << (32 - KEY_SHIFT)) - 1;
 
 impl Shape {
@@ -102,7 +105,7 @@ impl Shape {
     }
 
     fn area_len(self) -> usize {
-        (self.0 >> AREA_SHIFT) as usize & AREA_BYTES_MAX
+        (self.0 >> AREA_SHIFT) as usize & if self.has(LENGTHS) { LONG_AREA_BYTES_MAX } else { AREA_BYTES_MAX }
     }
 
     /// Valid only for a block without [`Lengths`].
@@ -164,12 +167,33 @@ impl Block {
         expires: Option<u64>,
         extension: &[&[u8]],
     ) -> Self {
-        let block = Self::new(db, key, 0, VALUE, expires, extension);
-        let offset = block.value_offset();
-        // SAFETY: the form has VALUE, so there is aligned space for a `Value` at `offset`, and none is stored there yet
-        // (2).
-        unsafe { block.byte(offset).cast::<Value>().write(value) };
+        Self::with_frame(db, key, (value, &[]), expires, extension)
+    }
+
+    /// Like [`Block::extended_value`], but also stores the frame of a compressed string.
+    #[inline(always)]
+    pub(super) fn with_frame(
+        db: Database,
+        key: &[u8],
+        (value, frame): (Value, &[u8]),
+        expires: Option<u64>,
+        extension: &[&[u8]],
+    ) -> Self {
+        assert!(frame.len() <= LONG_AREA_BYTES_MAX, "the shape must hold the frame's length");
+        let block = Self::new(db, key, frame.len(), VALUE, expires, extension);
+        // SAFETY: the form has VALUE, so there is aligned space for a `Value`, and none is stored there yet (2). `new`
+        // allocated the frame's length after the key, and the block is not shared yet (1, 3).
+        unsafe {
+            block.byte(block.value_offset()).cast::<Value>().write(value);
+            block.write_parts(block.area_offset(), &[frame]);
+        }
         block
+    }
+
+    /// The frame that was stored beside the value.
+    pub(super) fn frame(&self) -> &[u8] {
+        // SAFETY: `area_len` bytes at this offset are initialized (3).
+        unsafe { std::slice::from_raw_parts(self.byte(self.area_offset()), self.shape().area_len()) }
     }
 
     pub(super) fn db(&self) -> Database {
@@ -319,9 +343,9 @@ impl Block {
     #[inline(always)]
     fn new(db: Database, key: &[u8], area_len: usize, form: u8, expires: Option<u64>, extension: &[&[u8]]) -> Self {
         let extension_len = len_of(extension);
-        let has_lengths = key.len() > KEY_BYTES_MAX || extension_len > 0;
+        let has_lengths = key.len() > KEY_BYTES_MAX || area_len > AREA_BYTES_MAX || extension_len > 0;
         let form = form | if has_lengths { LENGTHS } else { 0 } | if expires.is_some() { EXPIRY } else { 0 };
-        debug_assert!(area_len <= AREA_BYTES_MAX, "an area of {area_len} bytes");
+        debug_assert!(area_len <= LONG_AREA_BYTES_MAX, "an area of {area_len} bytes");
         let shape = Shape::new(form, db.encode().0, key.len(), area_len);
         let layout = layout(form, key.len(), shape.area_len() + extension_len + shape.tail_len());
         // SAFETY: the layout's size is not zero, since it includes the header.

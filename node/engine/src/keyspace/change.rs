@@ -1,9 +1,12 @@
 //! What each kind of [`Change`] means: how a lane applies it, whether it can unblock a client, whether a keyspace scan
 //! has passed it, and which event it causes.
 
+use std::sync::Arc;
+
 use super::{
     Entry, Key, Kind, Lane, STRING_BYTES_MAX, ScanPosition, Seed, StreamChange, StreamPosition, Value, ValueRef,
 };
+use crate::dictionary::{Compressed, Dictionary, DictionaryId, Owner};
 use crate::record::{BadRecord, Change};
 use crate::time::UnixMs;
 
@@ -11,7 +14,9 @@ impl Lane {
     /// Applies a change to a key, from a command or from a log record. An error means that a record does not match the
     /// data. The key may then be partly changed.
     pub(crate) fn apply(&mut self, key: &Key<'_>, change: &Change<'_>, now: UnixMs) -> Result<(), BadRecord> {
-        self.notify_change(key, change, now);
+        if change.is_observable() {
+            self.notify_change(key, change, now);
+        }
         let seed = self.seed;
         match *change {
             Change::Put { value, expires_at } => {
@@ -41,6 +46,30 @@ impl Lane {
                 )?;
                 self.garbage.extend(replaced);
                 Ok(())
+            }
+            Change::PutCompressed { frame, expires_at, extension } => {
+                let dictionary = self.dictionary(key, frame.dictionary)?;
+                let compressed = Compressed::new(&dictionary, frame.bytes).map_err(|_| BadRecord::Compressed)?;
+                let (stamp, mut replaced) = (self.stamp(key, &extension), None);
+                let create =
+                    || Entry::extended_compressed((key.db, key.bytes), compressed, expires_at, &extension, stamp);
+                self.change(key, now, create, |entry| {
+                    replaced = entry.replace(create()).take_slow_value();
+                    Ok(())
+                })?;
+                self.garbage.extend(replaced);
+                Ok(())
+            }
+            Change::Recompress { dictionary, bytes } => {
+                let dictionary = dictionary.map(|id| self.dictionary(key, id)).transpose()?;
+                let compressed = dictionary.as_ref().map(|dictionary| Compressed::new(dictionary, bytes));
+                let compressed = compressed.transpose().map_err(|_| BadRecord::Compressed)?;
+                self.change_present(key, now, |entry| {
+                    (entry.value().kind() == Kind::String).then_some(()).ok_or(BadRecord::Diverged)?;
+                    let other = compressed.map_or_else(|| entry.with_string(bytes), |it| entry.with_compressed(it));
+                    drop(entry.replace(other));
+                    Ok(())
+                })
             }
             Change::Mark { marks } => self.change_present(key, now, |entry| {
                 (entry.value().kind() == Kind::String).then_some(()).ok_or(BadRecord::Diverged)?;
@@ -98,6 +127,10 @@ impl Lane {
                 },
             ),
         }
+    }
+
+    fn dictionary(&self, key: &Key<'_>, id: DictionaryId) -> Result<Arc<Dictionary>, BadRecord> {
+        self.dictionaries.get(Owner::of(key.db), id).cloned().ok_or(BadRecord::Dictionary)
     }
 
     /// Applies changes that [add elements](Change::adds_element), directly after [`apply`](Self::apply) has applied one
@@ -229,7 +262,8 @@ impl ScanPosition {
             Change::Del => has_begun,
             // The new string may be invalidated by a tag flush before the scan reaches it. Then nothing would replace
             // the elements that the receiver already has, so delete them now.
-            Change::PutExtended { .. } => return has_begun.then_some(Change::Del),
+            Change::PutExtended { .. } | Change::PutCompressed { .. } => return has_begun.then_some(Change::Del),
+            Change::Recompress { .. } => false,
             Change::Put { .. } | Change::Mark { .. } | Change::Splice { .. } | Change::Expire { .. } => false,
         };
         is_behind.then_some(change)
@@ -274,9 +308,9 @@ pub enum KeyEvent {
 impl KeyEvent {
     pub(crate) fn of(change: &Change<'_>) -> Self {
         match change {
-            Change::Put { expires_at, .. } | Change::PutExtended { expires_at, .. } => {
-                Self::Put { expires: expires_at.is_some() }
-            }
+            Change::Put { expires_at, .. }
+            | Change::PutExtended { expires_at, .. }
+            | Change::PutCompressed { expires_at, .. } => Self::Put { expires: expires_at.is_some() },
             Change::Splice { .. } => Self::Splice,
             Change::Del => Self::Del,
             Change::Expire { at: Some(_) } => Self::Expire,
@@ -297,7 +331,7 @@ impl KeyEvent {
                 StreamChange::Pending { .. } | StreamChange::PendingDelete { .. } => Self::Other,
                 _ => Self::StreamMetadata,
             },
-            Change::Mark { .. } => Self::Other,
+            Change::Mark { .. } | Change::Recompress { .. } => Self::Other,
         }
     }
 }

@@ -7,8 +7,9 @@
 //! of buckets stay in memory. So do lists and streams, because their blocked clients are served in the middle of
 //! another request.
 
-use std::sync::Arc;
+use std::num::NonZeroU8;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use ringmaster_ring::{Database, Slot};
 
@@ -18,6 +19,7 @@ use super::table::Element;
 use super::value::{DataType, Stored, Value, with_kind, with_value};
 use super::{Entry, Extension, Key, Kind, Lane, SLOTS_PER_LANE, ValueRef, is_bucket};
 use super::{Eviction, Sizing, index_in_lane};
+use crate::dictionary::{Compressed, Dictionary, DictionaryId, Frame};
 use crate::record::Change;
 use crate::time::UnixMs;
 
@@ -30,13 +32,15 @@ const COLLECTION_BYTES_MAX: usize = 64 << 10;
 pub struct Segment {
     serial: u64,
     live_bytes: AtomicU64,
+    /// The dictionaries of the segment's compressed strings. A stub has room only for an index into this list.
+    dictionaries: Mutex<Vec<Arc<Dictionary>>>,
 }
 
 impl Segment {
     /// `serial` must be unique among the segment files of one engine.
     #[must_use]
     pub fn new(serial: u64) -> Arc<Self> {
-        Arc::new(Self { serial, live_bytes: AtomicU64::new(0) })
+        Arc::new(Self { serial, live_bytes: AtomicU64::new(0), dictionaries: Mutex::default() })
     }
 
     pub fn serial(&self) -> u64 {
@@ -46,6 +50,22 @@ impl Segment {
     /// How many of its bytes are still referenced by entries.
     pub fn live_bytes(&self) -> u64 {
         self.live_bytes.load(Ordering::Relaxed)
+    }
+
+    fn dictionaries(&self) -> MutexGuard<'_, Vec<Arc<Dictionary>>> {
+        self.dictionaries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Keeps a dictionary for as long as the segment has live bytes. Returns its index plus one, unless the list is
+    /// full.
+    fn keep(&self, dictionary: &Arc<Dictionary>) -> Option<NonZeroU8> {
+        let mut kept = self.dictionaries();
+        let index = kept.iter().position(|other| Arc::ptr_eq(other, dictionary)).unwrap_or(kept.len());
+        let number = NonZeroU8::new(u8::try_from(index + 1).ok()?)?;
+        if index == kept.len() {
+            kept.push(Arc::clone(dictionary));
+        }
+        Some(number)
     }
 }
 
@@ -74,12 +94,25 @@ pub(crate) struct Cold {
     saved_bytes: u32,
     /// When the value was last read, as the low 16 bits of the Unix time in seconds; 0 for never.
     read_at_s: u16,
+    /// For a compressed string, the number that [`Segment::keep`] gave its dictionary.
+    dictionary: Option<NonZeroU8>,
 }
 
 impl Cold {
-    fn new(locator: Locator, kind: Kind, digest: u64) -> Self {
+    /// `None` if the segment cannot keep the dictionary.
+    fn new(locator: Locator, kind: Kind, digest: u64, dictionary: Option<&Arc<Dictionary>>) -> Option<Self> {
         locator.segment.live_bytes.fetch_add(locator.len.into(), Ordering::Relaxed);
-        Self { locator, kind, digest, saved_bytes: 0, read_at_s: 0 }
+        let mut cold = Self { locator, kind, digest, saved_bytes: 0, read_at_s: 0, dictionary: None };
+        if let Some(dictionary) = dictionary {
+            cold.dictionary = Some(cold.locator.segment.keep(dictionary)?);
+        }
+        Some(cold)
+    }
+
+    /// The dictionary, if the payload is a compressed string.
+    pub(crate) fn dictionary(&self) -> Option<Arc<Dictionary>> {
+        let index = usize::from(self.dictionary?.get()) - 1;
+        self.locator.segment.dictionaries().get(index).cloned()
     }
 
     pub(crate) fn locator(&self) -> &Locator {
@@ -99,7 +132,14 @@ impl Cold {
 
 impl Drop for Cold {
     fn drop(&mut self) {
-        self.locator.segment.live_bytes.fetch_sub(self.locator.len.into(), Ordering::Relaxed);
+        let (segment, len) = (&self.locator.segment, u64::from(self.locator.len));
+        if segment.live_bytes.fetch_sub(len, Ordering::Relaxed) == len {
+            // Check again under the lock: a new stub adds its bytes before it keeps its dictionary.
+            let mut dictionaries = segment.dictionaries();
+            if segment.live_bytes() == 0 {
+                dictionaries.clear();
+            }
+        }
     }
 }
 
@@ -202,12 +242,16 @@ pub struct OutgoingValue {
     pub payload: Vec<u8>,
     kind: Kind,
     digest: u64,
+    /// Set if the payload is a compressed string.
+    dictionary: Option<Arc<Dictionary>>,
 }
 
 impl OutgoingValue {
     /// Computes the digest of a string. Call it without holding a lane, since the string may be long.
     pub(crate) fn finish(mut self) -> Self {
-        if self.kind == Kind::String {
+        if let Some(dictionary) = &self.dictionary {
+            self.digest = ValueRef::Compressed(Compressed { dictionary, bytes: &self.payload }).digest();
+        } else if self.kind == Kind::String {
             self.digest = ValueRef::String(&self.payload).digest();
         }
         self
@@ -217,10 +261,7 @@ impl OutgoingValue {
 impl Change<'_> {
     /// Whether applying the change requires the key's current value.
     pub(crate) fn needs_value(&self) -> bool {
-        !matches!(
-            self,
-            Self::Put { .. } | Self::PutExtended { .. } | Self::Mark { .. } | Self::Del | Self::Expire { .. }
-        )
+        !self.is_put() && !matches!(self, Self::Recompress { .. } | Self::Mark { .. } | Self::Del | Self::Expire { .. })
     }
 }
 
@@ -232,7 +273,7 @@ impl Entry {
         match self.value() {
             _ if is_bucket(self.db()) => false,
             ValueRef::String(bytes) => bytes.len() <= MOVED_STRING_BYTES_MAX,
-            ValueRef::Cold(_) => true,
+            ValueRef::Compressed(_) | ValueRef::Cold(_) => true,
             value => {
                 with_kind!(value.kind(), Type => Type::HAS_TIER_FORMAT)
                     && self.bytes().saturating_sub(self.key().len()) <= 2 * COLLECTION_BYTES_MAX
@@ -243,9 +284,10 @@ impl Entry {
     /// Returns a copy of this entry with its value loaded from `payload`, the bytes read from disk. `None` if the value
     /// is not in the disk tier, or if the payload is invalid for its type.
     pub(crate) fn warmed(&self, seed: Seed, payload: &[u8]) -> Option<Self> {
-        let mut warm = match self.cold()?.kind {
-            Kind::String => self.with_string(payload),
-            kind => self.with_collection(seed, kind, payload)?,
+        let mut warm = match (self.cold()?.kind, self.cold()?.dictionary()) {
+            (_, Some(dictionary)) => self.with_compressed(Compressed::new(&dictionary, payload).ok()?),
+            (Kind::String, None) => self.with_string(payload),
+            (kind, None) => self.with_collection(seed, kind, payload)?,
         };
         warm.set_usage(self.usage());
         Some(warm)
@@ -283,20 +325,25 @@ impl Lane {
         let entry = self.entries(Database::ZERO, slot)?.get(hash, |entry| entry.hash(self.seed) == hash);
         let value = entry.filter(|entry| is_movable(entry, self.sizing, bytes_min))?.value();
         let digest = if value.kind() == Kind::String { 0 } else { value.digest() };
-        Some(OutgoingValue { slot, hash, payload: payload_of(value)?, kind: value.kind(), digest })
+        let dictionary = entry?.compressed().map(|compressed| Arc::clone(compressed.dictionary));
+        Some(OutgoingValue { slot, hash, payload: payload_of(value)?, kind: value.kind(), digest, dictionary })
     }
 
     /// Replaces an entry's value with a stub that points to `locator`, unless the value has changed since it was
     /// copied. Returns the old entry.
     pub(crate) fn make_cold(&mut self, outgoing: &OutgoingValue, locator: Locator) -> Option<Entry> {
-        let (seed, &OutgoingValue { slot, hash, ref payload, kind, digest }) = (self.seed, outgoing);
+        let (seed, &OutgoingValue { slot, hash, ref payload, kind, digest, ref dictionary }) = (self.seed, outgoing);
         let entry = self.entries(Database::ZERO, slot)?.get(hash, |entry| entry.hash(seed) == hash)?;
         let is_same = match entry.value() {
             value if value.kind() != kind || !is_movable(entry, self.sizing, 0) => false,
-            ValueRef::String(bytes) => bytes == payload,
+            ValueRef::String(bytes) => dictionary.is_none() && bytes == payload,
+            ValueRef::Compressed(now) => {
+                dictionary.as_ref().is_some_and(|it| Arc::ptr_eq(it, now.dictionary)) && now.bytes == payload
+            }
             value => payload_of(value).is_some_and(|now| now == *payload),
         };
-        let mut stub = is_same.then(|| entry.with_value(Value::Cold(Box::new(Cold::new(locator, kind, digest)))))?;
+        let cold = is_same.then(|| Cold::new(locator, kind, digest, dictionary.as_ref()))??;
+        let mut stub = entry.with_value(Value::Cold(Box::new(cold)));
         let saved_bytes = u32::try_from(self.sizing.bytes(entry).saturating_sub(self.sizing.bytes(&stub))).ok()?;
         stub.cold_mut()?.saved_bytes = saved_bytes;
         self.swap_entry(slot, hash, stub)
@@ -348,8 +395,9 @@ impl Lane {
     pub(crate) fn relocate(&mut self, slot: Slot, hash: u64, from: &Locator, to: Locator) {
         let table = self.slots.get_mut(index_in_lane(slot));
         let entry = table.and_then(|table| table.entries.get_mut(hash, |entry| is_stored_at(entry, from)));
-        if let Some(cold) = entry.and_then(Entry::cold_mut) {
-            let mut moved = Cold::new(to, cold.kind, cold.digest);
+        if let Some(cold) = entry.and_then(Entry::cold_mut)
+            && let Some(mut moved) = Cold::new(to, cold.kind, cold.digest, cold.dictionary().as_ref())
+        {
             (moved.saved_bytes, moved.read_at_s) = (cold.saved_bytes, cold.read_at_s);
             *cold = moved;
         }
@@ -359,13 +407,16 @@ impl Lane {
 /// Like [`Entry::describe`], for a value in the disk tier: visits the changes that recreate it under an absent key.
 /// `None` if the payload is invalid for its type.
 pub(crate) fn describe_cold(
-    (kind, payload): (Kind, &[u8]),
+    (kind, dictionary, payload): (Kind, Option<DictionaryId>, &[u8]),
     expires_at: Option<UnixMs>,
     extension: Extension<'_>,
     mut visit: impl FnMut(Change<'_>),
 ) -> Option<()> {
     if kind == Kind::String {
-        visit(Change::put(payload, expires_at, extension));
+        visit(match dictionary.map(|dictionary| Frame { dictionary, bytes: payload }) {
+            Some(frame) => Change::PutCompressed { frame, expires_at, extension },
+            None => Change::put(payload, expires_at, extension),
+        });
         return Some(());
     }
     with_kind!(kind, Type => Type::describe_tier_payload(payload, &mut visit))?;
@@ -381,7 +432,9 @@ fn is_stored_at(entry: &Entry, locator: &Locator) -> bool {
 
 fn is_movable(entry: &Entry, sizing: Sizing, bytes_min: usize) -> bool {
     match entry.value() {
-        ValueRef::String(bytes) => (bytes_min..=MOVED_STRING_BYTES_MAX).contains(&bytes.len()),
+        ValueRef::String(bytes) | ValueRef::Compressed(Compressed { bytes, .. }) => {
+            (bytes_min..=MOVED_STRING_BYTES_MAX).contains(&bytes.len())
+        }
         value => {
             with_value!(value, value => value.can_move_to_tier(), _ => false)
                 && (bytes_min..=COLLECTION_BYTES_MAX).contains(&sizing.bytes(entry).saturating_sub(entry.key().len()))
@@ -390,5 +443,8 @@ fn is_movable(entry: &Entry, sizing: Sizing, bytes_min: usize) -> bool {
 }
 
 fn payload_of(value: ValueRef<'_>) -> Option<Vec<u8>> {
-    with_value!(value, value => value.tier_payload(), _ => None)
+    match value {
+        ValueRef::Compressed(compressed) => Some(compressed.bytes.to_vec()),
+        _ => with_value!(value, value => value.tier_payload(), _ => None),
+    }
 }

@@ -1,6 +1,7 @@
 //! An entry: a key, its value, its expiry and how recently or how often it was used.
 
 mod collections;
+mod compressed;
 
 use std::fmt;
 use std::sync::Arc;
@@ -148,7 +149,7 @@ impl Entry {
 
     pub(crate) fn value(&self) -> ValueRef<'_> {
         match (self.0.area(), self.0.value()) {
-            (_, Some(value)) => value.view(),
+            (_, Some(value)) => self.compressed().map_or_else(|| value.view(), ValueRef::Compressed),
             (Some((Area::Collection, area)), None) => collections::view(area),
             (area, None) => ValueRef::String(area.unwrap_or((Area::String, &[])).1),
         }
@@ -182,7 +183,7 @@ impl Entry {
     }
 
     /// Like [`Entry::with_value`], for a string.
-    pub(super) fn with_string(&self, string: &[u8]) -> Self {
+    pub(crate) fn with_string(&self, string: &[u8]) -> Self {
         let (extension, stamp) = self.stamped_extension();
         Self::extended((self.db(), self.key()), string, self.expires_at(), &extension, stamp)
     }
@@ -235,6 +236,9 @@ impl Entry {
     /// tier.
     pub(crate) fn duplicate(&self, db: Database, key: &[u8]) -> Option<Self> {
         let (expires, extension) = (self.expires_at().map(encode_expiry), &[self.0.extension()]);
+        if let Some(compressed) = self.compressed() {
+            return Some(Self::of_compressed((db, key), compressed, expires, extension));
+        }
         Some(Self(match self.0.area() {
             Some((area, bytes)) => Block::extended_area(db, key, area, &[bytes], expires, extension),
             None => Block::extended_value(db, key, self.0.value()?.duplicate()?, expires, extension),
@@ -249,6 +253,9 @@ impl Entry {
 
     /// Like [`Entry::move_into_new`], but the new entry's extension is the concatenated slices of `extension`.
     fn move_into_extended(&mut self, db: Database, key: &[u8], expires: Option<u64>, extension: &[&[u8]]) -> Self {
+        if let Some(compressed) = self.compressed() {
+            return Self::of_compressed((db, key), compressed, expires, extension);
+        }
         Self(match self.0.area() {
             Some((area, bytes)) => Block::extended_area(db, key, area, &[bytes], expires, extension),
             None => {
@@ -316,7 +323,7 @@ impl Entry {
         if relocator.must_move(self.0.as_ptr(), || self.0.len()) {
             self.0.relocate();
         }
-        if let Some(value) = self.0.value_mut()
+        if let Some(value) = self.0.value_mut().filter(|value| !matches!(value, Value::Compressed(_)))
             && relocator.must_move(value.as_ptr(), size_of::<Value>)
         {
             *value = std::mem::replace(value, placeholder()).reboxed();
@@ -341,6 +348,10 @@ impl Entry {
     /// Writes bytes into a string at an offset, zero-filling any gap before it. Clears memcached's CAS token, which
     /// identified the old value.
     pub(super) fn splice(&mut self, offset: usize, bytes: &[u8], sizing: Sizing) -> Result<(), BadRecord> {
+        if let Some(compressed) = self.compressed() {
+            let plain = self.with_string(&compressed.decompress().map_err(|_| BadRecord::Compressed)?);
+            drop(self.replace(plain));
+        }
         if self.marks().cas != 0 {
             self.set_marks(Marks { cas: 0, ..self.marks() }, self.stamped_extension().1);
         }
@@ -395,8 +406,16 @@ impl Entry {
     /// Visits the changes that recreate this entry under any absent key.
     pub(crate) fn describe(&self, mut visit: impl FnMut(Change<'_>)) {
         let expires_at = self.expires_at();
-        if let Some(string) = self.value().string() {
-            return visit(Change::put(string, expires_at, self.extension()));
+        match self.value() {
+            ValueRef::String(string) => return visit(Change::put(string, expires_at, self.extension())),
+            ValueRef::Compressed(compressed) => {
+                return visit(Change::PutCompressed {
+                    frame: compressed.frame(),
+                    expires_at,
+                    extension: self.extension(),
+                });
+            }
+            _ => {}
         }
         with_value!(self.value(), value => value.describe(&mut visit), _ => {
             debug_assert!(false, "{self:?} is described without its value");

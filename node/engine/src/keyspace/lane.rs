@@ -25,6 +25,7 @@ use super::usage::{Usage, UsageKind};
 use super::waiting::BlockedQueues;
 use super::watches::{WatchEffect, Watches};
 use super::{Eviction, Key, SLOTS_PER_LANE, index_in_lane};
+use crate::dictionary::Dictionaries;
 use crate::record::{BadRecord, Change, RecordWriter};
 use crate::slots::LaneSlots;
 use crate::time::UnixMs;
@@ -35,13 +36,14 @@ pub(crate) struct Lane {
     pub(super) slots: Box<[SlotTable]>,
     pub(super) buckets: BucketTables,
     pub(super) flushed_tags: Arc<FlushedTags>,
+    pub(crate) dictionaries: Arc<Dictionaries>,
     /// The slots in which entries may have tags.
     pub(super) tagged: LaneSlots,
     /// The sequence number of the last log record that touched this lane, not counting imports (`imported_seq`).
     /// Replies to reads wait until that record is committed.
     pub(crate) last_seq: Seq,
-    /// The last log record in which this primary imported migrating slots' data into this lane. Reads need not wait for
-    /// it: those slots are served only once every in-sync copy has it (rule M4).
+    /// The last log record in which this primary imported migrating slots' data into this lane, or compressed strings
+    /// again. Reads need not wait for it: imported slots are served only once every in-sync copy has it (rule M4).
     pub(crate) imported_seq: Seq,
     pub(crate) rng: Rng,
     pub(crate) eviction: Eviction,
@@ -104,6 +106,7 @@ impl Lane {
             slots: (0..SLOTS_PER_LANE).map(|_| SlotTable::default()).collect(),
             buckets: BucketTables::new(Arc::clone(&shared.tallies)),
             flushed_tags: Arc::clone(&shared.flushed_tags),
+            dictionaries: Arc::default(),
             tagged: LaneSlots::NONE,
             last_seq: Seq(0),
             imported_seq: Seq(0),

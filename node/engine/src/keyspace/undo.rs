@@ -76,7 +76,7 @@ impl UndoLog {
         let Some(entry) = lane.entry(key) else { return self.push(key, Action::Restore(None)) };
         match (change, entry.heap_value()) {
             (Change::Del, _) => return self.push(key, Action::Restore(lane.take(key, now))),
-            (Change::Put { .. } | Change::PutExtended { .. }, _) => {
+            _ if change.is_put() => {
                 // An overwritten key keeps its usage, so a placeholder carries that over.
                 let usage = entry.usage();
                 self.push(key, Action::Restore(lane.take(key, now)));
@@ -197,7 +197,7 @@ fn invert(entry: &Entry, change: &Change<'_>, seed: Seed, emit: &mut impl FnMut(
     match change {
         Change::Expire { .. } => {}
         Change::Mark { .. } => emit(Change::Mark { marks: entry.marks() }),
-        Change::Splice { .. } if entry.heap_value().is_none() => entry.describe(emit),
+        Change::Splice { .. } if entry.long_string().is_none() => entry.describe(emit),
         _ => {
             let inverted = with_value!(entry.value(), value => value.invert(seed, *change, &mut *emit), _ => None);
             debug_assert!(inverted.is_some(), "{change:?} has no inverse for {entry:?}");

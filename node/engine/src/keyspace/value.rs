@@ -16,6 +16,7 @@ mod sorted_sets;
 pub(crate) mod streams;
 mod strings;
 
+use std::borrow::Cow;
 use std::ptr::from_ref;
 use std::sync::Arc;
 
@@ -38,6 +39,7 @@ use super::hash::Seed;
 use super::prefetch::{prefetch, prefetch_lines};
 use super::relocator::{DefragCursor, Relocator, reboxed};
 use super::thin::Thin;
+use crate::dictionary::{Compressed, Damaged, Dictionary};
 use crate::record::Change;
 
 /// A value with more elements or more bytes than these is freed lazily, by a background thread.
@@ -49,6 +51,8 @@ const DROP_BYTES_MAX: usize = 8 << 20;
 pub(crate) enum Value {
     /// A string that is too long to store inline. Unsent replies and copies of the key may share it.
     Bytes(Arc<Vec<u8>>),
+    /// The dictionary of a compressed string. The entry itself holds the frame.
+    Compressed(Arc<Dictionary>),
     Hash(Box<Hash>),
     /// A hash with expiring fields.
     ExpiringHash(Box<ExpiringHash>),
@@ -64,6 +68,7 @@ pub(crate) enum Value {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ValueRef<'a> {
     String(&'a [u8]),
+    Compressed(Compressed<'a>),
     Hash(HashRef<'a>),
     List(ListRef<'a>),
     Set(SetRef<'a>),
@@ -72,6 +77,13 @@ pub(crate) enum ValueRef<'a> {
     /// Provides only its kind and its digest. The value is loaded before any command that needs more runs: see
     /// `engine::cold_load`.
     Cold(&'a Cold),
+}
+
+/// Why a value cannot be read as a string.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StringError {
+    WrongType,
+    Damaged,
 }
 
 /// The type of a value, as TYPE reports it.
@@ -85,9 +97,10 @@ pub(crate) enum Kind {
     Stream,
 }
 
-/// Evaluates `$body` with `$value` bound to the [`DataType`] in a [`ValueRef`], or `$if_cold` for a cold value.
+/// Evaluates `$body` with `$value` bound to the [`DataType`] in a [`ValueRef`], or `$otherwise` for a cold or a
+/// compressed value.
 macro_rules! with_value {
-    ($any:expr, $value:ident => $body:expr, $cold:pat => $if_cold:expr) => {
+    ($any:expr, $value:ident => $body:expr, _ => $otherwise:expr) => {
         match $any {
             $crate::keyspace::ValueRef::String($value) => $body,
             $crate::keyspace::ValueRef::Hash($value) => $body,
@@ -95,7 +108,7 @@ macro_rules! with_value {
             $crate::keyspace::ValueRef::Set($value) => $body,
             $crate::keyspace::ValueRef::SortedSet($value) => $body,
             $crate::keyspace::ValueRef::Stream($value) => $body,
-            $crate::keyspace::ValueRef::Cold($cold) => $if_cold,
+            $crate::keyspace::ValueRef::Cold(_) | $crate::keyspace::ValueRef::Compressed(_) => $otherwise,
         }
     };
 }
@@ -123,6 +136,7 @@ macro_rules! with_stored {
     ($value:expr, $stored:ident => $body:expr) => {
         match $value {
             Value::Bytes($stored) => $body,
+            Value::Compressed($stored) => $body,
             Value::Hash($stored) => $body,
             Value::ExpiringHash($stored) => $body,
             Value::List($stored) => $body,
@@ -207,9 +221,11 @@ impl Value {
         address.into_iter().for_each(|address| prefetch_lines(address, 2));
     }
 
+    /// A compressed string lacks its frame here: use [`Entry::value`](super::Entry::value) to read it.
     pub(crate) fn view(&self) -> ValueRef<'_> {
         match self {
             Self::Bytes(bytes) => ValueRef::String(bytes),
+            Self::Compressed(dictionary) => ValueRef::Compressed(Compressed { dictionary, bytes: &[] }),
             Self::Hash(hash) => ValueRef::Hash(hash.view()),
             Self::ExpiringHash(hash) => ValueRef::Hash(HashRef::Expiring(hash.view())),
             Self::List(list) => ValueRef::List(list.view()),
@@ -260,6 +276,7 @@ impl Value {
     pub(super) fn duplicate(&self) -> Option<Self> {
         Some(match self {
             Self::Bytes(bytes) => Self::Bytes(Arc::clone(bytes)),
+            Self::Compressed(dictionary) => Self::Compressed(Arc::clone(dictionary)),
             Self::Hash(hash) => Self::Hash(hash.clone()),
             Self::ExpiringHash(hash) => Self::ExpiringHash(hash.clone()),
             Self::List(list) => Self::List(list.clone()),
@@ -272,7 +289,7 @@ impl Value {
 
     /// See [`Stored::heap_bytes_at_level_13`].
     pub(super) fn heap_bytes_at_level_13(&self) -> usize {
-        with_stored!(self, stored => size_of_val(&**stored) + stored.heap_bytes_at_level_13())
+        self.box_bytes() + with_stored!(self, stored => stored.heap_bytes_at_level_13())
     }
 
     /// The bytes that the value takes in its entry on a member of feature level 13, if it is inline there.
@@ -284,7 +301,12 @@ impl Value {
 
     /// The memory that the value uses outside its entry.
     pub(crate) fn heap_bytes(&self) -> usize {
-        with_stored!(self, stored => size_of_val(&**stored) + stored.heap_bytes())
+        self.box_bytes() + with_stored!(self, stored => stored.heap_bytes())
+    }
+
+    /// A dictionary is shared, and counted once for the whole engine.
+    fn box_bytes(&self) -> usize {
+        if matches!(self, Self::Compressed(_)) { 0 } else { with_stored!(self, stored => size_of_val(&**stored)) }
     }
 
     /// Whether the value should be freed lazily, by a background thread.
@@ -306,6 +328,7 @@ impl Value {
     pub(super) fn reboxed(self) -> Self {
         match self {
             Self::Bytes(mut bytes) => Self::Bytes(Arc::get_mut(&mut bytes).map(std::mem::take).map_or(bytes, Arc::new)),
+            Self::Compressed(_) => self,
             Self::Hash(hash) => Self::Hash(reboxed(hash)),
             Self::ExpiringHash(hash) => Self::ExpiringHash(reboxed(hash)),
             Self::List(list) => Self::List(reboxed(list)),
@@ -329,30 +352,58 @@ impl Value {
 
 impl<'a> ValueRef<'a> {
     pub(crate) fn kind(self) -> Kind {
-        with_value!(self, value => kind_of(value), cold => cold.kind)
+        match self {
+            Self::Cold(cold) => cold.kind,
+            _ => with_value!(self, value => kind_of(value), _ => Kind::String),
+        }
     }
 
     /// See [`DataType::encoding`].
     pub(crate) fn encoding(self) -> &'static str {
-        with_value!(self, value => value.encoding(), _ => "cold")
+        let encoding = self.with_plain(|value| with_value!(value, value => value.encoding(), _ => "cold"));
+        encoding.unwrap_or("raw")
     }
 
-    /// The bytes of a string; `None` for the other kinds.
-    pub(crate) fn string(self) -> Option<&'a [u8]> {
+    /// The bytes of a string.
+    #[inline]
+    pub(crate) fn string(self) -> Result<Cow<'a, [u8]>, StringError> {
         match self {
-            Self::String(bytes) => Some(bytes),
+            Self::String(bytes) => Ok(Cow::Borrowed(bytes)),
+            Self::Compressed(compressed) => compressed.decompress().map(Cow::Owned).map_err(|_| StringError::Damaged),
+            _ => Err(StringError::WrongType),
+        }
+    }
+
+    /// Calls `read` with the bytes of a string.
+    #[inline]
+    pub(crate) fn with_string<R>(self, read: impl FnOnce(&[u8]) -> R) -> Result<R, StringError> {
+        self.string().map(|bytes| read(&bytes))
+    }
+
+    /// The length of a string, without decompressing it. `None` for the other kinds.
+    pub(crate) fn string_len(self) -> Option<usize> {
+        match self {
+            Self::String(bytes) => Some(bytes.len()),
+            Self::Compressed(compressed) => Some(compressed.len()),
             _ => None,
         }
     }
 
-    /// Calls `read` with the bytes of a string. `None` for the other kinds.
-    pub(crate) fn with_string<R>(self, read: impl FnOnce(&[u8]) -> R) -> Option<R> {
-        self.string().map(read)
+    /// Calls `read` with the value, which is decompressed first if necessary.
+    pub(crate) fn with_plain<R>(self, read: impl FnOnce(ValueRef<'_>) -> R) -> Result<R, Damaged> {
+        match self {
+            Self::Compressed(compressed) => Ok(read(ValueRef::String(&compressed.decompress()?))),
+            _ => Ok(read(self)),
+        }
     }
 
-    /// A digest of the value's contents, independent of how it is stored.
+    /// A digest of the value's contents, independent of how it is stored. It is 0 for a damaged string.
     pub(crate) fn digest(self) -> u64 {
-        with_value!(self, value => value.digest(), cold => cold.digest)
+        let digest = |value: ValueRef<'_>| match value {
+            ValueRef::Cold(cold) => cold.digest,
+            _ => with_value!(value, value => value.digest(), _ => 0),
+        };
+        self.with_plain(digest).unwrap_or(0)
     }
 }
 

@@ -8,8 +8,9 @@ use bytes::Bytes;
 use ringmaster_ring::Database;
 
 use super::{ChunkInfo, ScanError};
+use crate::dictionary::DictionaryId;
 use crate::engine::{Engine, Fetches, UnreadableValue};
-use crate::keyspace::{Entry, Extension, Kind, Locator, Marks, Tag, UsageHint, describe_cold};
+use crate::keyspace::{Cold, Entry, Extension, Kind, Locator, Marks, Tag, UsageHint, describe_cold};
 use crate::record::{Change, Effect, RecordWriter};
 use crate::time::UnixMs;
 
@@ -19,6 +20,7 @@ pub(super) struct ColdEntry {
     db: Database,
     key: Box<[u8]>,
     kind: Kind,
+    dictionary: Option<DictionaryId>,
     expires_at: Option<UnixMs>,
     marks: Marks,
     tags: Box<[Tag]>,
@@ -27,10 +29,11 @@ pub(super) struct ColdEntry {
 }
 
 impl ColdEntry {
-    pub(super) fn new(entry: &Entry, locator: Locator) -> Self {
+    pub(super) fn new(entry: &Entry, cold: &Cold) -> Self {
         let (Extension { marks, tags }, kind) = (entry.extension(), entry.value().kind());
         let (db, key, expires_at) = (entry.db(), entry.key().into(), entry.expires_at());
-        Self { db, key, kind, expires_at, marks, tags: tags.into(), locator, hint: None }
+        let (dictionary, locator) = (cold.dictionary().map(|dictionary| dictionary.id), cold.locator().clone());
+        Self { db, key, kind, dictionary, expires_at, marks, tags: tags.into(), locator, hint: None }
     }
 }
 
@@ -68,13 +71,13 @@ impl PendingChunk {
     pub fn into_bytes(self) -> Result<(ChunkInfo, Bytes), ScanError> {
         let Self { info, mut writer, cold, fetches } = self;
         fetches.wait(Duration::MAX);
-        for ColdEntry { db, key, kind, expires_at, marks, tags, locator, hint } in &cold {
+        for ColdEntry { db, key, kind, dictionary, expires_at, marks, tags, locator, hint } in &cold {
             let mut push = |change: Change<'_>| writer.push(&Effect::Keyed { db: *db, key, change });
             if *kind != Kind::String {
                 push(Change::Del);
             }
             let (payload, extension) = (fetches.payload(locator)?, Extension { marks: *marks, tags });
-            describe_cold((*kind, &payload), *expires_at, extension, push).ok_or(UnreadableValue)?;
+            describe_cold((*kind, *dictionary, &payload), *expires_at, extension, push).ok_or(UnreadableValue)?;
             if let Some(hint) = *hint {
                 writer.push(&Effect::Usage { db: *db, key, hint });
             }

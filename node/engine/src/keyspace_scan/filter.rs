@@ -5,6 +5,7 @@ use std::cmp::Ordering;
 use ringmaster_ring::{Database, SlotRange};
 
 use super::Cursor;
+use crate::dictionary::DictionaryChange;
 use crate::keyspace::{Key, ScanPosition, Seed};
 use crate::log::{Batch, LONG_RECORD_BYTES};
 use crate::record::{self, BadRecord, CacheChange, Change, Effect, RecordWriter, Transfer};
@@ -167,6 +168,8 @@ fn restrict_to_slots<'a>(slots: &SlotRange, effect: Effect<'a>) -> Option<Effect
         Effect::Script { .. } => Some(effect),
         Effect::Keyed { .. } | Effect::Transfer(_) | Effect::Swap(_) => Some(effect),
         Effect::BucketScripts { change, .. } => (change != CacheChange::Flush).then_some(effect),
+        // The receiver may need a dictionary for keys that it imported earlier, so it drops dictionaries itself.
+        Effect::Dictionary(_, change) => matches!(change, DictionaryChange::Add { .. }).then_some(effect),
         // The receiver decides which library changes to apply.
         Effect::Libraries { .. } => Some(effect),
         // Clients flush each shard's scripts themselves, and may have loaded new ones at the receiver since. This

@@ -9,6 +9,7 @@ use super::encoding::{
     FRAME_BYTES_MAX, varint, write_bytes, write_database, write_operation, write_range, write_varint,
 };
 use super::{Change, Effect, Effects, Import, SAME_KEY, Transfer, VERSION, op};
+use crate::dictionary::DictionaryChange;
 use crate::keyspace::{Extension, UsageHint};
 use crate::time::UnixMs;
 
@@ -119,6 +120,15 @@ impl RecordWriter {
             Effect::Libraries { change } => {
                 self.bytes.push(op::LIBRARIES);
                 write_bytes(change, &mut self.bytes);
+            }
+            Effect::Dictionary(owner, DictionaryChange::Add { content, trained_at: UnixMs(at) }) => {
+                write_operation(op::ADD_DICTIONARY, owner.database(), &mut self.bytes);
+                write_varint(at, &mut self.bytes);
+                write_bytes(content, &mut self.bytes);
+            }
+            Effect::Dictionary(owner, DictionaryChange::Drop(id)) => {
+                write_operation(op::DROP_DICTIONARY, owner.database(), &mut self.bytes);
+                self.bytes.extend_from_slice(&id.0.to_le_bytes());
             }
             Effect::FlushSlots { db, slots } => {
                 self.bytes.push(op::FLUSH_SLOTS);
@@ -233,6 +243,8 @@ impl RecordWriter {
             Change::Put { expires_at: None, .. } => op::PUT,
             Change::Put { expires_at: Some(_), .. } => op::PUT_EXPIRING,
             Change::PutExtended { .. } => op::PUT_EXTENDED,
+            Change::PutCompressed { .. } => op::PUT_COMPRESSED,
+            Change::Recompress { .. } => op::RECOMPRESS,
             Change::Mark { .. } => op::MARK,
             Change::Splice { .. } => op::SPLICE,
             Change::Del => op::DEL,
@@ -265,6 +277,16 @@ impl RecordWriter {
                 write_varint(expires_at.map_or(0, |UnixMs(at)| at.saturating_add(1)), out);
                 write_extension(&extension, out);
                 write_bytes(value, out);
+            }
+            Change::PutCompressed { frame, expires_at, extension } => {
+                write_varint(expires_at.map_or(0, |UnixMs(at)| at.saturating_add(1)), out);
+                write_extension(&extension, out);
+                out.extend_from_slice(&frame.dictionary.0.to_le_bytes());
+                write_bytes(frame.bytes, out);
+            }
+            Change::Recompress { dictionary, bytes } => {
+                out.extend_from_slice(&dictionary.map_or(0, |id| id.0).to_le_bytes());
+                write_bytes(bytes, out);
             }
             Change::Mark { marks } => write_extension(&Extension { marks, tags: &[] }, out),
             Change::Splice { offset, bytes } => {

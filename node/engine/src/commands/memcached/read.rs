@@ -12,8 +12,8 @@ use crate::time::UnixMs;
 const HOLD_MS: u64 = 30_000;
 
 /// A plain `get`, which changes nothing and returns no CAS value.
-pub(super) fn plain_get(txn: &mut Txn<'_>, key: &Key<'_>, reply: &mut ReplyBuf) {
-    let returned = txn.entry(key).and_then(|entry| {
+pub(super) fn plain_get(txn: &mut Txn<'_>, key: &Key<'_>, reply: &mut ReplyBuf) -> CommandResult {
+    let returned = txn.entry(key).filter(|entry| entry.value().kind() == Kind::String).map(|entry| {
         let (mut flags, mut len) = ([0; 20], [0; 20]);
         let flags = write_int(entry.marks().flags.into(), &mut flags);
         entry.value().with_string(|value| {
@@ -21,10 +21,12 @@ pub(super) fn plain_get(txn: &mut Txn<'_>, key: &Key<'_>, reply: &mut ReplyBuf) 
             reply.bulk_of([b"VALUE ", key.bytes, b" ", flags, b" ", len, b"\r\n", value]);
         })
     });
+    let returned = returned.transpose()?;
     count_stat(txn, key, if returned.is_some() { Counter::GetHits } else { Counter::GetMisses });
     if returned.is_none() {
         reply.null();
     }
+    Ok(())
 }
 
 pub(super) fn get(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, reply: &mut ReplyBuf) -> CommandResult {
@@ -84,8 +86,8 @@ pub(super) fn get(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, r
     };
     let entry = if operation.has(b'u') { txn.peek(key) } else { txn.entry(key) };
     let returned =
-        entry.and_then(|entry| entry.value().with_string(|value| reply_item(operation, &line, value, token, reply)));
-    if returned.is_none() {
+        entry.map(|entry| entry.value().with_string(|value| reply_item(operation, &line, value, token, reply)));
+    if returned.transpose()?.is_none() {
         reply.null();
     }
     if expires_now {
@@ -182,7 +184,7 @@ pub(super) fn list(txn: &mut Txn<'_>, key: &Key<'_>, reply: &mut ReplyBuf) -> Co
             return reply.null();
         };
         let mut line = debug_line(b"-", entry, entry.marks().cas, kind, now);
-        if let Some(len) = entry.value().with_string(<[u8]>::len) {
+        if let Some(len) = entry.value().string_len() {
             push_number(&mut line, b" len=", len as u64);
         }
         reply.bulk(&line);

@@ -160,11 +160,13 @@ fn extend(
     let len = txn.check_length(old.len.checked_add(data.len()))?;
     txn.check_extensions()?;
     if operation.mode == StoreMode::Append {
+        // A compressed value may turn out to be damaged.
+        txn.peek(key).map(|entry| entry.value().string()).transpose()?;
         txn.apply(key, &Change::Splice { offset: old.len as u64, bytes: data });
     } else {
         txn.reserve_record(len)?;
-        let joined = txn.peek(key).and_then(|entry| entry.value().with_string(|value| [data, value].concat()));
-        txn.replace_string(key, &joined.unwrap_or_default());
+        let joined = txn.peek(key).map(|entry| entry.value().with_string(|value| [data, value].concat()));
+        txn.replace_string(key, &joined.transpose()?.unwrap_or_default());
     }
     txn.set_marks(key, Marks { flags: old.marks.flags, ..marks })?;
     Ok(Ok(len))
@@ -201,7 +203,7 @@ pub(super) fn incr_or_decr(
             return WriteFailure::Exists.reply(operation, reply);
         }
         (Some(old), _) => {
-            let current = txn.peek(key).and_then(|entry| entry.value().with_string(parse_counter)).flatten();
+            let current = txn.peek(key).map(|entry| entry.value().with_string(parse_counter)).transpose()?.flatten();
             let current = current.ok_or(NOT_NUMERIC)?;
             let next = match operation.mode {
                 StoreMode::Decrement => current.saturating_sub(operation.delta),

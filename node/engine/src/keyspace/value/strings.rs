@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::digest::digest_of;
 use super::parts::{RANGE_BYTES, ranges};
 use super::{DataType, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, ValueScan};
+use crate::dictionary::Dictionary;
 use crate::keyspace::Seed;
 use crate::keyspace::relocator::{DefragCursor, Relocator};
 use crate::rdb::input::Input;
@@ -31,6 +32,16 @@ impl Stored for Arc<Vec<u8>> {
 
     fn defragment(&mut self, _from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
         relocator.vec(Arc::get_mut(self)?);
+        None
+    }
+}
+
+impl Stored for Arc<Dictionary> {
+    fn heap_bytes(&self) -> usize {
+        0
+    }
+
+    fn defragment(&mut self, _from: DefragCursor, _relocator: &mut Relocator) -> Option<DefragCursor> {
         None
     }
 }
