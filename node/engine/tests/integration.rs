@@ -15,6 +15,7 @@ mod buckets;
 mod collections;
 mod commands;
 mod common;
+mod compression;
 mod copy_checks;
 mod databases;
 mod defrag;

@@ -58,6 +58,9 @@ enum Step {
     Evict,
     /// Moves all eligible values to the disk tier, on one of the four copies.
     MakeCold(usize),
+    /// A primary gets a new dictionary, and compresses strings again for this many steps.
+    CompressAtSource(usize),
+    CompressAtTarget(usize),
     /// Advances the import by one chunk of about this many bytes.
     Chunk(usize),
     ConnectionBreaks,
@@ -81,6 +84,8 @@ fn step() -> impl Strategy<Value = Step> {
         2 => Just(Step::Expire),
         1 => Just(Step::Evict),
         4 => (0usize..4).prop_map(Step::MakeCold),
+        2 => (0usize..700).prop_map(Step::CompressAtSource),
+        1 => (0usize..700).prop_map(Step::CompressAtTarget),
         14 => (0usize..2000).prop_map(Step::Chunk),
         2 => Just(Step::ConnectionBreaks),
         1 => Just(Step::SourceFails),
@@ -231,6 +236,8 @@ impl Migration {
                     [&self.source, &self.source_replica, &self.target, &self.target_replica][*copy],
                 );
             }
+            Step::CompressAtSource(steps) => crate::common::compress_eagerly(&self.source, now, *steps, false),
+            Step::CompressAtTarget(steps) => crate::common::compress_eagerly(&self.target, now, *steps, true),
             Step::Chunk(bytes_max) => self.import_chunk(*bytes_max),
             Step::ConnectionBreaks => self.resume(),
             Step::SourceFails => {
@@ -309,7 +316,7 @@ proptest! {
         let mut world = Migration::new(slots);
         let is_client_step = |step: &&Step| matches!(
             step,
-            Step::AtSource(_) | Step::AtTarget(_) | Step::AdvanceClock(_) | Step::Expire
+            Step::AtSource(_) | Step::AtTarget(_) | Step::AdvanceClock(_) | Step::Expire | Step::CompressAtSource(_)
         );
         before.iter().filter(is_client_step).for_each(|step| world.perform(step));
         world.begin();
@@ -355,6 +362,11 @@ proptest! {
             engine.empty_slots(&[range(0, 99), range(100, 16_383)], FINISHED, &always);
             let counts = (engine.lanes.key_count(), engine.dbsize(Database::ZERO), engine.volatile_key_count());
             prop_assert_eq!(counts, (0, 0, 0));
+            // Dictionaries are dropped in the background.
+            engine.compression.configure(false, &[]);
+            engine.catch_up();
+            drop(engine.lanes.take_garbage());
+            ringmaster_engine::Compressor::default().step(engine, *now, &|| false, &always);
             prop_assert_eq!((engine.used_bytes(), engine.imports.all()), (0, vec![]));
         }
         replicate(target, target_replica);

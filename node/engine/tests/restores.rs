@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::common::*;
 use proptest::prelude::*;
-use ringmaster_engine::{BadPiece, BadRecord, BucketLimits, Cursor, Engine, EngineConfig, PieceBuilder};
+use ringmaster_engine::{BadPiece, BadRecord, BucketLimits, Cursor, Engine, EngineConfig, PieceBuilder, UnixMs};
 use ringmaster_ring::{Seq, Slot, SlotRange};
 
 /// Returns the whole log of `source`, restricted to `slots`, as one batch to restore.
@@ -24,6 +24,7 @@ proptest! {
     fn shards_with_other_seeds_and_their_replicas_get_the_data_as_of_the_end_of_the_scan(
         before in prop::collection::vec(writes::command(), 0..20),
         meanwhile in prop::collection::vec(writes::command(), 0..60),
+        compresses in any::<bool>(),
     ) {
         let (source, thirds) = (engine(), SlotRange::split(3));
         let targets = [2, 3, 4].map(engine_seeded);
@@ -45,6 +46,9 @@ proptest! {
             }
             if scanned.entries > 0 && !cursor.is_end() {
                 meanwhile.by_ref().take(2).for_each(|line| drop(run(&source, line)));
+                if compresses {
+                    compress_eagerly(&source, UnixMs(NOW.0 + sent.0), usize::MAX, false);
+                }
             }
         }
         for (slots, target) in thirds.iter().zip(&targets) {

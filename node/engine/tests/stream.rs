@@ -18,6 +18,8 @@ enum Step {
     Expire,
     /// Moves all eligible values to the disk tier.
     MakeCold,
+    /// Adds a dictionary, and compresses strings again for this many steps.
+    Compress(usize),
     /// Advances the scan by one chunk of about this many bytes.
     Chunk(usize),
 }
@@ -29,6 +31,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (0u32..3000).prop_map(Step::AdvanceClock),
         2 => Just(Step::Expire),
         2 => Just(Step::MakeCold),
+        1 => (0usize..700).prop_map(Step::Compress),
         12 => (0usize..2000).prop_map(Step::Chunk),
     ]
 }
@@ -138,6 +141,7 @@ fn perform(primary: &Engine, step: &Step, now: &mut UnixMs) {
         Step::AdvanceClock(ms) => now.0 += u64::from(*ms),
         Step::Expire => drop(primary.expire_cycle(*now, 1000, &always)),
         Step::MakeCold => drop(crate::common::tier::make_all_cold(primary)),
+        Step::Compress(steps) => crate::common::compress_eagerly(primary, *now, *steps, false),
         Step::Chunk(_) => {}
     }
 }

@@ -96,6 +96,14 @@ pub fn sweep_tags(engine: &Engine) {
     (0..2).for_each(|_| _ = engine.tag_cycle(usize::MAX));
 }
 
+/// Switches compression on for every string, adds a dictionary, and takes up to this many steps of the walk.
+pub fn compress_eagerly(engine: &Engine, now: UnixMs, steps: usize, is_importing: bool) {
+    engine.compression.configure(true, &[]);
+    engine.compression.make_eager();
+    let mut compressor = ringmaster_engine::Compressor::default();
+    _ = (0..=steps).all(|_| compressor.step(engine, now, &|| is_importing, &always));
+}
+
 /// Performs a full sync in small chunks, without concurrent writes.
 pub fn full_sync_into(primary: &Engine, copy: &Engine) {
     let (mut cursor, end) = (Cursor::start(), primary.log().end());
