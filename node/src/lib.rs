@@ -2,6 +2,7 @@
 //!
 //! The main thread monitors memory. ARCHITECTURE.md lists the other threads.
 
+mod compressor;
 mod hit_curves;
 mod http;
 mod memory_monitor;

@@ -16,7 +16,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use ringmaster_cluster::CheckCounters;
-use ringmaster_ring::{HitCurve, StorageCause};
+use ringmaster_ring::{CompressionUse, HitCurve, StorageCause};
 use ringmaster_runtime::stats::{CommandTotals, Sample, SampleValue, TimeHistogram};
 
 pub(crate) fn text(samples: Vec<Sample>, check: &CheckCounters, labelled: LabelledMetrics) -> String {
@@ -56,6 +56,7 @@ pub(crate) struct LabelledMetrics {
     pub(crate) clients: ClientCounts,
     pub(crate) storage_problem: Option<StorageCause>,
     pub(crate) hit_curves: BTreeMap<String, HitCurve>,
+    pub(crate) compression: BTreeMap<String, CompressionUse>,
 }
 
 /// How many clients are connected.
@@ -75,6 +76,16 @@ const COMMAND_METRICS: [CommandMetric; 3] = [
         command.failed.saturating_add(command.rejected) as f64
     }),
     ("command_seconds", "Time spent on executing, by command, as an estimate", |command| seconds(command.timed_ns)),
+];
+
+/// Like [`CommandMetric`], for the compressed strings of a bucket.
+type CompressionMetric = (&'static str, &'static str, fn(&CompressionUse) -> u64);
+
+const COMPRESSION_METRICS: [CompressionMetric; 4] = [
+    ("compressed_values", "Compressed strings in memory, by bucket", |used| used.values),
+    ("compressed_plain_bytes", "Their size as clients see them", |used| used.plain_bytes),
+    ("compressed_stored_bytes", "Their size as they are stored", |used| used.stored_bytes),
+    ("compression_dictionaries", "Compression dictionaries, by bucket", |used| used.dictionaries),
 ];
 
 impl Collector for LabelledMetrics {
@@ -97,6 +108,12 @@ impl Collector for LabelledMetrics {
             problem.encode_family(&[("cause", format!("{cause:?}"))])?.encode_gauge(&1_i64)?;
         }
         encode_hit_curves(&mut encoder, &self.hit_curves)?;
+        for (name, help, value) in COMPRESSION_METRICS {
+            let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+            for (bucket, used) in &self.compression {
+                family.encode_family(&[("bucket", bucket.as_str())])?.encode_gauge(&(value(used) as f64))?;
+            }
+        }
         for (name, help, value) in COMMAND_METRICS {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
             for command in &self.commands {
@@ -175,11 +192,13 @@ mod tests {
                 clients: ClientCounts { plain: 3, over_tls: Some(4) },
                 storage_problem: None,
                 hit_curves: [("shop".into(), curve(Some([0.25, 0.75, 1.0]))), ("quiet".into(), curve(None))].into(),
+                compression: [("shop".into(), CompressionUse { plain_bytes: 9, ..CompressionUse::default() })].into(),
             },
         );
         for line in [
             &format!("ringmaster_info{{version=\"{}\",policy=\"noeviction\"}} 1", env!("CARGO_PKG_VERSION")),
             "ringmaster_clients{tls=\"true\"} 4.0",
+            "ringmaster_compressed_plain_bytes{bucket=\"shop\"} 9.0",
             "ringmaster_command_calls_total{command=\"get\"} 7.0",
             "ringmaster_command_failures_total{command=\"set\"} 3.0",
             "ringmaster_command_seconds_total{command=\"get\"} 2.5",

@@ -572,7 +572,7 @@ fn start_housekeeper(
 ) -> anyhow::Result<()> {
     let (mut size, overhead) = (Size(options.memory_max), options.memory_beside_data);
     thread::Builder::new().name("housekeeper".into()).spawn(move || {
-        let (mut may_idle, mut curves_updated_at) = (false, ringmaster_engine::UnixMs(0));
+        let (mut may_idle, mut curves_updated_at, mut has_compressor) = (false, ringmaster_engine::UnixMs(0), false);
         loop {
             if may_idle {
                 idle::sleep(HOUSEKEEPING_INTERVAL)
@@ -602,6 +602,9 @@ fn start_housekeeper(
                 is_restored && !is_paused() && serve::permits(gate, access, ringmaster_runtime::env::boot_now())
             };
             driver.engine().catch_up();
+            if !has_compressor && driver.engine().compression.is_in_use() {
+                has_compressor = crate::compressor::start(Arc::downgrade(&control), Arc::clone(&server)).is_ok();
+            }
             // If many keys expire at once, spend up to a quarter of the interval on them.
             let until = Instant::now() + HOUSEKEEPING_INTERVAL / 4;
             while driver.engine().expire_cycle(now, HOUSEKEEPING_KEYS, &permit) > HOUSEKEEPING_KEYS / 10

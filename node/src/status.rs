@@ -82,6 +82,7 @@ impl Reporter {
             room_bytes: memory::room(self.memory_beside_data),
             storage,
             hit_curves: crate::hit_curves::by_name(self.engine(), self.ring().as_deref()),
+            compression: self.engine().compression.usage(),
             ..self.control.status(&*self.clients)
         };
         match &self.former {
@@ -105,6 +106,11 @@ impl Reporter {
                 "max_bytes",
                 "What the data may occupy; 0 for no limit",
                 self.engine().limits.maxmemory_bytes() as f64,
+            ),
+            gauge(
+                "dictionary_bytes",
+                "Memory that counts for compression dictionaries",
+                self.engine().compression.dictionary_bytes() as f64,
             ),
             gauge("in_sync", "1 if the ring has this process in sync", one_if(status.in_sync)),
             gauge("primary", "1 if it is the primary of its shard", one_if(status.role == Role::Primary)),
@@ -135,6 +141,7 @@ impl Reporter {
             storage_problem: status.storage.and_then(|storage| storage.problem).map(|problem| problem.cause),
             clients: ClientCounts { plain: status.clients.saturating_sub(over_tls.unwrap_or(0)), over_tls },
             hit_curves: status.hit_curves,
+            compression: crate::compressor::by_name(&status.compression, self.ring().as_deref()),
         };
         metrics::text(samples, self.driver().check_counters(), labelled)
     }

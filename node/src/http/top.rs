@@ -1,19 +1,28 @@
-//! `POST /v1/top`: counts requests for some seconds, and searches for large keys meanwhile.
+//! `POST /v1/top`: counts requests for some seconds, and meanwhile searches for large keys and estimates what
+//! compression saves.
 //!
 //! The report names keys of every user and bucket, so it needs the ring's token, whose holder can export all data.
 
 mod sizes;
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use axum::Json;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
+use ringmaster_engine::Engine;
+use ringmaster_ring::CompressionEstimate;
 use ringmaster_ring::top::{TopReport, TopRequest};
 use tokio::sync::oneshot;
 
 use super::{HttpState, check_token};
+use crate::status::Reporter;
+
+/// No further estimate begins after this time.
+const ESTIMATES_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) async fn top(
     State(http): State<HttpState>,
@@ -36,10 +45,24 @@ pub(super) async fn top(
         // The channel closes when the caller disconnects.
         let (caller, _connected) = oneshot::channel::<()>();
         let is_over = move || caller.is_closed() || Instant::now() >= deadline;
-        report = http.blocking(move |reporter| sizes::measure(reporter.engine(), count.into(), is_over)).await?;
+        let measure = move |reporter: &Reporter| {
+            let report = sizes::measure(reporter.engine(), count.into(), is_over);
+            let compression = estimate_compression(reporter.engine(), &report, count.into());
+            TopReport { compression, ..report }
+        };
+        report = http.blocking(measure).await?;
     }
     tokio::time::sleep_until(deadline.into()).await;
     report.merge(sample.finish());
     report.rank(count.into());
     Ok(Json(report))
+}
+
+/// Estimates compression for the keys outside buckets, and for the `count` largest buckets.
+fn estimate_compression(engine: &Engine, sizes: &TopReport, count: usize) -> BTreeMap<u8, CompressionEstimate> {
+    let mut buckets = Vec::from_iter(&sizes.bucket_sizes);
+    buckets.sort_by_key(|(_, used)| Reverse(used.bytes));
+    let (began, buckets) = (Instant::now(), buckets.into_iter().take(count).map(|(bucket, _)| Some(*bucket)));
+    let owners = [None].into_iter().chain(buckets).take_while(|_| began.elapsed() < ESTIMATES_TIMEOUT);
+    owners.map(|bucket| (bucket.unwrap_or(0), engine.estimate_compression(bucket))).collect()
 }

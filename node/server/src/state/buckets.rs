@@ -78,6 +78,8 @@ impl Rate {
 
 /// Applies a ring's buckets. `former` holds those of the previous ring.
 pub(crate) fn apply_ring(shared: &Shared, former: &Arc<Buckets>, ring: &Ring, is_new_level: bool) {
+    let compressed = ring.buckets.buckets.values().filter(|bucket| bucket.compresses).map(|bucket| bucket.db);
+    shared.engine.compression.configure(ring.settings.compresses, &Vec::from_iter(compressed));
     if former.is_empty() && ring.buckets.is_empty() {
         return;
     }

@@ -7,7 +7,7 @@ use std::fmt::{Display, Write as _};
 use std::sync::atomic::Ordering;
 
 use ringmaster_engine::{AwaitedKeys, ReplyBuf};
-use ringmaster_ring::Database;
+use ringmaster_ring::{CompressionUse, Database};
 use ringmaster_runtime::memory::defrag;
 
 use super::{Call, client_filter, replication};
@@ -73,6 +73,13 @@ impl Lines {
     fn add_bytes(&mut self, name: &str, bytes: u64) {
         self.add(name, bytes);
         self.0.extend([name, "_human:", &human(bytes), "\r\n"]);
+    }
+
+    fn add_compression(&mut self, CompressionUse { values, plain_bytes, stored_bytes, dictionaries }: CompressionUse) {
+        self.add("compressed_values", values);
+        self.add("compressed_plain_bytes", plain_bytes);
+        self.add("compressed_stored_bytes", stored_bytes);
+        self.add("compression_dictionaries", dictionaries);
     }
 
     fn add_peak(&mut self, used_bytes: u64, peak_bytes: u64) {
@@ -206,6 +213,7 @@ fn memory(call: &Call<'_>, lines: &mut Lines) {
     lines.add_bytes("total_system_memory", *process::SYSTEM_BYTES);
     lines.add_bytes("used_memory_lua", shared.registry.totals().script_bytes as u64);
     lines.add_bytes("used_memory_scripts", script_bytes as u64);
+    lines.add_compression(engine.compression.usage().into_values().sum());
     lines.add("number_of_cached_scripts", scripts);
     lines.add_bytes("maxmemory", limit);
     lines.add("maxmemory_policy", engine.limits.eviction());
@@ -368,4 +376,5 @@ fn bucket_memory(call: &Call<'_>, lines: &mut Lines) {
     lines.add_peak(used, call.shared().memory.sample_bucket_peak(db.account(), used));
     lines.add_bytes("maxmemory", engine.bucket_bytes_max(db) as u64);
     lines.add("maxmemory_policy", engine.bucket_eviction(db));
+    lines.add_compression(engine.compression.usage().remove(&db.account()).unwrap_or_default());
 }
