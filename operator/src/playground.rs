@@ -28,6 +28,7 @@ use ringmaster_client::recovery::Consent;
 use ringmaster_client::signals::bind_to_parent;
 use ringmaster_client::top::{KeyNames, TopOptions};
 use ringmaster_controller::metrics::{self, Metrics};
+use ringmaster_plan::crd::Compression;
 use ringmaster_plan::{Step, Timestamp, counted, plan};
 
 use control::Request;
@@ -109,6 +110,12 @@ enum Command {
         /// The new number of shards.
         shards: i32,
     },
+    /// Set `memory.compression` of the running playground.
+    Compression {
+        /// `Zstd` or `None`.
+        #[arg(value_parser = ["Zstd", "None"], ignore_case = true)]
+        compression: String,
+    },
     /// Kill all members at once with SIGKILL. They restart and, with `spec.storage`, load their data from disk.
     PowerCut,
     /// Recover from the surviving copies after a majority of the ring's voters was lost with their disks.
@@ -145,6 +152,7 @@ pub(crate) fn run(options: Playground) -> anyhow::Result<()> {
         Some(Command::Cordon { node }) => Request::Cordon(node),
         Some(Command::Uncordon { node }) => Request::Uncordon(node),
         Some(Command::Scale { shards }) => Request::Scale(shards),
+        Some(Command::Compression { compression }) => Request::Compress(compression.eq_ignore_ascii_case("zstd")),
         Some(Command::Recover(consent)) => Request::Recover(consent),
         Some(Command::PowerCut) => Request::PowerCut,
         Some(Command::Backup(options)) => return runtime.block_on(backups::take(options)),
@@ -272,6 +280,10 @@ async fn answer(
         Request::Cordon(node) => cordon(world, display, node, true),
         Request::Uncordon(node) => cordon(world, display, node, false),
         Request::Scale(shards) => scale(world, display, *shards),
+        Request::Compress(is_on) => {
+            world.set_compression(if *is_on { Compression::Zstd } else { Compression::None });
+            Ok(format!("Switching compression {}.\n", if *is_on { "on" } else { "off" }))
+        }
         Request::PowerCut => {
             let message = world.cut_power().await;
             display.log(message.trim_end());

@@ -81,6 +81,12 @@ fn overview(
         ]);
     }
     text.push('\n');
+    if !status.compression_ratio.is_empty() {
+        text += &format!(
+            "Compression: the data would need {} times as much memory without it.\n\n",
+            status.compression_ratio
+        );
+    }
     text += &Traffic::of(statuses).to_string();
     text += &describe_progress(&status);
     text += &migration::describe(cluster);

@@ -30,6 +30,7 @@ pub(super) enum Request {
     Cordon(String),
     Uncordon(String),
     Scale(i32),
+    Compress(bool),
     PowerCut,
     Recover(Consent),
     /// Asks how to reach the members, for a process that is about to take a backup.
@@ -50,6 +51,7 @@ impl Request {
             Self::Cordon(node) => format!("cordon {node}\n"),
             Self::Uncordon(node) => format!("uncordon {node}\n"),
             Self::Scale(shards) => format!("scale {shards}\n"),
+            Self::Compress(is_on) => format!("compress {is_on}\n"),
             Self::Recover(Consent { yes, stale_copies }) => {
                 let yes = if *yes { " yes" } else { "" };
                 let stale = match stale_copies {
@@ -85,6 +87,7 @@ impl Request {
             ("cordon", Some(node)) => Some(Self::Cordon(node.to_owned())),
             ("uncordon", Some(node)) => Some(Self::Uncordon(node.to_owned())),
             ("scale", Some(shards)) => Some(Self::Scale(shards.parse().ok()?)),
+            ("compress", Some(is_on)) => Some(Self::Compress(is_on.parse().ok()?)),
             ("backup", Some(process)) => Some(Self::Backup { process: process.parse().ok()? }),
             ("power-cut", None) => Some(Self::PowerCut),
             ("resource", None) => Some(Self::Resource),
@@ -247,6 +250,7 @@ mod tests {
             Request::Cordon("node1".to_owned()),
             Request::Uncordon("node2".to_owned()),
             Request::Scale(5),
+            Request::Compress(true),
             Request::Backup { process: 7 },
             Request::Status,
             Request::HitRatio,

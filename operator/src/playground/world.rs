@@ -246,6 +246,11 @@ impl World {
         Ok(())
     }
 
+    pub(super) fn set_compression(&mut self, compression: ringmaster_plan::crd::Compression) {
+        self.cluster.spec.memory.compression = compression;
+        *self.cluster.metadata.generation.get_or_insert_default() += 1;
+    }
+
     pub(super) fn cluster(&self) -> &CacheCluster {
         &self.cluster
     }

@@ -14,7 +14,7 @@
  * @typedef {{name: string, keys: number, usedBytes: number, memoryBytes: number}} Bucket
  * @typedef {{text: string, at: string}} Note
  * @typedef {{conditions: Condition[], shards: {wanted: number, serving: number}, copies: {wanted: number, summary: string}, members: MemberReport[],
- *     replacing: Replacement[], moves?: Move[]}} Status
+ *     replacing: Replacement[], moves?: Move[], compressionRatio?: string}} Status
  * @typedef {{name: string, address: string, memoryMax: number, nodes: Place[], status: Status, slots: Owned[],
  *     members: Record<string, Seen>, longestWrites: Record<string, Longest>, buckets: Bucket[], traffic: Traffic, notes: Note[], missing: string[]}} Picture
  */
@@ -184,6 +184,7 @@ function figures({ status, slots, members, longestWrites, traffic }) {
         ["copies in sync", status.copies.summary],
         ["keys", isAsked ? grouped(sum((member) => member.keys)) : ""],
         ["data", isAsked ? size(sum((member) => member.usedBytes)) : ""],
+        ...(status.compressionRatio ? [["compression", `${status.compressionRatio}×`]] : []),
         ...trafficFigures(traffic),
         ["connections", isAsked ? grouped(clients) : ""],
         ["longest write, last minute", longest(longestWrites)],

@@ -3,8 +3,8 @@
 use std::fmt;
 
 use ringmaster_plan::backups;
-use ringmaster_ring::Slot;
 use ringmaster_ring::top::{BigKey, BigSlot, Load, ReportedKey};
+use ringmaster_ring::{CompressionEstimate, Slot};
 use serde::Serialize;
 
 use super::Measurement;
@@ -47,6 +47,7 @@ impl Measurement {
             Table::new("Busiest slots", [&LOAD, &SLOT], hot_slots),
             Table::new("Largest slots", [&["Size", "Keys"], &SLOT], report.big_slots.iter().map(big_slot)),
             self.buckets(),
+            self.compression(),
         ];
         tables.retain(|table| !table.rows.is_empty());
         Tables { notes: self.notes(names), tables }
@@ -79,6 +80,24 @@ impl Measurement {
         buckets.sort_by(|one, other| other.0.operations.total_cmp(&one.0.operations).then(other.1.cmp(&one.1)));
         let rows = buckets.into_iter().take(self.options.count.into()).map(|(load, _, cells)| [self.load(load), cells]);
         Table::new("Busiest buckets", [&LOAD, &["Keys", "Size", "Limit", "Bucket"]], rows)
+    }
+
+    /// The estimates that a sample was large enough for.
+    fn compression(&self) -> Table {
+        let buckets = self.ring.buckets.buckets.iter().map(|(name, bucket)| (&**name, bucket.db, bucket.compresses));
+        let owners = [("-", 0, self.ring.settings.compresses)].into_iter().chain(buckets);
+        let rows = owners.filter_map(|(name, number, is_on)| {
+            let estimate = self.report.compression.get(&number).filter(|estimate| estimate.tested_values > 0)?;
+            let CompressionEstimate { plain_bytes, compressed_bytes, tested_values } = *estimate;
+            let ratio = format!("{:.1}", plain_bytes as f64 / compressed_bytes.max(1) as f64);
+            let figures = vec![size(plain_bytes), size(compressed_bytes), ratio, tested_values.to_string()];
+            Some([figures, vec![if is_on { "on" } else { "off" }.to_owned(), name.to_owned()]])
+        });
+        Table::new(
+            "Compression, estimated",
+            [&["Plain", "Compressed", "Ratio", "Sample"], &["Setting", "Bucket"]],
+            rows,
+        )
     }
 
     fn load(&self, Load { operations, writes, traffic_bytes }: Load) -> Vec<String> {
