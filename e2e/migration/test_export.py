@@ -318,3 +318,27 @@ def test_the_way_back_into_a_valkey_cluster(sharded, servers):
     # MIGRATE sends relative TTLs, so expiry times shift a little.
     expected, found = ({key: entry[:2] for key, entry in content(side).items()} for side in (sharded, cluster))
     assert_same(expected, found)
+
+
+def test_twice_the_memory_of_compressed_strings_is_exported_as_plain_ones(targets, load):
+    target = targets.start(memory={"max": "16Mi", "policy": "noeviction", "compression": "Zstd"})
+
+    def batch(first):
+        return {
+            f"page:{n}": f"<li>item {n}, at {n * 7_919 % 1_000} cents</li>".encode() * 64
+            for n in range(first, first + 200)
+        }
+
+    def is_stored(pages):
+        try:
+            return target.call("MSET", *(word for pair in pages.items() for word in pair))
+        except redis.OutOfMemoryError:
+            # A very fast client can fill the memory before the first dictionary is trained.
+            return False
+
+    batches = [batch(first) for first in range(0, 18_000, 200)]
+    assert sum(len(page) for pages in batches for page in pages.values()) > 2 * (16 << 20)
+    for pages in batches:
+        target.until(lambda pages=pages: is_stored(pages))
+    valkey = load(export(target.playground))
+    assert all(valkey.call("MGET", *pages) == list(pages.values()) for pages in batches)

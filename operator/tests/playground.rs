@@ -2,6 +2,7 @@
 //! signals. Each test checks that every acknowledged write is still there at the end.
 
 mod backups;
+mod compression;
 mod copy_checks;
 mod hot_keys;
 mod moves;

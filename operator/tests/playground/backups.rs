@@ -12,7 +12,7 @@ use super::*;
 /// A Unix time in the year 2100, in milliseconds.
 const FAR_FUTURE_MS: u64 = 4_102_444_800_000;
 
-fn manifest(shards: u16, mut spec: Value, others: &[Value]) -> String {
+pub(super) fn manifest(shards: u16, mut spec: Value, others: &[Value]) -> String {
     spec["shards"] = json!(shards);
     spec["copies"] = spec.get("copies").cloned().unwrap_or(json!(2));
     spec["maintenance"] = json!({"lingerSeconds": 2, "repairAfterSeconds": 600});
@@ -24,16 +24,16 @@ fn object(kind: &str, name: &str, spec: Value) -> Value {
     json!({"apiVersion": "cache.ringmaster.dev/v1alpha1", "kind": kind, "metadata": {"name": name}, "spec": spec})
 }
 
-fn secret(name: &str, data: Value) -> Value {
+pub(super) fn secret(name: &str, data: Value) -> Value {
     json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": data})
 }
 
-fn restored_from(name: &str) -> Value {
+pub(super) fn restored_from(name: &str) -> Value {
     json!({"restoreFrom": {"url": format!("s3://backups/playground/{name}"), "secretName": "s3"}})
 }
 
 /// A `ringmaster playground backup` command with no other credentials than those of `s3`.
-fn backup(playground: &Playground, s3: &S3, name: &str) -> Command {
+pub(super) fn backup(playground: &Playground, s3: &S3, name: &str) -> Command {
     let mut backup = playground.command();
     backup.env_clear().env("XDG_RUNTIME_DIR", playground.scratch.path()).envs(s3.credentials());
     backup.args(["backup", "--to", "s3://backups", "--name", name]);
@@ -46,7 +46,7 @@ fn verify(s3: &S3, name: &str) -> Command {
     verify
 }
 
-fn succeeds(command: &mut Command) -> String {
+pub(super) fn succeeds(command: &mut Command) -> String {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()

@@ -15,10 +15,10 @@ fn wait_for_line(playground: &Playground, beginning: &str) {
 }
 
 /// Returns once the same members are in sync again, each as a new process.
-fn cut_power(playground: &Playground) {
+pub(super) fn cut_power(playground: &Playground) {
     let before = playground.members();
     let output = playground.run(&["power-cut"]);
-    assert!(output.starts_with("Killed 6 members"), "{output}");
+    assert!(output.starts_with(&format!("Killed {} members", before.len())), "{output}");
     // The table shows the last reconciliation, which may predate the cut. New PIDs prove that it is a later one.
     playground.wait("the same members to be back", |members| {
         let is_back = |old: &Member| {
