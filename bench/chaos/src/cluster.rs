@@ -60,6 +60,7 @@ impl Cluster {
             ("RINGMASTER_CGROUP_DIR", directory.as_os_str()),
             ("RINGMASTER_PLAYGROUND_READY_AGO_S", "60".as_ref()),
             ("RINGMASTER_TEST_HOOKS", "1".as_ref()),
+            ("RINGMASTER_TEST_EAGER_COMPRESSION", "1".as_ref()),
         ];
         let identity = rcgen::generate_simple_self_signed([TLS_NAME.to_owned()])?;
         let certificate = identity.cert.pem();

@@ -38,6 +38,9 @@ pub enum Event {
         duration: Duration,
     },
     PowerCut,
+    Compression {
+        is_on: bool,
+    },
 }
 
 pub struct EventRunner<'a> {
@@ -87,6 +90,7 @@ impl<'a> EventRunner<'a> {
                 self.history.record(format_args!("cuts off {} for {duration:?}", victim.member));
                 cut_off(victim.pid.as_raw_nonzero().get(), duration)?;
             }
+            Event::Compression { is_on } => self.run(if is_on { "compression Zstd" } else { "compression None" })?,
             Event::PowerCut => self.cluster.playground.processes().iter().for_each(|process| self.kill(process)),
         }
         Ok(())

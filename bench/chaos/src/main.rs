@@ -42,6 +42,9 @@ struct Options {
     /// Start further rounds for this long. Default: one round.
     #[arg(long, default_value_t = 0)]
     seconds: u64,
+    /// Compress in every round, instead of in a third of them.
+    #[arg(long)]
+    compression: bool,
     /// Continue after a round with findings.
     #[arg(long)]
     keep_going: bool,
@@ -58,7 +61,7 @@ fn main() -> anyhow::Result<()> {
     let deadline = Instant::now() + Duration::from_secs(options.seconds);
     let (mut passed, mut failed) = (0, Vec::new());
     for seed in u64::from(options.seed.unwrap_or_else(rand::random)).. {
-        let scenario = Scenario::generate(seed);
+        let scenario = Scenario::generate(seed, options.compression);
         println!("seed {seed}: {scenario}");
         let directory = std::path::absolute(options.out.join(format!("seed-{seed}")))?;
         match round::run(scenario, options.program.as_deref(), &directory) {

@@ -37,6 +37,8 @@ pub struct Scenario {
     pub shards: usize,
     pub copies: usize,
     pub has_tls: bool,
+    /// Whether every string is compressed, with a new dictionary every few seconds.
+    pub compresses: bool,
     /// Whether the round corrupts the value of [`ALTERED_KEY`] on one copy.
     pub alters_a_copy: bool,
     /// The shard count of a second cluster, which follows this one during the round and takes over at its end.
@@ -93,7 +95,7 @@ pub fn pick<T: Copy>(rng: &mut impl Rng, choices: &[T]) -> T {
 }
 
 impl Scenario {
-    pub fn generate(seed: u64) -> Self {
+    pub fn generate(seed: u64, must_compress: bool) -> Self {
         let rng = &mut StdRng::seed_from_u64(seed);
         let cluster_mode = rng.gen_ratio(3, 4);
         let sync = pick(rng, &[None, None, Some("everySecond"), Some("always"), Some("always")]);
@@ -107,6 +109,7 @@ impl Scenario {
             policy: pick(rng, &POLICIES),
             sync,
             has_tier: sync.is_some() && rng.gen_ratio(1, 3),
+            compresses: false,
             alters_a_copy: false,
             successor_shards: None,
             tenants: Vec::new(),
@@ -118,6 +121,12 @@ impl Scenario {
         scenario.alters_a_copy = scenario.copies > 1 && !scenario.tenants[0].may_evict_any_key() && rng.gen_ratio(1, 3);
         let can_migrate = !scenario.has_tls && scenario.tenants[0].full_at_bytes.is_none();
         scenario.successor_shards = (can_migrate && rng.r#gen()).then(|| rng.gen_range(1..=SHARDS_MAX));
+        scenario.compresses = rng.gen_ratio(1, 3) || must_compress;
+        if scenario.compresses {
+            let at = rng.gen_range(1..EVENTS);
+            scenario.events.insert(at + 1, (Duration::ZERO, Event::Compression { is_on: true }));
+            scenario.events.insert(at, (Duration::ZERO, Event::Compression { is_on: false }));
+        }
         scenario
     }
 
@@ -202,6 +211,9 @@ impl Scenario {
         if self.has_tier {
             spec["storage"]["tier"] = json!({"size": TIER_BYTES});
         }
+        if self.compresses {
+            spec["memory"]["compression"] = json!("Zstd");
+        }
         if self.has_tls {
             spec["tls"] = json!({"secretName": "tls"});
         }
@@ -247,6 +259,7 @@ impl fmt::Display for Scenario {
             (!self.cluster_mode, "one server"),
             (self.has_tls, "TLS"),
             (self.has_tier, "tier"),
+            (self.compresses, "compression"),
             (self.alters_a_copy, "altered copy"),
             (self.successor_shards.is_some(), "migration"),
         ];

@@ -66,10 +66,10 @@ impl Handovers {
 }
 
 impl Cluster {
-    pub fn start(program: Option<&Path>, route: Route) -> anyhow::Result<Self> {
+    pub fn start(program: Option<&Path>, route: Route, compresses: bool) -> anyhow::Result<Self> {
         let (shards, copies) = if route == Route::Proxy { (3, 1) } else { (1, 2) };
         let cluster_mode = route != Route::Replica;
-        let spec = serde_json::json!({
+        let mut spec = serde_json::json!({
             "apiVersion": "cache.ringmaster.dev/v1alpha1",
             "kind": "CacheCluster",
             "metadata": {"name": "differential"},
@@ -80,7 +80,11 @@ impl Cluster {
                 "memory": {"max": "1Gi", "policy": "noeviction"},
             },
         });
-        let playground = Arc::new(Playground::start(program, &spec.to_string(), &[])?);
+        if compresses {
+            spec["spec"]["memory"]["compression"] = "Zstd".into();
+        }
+        let eager = [("RINGMASTER_TEST_EAGER_COMPRESSION", "1".as_ref())];
+        let playground = Arc::new(Playground::start(program, &spec.to_string(), &eager)?);
         let handovers = Arc::<Handovers>::default();
         let mut cluster = Self { route, playground, handovers, proposer: None, first_epoch: 0 };
         let started_at = Instant::now();

@@ -59,6 +59,9 @@ struct Options {
     /// Also compares the counters and keyspace notifications of each step. Steps are not pipelined then.
     #[arg(long)]
     effects: bool,
+    /// Compresses every string, and keeps replacing the dictionary.
+    #[arg(long, conflicts_with = "ringmaster")]
+    compression: bool,
     /// The program that runs the cluster: `ringmaster`. Without it, the one beside this program.
     #[arg(long, requires = "cluster")]
     program: Option<PathBuf>,
@@ -95,14 +98,17 @@ fn main() -> anyhow::Result<()> {
     let in_cluster = options.cluster.is_some_and(|route| route != Route::Replica);
     let grammar = Grammar::parse(grammar::RULES, options.only.as_deref(), in_cluster)?;
     let templates = Templates::parse(grammar::TEMPLATES, in_cluster)?;
-    let cluster = options.cluster.map(|route| Cluster::start(options.program.as_deref(), route)).transpose()?;
+    let cluster = options
+        .cluster
+        .map(|route| Cluster::start(options.program.as_deref(), route, options.compression))
+        .transpose()?;
     let mut tally = Tally::new(options.show, options.about.clone());
     let started = Instant::now();
     for seed in options.seeds.clone() {
         let subject = match (&cluster, &options.ringmaster) {
             (Some(cluster), _) => Subject::Cluster(cluster),
             (None, Some(address)) => Subject::Address(address),
-            (None, None) => Subject::Node,
+            (None, None) => Subject::Node { compresses: options.compression },
         };
         Sequence::new(seed, &valkey.endpoint(), subject, options.effects, (&grammar, &templates), &mut tally)?
             .run(options.steps)?;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
-use ringmaster_engine::{Engine, EngineConfig, UnixMs};
+use ringmaster_engine::{Compressor, Engine, EngineConfig, UnixMs};
 use ringmaster_node::serve::{ServeConfig, ServeHandle, Services, Shared, start};
 use ringmaster_replica::{Gate, GateState, Mono, Phase};
 use ringmaster_ring::{
@@ -25,6 +25,7 @@ const ME: Holder = Holder { member: MemberId(1), boot: BootId(1) };
 pub struct Node {
     engine: Arc<Engine>,
     copy: Engine,
+    compresses: bool,
     handle: Option<ServeHandle>,
     /// The server has a ring only while this sender is alive.
     _rings: watch::Sender<Option<Arc<Ring>>>,
@@ -32,7 +33,7 @@ pub struct Node {
 
 impl Node {
     /// Starts a primary with cluster mode off. Its lease never expires, and its writes count as committed immediately.
-    pub fn start(seed: u64) -> anyhow::Result<Self> {
+    pub fn start(seed: u64, compresses: bool) -> anyhow::Result<Self> {
         let config = |seed| EngineConfig { hash_seed: [seed, 7], cluster_mode: false, ..EngineConfig::default() };
         let (engine, copy) = (Arc::new(Engine::new(config(seed))), Engine::new(config(!seed)));
         engine.set_feature_level(FeatureLevel::SUPPORTED);
@@ -55,7 +56,7 @@ impl Node {
         if gate.publish(&state) {
             shared.wake();
         }
-        Ok(Self { engine, copy, handle: Some(handle), _rings: rings })
+        Ok(Self { engine, copy, compresses, handle: Some(handle), _rings: rings })
     }
 
     pub fn endpoint(&self) -> Endpoint {
@@ -65,6 +66,18 @@ impl Node {
     /// Deletes expired keys, as a real node does in the background.
     pub fn expire_keys(&self) {
         self.engine.expire_cycle(wall_clock(), usize::MAX, &|_| true);
+    }
+
+    /// If the node compresses: trains a new dictionary, compresses all strings with it, and drops the old one.
+    pub fn replace_dictionary(&self) -> anyhow::Result<()> {
+        if self.compresses {
+            self.engine.compression.configure(true, &[]);
+            self.engine.compression.make_eager();
+            let mut compressor = Compressor::default();
+            while compressor.step(&self.engine, wall_clock(), &|| false, &|_| true) {}
+            anyhow::ensure!(self.engine.compression.dictionary_bytes() > 0, "the node has no dictionary");
+        }
+        Ok(())
     }
 
     /// The slots whose copy differs from the primary.

@@ -32,7 +32,9 @@ const EXPIRY_WAIT_MS: u64 = 25;
 #[derive(Clone, Copy)]
 pub enum Subject<'a> {
     /// A node in this process.
-    Node,
+    Node {
+        compresses: bool,
+    },
     /// A node that is already running, with cluster mode off.
     Address(&'a str),
     Cluster(&'a Cluster),
@@ -81,8 +83,8 @@ impl<'a> Sequence<'a> {
             anyhow::Ok((SubjectClient::Address(Server::connect(&endpoint, protocol)?), Some(endpoint)))
         };
         let (ours, endpoint) = match subject {
-            Subject::Node => {
-                let node = Node::start(seed)?;
+            Subject::Node { compresses } => {
+                let node = Node::start(seed, compresses)?;
                 let endpoint = node.endpoint();
                 (SubjectClient::Node(Box::new(node), Server::connect(&endpoint, protocol)?), Some(endpoint))
             }
@@ -122,6 +124,7 @@ impl<'a> Sequence<'a> {
             let batch: Vec<Step> = (0..BATCH_STEPS).map(|_| next_step(&mut self.generator)).collect();
             if let SubjectClient::Node(node, _) = &self.ours {
                 node.expire_keys();
+                node.replace_dictionary()?;
             }
             let mut same =
                 if self.observers.is_some() { self.run_steps_with_effects(&batch)? } else { self.run_steps(&batch)? };

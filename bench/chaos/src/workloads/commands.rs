@@ -60,7 +60,7 @@ pub fn start<'a>(client: &'a Client<'a>, mut rng: StdRng) -> NewWorkload<'a> {
     let profile =
         TargetProfile { in_cluster: true, at_proxy: true, has_replica: true, protocol, now_ms: wall_clock().0 };
     let generator = Generator::new(grammar, templates, StdRng::seed_from_u64(rng.r#gen()), profile);
-    let node = Node::start(rng.r#gen())?;
+    let node = Node::start(rng.r#gen(), false)?;
     let reference = Server::connect(&node.endpoint(), protocol)?;
     Ok(Box::new(Commands { client, session, tags: rng.r#gen(), rng, generator, reference, _node: node }))
 }

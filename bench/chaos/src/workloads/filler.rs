@@ -3,10 +3,11 @@
 //! A second workload reads the same keys from replicas, where a value may be stale but must be intact.
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use anyhow::ensure;
-use rand::Rng;
 use rand::rngs::StdRng;
+use rand::{Rng, RngCore, SeedableRng};
 use ringmaster_differential::reply::Reply;
 use ringmaster_engine::Protocol;
 
@@ -16,6 +17,8 @@ use crate::scenario::Tenant;
 use crate::session::{Route, Session};
 
 const VALUE_BYTES_MEAN: usize = 32 << 10;
+/// Far more than a dictionary can hold.
+const NOISE_BYTES: usize = 1 << 20;
 /// The number of keys for a tenant that the round does not fill.
 const FEW_KEYS: usize = 24;
 const BATCH: usize = 4;
@@ -57,9 +60,16 @@ fn has_ttl(key: usize) -> bool {
     !key.is_multiple_of(4)
 }
 
+/// Three quarters of a value are random, so that the tenant also fills up if it compresses.
 fn value(key: usize, version: usize) -> Vec<u8> {
-    let unit = format!("{version}@{key}.");
-    unit.repeat(1 + version * 7_919 % (2 * VALUE_BYTES_MEAN) / unit.len()).into()
+    static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| {
+        let mut noise = vec![0; NOISE_BYTES + 2 * VALUE_BYTES_MEAN];
+        StdRng::seed_from_u64(0).fill_bytes(&mut noise);
+        noise
+    });
+    let (unit, len) = (format!("{version}@{key}."), version * 7_919 % (2 * VALUE_BYTES_MEAN));
+    let noise = &NOISE[version * 104_729 % NOISE_BYTES..][..len / 4 * 3];
+    [unit.repeat(1 + len / 4 / unit.len()).as_bytes(), noise].concat()
 }
 
 /// Checks that a value is intact, and returns its version.
