@@ -1,4 +1,4 @@
-"""A server's CPU time for a request of valkey-benchmark, and the servers of `tls`, `flushes` and `threads`."""
+"""A server's CPU time for a request of valkey-benchmark, and the servers of `tls`, `flushes`, `threads` and `compression`."""
 
 import argparse
 import os
@@ -7,7 +7,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
@@ -74,11 +74,11 @@ def fill(server: Server, load: list[str], keys: int) -> None:
     subprocess.run(command, check=True, capture_output=True)
 
 
-def cost_us(server: Server, load: list[str], seconds: float) -> float:
+def cost_us(server: Server, load: list[str], seconds: float, request: Sequence[str] = ()) -> float:
     """The server's CPU time for one request of this load, which names the port."""
     wait(lambda: info(server, "connected_clients") < CONNECTIONS, "the last clients to go")
     begun = info(server, "total_commands_processed")
-    with running([*load, "-n", "100000000"]) as client:
+    with running([*load, "-n", "100000000", *request]) as client:
         # Clients take turns, so by then each has shaken hands.
         warm = begun + 100 * CONNECTIONS
         wait(lambda: client.poll() is not None or info(server, "total_commands_processed") > warm, "the load")
@@ -98,7 +98,7 @@ def cpu_ns(pid: int) -> int:
 
 def info(server: Server, name: str) -> int:
     with socket.create_connection(("127.0.0.1", server.port), timeout=10) as client, client.makefile("rb") as reply:
-        client.sendall(b"INFO stats clients\r\n")
+        client.sendall(b"INFO stats clients memory\r\n")
         text = reply.read(int(reply.readline()[1:])).decode()
     return int(text.split(f"\n{name}:")[1].split()[0])
 
