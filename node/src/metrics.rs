@@ -81,11 +81,12 @@ const COMMAND_METRICS: [CommandMetric; 3] = [
 /// Like [`CommandMetric`], for the compressed strings of a bucket.
 type CompressionMetric = (&'static str, &'static str, fn(&CompressionUse) -> u64);
 
-const COMPRESSION_METRICS: [CompressionMetric; 4] = [
+const COMPRESSION_METRICS: [CompressionMetric; 5] = [
     ("compressed_values", "Compressed strings in memory, by bucket", |used| used.values),
-    ("compressed_plain_bytes", "Their size as clients see them", |used| used.plain_bytes),
-    ("compressed_stored_bytes", "Their size as they are stored", |used| used.stored_bytes),
+    ("compressed_plain_bytes", "Size of the compressed strings as clients see them", |used| used.plain_bytes),
+    ("compressed_stored_bytes", "Size of the compressed strings as they are stored", |used| used.stored_bytes),
     ("compression_dictionaries", "Compression dictionaries, by bucket", |used| used.dictionaries),
+    ("compression_dictionary_bytes", "Memory of the compression dictionaries", |used| used.dictionary_bytes),
 ];
 
 impl Collector for LabelledMetrics {

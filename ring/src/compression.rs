@@ -14,6 +14,7 @@ pub struct CompressionUse {
     pub plain_bytes: u64,
     pub stored_bytes: u64,
     pub dictionaries: u64,
+    pub dictionary_bytes: u64,
 }
 
 impl CompressionUse {
@@ -23,10 +24,10 @@ impl CompressionUse {
     }
 
     /// How many times as much memory some keys would need without compression, as text with one decimal. They take
-    /// `used_bytes`, and include these strings. Empty if nothing is compressed.
+    /// `used_bytes` with these strings and their dictionaries. Empty if nothing is compressed.
     #[must_use]
     pub fn ratio(&self, used_bytes: u64) -> String {
-        let ratio = 1.0 + self.saved_bytes() as f64 / used_bytes.max(1) as f64;
+        let ratio = 1.0 + (self.saved_bytes() as f64 - self.dictionary_bytes as f64) / used_bytes.max(1) as f64;
         if self.values == 0 { String::new() } else { format!("{ratio:.1}") }
     }
 }
@@ -40,15 +41,16 @@ impl Sum for CompressionUse {
 }
 
 impl AddAssign for CompressionUse {
-    fn add_assign(&mut self, Self { values, plain_bytes, stored_bytes, dictionaries }: Self) {
+    fn add_assign(&mut self, Self { values, plain_bytes, stored_bytes, dictionaries, dictionary_bytes }: Self) {
         self.values = self.values.saturating_add(values);
         self.plain_bytes = self.plain_bytes.saturating_add(plain_bytes);
         self.stored_bytes = self.stored_bytes.saturating_add(stored_bytes);
         self.dictionaries = self.dictionaries.saturating_add(dictionaries);
+        self.dictionary_bytes = self.dictionary_bytes.saturating_add(dictionary_bytes);
     }
 }
 
-/// The memory of some keys of all types without compression and with it, estimated from a sample.
+/// The memory of some keys of all types without compression, and with it and its dictionary, estimated from a sample.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CompressionEstimate {
@@ -63,5 +65,17 @@ impl AddAssign for CompressionEstimate {
         self.plain_bytes = self.plain_bytes.saturating_add(plain_bytes);
         self.compressed_bytes = self.compressed_bytes.saturating_add(compressed_bytes);
         self.tested_values = self.tested_values.saturating_add(tested_values);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_ratio_counts_dictionaries_as_a_cost() {
+        let used = CompressionUse { values: 1, plain_bytes: 900, stored_bytes: 200, ..CompressionUse::default() };
+        let with = |dictionary_bytes| CompressionUse { dictionary_bytes, ..used }.ratio(200 + dictionary_bytes);
+        assert_eq!([with(0), with(100), with(800)], ["4.5", "3.0", "0.9"]);
     }
 }

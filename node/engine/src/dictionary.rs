@@ -125,12 +125,14 @@ impl Dictionary {
         (frame.len() <= bytes_max).then_some(frame)
     }
 
+    /// Without the dictionary's own memory, which depends on the owner's other dictionaries.
     pub(crate) fn usage(&self) -> CompressionUse {
         CompressionUse {
             values: self.values.load(Ordering::Relaxed),
             plain_bytes: self.plain_bytes.load(Ordering::Relaxed),
             stored_bytes: self.frame_bytes.load(Ordering::Relaxed),
             dictionaries: 1,
+            dictionary_bytes: 0,
         }
     }
 }
@@ -261,15 +263,16 @@ impl Dictionaries {
             .map(|it| (it.owner, DictionaryChange::Add { content: &it.content, trained_at: it.trained_at() }))
     }
 
-    /// About how much memory the set takes at a primary. Every copy counts that much.
     pub(crate) fn bytes(&self) -> usize {
-        let of_owner = |dictionaries: &[Arc<Dictionary>]| {
-            let sizes = || dictionaries.iter().map(|dictionary| dictionary.content.len());
-            let encoder_bytes = (CURRENT_MEMORY_FACTOR - 2) * sizes().max().unwrap_or(0);
-            encoder_bytes + sizes().map(|bytes| 2 * bytes + DECODER_BYTES).sum::<usize>()
-        };
-        self.all.chunk_by(|a, b| a.owner == b.owner).map(of_owner).sum()
+        self.all.chunk_by(|a, b| a.owner == b.owner).map(memory_of).sum()
     }
+}
+
+/// About how much memory the dictionaries of one owner take at a primary. Every copy counts that much.
+pub(crate) fn memory_of(dictionaries: &[Arc<Dictionary>]) -> usize {
+    let sizes = || dictionaries.iter().map(|dictionary| dictionary.content.len());
+    let encoder_bytes = (CURRENT_MEMORY_FACTOR - 2) * sizes().max().unwrap_or(0);
+    encoder_bytes + sizes().map(|bytes| 2 * bytes + DECODER_BYTES).sum::<usize>()
 }
 
 #[cfg(test)]

@@ -101,8 +101,8 @@ fn documents_take_less_than_half_the_memory_at_every_copy_as_estimated() {
     primary.fill(0, 1, 0..6_000);
     let (plain, estimate) = (primary.engine.used_bytes(), primary.engine.estimate_compression(None));
     primary.settle(0);
-    let stored = primary.engine.used_bytes() - primary.engine.compression.dictionary_bytes();
-    assert!(2 * stored < plain, "{stored} of {plain}");
+    let stored = primary.engine.used_bytes();
+    assert!(2 * (stored - primary.usage(0).dictionary_bytes) < plain, "{stored} of {plain}");
     let is_near = |estimate: u64, actual: u64| estimate.abs_diff(actual) < actual / 6;
     assert!(is_near(estimate.plain_bytes, plain), "{estimate:?} for {plain}");
     assert!(is_near(estimate.compressed_bytes, stored), "{estimate:?} for {stored}");
@@ -147,6 +147,31 @@ fn random_data_gets_no_dictionary() {
     primary.fill_with_noise(1_000, 0);
     primary.settle(0);
     assert_eq!(primary.engine.compression.dictionary_bytes(), 0);
+}
+
+#[test]
+fn switching_it_on_in_a_full_cache_evicts_nothing_and_refuses_no_write() {
+    for eviction in [Eviction::NoEviction, Eviction::AllKeysLru] {
+        let mut primary = Primary::new();
+        primary.fill(0, 1, 0..6_000);
+        primary.engine.set_maxmemory(primary.engine.used_bytes() + 1_000, eviction);
+        while primary.compressor.step(&primary.engine, NOW, &|| false, &always) {
+            primary.engine.evict_cycle(NOW, 1_000, &always);
+            assert_eq!(run(&primary.engine, "SET probe x"), "OK");
+        }
+        assert_eq!(primary.usage(0).values, 6_000);
+        assert_eq!(primary.engine.counted_bytes(), primary.engine.used_bytes(), "the dictionary counts from now on");
+    }
+}
+
+#[test]
+fn documents_get_a_dictionary_soon_after_data_that_had_none() {
+    let mut primary = Primary::new();
+    primary.fill_with_noise(2_000, 0);
+    (0..10).for_each(|_| primary.settle(DAY_MS));
+    primary.fill(0, 1, 0..1_500);
+    primary.settle(0);
+    assert_eq!(primary.usage(0).values, 1_500);
 }
 
 #[test]

@@ -17,6 +17,7 @@ use ringmaster_ring::{CompressionUse, Database};
 use super::LaneGuard;
 use crate::dictionary::{
     Dictionaries, Dictionary, DictionaryChange, DictionaryId, FLUSHED, Frame, Owner, PLAIN_BYTES_MAX, RETIRED,
+    memory_of,
 };
 use crate::keyspace::{Extension, Lane};
 use crate::record::{self, BadRecord, Change, Effect, RecordWriter};
@@ -42,6 +43,8 @@ pub struct Compression {
     /// The same set as every lane has.
     dictionaries: Mutex<Arc<Dictionaries>>,
     dictionary_bytes: AtomicU64,
+    /// While a walk runs, the memory of the dictionaries before it. Otherwise `u64::MAX`.
+    counted_bytes_max: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -59,6 +62,7 @@ impl Default for Compression {
             is_eager: AtomicBool::new(false),
             dictionaries: Mutex::default(),
             dictionary_bytes: AtomicU64::new(0),
+            counted_bytes_max: AtomicU64::new(u64::MAX),
         }
     }
 }
@@ -102,9 +106,11 @@ impl Compression {
     /// The compressed strings by bucket number, with 0 for those outside buckets. Owners without a dictionary are
     /// omitted.
     pub fn usage(&self) -> BTreeMap<u8, CompressionUse> {
-        let mut usage: BTreeMap<_, CompressionUse> = BTreeMap::new();
-        for dictionary in self.dictionaries().all() {
-            *usage.entry(dictionary.owner.number()).or_default() += dictionary.usage();
+        let (mut usage, dictionaries) = (BTreeMap::<_, CompressionUse>::new(), self.dictionaries());
+        for dictionary in dictionaries.all() {
+            let sum = usage.entry(dictionary.owner.number()).or_default();
+            *sum += dictionary.usage();
+            sum.dictionary_bytes = memory_of(dictionaries.of(dictionary.owner)) as u64;
         }
         usage
     }
@@ -113,6 +119,13 @@ impl Compression {
     #[inline]
     pub fn dictionary_bytes(&self) -> u64 {
         self.dictionary_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The memory of the dictionaries whose walk has not ended. They have not saved that much yet, so they must cause
+    /// no eviction.
+    #[inline]
+    pub(super) fn uncounted_bytes(&self) -> u64 {
+        self.dictionary_bytes().saturating_sub(self.counted_bytes_max.load(Ordering::Relaxed))
     }
 
     #[inline]

@@ -241,9 +241,10 @@ impl Engine {
     /// or the memory in use if that is more and the tier cannot reduce it.
     #[inline]
     pub fn counted_bytes(&self) -> u64 {
-        let used = self.used_bytes();
+        let uncounted = self.compression.uncounted_bytes();
+        let used = self.used_bytes().saturating_sub(uncounted);
         let Some(tier) = self.tier.get() else { return used };
-        let beyond_tier = self.data_bytes().saturating_sub(tier.config.size_bytes);
+        let beyond_tier = self.data_bytes().saturating_sub(tier.config.size_bytes).saturating_sub(uncounted);
         if tier.can_free_memory(used) { beyond_tier } else { beyond_tier.max(used) }
     }
 

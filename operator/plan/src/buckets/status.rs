@@ -103,6 +103,8 @@ pub fn status(
         binding: has_objects.then(|| LocalObjectReference { name: resource.name_any() }),
         keys: count(|used| used.keys, former.keys),
         bytes: count(|used| used.bytes, former.bytes),
-        compression_ratio: used.map_or(former.compression_ratio, |(used, compressed)| compressed.ratio(used.bytes)),
+        compression_ratio: used.map_or(former.compression_ratio, |(used, compressed)| {
+            compressed.ratio(used.bytes.saturating_add(compressed.dictionary_bytes))
+        }),
     }
 }

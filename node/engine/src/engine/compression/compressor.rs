@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use ringmaster_ring::{BUCKET_DATABASES, Database, Feature, SLOT_COUNT};
 
@@ -19,6 +20,10 @@ const AGE_MS_MAX: u64 = 24 * 60 * 60 * 1_000;
 /// The time between two trainings doubles from the first to the second of these, while no new dictionary is better.
 const REVIEW_MS_MIN: u64 = 10_000;
 const REVIEW_MS_MAX: u64 = 60 * 60 * 1_000;
+/// An owner without a dictionary has more to gain. It is reviewed at least this often, and whenever its data has grown
+/// by 1/N.
+const PLAIN_REVIEW_MS_MAX: u64 = 5 * 60 * 1_000;
+const PLAIN_GROWTH_DIVISOR: u64 = 4;
 const EAGER_REVIEW_MS: u64 = 2_000;
 /// An owner with less data gets no dictionary.
 const DATA_BYTES_MIN: u64 = 256 << 10;
@@ -45,7 +50,7 @@ struct OwnerState {
     /// When the last training ended, and how long to wait for the next.
     reviewed_at_ms: u64,
     interval_ms: u64,
-    /// The lowest memory use since then. Training is repeated whenever it has doubled.
+    /// The lowest memory use since then. With a dictionary, training is repeated whenever it has doubled.
     data_bytes: u64,
     /// What the walk rewrites, and in how many more slots.
     rewriting: Option<(Rewrite, u32)>,
@@ -71,9 +76,15 @@ impl Compressor {
     /// `is_importing` tells whether a restore or a slot migration may still send values for a dictionary that it has
     /// sent before. No dictionary is dropped meanwhile.
     pub fn step(&mut self, engine: &Engine, now: UnixMs, is_importing: &dyn Fn() -> bool, permit: Permit<'_>) -> bool {
-        if !engine.has_feature(Feature::Compression) || !permit(Access::Write) {
-            return false;
+        let may_work = engine.has_feature(Feature::Compression) && permit(Access::Write);
+        let has_more = may_work && self.work(engine, now, is_importing, permit);
+        if self.owners.values().all(|state| state.rewriting.is_none()) {
+            engine.compression.counted_bytes_max.store(u64::MAX, Ordering::Relaxed);
         }
+        has_more
+    }
+
+    fn work(&mut self, engine: &Engine, now: UnixMs, is_importing: &dyn Fn() -> bool, permit: Permit<'_>) -> bool {
         let owners = std::iter::once(None).chain(BUCKET_DATABASES.map(Some)).map(Owner);
         let owners: Vec<Owner> = owners.filter(|owner| engine.compression.is_on(*owner)).collect();
         self.owners.retain(|owner, _| owners.contains(owner));
@@ -97,7 +108,9 @@ impl Compressor {
         let interval_ms = if is_old { REVIEW_MS_MIN.min(state.interval_ms) } else { state.interval_ms };
         let is_time = now.0.abs_diff(state.reviewed_at_ms) >= interval_ms && state.rewriting.is_none();
         let has_data = data_bytes >= DATA_BYTES_MIN;
-        let is_due = is_time && (has_data || is_old || is_eager) || has_data && data_bytes >= 2 * state.data_bytes;
+        let growth_max = if current.is_some() { state.data_bytes } else { state.data_bytes / PLAIN_GROWTH_DIVISOR };
+        let has_grown = has_data && data_bytes - state.data_bytes >= growth_max;
+        let is_due = is_time && (has_data || is_old || is_eager) || has_grown;
         if !is_due || dictionaries.of(owner).len() >= DICTIONARIES_MAX {
             return false;
         }
@@ -114,12 +127,16 @@ impl Compressor {
         state.interval_ms = match trained {
             _ if is_eager => EAGER_REVIEW_MS,
             Some(_) => REVIEW_MS_MIN,
+            None if has_grown => REVIEW_MS_MIN,
+            None if current.is_none() => (2 * state.interval_ms).clamp(REVIEW_MS_MIN, PLAIN_REVIEW_MS_MAX),
             None => (2 * state.interval_ms).clamp(REVIEW_MS_MIN, REVIEW_MS_MAX),
         };
         match trained {
             Some(new) => {
                 let add = DictionaryChange::Add { content: &new.content, trained_at };
                 let permit = |access| permit(access) && !engine.compression.take_flushed(owner);
+                let compression = &engine.compression;
+                compression.counted_bytes_max.fetch_min(compression.dictionary_bytes(), Ordering::Relaxed);
                 if engine.change_dictionaries(now, &permit, |_| vec![(owner, add)]) {
                     state.start_walk(now);
                 }

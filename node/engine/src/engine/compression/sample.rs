@@ -1,11 +1,12 @@
 //! Samples an owner's strings, trains a dictionary on half of them, and tests it on the others.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use ringmaster_ring::{CompressionEstimate, Database};
 
 use super::{REFERENCE_BYTES, frame_bytes_max};
-use crate::dictionary::{CURRENT_MEMORY_FACTOR, DICTIONARY_BYTES_MAX, Dictionary, Owner, PLAIN_BYTES_MAX};
+use crate::dictionary::{CURRENT_MEMORY_FACTOR, DICTIONARY_BYTES_MAX, Dictionary, Owner, PLAIN_BYTES_MAX, memory_of};
 use crate::engine::Engine;
 use crate::engine::sampler::Sampler;
 use crate::keyspace::{Element, Entry, LANE_COUNT, Pool};
@@ -128,9 +129,11 @@ impl Engine {
         let scaled = |bytes: usize, by: usize, per: usize| (bytes as u128 * by as u128 / per.max(1) as u128) as usize;
         let saved = scaled(tested - stored, sample.strings.iter().map(|(_, len)| len).sum(), tested);
         let for_all_keys = |bytes| scaled(bytes, sample.keys, sample.sampled_keys) as u64;
+        let dictionary = dictionary.map(Arc::new);
         CompressionEstimate {
             plain_bytes: for_all_keys(sample.plain_bytes),
-            compressed_bytes: for_all_keys(sample.plain_bytes.saturating_sub(saved)),
+            compressed_bytes: for_all_keys(sample.plain_bytes.saturating_sub(saved))
+                + memory_of(dictionary.as_slice()) as u64,
             tested_values: dictionary.map_or(0, |_| sample.strings.len() as u64 / 2),
         }
     }

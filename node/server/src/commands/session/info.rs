@@ -75,11 +75,13 @@ impl Lines {
         self.0.extend([name, "_human:", &human(bytes), "\r\n"]);
     }
 
-    fn add_compression(&mut self, CompressionUse { values, plain_bytes, stored_bytes, dictionaries }: CompressionUse) {
+    fn add_compression(&mut self, used: CompressionUse) {
+        let CompressionUse { values, plain_bytes, stored_bytes, dictionaries, dictionary_bytes } = used;
         self.add("compressed_values", values);
         self.add("compressed_plain_bytes", plain_bytes);
         self.add("compressed_stored_bytes", stored_bytes);
         self.add("compression_dictionaries", dictionaries);
+        self.add("compression_dictionary_bytes", dictionary_bytes);
     }
 
     fn add_peak(&mut self, used_bytes: u64, peak_bytes: u64) {
