@@ -114,7 +114,7 @@ def command(program: str, *words: str) -> Iterator[str]:
     """The sections for a command and its subcommands, from clap's short help, which has one line for each entry."""
     about, usage, *sections = run(program, *words, "-h").strip().split("\n\n")
     usage = usage.removeprefix("Usage: ")
-    name = "ringmaster-node" if words == ("node",) else " ".join(["ringmaster", *words])
+    name = " ".join(["ringmaster", *words]).replace("ringmaster node", "ringmaster-node")
     yield f"## {name}\n\n{about}.\n\n```text\n{usage}\n```\n"
     subcommands: list[str] = []
     for section in sections:

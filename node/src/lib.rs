@@ -2,15 +2,19 @@
 //!
 //! The main thread monitors memory. ARCHITECTURE.md lists the other threads.
 
+mod cli;
 mod compressor;
+mod health;
 mod hit_curves;
 mod http;
 mod memory_monitor;
 mod metrics;
 mod options;
 mod run;
+mod standalone;
 mod status;
 
+pub use cli::run;
 pub use http::verify;
 pub use options::{Options, OptionsError, Policy, StorageSync};
 pub use ringmaster_cluster::{backup, bus, consensus, control, export, peer};
@@ -19,4 +23,3 @@ pub use ringmaster_runtime::stats::ClientStats;
 pub use ringmaster_runtime::{env, heap, wire};
 pub use ringmaster_server as serve;
 pub use ringmaster_tls::{Certificate, CertificateFiles, CertificateProblem};
-pub use run::run;

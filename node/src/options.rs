@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use clap::{Parser, ValueEnum};
 use ringmaster_cluster::storage::StorageConfig;
 use ringmaster_engine::Eviction;
-use ringmaster_ring::{ClusterUuid, Generation, MemberId, ShardId, SyncMode};
+use ringmaster_ring::{ClusterUuid, Generation, MemberId, Settings, ShardId, SyncMode};
 use ringmaster_runtime::env::Quota;
 use ringmaster_runtime::log::LogFormat;
 use ringmaster_server::{ClientLimits, DebugCommand, ProtocolPort, ProxyPort, SentinelConfig, ServeConfig, set_limit};
@@ -20,10 +20,17 @@ use ringmaster_tls::{CertificateFiles, ClientCertificates, UserField};
 const PROXY_PORT: u16 = 6378;
 /// The default port of the HTTP API.
 const HTTP_API_PORT: u16 = 8080;
+pub(crate) const LOOPBACK: &str = "127.0.0.1";
+pub(crate) const PEER_PORT: u16 = 7379;
+pub(crate) const HTTP_PORT: u16 = 8379;
+/// `cli.rs` recognizes these before the options are parsed.
+const COMMANDS: &str = "Commands:
+  standalone  Run one server without Kubernetes, for development and tests
+  health      Check whether the server on this host is ready";
 
 /// Runs one member of a Ringmaster cache cluster, which serves Redis clients and replicates its shard.
 #[derive(Clone, Debug, Parser)]
-#[command(name = "ringmaster-node", version)]
+#[command(name = "ringmaster-node", version, after_help = COMMANDS)]
 pub struct Options {
     /// A configuration file with lines of the form `option = value`, using these option names without the leading
     /// dashes. Flags and environment variables override it.
@@ -109,7 +116,7 @@ pub struct Options {
     #[arg(long, env = "RINGMASTER_BIND")]
     pub bind: Option<String>,
     /// The address that this member advertises to clients and other members.
-    #[arg(long, env = "RINGMASTER_ANNOUNCE_HOST", default_value = "127.0.0.1")]
+    #[arg(long, env = "RINGMASTER_ANNOUNCE_HOST", default_value = LOOPBACK)]
     pub announce_host: String,
     /// The port for Redis clients.
     #[arg(long, env = "RINGMASTER_CLIENT_PORT", default_value_t = 6379)]
@@ -133,10 +140,10 @@ pub struct Options {
     #[arg(long, env = "RINGMASTER_GUEST_PORT")]
     pub guest_port: Option<u16>,
     /// The port for other members.
-    #[arg(long, env = "RINGMASTER_PEER_PORT", default_value_t = 7379)]
+    #[arg(long, env = "RINGMASTER_PEER_PORT", default_value_t = PEER_PORT)]
     pub peer_port: u16,
     /// The HTTP port for health checks, metrics and the operator's requests.
-    #[arg(long, env = "RINGMASTER_HTTP_PORT", default_value_t = 8379)]
+    #[arg(long, env = "RINGMASTER_HTTP_PORT", default_value_t = HTTP_PORT)]
     pub http_port: u16,
     /// A comma-separated list of HOST:PEER_PORT at which to discover other members. Every address of a DNS name is
     /// tried.
@@ -203,6 +210,9 @@ pub struct Options {
     /// The log format.
     #[arg(long, env = "RINGMASTER_LOG_FORMAT", value_enum, default_value_t)]
     pub log_format: LogFormat,
+    /// For a standalone server, the settings of the ring that it forms.
+    #[arg(skip)]
+    pub standalone: Option<Settings>,
 }
 
 /// Redis's `maxmemory-policy`, and two more.
@@ -301,6 +311,11 @@ impl Options {
     pub fn bind(&self) -> &str {
         let wildcard = if self.announce_host.contains(':') { "::" } else { "0.0.0.0" };
         self.bind.as_deref().unwrap_or(wildcard)
+    }
+
+    /// The address of the peer and HTTP ports, which a standalone server offers to no other host.
+    pub(crate) fn internal_bind(&self) -> &str {
+        if self.standalone.is_some() { LOOPBACK } else { self.bind() }
     }
 
     /// The proxy port, where the whole cluster looks like one server.

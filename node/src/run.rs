@@ -1,7 +1,5 @@
-//! A member's life cycle: options, threads, signals, shutdown, and in-process restarts for a new generation of the
-//! ring.
+//! A member's life cycle: threads, signals, shutdown, and in-process restarts for a new generation of the ring.
 
-use std::ffi::OsString;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::sync::{Arc, Weak};
@@ -20,7 +18,7 @@ use ringmaster_engine::{Engine, EngineConfig};
 use ringmaster_replica::{Gate, HeldLog, LeaderCore, MemberCore, MemberCoreConfig};
 use ringmaster_ring::{Address, BootId, FeatureLevel, Generation, Holder};
 use ringmaster_runtime::env::{DirectoryLocks, Env, RealDisk, RealEnv, wall_now_ms};
-use ringmaster_runtime::heap::{begin_with_small_pages, collect_on_request};
+use ringmaster_runtime::heap::collect_on_request;
 use ringmaster_runtime::lazy_free::{self, LazyFree};
 use ringmaster_runtime::memory::cgroup;
 use ringmaster_runtime::memory::{self, Size, defrag};
@@ -32,9 +30,9 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::http::{CONTROL_REQUESTS_MAX, ControlRequest, TlsOrPlain, router};
-use crate::memory_monitor;
-use crate::options::{Options, OptionsError};
+use crate::options::Options;
 use crate::status::Reporter;
+use crate::{memory_monitor, standalone};
 
 /// The maximum drift between two clocks, in parts per million. Leases allow for it.
 const DRIFT_PPM: u32 = 1_000;
@@ -78,18 +76,8 @@ fn check_pod() -> Result<(), String> {
     }
 }
 
-/// Runs a member until it may exit. The exit status is 0 after a clean shutdown, 1 after a fatal error, and 2 for an
-/// invalid option.
-pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
-    begin_with_small_pages();
-    let options = match Options::read(args) {
-        Ok(options) => options,
-        Err(OptionsError::Clap(error)) => error.exit(),
-        Err(error) => {
-            eprintln!("error: {error}");
-            return ExitCode::from(2);
-        }
-    };
+/// Runs a member until it may exit.
+pub(crate) fn run_member(options: Options) -> ExitCode {
     let filter = match tracing_subscriber::EnvFilter::try_new(ringmaster_runtime::log::in_all_crates(&options.log)) {
         Ok(filter) => filter,
         Err(error) => {
@@ -97,7 +85,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    if let Err(why) = check_pod() {
+    if let (None, Err(why)) = (&options.standalone, check_pod()) {
         eprintln!("error: {why}");
         return ExitCode::FAILURE;
     }
@@ -141,6 +129,11 @@ fn run_generations(mut options: Options) -> anyhow::Result<()> {
         options.generation = generation;
         carryover = Some(next_carryover);
     }
+}
+
+fn exit_for(why: &str) {
+    tracing::error!(why, "this process cannot go on");
+    std::process::exit(1);
 }
 
 /// Raises the limit on open files, and thus sockets, to the hard limit. Container runtimes set a low soft limit.
@@ -212,7 +205,7 @@ impl Member {
             Identity { cluster: options.cluster, generation, member: options.member, boot, secrets: secrets.clone() };
         let keys = MemberKeys::new(&secrets).context("the keys of members")?;
         let wants_tls = options.certificate_files().is_some();
-        let env = RealEnv::new(options.bind(), disk).with_tls(keys.clone(), wants_tls);
+        let env = RealEnv::new(options.internal_bind(), disk).with_tls(keys.clone(), wants_tls);
         let env = env.in_namespace(options.pod_namespace.as_deref());
         let engine = carryover.map(|carryover| Arc::clone(&carryover.engine));
         let engine = engine.unwrap_or_else(|| Arc::new(Engine::new(engine_config(options, &secrets))));
@@ -261,10 +254,7 @@ impl Member {
             hold_writes: Box::new(move |duration| held.hold_writes(duration)),
             wants_all_reads: Box::new(move || watched.wants_all_reads()),
             free_data: Box::new(lazy_free::for_discarded(Arc::clone(&gate))),
-            fatal: Box::new(|why| {
-                tracing::error!(why, "this process cannot go on");
-                std::process::exit(1);
-            }),
+            fatal: Box::new(exit_for),
         };
         let (control, streams) = control_runtime.block_on(Control::start(parts))?;
         control_runtime.spawn(orphan::watch(Arc::downgrade(&control), options.seeds.clone()));
@@ -285,7 +275,7 @@ impl Member {
         let former = carryover.and_then(|carryover| carryover.former.clone());
         let reporter = Reporter::new(Arc::clone(&control), clients, former.clone(), options.memory_beside_data);
         let reporter = Arc::new(reporter.with_storage(report.clone()));
-        start_http(&mut threads, options, reporter, secrets, wants_tls.then_some(keys), to_control)?;
+        start_http(&mut threads, options, Arc::clone(&reporter), secrets, wants_tls.then_some(keys), to_control)?;
         // This must be the last step that can fail, because nothing would stop the storage thread after a later
         // failure.
         let storage = storage.zip(report).map(|(storage, report)| {
@@ -295,6 +285,10 @@ impl Member {
         let storage = storage.transpose()?;
         if carryover.is_some_and(|carryover| carryover.is_leaving) {
             control.leave();
+        }
+        if let Some(settings) = options.standalone.clone() {
+            let started = standalone::start(Arc::clone(&control), reporter, settings);
+            control_runtime.spawn(async { started.await.unwrap_or_else(|error| exit_for(&format!("{error:#}"))) });
         }
         tracing::info!(
             member = %options.member,
@@ -547,7 +541,7 @@ fn start_http(
     requests: mpsc::Sender<ControlRequest>,
 ) -> anyhow::Result<()> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let address = (options.bind().to_owned(), options.http_port);
+    let address = (options.internal_bind().to_owned(), options.http_port);
     let listening = tokio::net::TcpListener::bind((&*address.0, address.1));
     let listener = runtime.block_on(listening).with_context(|| format!("--http-port {}", options.http_port))?;
     let routes = router(reporter, secrets, requests);

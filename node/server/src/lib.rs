@@ -28,7 +28,7 @@ pub use ringmaster_runtime::control_plane::{ControlPlane, OnFlushed, OnProposed,
 pub use state::acl::{Acl, RuleError, UserFileError, UserFiles, user_problem};
 pub use state::buckets::maintain_buckets;
 pub use state::config::setting_problem;
-pub use state::limits::{ClientLimits, OutputLimit, set_limit};
+pub use state::limits::{ClientLimits, OutputLimit, parse_bytes, set_limit};
 pub use state::options::{DebugCommand, ProtocolPort, ProxyPort, SentinelConfig, ServeConfig};
 pub use state::stats::{Stats, Totals};
 pub use state::tls::Tls;

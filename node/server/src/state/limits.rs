@@ -259,7 +259,8 @@ pub fn set_limit(limits: &mut ClientLimits, name: &str, text: &str) -> Result<()
 }
 
 /// Parses a size in the format of Redis's configuration files: `100mb` is in units of 1,024, `100m` in units of 1,000.
-pub(crate) fn parse_bytes(text: &str) -> Option<usize> {
+#[must_use]
+pub fn parse_bytes(text: &str) -> Option<usize> {
     const UNITS: [(&str, usize); 7] = [
         ("kb", 1 << 10),
         ("mb", 1 << 20),
