@@ -49,3 +49,7 @@ jobs:
             docker build --build-arg GUIDED=no --target "$target" --tag "$target" .
             docker run --rm "$target" --version
           done
+          docker run --detach --name cache --volume cache:/data node
+          timeout 30 sh -c 'until docker exec cache /ringmaster-node health; do sleep 1; done'
+          docker stop cache
+          test "$(docker wait cache)" = 0

@@ -33,6 +33,7 @@ mod scale;
 mod service;
 mod smallest;
 mod specs;
+mod standalone;
 mod storage;
 mod takeovers;
 mod tenants;

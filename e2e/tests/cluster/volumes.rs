@@ -69,10 +69,15 @@ pub(crate) async fn create_volumes(fixture: &Fixture, classes: &[&str], medium: 
     run_with_input("kubectl", &["apply", "-f", "-"], &list.to_string()).await.map(drop)
 }
 
-/// Deletes the cluster, its PVCs, and the Kubernetes objects that `create_volumes` created.
+/// Deletes the cluster, its PVCs, and all volumes.
 pub(crate) async fn clear(cache: &Cache) -> Result<()> {
     cache.delete().await?;
     kubectl(&["-n", NAMESPACE, "delete", "pvc", "-l", &selector_of(cache), "--timeout=60s"]).await?;
+    delete_volumes().await
+}
+
+/// Deletes the Kubernetes objects that `create_volumes` created.
+pub(crate) async fn delete_volumes() -> Result<()> {
     kubectl(&["delete", "pv,storageclass", "-l", LABEL, "--timeout=60s"]).await.map(drop)
 }
 
