@@ -125,15 +125,9 @@ impl Dictionary {
         (frame.len() <= bytes_max).then_some(frame)
     }
 
-    /// Without the dictionary's own memory, which depends on the owner's other dictionaries.
-    pub(crate) fn usage(&self) -> CompressionUse {
-        CompressionUse {
-            values: self.values.load(Ordering::Relaxed),
-            plain_bytes: self.plain_bytes.load(Ordering::Relaxed),
-            stored_bytes: self.frame_bytes.load(Ordering::Relaxed),
-            dictionaries: 1,
-            dictionary_bytes: 0,
-        }
+    /// How many strings in memory use this dictionary.
+    pub(crate) fn values(&self) -> u64 {
+        self.values.load(Ordering::Relaxed)
     }
 }
 
@@ -265,6 +259,26 @@ impl Dictionaries {
 
     pub(crate) fn bytes(&self) -> usize {
         self.all.chunk_by(|a, b| a.owner == b.owner).map(memory_of).sum()
+    }
+
+    /// The owners that have a dictionary.
+    pub(crate) fn owners(&self) -> impl Iterator<Item = Owner> {
+        self.all.chunk_by(|a, b| a.owner == b.owner).filter_map(|owned| Some(owned.first()?.owner))
+    }
+
+    /// An owner's compressed strings in memory, and its dictionaries.
+    pub(crate) fn usage(&self, owner: Owner) -> CompressionUse {
+        let owned = self.of(owner);
+        let sum = |counter: fn(&Dictionary) -> &AtomicU64| -> u64 {
+            owned.iter().map(|dictionary| counter(dictionary).load(Ordering::Relaxed)).sum()
+        };
+        CompressionUse {
+            values: sum(|it| &it.values),
+            plain_bytes: sum(|it| &it.plain_bytes),
+            stored_bytes: sum(|it| &it.frame_bytes),
+            dictionaries: owned.len() as u64,
+            dictionary_bytes: memory_of(owned) as u64,
+        }
     }
 }
 

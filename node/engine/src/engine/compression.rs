@@ -17,7 +17,6 @@ use ringmaster_ring::{CompressionUse, Database};
 use super::LaneGuard;
 use crate::dictionary::{
     Dictionaries, Dictionary, DictionaryChange, DictionaryId, FLUSHED, Frame, Owner, PLAIN_BYTES_MAX, RETIRED,
-    memory_of,
 };
 use crate::keyspace::{Extension, Lane};
 use crate::record::{self, BadRecord, Change, Effect, RecordWriter};
@@ -106,13 +105,8 @@ impl Compression {
     /// The compressed strings by bucket number, with 0 for those outside buckets. Owners without a dictionary are
     /// omitted.
     pub fn usage(&self) -> BTreeMap<u8, CompressionUse> {
-        let (mut usage, dictionaries) = (BTreeMap::<_, CompressionUse>::new(), self.dictionaries());
-        for dictionary in dictionaries.all() {
-            let sum = usage.entry(dictionary.owner.number()).or_default();
-            *sum += dictionary.usage();
-            sum.dictionary_bytes = memory_of(dictionaries.of(dictionary.owner)) as u64;
-        }
-        usage
+        let dictionaries = self.dictionaries();
+        dictionaries.owners().map(|owner| (owner.number(), dictionaries.usage(owner))).collect()
     }
 
     /// The memory that counts for all dictionaries.

@@ -51,15 +51,12 @@ impl Export<'_> {
         let (engine, mut step_bytes) = (self.engine, STEP_BYTES);
         let begin = || Scan::snapshot_from(Cursor::at_key(key.slot, key.hash), engine.log().end(), STEP_BYTES);
         let is_at_key = |scan: &Scan| (scan.cursor().slot, scan.cursor().position) == (key.slot, key.hash);
-        let (mut scan, mut copy) = (begin(), self.private_lane());
-        // The key may be overwritten by a compressed string meanwhile.
-        copy.dictionaries = Arc::clone(&self.lock(key.slot)?.dictionaries);
+        let (mut scan, mut copy) = (begin(), self.lane_for_copy(key)?);
         while is_at_key(&scan) {
             match scan.step(engine, step_bytes) {
                 // A rename or a swap has replaced the value. Larger steps outrun a client that keeps doing so.
                 Ok(ScanStep::Records(_)) if !is_at_key(&scan) => {
-                    (scan, copy) = (begin(), self.private_lane());
-                    copy.dictionaries = Arc::clone(&self.lock(key.slot)?.dictionaries);
+                    (scan, copy) = (begin(), self.lane_for_copy(key)?);
                     step_bytes = step_bytes.saturating_mul(2).min(engine.buffer_bytes_max());
                 }
                 Ok(ScanStep::Records(batch)) => {
@@ -82,6 +79,13 @@ impl Export<'_> {
         // The slot may have migrated away before the copy began.
         drop(self.lock(key.slot)?);
         Ok(Some(copy))
+    }
+
+    /// An empty private lane with the shard's dictionaries, because a compressed string may overwrite the key.
+    fn lane_for_copy(&mut self, key: &Key<'_>) -> Result<Lane, ExportError> {
+        let mut lane = self.private_lane();
+        lane.dictionaries = Arc::clone(&self.lock(key.slot)?.dictionaries);
+        Ok(lane)
     }
 }
 

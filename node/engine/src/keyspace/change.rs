@@ -20,45 +20,21 @@ impl Lane {
         let seed = self.seed;
         match *change {
             Change::Put { value, expires_at } => {
-                let mut replaced = None;
-                self.change(
-                    key,
-                    now,
-                    || Entry::string(key.db, key.bytes, value, expires_at),
-                    |entry| {
-                        replaced = entry.put_string(value, expires_at);
-                        Ok(())
-                    },
-                )?;
-                self.garbage.extend(replaced);
-                Ok(())
+                let create = || Entry::string(key.db, key.bytes, value, expires_at);
+                self.set_string(key, now, create, |entry| entry.put_string(value, expires_at))
             }
             Change::PutExtended { value, expires_at, extension } => {
-                let (stamp, mut replaced) = (self.stamp(key, &extension), None);
-                self.change(
-                    key,
-                    now,
-                    || Entry::extended((key.db, key.bytes), value, expires_at, &extension, stamp),
-                    |entry| {
-                        replaced = entry.put_extended(value, expires_at, &extension, stamp);
-                        Ok(())
-                    },
-                )?;
-                self.garbage.extend(replaced);
-                Ok(())
+                let stamp = self.stamp(key, &extension);
+                let create = || Entry::extended((key.db, key.bytes), value, expires_at, &extension, stamp);
+                self.set_string(key, now, create, |entry| entry.put_extended(value, expires_at, &extension, stamp))
             }
             Change::PutCompressed { frame, expires_at, extension } => {
                 let dictionary = self.dictionary(key, frame.dictionary)?;
                 let compressed = Compressed::new(&dictionary, frame.bytes).map_err(|_| BadRecord::Compressed)?;
-                let (stamp, mut replaced) = (self.stamp(key, &extension), None);
+                let stamp = self.stamp(key, &extension);
                 let create =
                     || Entry::extended_compressed((key.db, key.bytes), compressed, expires_at, &extension, stamp);
-                self.change(key, now, create, |entry| {
-                    replaced = entry.replace(create()).take_slow_value();
-                    Ok(())
-                })?;
-                self.garbage.extend(replaced);
-                Ok(())
+                self.set_string(key, now, create, |entry| entry.replace(create()).take_slow_value())
             }
             Change::Recompress { dictionary, bytes } => {
                 let dictionary = dictionary.map(|id| self.dictionary(key, id)).transpose()?;
@@ -127,6 +103,24 @@ impl Lane {
                 },
             ),
         }
+    }
+
+    /// Sets a key to a string. `overwrite` returns the old value if that must be freed lazily.
+    #[inline]
+    fn set_string(
+        &mut self,
+        key: &Key<'_>,
+        now: UnixMs,
+        create: impl FnOnce() -> Entry,
+        overwrite: impl FnOnce(&mut Entry) -> Option<Value>,
+    ) -> Result<(), BadRecord> {
+        let mut replaced = None;
+        self.change(key, now, create, |entry| {
+            replaced = overwrite(entry);
+            Ok(())
+        })?;
+        self.garbage.extend(replaced);
+        Ok(())
     }
 
     fn dictionary(&self, key: &Key<'_>, id: DictionaryId) -> Result<Arc<Dictionary>, BadRecord> {

@@ -409,11 +409,8 @@ impl Entry {
         match self.value() {
             ValueRef::String(string) => return visit(Change::put(string, expires_at, self.extension())),
             ValueRef::Compressed(compressed) => {
-                return visit(Change::PutCompressed {
-                    frame: compressed.frame(),
-                    expires_at,
-                    extension: self.extension(),
-                });
+                let (frame, extension) = (compressed.frame(), self.extension());
+                return visit(Change::PutCompressed { frame, expires_at, extension });
             }
             _ => {}
         }

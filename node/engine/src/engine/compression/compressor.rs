@@ -119,7 +119,7 @@ impl Compressor {
         // The latest dictionary is the current one, even if another primary's clock was ahead.
         let trained_at = current.map_or(now, |current| now.max(UnixMs(current.trained_at().0 + 1)));
         let rival = current.filter(|_| !is_old).map(Arc::as_ref);
-        let saved_bytes: u64 = dictionaries.of(owner).iter().map(|it| it.usage().saved_bytes()).sum();
+        let saved_bytes = dictionaries.usage(owner).saved_bytes();
         let saves_little = saved_bytes <= DATA_BYTES_MIN.max(data_bytes / RETIRED_GROWTH_DIVISOR);
         let takes_any = is_eager || is_old && !saves_little;
         let trained = sample.train(is_eager, trained_at).filter(|new| takes_any || is_better(&sample, new, rival));
@@ -156,7 +156,7 @@ impl Compressor {
         let Some(state) = self.owners.get_mut(&owner).filter(|state| state.rewriting.is_none()) else { return };
         let dictionaries = engine.compression.dictionaries();
         let current = dictionaries.current(owner).map(|dictionary| dictionary.id);
-        let has_stale = dictionaries.of(owner).iter().any(|it| Some(it.id) != current && it.usage().values > 0);
+        let has_stale = dictionaries.of(owner).iter().any(|it| Some(it.id) != current && it.values() > 0);
         if current.is_some() && !state.has_walked || has_stale && now.0 >= state.rewalk_at_ms {
             state.start_walk(now);
         }
