@@ -22,6 +22,7 @@ mod frame;
 mod pause;
 mod source;
 mod target;
+mod time_slice;
 
 pub use source::serve_slots;
 pub use target::import_slots;

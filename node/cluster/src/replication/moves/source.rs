@@ -19,6 +19,7 @@ use tokio::sync::mpsc;
 
 use super::frame::{SourceFrame, Taken, TargetFrame};
 use super::pause::{Pauses, WRITE_WINDOW};
+use super::time_slice::TimeSlice;
 use crate::control::Driver;
 use crate::peer::{FrameError, Peer, read_frame};
 use crate::replication::chunk::{BUSY_LANE_DELAY, next_step};
@@ -32,10 +33,6 @@ use crate::replication::sender::{Order, ReplicaStream};
 const RECORDS_BYTES_MAX: usize = 128 << 10;
 /// The size of a scan chunk. Encoding it here and applying it on the target each block the clients of one lane.
 const CHUNK_BYTES: usize = 128 << 10;
-/// How long the scan runs before it yields the CPU. A serving thread may be waiting for that CPU, and the kernel would
-/// preempt only at its next tick, milliseconds later. Yielding after every chunk halves the scan's speed on a busy
-/// machine.
-const SCAN_TIME_SLICE: Duration = Duration::from_micros(750);
 /// How long records are batched before they are sent, because the target writes one log record per frame.
 const BATCH_DELAY: Duration = Duration::from_millis(1);
 /// How often the source shard sends its log position while nothing changes in the slots.
@@ -290,14 +287,11 @@ impl<E: Env> Source<'_, E> {
     async fn send_scan(&mut self) -> Result<(), StreamError> {
         let engine = Arc::clone(self.driver.engine());
         self.progress.start_scan();
-        let mut slice_began = self.driver.env().now();
+        let mut slice = TimeSlice::begin(self.driver.env());
         let mut checkpoint = self.checkpoint;
         loop {
             if self.scan.is_between_chunks() {
-                if self.driver.env().now() >= slice_began.plus(SCAN_TIME_SLICE) {
-                    std::thread::yield_now();
-                    slice_began = self.driver.env().now();
-                }
+                slice.yield_if_over(self.driver.env());
                 self.handle_orders().await?;
                 self.heartbeat_if_due().await?;
                 checkpoint = self.checkpoint;

@@ -16,6 +16,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot, watch};
 
 use super::arrival::Arrival;
 use super::frame::{SourceFrame, Taken, TargetFrame};
+use super::time_slice::TimeSlice;
 use crate::control::{Driver, ImportRequest, Imports, Piece, is_scan_done};
 use crate::peer::{Identity, Purpose, write_frame};
 use crate::replication::receive::{ReceiveError, connect_to, read_with_payload};
@@ -298,6 +299,7 @@ impl<E: Env> Session<E> {
 
 /// Writes batches of imported data while there is room and the gate permits it. Returns the remaining batches.
 fn write_permitted<E: Env>(driver: &Driver<E>, stream: StreamId, mut pieces: Pieces) -> Result<Pieces, BadRecord> {
+    let mut slice = TimeSlice::begin(driver.env());
     while let Some((now, piece)) = pieces.front()
         && driver.write_import(stream, (now.position, now.whole), piece)?
     {
@@ -305,8 +307,7 @@ fn write_permitted<E: Env>(driver: &Driver<E>, stream: StreamId, mut pieces: Pie
         if pieces.is_empty() || !driver.has_room_for_import() {
             break;
         }
-        // With few cores, a serving thread may be waiting for this CPU.
-        std::thread::yield_now();
+        slice.yield_if_over(driver.env());
     }
     Ok(pieces)
 }
