@@ -10,7 +10,7 @@ use ringmaster_engine::PieceBuilder;
 use ringmaster_node::backup::SnapshotSpec;
 use ringmaster_plan::Timestamp;
 use ringmaster_plan::backups::{JobStats, Location};
-use ringmaster_ring::{Database, Feature, Ring};
+use ringmaster_ring::{Database, Feature, MemberId, Ring, Shard};
 use ringmaster_store::{BackupIndex, BackupPart, ShardBackup};
 
 use super::folder::{Folder, Owner};
@@ -148,8 +148,16 @@ async fn copy_all(
     copies.buffered(CONCURRENT_SHARDS).try_collect().await
 }
 
-/// Copies one shard. Replicas are tried first, so that the primary's clients are not affected. Each attempt uses the
-/// next in-sync copy.
+/// The in-sync copies that a backup may read, in the order to try them. Replicas come first, so that the primary's
+/// clients are not affected, but not those whose data is known to differ from the primary's.
+fn readable_copies(ring: &Ring, shard: &Shard) -> Vec<MemberId> {
+    let is_primary = |member| member == shard.primary.member;
+    let mut copies: Vec<_> = shard.in_sync.keys().copied().filter(|it| is_primary(*it) || !ring.differs(*it)).collect();
+    copies.sort_by_key(|member| (is_primary(*member), ring.spare_of(*member).is_some()));
+    copies
+}
+
+/// Copies one shard. Each attempt uses the next readable copy.
 async fn copy_shard(
     client: &RingClient,
     folder: &Folder,
@@ -159,8 +167,7 @@ async fn copy_shard(
     let (ring, id) = (client.ring().await?, request.shard);
     let shard = ring.shards.get(&id).filter(|shard| shard.slots == request.slots && ring.moves.is_empty());
     let shard = shard.ok_or_else(|| Failure::new(SLOTS_MIGRATING, "waiting for slot migration to finish"))?;
-    let mut copies: Vec<_> = shard.in_sync.keys().copied().collect();
-    copies.sort_by_key(|member| (*member == shard.primary.member, ring.spare_of(*member).is_some()));
+    let copies = readable_copies(&ring, shard);
     let chosen = copies.iter().cycle().nth(attempt as usize);
     let Some((member, endpoint)) = chosen.and_then(|member| Some((member, client.endpoint(&ring, *member)?))) else {
         return Err(Failure::of_member(&format!("shard {id} has no in-sync copy")));
@@ -196,9 +203,25 @@ pub(super) async fn verify(credentials: &Credentials, location: &Location) -> Re
 mod tests {
     use super::*;
 
+    /// Member 3 is the primary, and replaces member 1.
+    fn ring() -> Ring {
+        serde_json::from_str(include_str!("../../../../ring/tests/golden/ring-0.1.json")).unwrap()
+    }
+
+    #[test]
+    fn a_backup_never_reads_a_replica_that_differs_from_its_primary() {
+        let mut ring = ring();
+        let copies = |ring: &Ring| readable_copies(ring, ring.shards.values().next().unwrap());
+        assert_eq!(copies(&ring), [2, 1, 3].map(MemberId));
+        for (member, left) in [(2, &[1, 3][..]), (1, &[3]), (3, &[3])] {
+            ring.members.get_mut(&MemberId(member)).unwrap().check.differs = true;
+            assert_eq!(copies(&ring), left.iter().copied().map(MemberId).collect::<Vec<_>>());
+        }
+    }
+
     #[test]
     fn each_loss_of_data_gives_the_schedule_another_name() {
-        let mut ring: Ring = serde_json::from_str(include_str!("../../../../ring/tests/golden/ring-0.1.json")).unwrap();
+        let mut ring = ring();
         let mut name = |generation, losses| {
             ring.generation.0 = generation;
             ring.shards.values_mut().for_each(|shard| shard.losses = losses);
