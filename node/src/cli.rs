@@ -18,7 +18,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     ringmaster_runtime::heap::begin_with_small_pages();
     let (mut args, mut files) = (Vec::from_iter(args), TemporaryFiles::default());
     // The image supplies this argument by default, also to a member that has all its options in variables.
-    if args.get(1..).is_some_and(|rest| rest == ["standalone"]) && standalone::member_variable().is_some() {
+    if args.get(1..).is_some_and(|rest| rest == ["standalone"]) && standalone::is_member() {
         args.pop();
     }
     let options = match args.get(1).and_then(|word| word.to_str()) {

@@ -46,6 +46,11 @@ const FILES_RESERVED: usize = 256;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often a member that is shutting down checks whether it may exit.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long to wait for another process to unlock a directory. The process of a force-deleted pod may still be running
+/// when the next one starts.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(120);
+/// The same for a standalone server, where the other process is more likely a mistake. Signals wait meanwhile.
+const STANDALONE_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long Raft may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a member that holds data retries a failed restart.
@@ -198,7 +203,8 @@ impl Member {
         let data_dir = || format!("--data-dir {}", options.data_dir.display());
         let storage_dirs = storage.iter().flat_map(|storage| [&*storage.directory, &*storage.log_directory]);
         let raft_dir = (storage.is_some() || options.storage_lasts).then_some(&*options.data_dir);
-        let _locks = DirectoryLocks::take(storage_dirs.chain(raft_dir))?;
+        let lock_timeout = if options.standalone.is_some() { STANDALONE_LOCK_TIMEOUT } else { LOCK_TIMEOUT };
+        let _locks = DirectoryLocks::take(storage_dirs.chain(raft_dir), lock_timeout)?;
         let disk = RealDisk::open(&options.data_dir).with_context(data_dir)?;
         let generation = control_runtime.block_on(resolve_generation(&disk, options)).with_context(data_dir)?;
         let identity =

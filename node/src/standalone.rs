@@ -97,22 +97,31 @@ impl TemporaryFiles {
     }
 }
 
-/// A variable that is set, and only for the members of a cluster.
-pub(crate) fn member_variable() -> Option<&'static str> {
-    MEMBER_VARIABLES.into_iter().find(|name| std::env::var_os(name).is_some())
+/// Whether a variable shows that the process is a member of a cluster.
+pub(crate) fn is_member() -> bool {
+    MEMBER_VARIABLES.into_iter().any(|name| std::env::var_os(name).is_some())
+}
+
+fn refuse_variables_of_members() -> anyhow::Result<()> {
+    for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
+        let advice = if MEMBER_VARIABLES.contains(&name.as_str()) {
+            "cannot be used with `standalone`"
+        } else if name.starts_with("RINGMASTER_STORAGE_") || name == "RINGMASTER_DATA_DIR" {
+            "`standalone` has RINGMASTER_DIR and RINGMASTER_SYNC instead"
+        } else {
+            continue;
+        };
+        bail!("{name} is for a member of a cluster, and {advice}");
+    }
+    Ok(())
 }
 
 impl Standalone {
     /// The options of the member. Its other variables, such as `RINGMASTER_THREADS`, apply too.
     pub(crate) fn into_options(self, files: &mut TemporaryFiles) -> anyhow::Result<Options> {
-        if let Some(variable) = member_variable() {
-            bail!("{variable} is for a member of a cluster, and cannot be used with `standalone`");
-        }
-        let mut names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-        if let Some(name) = names.find(|it| it.starts_with("RINGMASTER_STORAGE_") || it == "RINGMASTER_DATA_DIR") {
-            bail!("{name} is for a member of a cluster: `standalone` has RINGMASTER_DIR and RINGMASTER_SYNC");
-        }
+        refuse_variables_of_members()?;
         let dir = self.dir.filter(|dir| !dir.is_empty()).map(|dir| open_folder(dir.as_ref())).transpose()?;
+        ensure!(dir.is_some() || self.sync != StorageSync::Always, "--sync always needs --dir");
         let ring_dir = match &dir {
             Some(dir) => dir.join("ring"),
             None => {
@@ -129,7 +138,8 @@ impl Standalone {
             None => self.password_file,
         };
         let policy = self.policy.to_possible_value().context("--policy")?;
-        // Flags take precedence over variables, which may be in a form that a member does not accept.
+        // These options are required, or their variables may have a form that only `standalone` accepts. Flags take
+        // precedence over variables. The other options are set as fields.
         let flags = [
             "ringmaster-node".to_owned(),
             format!("--member={MEMBER}"),

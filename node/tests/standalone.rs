@@ -177,6 +177,15 @@ fn it_exits_rather_than_discard_data_and_serves_it_after_a_repair() {
 }
 
 #[test]
+fn a_second_server_on_the_same_folder_exits() {
+    let dir = TempDir::new().unwrap();
+    let first = Server::start(&[&dir_flag(&dir)]);
+    let (status, message) = failure(&["standalone", &dir_flag(&dir)]);
+    assert!(status == Some(1) && message.contains("another process uses"), "{status:?}, {message}");
+    let () = first.client().set("key", 1).unwrap();
+}
+
+#[test]
 fn a_member_that_gets_the_default_argument_of_the_image_stays_a_member() {
     let (dir, port) = (TempDir::new().unwrap(), free_ports(3));
     std::fs::write(dir.path().join("token"), "token").unwrap();
@@ -197,6 +206,7 @@ fn an_error_names_its_cause() {
         (&["standalone", "--memory-max=much"], 2, "256Mi"),
         (&["standalone", "--password=a", "--password-file=b"], 2, "--password-file"),
         (&["standalone", "--dir=/dev/null"], 2, "--dir /dev/null must be writable"),
+        (&["standalone", "--sync=always"], 2, "needs --dir"),
         (&["standalone", "RINGMASTER_STORAGE_SYNC=always"], 2, "RINGMASTER_SYNC"),
         (&["standalone", "--cluster-mode", "RINGMASTER_MEMBER=1"], 2, "RINGMASTER_MEMBER is for a member"),
     ] {

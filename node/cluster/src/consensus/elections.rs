@@ -230,6 +230,9 @@ impl<E: Env> Consensus<E> {
         let (leads, is_sole_voter) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
+            if metrics.state == ServerState::Shutdown {
+                return;
+            }
             (metrics.state == ServerState::Leader, self.is_sole_voter(&metrics))
         };
         if leads {

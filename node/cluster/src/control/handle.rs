@@ -98,7 +98,8 @@ impl ControlPlane for ControlHandle {
 /// Asks for the member to be replaced, and logs that once.
 pub fn start_leaving(control: &Control<RealEnv>) {
     if !control.is_leaving() {
-        tracing::info!("asked to end: serving on until this member is replaced");
+        let until = if control.is_disbanded() { "" } else { ": serving on until this member is replaced" };
+        tracing::info!("asked to end{until}");
     }
     control.leave();
 }

@@ -209,14 +209,16 @@ pub(super) async fn send_history<E: Env>(driver: &Driver<E>, to: &mut (impl Asyn
 }
 
 /// Asks the primary of this member's shard where each epoch began in its log. Returns `None` if no primary answers in
-/// time.
+/// time, or if the ring has no other member.
 pub(crate) async fn primary_history<E: Env>(driver: &Driver<E>, identity: &Identity) -> Option<History> {
     let (env, began) = (driver.env(), driver.env().now());
     let asking = async {
         let mut answered_at = began;
         while env.now().since(answered_at) < NO_ANSWER_TIMEOUT {
-            if driver.ring().is_none() {
-                answered_at = env.now();
+            match driver.ring() {
+                None => answered_at = env.now(),
+                Some(ring) if ring.members.keys().eq([&identity.member]) => return None,
+                Some(_) => {}
             }
             let ring = driver.ring().filter(|ring| ring.has(Feature::Storage));
             let shard = ring.as_ref().and_then(|ring| ring.shard_of_member(identity.member));

@@ -18,8 +18,7 @@ use super::appender::Appender;
 use super::pages::Pages;
 use super::quota::Quota;
 
-/// How long to wait for another process to unlock a directory, and how often to retry.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(120);
+/// How often to retry locking a directory.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A removed file above this size is closed on a separate thread.
@@ -179,20 +178,19 @@ fn create_directory(directory: &Path) -> io::Result<()> {
 pub struct DirectoryLocks(#[expect(dead_code, reason = "a lock ends when its file is closed")] Vec<File>);
 
 impl DirectoryLocks {
-    /// Locks the directories, waiting if another process holds one. The process of a force-deleted pod may still be
-    /// running when the next one starts.
+    /// Locks the directories, waiting up to `timeout` for each that another process holds.
     ///
     /// # Errors
     /// The other process does not exit in time.
-    pub fn take<'a>(directories: impl Iterator<Item = &'a Path>) -> io::Result<Self> {
+    pub fn take<'a>(directories: impl Iterator<Item = &'a Path>, timeout: Duration) -> io::Result<Self> {
         // A directory that cannot be created needs no lock. The code that uses it reports the error.
         let created = directories.filter_map(|path| create_directory(path).and_then(|()| path.canonicalize()).ok());
         let distinct: std::collections::BTreeSet<PathBuf> = created.collect();
-        distinct.iter().map(|directory| lock(directory)).collect::<io::Result<_>>().map(Self)
+        distinct.iter().map(|directory| lock(directory, timeout)).collect::<io::Result<_>>().map(Self)
     }
 }
 
-fn lock(directory: &Path) -> io::Result<File> {
+fn lock(directory: &Path, timeout: Duration) -> io::Result<File> {
     let (file, began, mut has_warned) = (File::open(directory)?, Instant::now(), false);
     let directory = directory.display();
     loop {
@@ -202,7 +200,7 @@ fn lock(directory: &Path) -> io::Result<File> {
                 tracing::warn!(%directory, %error, "this file system has no locks: no two processes may use it");
                 return Ok(file);
             }
-            Err(TryLockError::WouldBlock) if began.elapsed() > LOCK_TIMEOUT => {
+            Err(TryLockError::WouldBlock) if began.elapsed() > timeout => {
                 return Err(io::Error::other(format!("another process uses {directory}")));
             }
             Err(TryLockError::WouldBlock) => {

@@ -11,9 +11,8 @@ use super::Call;
 use super::info::Lines;
 use crate::state::following::follows;
 
-/// Without a disk, data is kept by the other copies of the shard.
 pub(super) const NO_SNAPSHOTS: &str =
-    "ERR this member keeps no snapshots on disk: its data is kept by the other copies of its shard";
+    "ERR this member keeps no snapshots on disk: set 'storage' of the CacheCluster, or --dir of a standalone server";
 
 pub(super) fn save(call: &Call<'_>, reply: &mut ReplyBuf) {
     match call.shared().storage() {

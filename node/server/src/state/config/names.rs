@@ -112,7 +112,7 @@ pub(super) const FIXED: &[(&str, &str)] = &[
          unixsocketgroup= unixsocketperm=0",
     ),
     (
-        "whether members keep data on disks is set by 'storage' of the CacheCluster",
+        "whether members keep data on disks is set by 'storage' of the CacheCluster, or --dir of a standalone server",
         "appendonly=no dbfilename= dir= save=",
     ),
     (
@@ -140,11 +140,14 @@ pub(super) const FIXED: &[(&str, &str)] = &[
         "cluster-allow-reads-when-down=no cluster-require-full-coverage=no",
     ),
     ("clusterMode of the CacheCluster decides this", "cluster-enabled=no"),
-    ("change memory.max of the CacheCluster instead", "maxmemory=0"),
-    ("change memory.policy of the CacheCluster instead", "maxmemory-policy=noeviction"),
+    ("change memory.max of the CacheCluster instead, or --memory-max of a standalone server", "maxmemory=0"),
+    (
+        "change memory.policy of the CacheCluster instead, or --policy of a standalone server",
+        "maxmemory-policy=noeviction",
+    ),
     ("change threads of the CacheCluster instead", "io-threads=1"),
     (
-        "passwords are in the Secret that auth.passwordSecret of the CacheCluster names",
+        "change the Secret that auth.passwordSecret of the CacheCluster names, or --password of a standalone server",
         "protected-mode=no requirepass=",
     ),
     ("change consistency.minInSync of the CacheCluster instead", "min-replicas-to-write=0"),
