@@ -133,7 +133,7 @@ pub enum Feature {
     /// Members count data at its compact size. Below this level they count what an older member would need for it.
     CompactSizes,
     /// In-sync replicas answer reads under a lease from their primary: new stream frames. Members tell each other how
-    /// they use a pooled connection (`CLIENT FORWARDED POOLED`), and a bucket may list its own clients.
+    /// they use a pooled connection (`CLIENT FORWARDED SHARED`), and a bucket may list its own clients.
     ReplicaReads,
     /// Strings may be compressed: new record operations, and `compresses` in the settings and in a bucket.
     Compression,

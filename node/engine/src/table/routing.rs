@@ -126,10 +126,10 @@ fn subcommand_rule(name: &str, subcommand: &str, arg_count: usize) -> Option<Rou
         ("commandlog" | "slowlog", "len") | ("latency", "reset") => AllShards(Merge::Sum),
         ("commandlog" | "slowlog", "reset") | ("memory", "purge") => AllShards(Merge::Same),
         ("function", "delete" | "flush" | "load" | "restore") | ("script", "flush" | "load") => AllShards(Merge::Same),
-        ("function", "dump" | "list") => AnyShard,
+        ("function", "dump" | "list") | ("memory", "malloc-stats") => AnyShard,
         ("function" | "script", "kill") | ("script", "show") => AllShards(Merge::AnySuccess),
         ("script", "exists") => AllShards(Merge::Min),
-        ("latency" | "memory", "doctor") | ("memory", "malloc-stats") => AllShards(Merge::Concat),
+        ("latency" | "memory", "doctor") => AllShards(Merge::Concat),
         ("latency", "graph" | "histogram" | "history" | "latest") | ("function" | "memory", "stats") => OnlyShard,
         _ => return None,
     })

@@ -101,7 +101,7 @@ impl ClientStats for Shared {
         ];
         let counters = counters.into_iter().chain(self.tls.iter().flat_map(|tls| tls.counters()));
         let counters = counters.map(|(name, help, value)| Sample { name, help, value: SampleValue::Counter(value) });
-        let waiting = "Connections whose oldest request waits for a role or for acknowledgements";
+        let waiting = "Connections whose oldest request waits for data, a role or acknowledgements";
         let longest_write_s = self.longest_write().map_or(0.0, |write| write.took_us as f64 / 1e6);
         let gauges = [
             ("clients_blocked", waiting, self.registry.blocked() as f64),
