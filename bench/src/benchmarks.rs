@@ -8,7 +8,10 @@ use crate::client::StopAfter;
 use crate::load::{LIMITER, LIMITER_SHA, Load, Request};
 use crate::results::Measure;
 use crate::servers::{Kind, Programs, Server, ServerConfig};
-use crate::{copy_check, cpu, disk, generators, latency, memory, one_address, shapes, stress, sweep, traces, training};
+use crate::{
+    copy_check, cpu, disk, generators, latency, maintenance, memory, one_address, shapes, stress, sweep, traces,
+    training,
+};
 
 pub(crate) const CONNECTIONS: usize = 50;
 /// Ringmaster without a replica, and its competitors with one thread.
@@ -23,7 +26,7 @@ pub(crate) struct Benchmark {
     pub(crate) run: fn(&Bench<'_>) -> anyhow::Result<Vec<Measure>>,
 }
 
-pub(crate) const BENCHMARKS: [Benchmark; 30] = [
+pub(crate) const BENCHMARKS: [Benchmark; 31] = [
     Benchmark { name: "strings", is_default: true, run: cpu::strings },
     Benchmark { name: "commands", is_default: true, run: cpu::commands },
     Benchmark { name: "valkey-benchmark", is_default: true, run: generators::valkey_benchmark },
@@ -53,6 +56,7 @@ pub(crate) const BENCHMARKS: [Benchmark; 30] = [
     Benchmark { name: "shapes", is_default: false, run: shapes::run },
     Benchmark { name: "sweep", is_default: false, run: sweep::run },
     Benchmark { name: "sweep-check", is_default: false, run: sweep::check },
+    Benchmark { name: "maintenance", is_default: false, run: maintenance::run },
     Benchmark { name: "training", is_default: false, run: training::run },
 ];
 

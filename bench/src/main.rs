@@ -20,9 +20,11 @@ mod eviction;
 mod generators;
 mod latency;
 mod load;
+mod maintenance;
 mod memory;
 mod one_address;
 mod ports;
+mod readme;
 mod report;
 mod results;
 mod servers;
@@ -50,8 +52,9 @@ const DURATION_MS: u64 = 500;
 /// Measures Ringmaster beside its peers. A run with --quick, --only, --row or --before changes no page, unless it has --record.
 #[derive(Debug, Parser)]
 struct Options {
-    /// Which pieces to run; without a name those of docs/benchmarks/performance.md. `report` runs none, and writes the tables anew.
-    #[arg(value_parser = PossibleValuesParser::new(BENCHMARKS.iter().map(|entry| entry.name).chain(["report"])))]
+    /// Which pieces to run; without a name those of docs/benchmarks/performance.md. `readme` runs those of the README's table, and needs --traces.
+    /// `report` runs none, and writes the tables anew.
+    #[arg(value_parser = PossibleValuesParser::new(BENCHMARKS.iter().map(|entry| entry.name).chain(["readme", "report"])))]
     pieces: Vec<String>,
     /// Two rounds.
     #[arg(long)]
@@ -68,7 +71,7 @@ struct Options {
     #[arg(long)]
     row: Vec<String>,
     /// How many keys `one-address` uses.
-    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
     /// The folder of traces that `traces`, `trace-layouts` and `hit-curve` replay.
     #[arg(long)]
@@ -133,7 +136,8 @@ fn main() -> anyhow::Result<()> {
     let bench = Bench { programs: &programs, kinds: &kinds, rows: &options.row, rounds, duration, keys, traces };
     let is_complete = !options.quick && options.only.is_empty() && options.row.is_empty() && programs.before.is_none();
     let is_recorded = is_complete || options.record;
-    let is_selected = |name: &str| options.pieces.iter().any(|selected| selected == name);
+    let is_named = |name: &str| options.pieces.iter().any(|piece| piece == name);
+    let is_selected = |name: &str| is_named(name) || is_named("readme") && readme::BENCHMARKS.contains(&name);
     for benchmark in BENCHMARKS
         .iter()
         .filter(|benchmark| is_selected(benchmark.name) || options.pieces.is_empty() && benchmark.is_default)

@@ -15,7 +15,9 @@ use crate::client::{Client, StopAfter};
 use crate::load::{Load, Protocol, Request};
 use crate::results::Measure;
 
-const ROUNDS: usize = 5;
+const ROUNDS: usize = 7;
+pub(crate) const BASELINE_NAME: &str = "Valkey with a replica, µs";
+pub(crate) const BOTH_MEMBERS_NAME: &str = "both members of 1 × 2";
 
 /// The path of a request: a row of the table.
 struct Row {
@@ -43,12 +45,12 @@ const fn row(name: &'static str, topology: Topology, entry: Entry, user: Option<
     Row { name, topology, entry, user }
 }
 
-const BASELINE: Row = row("Valkey with a replica, µs", Topology::Valkey, Entry::Primary, None);
+const BASELINE: Row = row(BASELINE_NAME, Topology::Valkey, Entry::Primary, None);
 const ROWS: [Row; 10] = [
     row("primary of 1 × 2", Topology::OneShard, Entry::Primary, None),
     row("primary of 1 × 2, before", Topology::OneShardBefore, Entry::Primary, None),
     row("replica of 1 × 2", Topology::OneShard, Entry::Replica, None),
-    row("both members of 1 × 2", Topology::OneShard, Entry::Both, None),
+    row(BOTH_MEMBERS_NAME, Topology::OneShard, Entry::Both, None),
     row("port 6378 of 3 × 2, at a primary", Topology::ThreeShards, Entry::Proxy, Some("default")),
     row("port 6378 of 3 × 2, at a replica", Topology::ThreeShards, Entry::ProxyAtReplica, Some("default")),
     row("bucket of 3 × 2, at a primary", Topology::ThreeShards, Entry::Proxy, Some("spread")),

@@ -1,4 +1,4 @@
-//! Formats results: a summary for the terminal, and the tables in the pages under `docs/`.
+//! Formats results: a summary for the terminal, and the tables in the README and the pages under `docs/`.
 //!
 //! Only the text between `<!-- bench: NAME -->` and `<!-- end -->` is generated. A table is rewritten once all of its
 //! benchmarks have results.
@@ -9,10 +9,10 @@ use std::path::Path;
 
 use anyhow::Context as _;
 
-use crate::chart;
 use crate::cpu::REPLICA;
 use crate::results::{Measure, Results, Spread};
 use crate::servers::Kind;
+use crate::{chart, readme};
 
 /// A table's name on its page, and the benchmarks that supply its rows.
 type Table = (&'static str, &'static [&'static str]);
@@ -93,6 +93,11 @@ pub(crate) fn write_pages(folder: &Path, docs: &Path) -> anyhow::Result<()> {
         .map(|(title, benchmarks)| Some(rows(read(benchmarks)?).map(|row| (title, row)).collect::<Vec<_>>()));
     if let Some(charted) = charted.into_iter().collect::<Option<Vec<_>>>() {
         fs::write(docs.join("benchmarks/ratios.svg"), chart::ratios(&charted.concat()))?;
+    }
+    let headline = read(&readme::BENCHMARKS).into_iter().flatten().map(|results| results.measures);
+    if let Ok(measures) = Vec::from_iter(headline).try_into() {
+        let path = docs.join("../README.md");
+        fs::write(&path, replace_section(&fs::read_to_string(&path)?, "readme", &readme::table(&measures)?)?)?;
     }
     Ok(())
 }
@@ -189,5 +194,6 @@ mod tests {
                 replace_section(&page, section, "").unwrap();
             }
         }
+        replace_section(include_str!("../../README.md"), "readme", "").unwrap();
     }
 }

@@ -17,7 +17,7 @@ use crate::results::Measure;
 use crate::servers::{Kind, Server, ServerConfig};
 use crate::usage::cpu_ns;
 use rows::{Commands, Row};
-pub(crate) use summary::summary;
+pub(crate) use summary::{mean, ranked, summary};
 
 const ROUNDS: usize = 5;
 /// One measurement takes this fraction of the usual duration, because the sweep has thousands of them.

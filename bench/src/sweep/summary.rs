@@ -13,22 +13,32 @@ pub(crate) fn summary(Results { measures, .. }: &Results) -> String {
     let mut measured: Vec<Measure> = measures.iter().filter(|measure| !measure.rounds.is_empty()).cloned().collect();
     // Rows that were measured alone come last.
     measured.sort_by(|one, other| ratio(other).unwrap_or(0.0).total_cmp(&ratio(one).unwrap_or(0.0)));
-    let ratios: Vec<(&str, f64)> =
-        measured.iter().filter_map(|measure| Some((measure.name.as_str(), ratio(measure)?))).collect();
+    let ratios = ranked(measures);
     let mut text = String::new();
     if !measured.is_empty() {
         text += &format!("CPU of both copies for a request, in µs:\n{}\n", table(&measured));
     }
     if !ratios.is_empty() {
-        let mean = (ratios.iter().map(|(_, ratio)| ratio.ln()).sum::<f64>() / ratios.len() as f64).exp();
-        text += &format!("Geometric mean of {} ratios: {}\n", ratios.len(), format_number(mean));
+        text += &format!("Geometric mean of {} ratios: {}\n", ratios.len(), format_number(mean(&ratios)));
         let costly = ratios.iter().filter(|(_, ratio)| *ratio > RATIO_MAX);
-        let costly = costly.map(|(name, ratio)| format!("{name}: {}", format_number(*ratio)));
+        let costly = costly.map(|(row, ratio)| format!("{}: {}", row.name, format_number(*ratio)));
         text += &list("Above twice Valkey's CPU", costly);
         text += &list("Growing faster with size than in Valkey", measures.windows(2).filter_map(faster_growth));
     }
     let failures = measures.iter().filter_map(|row| Some(format!("{}: {}", row.name, row.failure.as_ref()?)));
     text + &list(&format!("Failed, of {} rows", measures.len()), failures)
+}
+
+/// The rows that have a ratio to Valkey, from the worst to the best.
+pub(crate) fn ranked(measures: &[Measure]) -> Vec<(&Measure, f64)> {
+    let mut ranked: Vec<_> = measures.iter().filter_map(|measure| Some((measure, ratio(measure)?))).collect();
+    ranked.sort_by(|(_, one), (_, other)| other.total_cmp(one));
+    ranked
+}
+
+/// The geometric mean of the ratios.
+pub(crate) fn mean(ratios: &[(&Measure, f64)]) -> f64 {
+    (ratios.iter().map(|(_, ratio)| ratio.ln()).sum::<f64>() / ratios.len() as f64).exp()
 }
 
 fn ratio(measure: &Measure) -> Option<f64> {

@@ -126,6 +126,10 @@ async fn measure<C: System>(fixture: &Fixture, system: &C, event: Event) -> Resu
     let score = trial.finish().await?;
     let state = if recovered.is_ok() { "whole again" } else { "not whole" };
     record(&fixture.settings, C::HOST, name, format!("{score}; {state} after {took_s} s"))?;
+    // `bench/run maintenance` reads these.
+    record(&fixture.settings, C::HOST, &format!("{name}: failed requests"), score.failed)?;
+    let stall_s = score.phase(name).longest_stall_ms / 1e3;
+    record(&fixture.settings, C::HOST, &format!("{name}: longest stall, s"), format!("{stall_s:.3}"))?;
     recovered.map(|()| score)
 }
 
