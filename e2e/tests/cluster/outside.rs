@@ -99,6 +99,7 @@ async fn port_forward(fixture: &Fixture) -> Result<(Plugin, u16)> {
         .spawn()?;
     let mut plugin = Plugin(process);
     let line = BufReader::new(plugin.0.stdout.take().context("no output")?).lines().next_line().await?;
-    let port = line.as_deref().and_then(|line| line.strip_prefix("127.0.0.1:")?.split(' ').next()?.parse().ok());
+    let port =
+        line.as_deref().and_then(|line| line.strip_prefix("Forwarding 127.0.0.1:")?.split(' ').next()?.parse().ok());
     Ok((plugin, port.with_context(|| format!("it names no port: {line:?}"))?))
 }
