@@ -67,6 +67,20 @@ def test_a_lost_increment_is_found(ledgers, cache):
         assert summary["lost"] > 0, ledger.said(summary)
 
 
+def test_a_write_that_another_client_cannot_see_is_found(ledgers, cache):
+    deadline = time.monotonic() + PATIENCE_S
+    for reader in ledgers:
+        while not any(line["kind"] == "wrong" for line in reader.lines):
+            assert time.monotonic() < deadline, reader.said("it believes the notes")
+            # Their owners keep overwriting them.
+            for owner in ledgers * 100:
+                cache.set(owner.key("note"), 10**9)
+            while not reader.coming.empty():
+                reader.until(lambda _: True, "line")
+    for ledger, summary in summaries(ledgers):
+        assert summary["lost"] > 0, ledger.said(summary)
+
+
 def test_a_doubled_increment_is_found(ledgers, cache):
     for ledger in ledgers:
         cache.incr(ledger.key("counter"))

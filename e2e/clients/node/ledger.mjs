@@ -176,21 +176,20 @@ class Worker {
     }
   }
 
-  // Tells the other writers of a key that was acknowledged.
+  // Tells the other writers the counter's acknowledged value. It only grows, so they can check it at any time.
   async leaveNote() {
-    const newest = this.fresh.at(-1);
-    if (this.number >= WORKERS_OF_NOTES || !newest || newest.value === null || newest.maybe.length > 0) return;
+    if (this.number >= WORKERS_OF_NOTES) return;
     const key = this.key("note");
-    await this.do("SET", key, true, () => this.send("set", key, `${newest.name} ${newest.value}`));
+    await this.do("SET", key, true, () => this.send("set", key, this.counter.floor));
   }
 
   async readOthers() {
-    const noteKey = `${this.prefix}:${WRITERS[random(WRITERS.length)]}:${random(WORKERS_OF_NOTES)}:note`;
-    const { answer } = await this.do("GET", noteKey, false, () => this.client.get(noteKey));
-    if (answer) {
-      const [name, value] = answer.split(" ");
-      await this.compare("GET", "", new Register(name, value), this.get);
-    }
+    const worker = `${this.prefix}:${WRITERS[random(WRITERS.length)]}:${random(WORKERS_OF_NOTES)}`;
+    const [noteKey, key] = [`${worker}:note`, `${worker}:counter`];
+    const { answer: note } = await this.do("GET", noteKey, false, () => this.client.get(noteKey));
+    if (!note) return;
+    const { answer: found, error } = await this.do("GET", key, false, () => this.client.get(key));
+    if (!error && Number(found) < Number(note)) this.record.wrong("lost", "GET", key, `${note}..`, found ?? "0");
   }
 
   // Reads back everything that was acknowledged.

@@ -246,18 +246,19 @@ class Worker:
                 self.dropped = [*self.dropped, Register(old.name)][-DROPPED_KEYS:]
 
     def leave_note(self) -> None:
-        """Tells the other writers of a key that was acknowledged."""
-        newest = self.fresh[-1] if self.fresh else None
-        if self.number < WORKERS_OF_NOTES and newest and newest.value and not newest.maybe:
+        """Tells the other writers the counter's acknowledged value. It only grows, so they can check it at any time."""
+        if self.number < WORKERS_OF_NOTES:
             key = self.key("note")
-            self.do("SET", key, True, lambda: self.client.set(key, f"{newest.name} {newest.value}"))
+            self.do("SET", key, True, lambda: self.client.set(key, self.counter.floor))
 
     def read_others(self) -> None:
-        note_key = f"{self.prefix}:{random.choice(WRITERS)}:{random.randrange(WORKERS_OF_NOTES)}:note"
+        worker = f"{self.prefix}:{random.choice(WRITERS)}:{random.randrange(WORKERS_OF_NOTES)}"
+        note_key, key = f"{worker}:note", f"{worker}:counter"
         note, _ = self.do("GET", note_key, False, lambda: self.client.get(note_key))
         if note:
-            name, _, value = note.partition(" ")
-            self.compare("GET", "", Register(name, value), self.get)
+            found, error = self.do("GET", key, False, lambda: self.client.get(key))
+            if not error and int(found or 0) < int(note):
+                self.record.wrong("lost", "GET", key, f"{note}..", found or "0")
 
     def verify(self) -> None:
         """Reads back everything that was acknowledged."""

@@ -257,35 +257,35 @@ func (w *Worker) judgeDel(key string, keys, removed int64, tried *attempts) {
 	w.record.Wrong(what, "DEL", key, strconv.FormatInt(keys, 10), strconv.FormatInt(removed, 10))
 }
 
-// leaveNote tells the other writers of a key that was acknowledged.
+// leaveNote tells the other writers the counter's acknowledged value. It only grows, so they can check it at any time.
 func (w *Worker) leaveNote() {
-	if w.number >= workersOfNotes || len(w.fresh) == 0 {
-		return
-	}
-	newest := w.fresh[len(w.fresh)-1]
-	if !newest.present || len(newest.maybe) > 0 {
+	if w.number >= workersOfNotes {
 		return
 	}
 	key := w.key("note")
 	w.do("SET", key, true, func() error {
-		return w.client.Set(context.Background(), key, newest.name+" "+newest.value, 0).Err()
+		return w.client.Set(context.Background(), key, w.counter.floor, 0).Err()
 	})
 }
 
 func (w *Worker) readOthers() {
-	writer, number := Writers[rand.IntN(len(Writers))], rand.IntN(workersOfNotes)
-	noteKey := fmt.Sprintf("%s:%s:%d:note", w.prefix, writer, number)
-	var note string
+	worker := fmt.Sprintf("%s:%s:%d", w.prefix, Writers[rand.IntN(len(Writers))], rand.IntN(workersOfNotes))
+	noteKey, key := worker+":note", worker+":counter"
+	var note int64
 	w.do("GET", noteKey, false, func() (err error) {
-		note, err = w.client.Get(context.Background(), noteKey).Result()
+		note, err = w.client.Get(context.Background(), noteKey).Int64()
 		return absent(err)
 	})
-	key, value, found := strings.Cut(note, " ")
-	if !found {
+	if note == 0 {
 		return
 	}
-	other := register{name: key, value: value, present: true}
-	w.compare("GET", "", &other, w.get)
+	w.do("GET", key, false, func() error {
+		found, err := w.client.Get(context.Background(), key).Int64()
+		if absent(err) == nil && found < note {
+			w.record.Wrong("lost", "GET", key, fmt.Sprintf("%d..", note), strconv.FormatInt(found, 10))
+		}
+		return absent(err)
+	})
 }
 
 // Verify reads back everything that was acknowledged.
