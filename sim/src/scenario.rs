@@ -15,6 +15,8 @@ pub(crate) const SLOT_RANGES: u16 = 8;
 pub(crate) const ROUNDS: u64 = 8;
 /// The maximum number of shards in a run that migrates slots.
 const SHARDS_MAX: u16 = 3;
+/// The shortest time between the end of a fault and the start of the next, if faults may not overlap.
+const RECOVERY_MS: u64 = 480;
 
 /// How severe a run's faults are. `--weather` selects one by its variant's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -244,7 +246,7 @@ impl Scenario {
             }
             at_ms += match profile {
                 FaultProfile::Planned => random.gen_range(80..600),
-                FaultProfile::Showers => fault_ms + random.gen_range(480..1_000),
+                FaultProfile::Showers => fault_ms + random.gen_range(RECOVERY_MS..1_000),
                 FaultProfile::Storm => random.gen_range(8..360),
             };
         }

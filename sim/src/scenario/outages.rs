@@ -6,7 +6,7 @@ use std::time::Duration;
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use super::{DiskLoss, Fault, FaultProfile, Scenario};
+use super::{DiskLoss, Fault, FaultProfile, RECOVERY_MS, Scenario};
 
 /// A little less than the time that the operator waits for `LONG_LEASE` to expire, given that the operator's clock runs
 /// faster.
@@ -18,7 +18,9 @@ impl Scenario {
         let (at_ms, is_storm) = (random.gen_range(0..self.duration_ms), self.profile == FaultProfile::Storm);
         match random.gen_range(0..20) {
             0..3 if self.profile != FaultProfile::Planned => {
-                self.faults.push((at_ms, Fault::StopVoters { for_ms: random.gen_range(300..2_000) }));
+                let for_ms = random.gen_range(300..2_000);
+                let at_ms = if is_storm { at_ms } else { self.make_gap(at_ms, for_ms) };
+                self.faults.push((at_ms, Fault::StopVoters { for_ms }));
             }
             3..8 if is_storm && self.shards > 1 => {
                 let for_ms = random.gen_range(500..SHORTENED_LEASE_MS + 1_500);
@@ -32,6 +34,21 @@ impl Scenario {
             _ => {}
         }
         self.faults.sort_by_key(|(at_ms, _)| *at_ms);
+    }
+
+    /// Delays the later faults, so that a new one can last `for_ms` without overlapping another. Returns its start,
+    /// which is `from_ms` or the end of the recovery that is under way then.
+    fn make_gap(&mut self, from_ms: u64, for_ms: u64) -> u64 {
+        let (mut start_ms, gap_ms) = (from_ms, for_ms + RECOVERY_MS);
+        for (at_ms, fault) in &mut self.faults {
+            if *at_ms < start_ms {
+                start_ms = start_ms.max(*at_ms + fault.duration_ms() + RECOVERY_MS);
+            } else {
+                *at_ms += gap_ms;
+            }
+        }
+        self.duration_ms = self.duration_ms.max(start_ms) + gap_ms;
+        start_ms
     }
 
     /// Shortens `LONG_LEASE` if a shard may have to wait for it to expire, to keep the run cheap. In all other runs
