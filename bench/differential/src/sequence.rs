@@ -1,7 +1,7 @@
 //! Runs the steps of one seed on both servers, starting from empty databases, and compares every reply and the
 //! resulting data.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use rand::SeedableRng;
@@ -27,6 +27,7 @@ const DATA_CHECK_INTERVAL_STEPS: usize = 5_000;
 const EXPIRY_CHECK_INTERVAL_STEPS: usize = 2_000;
 const SHORT_TTL_MS: u64 = 3;
 const EXPIRY_WAIT_MS: u64 = 25;
+const BACKGROUND_EXPIRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The Ringmaster that is compared with Valkey.
 #[derive(Clone, Copy)]
@@ -222,6 +223,21 @@ impl<'a> Sequence<'a> {
         let deletes = hashes.map(|hash| command(&[b"DEL", &hash]));
         self.theirs.call_all(&deletes)?;
         self.ours.target().call_all(&deletes)?;
+        if !self.in_cluster || self.at_proxy {
+            self.compare_size_after_expiry()?;
+        }
+        Ok(())
+    }
+
+    /// Valkey deletes an expired key when a command reads it. Ringmaster counts it until background expiry deletes it.
+    fn compare_size_after_expiry(&mut self) -> anyhow::Result<()> {
+        let dbsize = vec![command(&[b"DBSIZE"])];
+        let expected = self.theirs.call_all(&dbsize)?;
+        let deadline = Instant::now() + BACKGROUND_EXPIRY_TIMEOUT;
+        while self.ours.target().call_all(&dbsize)? != expected && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(EXPIRY_WAIT_MS));
+        }
+        self.run_commands(dbsize)?;
         Ok(())
     }
 
