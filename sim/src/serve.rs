@@ -327,7 +327,10 @@ struct Disconnect;
 impl Connection {
     fn enqueue(&mut self, request: Request) {
         let arrived_at = self.server.env.now();
-        *self.server.node.clients.used_at.lock() = Some(arrived_at);
+        // The other reads go to random members, unlike a real client's, and would keep a retired member from exiting.
+        if request.read_from == ReadFrom::Primary {
+            *self.server.node.clients.used_at.lock() = Some(arrived_at);
+        }
         self.queue.push_back(QueuedRequest { request, arrived_at, state: State::Pending });
     }
 
