@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use ringmaster_ring::FeatureLevel;
+
 use super::harness::{Client, Node};
 
 fn resp3(node: &Node) -> Client {
@@ -210,6 +212,26 @@ fn new_keys_misses_and_past_expiries_have_events() {
         }
     }
     listener.expect_silence();
+}
+
+#[test]
+fn a_write_that_keeps_the_expiry_of_fields_has_one_event() {
+    let node = Node::primary();
+    node.engine.set_feature_level(FeatureLevel::SUPPORTED);
+    let (mut listener, mut client) = (node.connect(), node.connect());
+    assert_eq!(client.ask("HSETEX b PXAT 9000000000000 FIELDS 2 x 1 y 1"), "1");
+    client.ask("CONFIG SET notify-keyspace-events EA");
+    listener.ask("PSUBSCRIBE __keyevent*");
+    for (request, event) in [
+        ("HINCRBY b x 1", "hincrby"),
+        ("HINCRBYFLOAT b x 0.5", "hincrbyfloat"),
+        ("HSETEX b KEEPTTL FIELDS 4 x 2 y 2 z 2 x 3", "hset"),
+    ] {
+        client.ask(request);
+        assert_eq!(listener.reply(), format!("[pmessage __keyevent* __keyevent@0__:{event} b]"), "{request}");
+    }
+    listener.expect_silence();
+    assert_eq!(client.ask("HPEXPIRETIME b FIELDS 3 x y z"), "[9000000000000 9000000000000 -1]");
 }
 
 #[test]

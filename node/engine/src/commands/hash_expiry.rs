@@ -344,12 +344,13 @@ pub(crate) fn hsetex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         reply.integer(1);
         return Ok(());
     }
-    let keeps_ttl = options.expiry == Some(ExpiryOption::Keep);
-    for [field, value] in pairs {
-        let before = if keeps_ttl { expiry_of(txn.hash(&key)?, field, now) } else { None };
-        txn.apply(&key, &Change::HashSet { field, value });
-        restore_expiry(txn, &key, field, before);
-    }
+    let kept: Vec<_> = match options.expiry {
+        Some(ExpiryOption::Keep) => pairs.iter().map(|[field, _]| (field, expiry_of(hash, field, now))).collect(),
+        _ => Vec::new(),
+    };
+    // Set all fields in a row, so that there is one keyspace event for them.
+    pairs.iter().for_each(|[field, value]| txn.apply(&key, &Change::HashSet { field, value }));
+    kept.into_iter().for_each(|(field, at)| restore_expiry(txn, &key, field, at));
     if let Some(expiry) = expiry {
         pairs.iter().for_each(|[field, _]| expiry.apply(txn, &key, field));
     }

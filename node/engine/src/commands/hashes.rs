@@ -189,10 +189,11 @@ pub(super) fn expiry_of(hash: Option<HashRef<'_>>, field: &[u8], now: UnixMs) ->
     hash.and_then(|hash| hash.expiry(field)).filter(|at| *at > now)
 }
 
-/// Restores a field's expiry after a write, since setting a value clears the expiry.
+/// Restores a field's expiry after a write, since setting a value clears the expiry. No keyspace event reports the
+/// expiry as new.
 pub(super) fn restore_expiry(txn: &mut Txn<'_>, key: &Key<'_>, field: &[u8], at: Option<UnixMs>) {
     if at.is_some() {
-        txn.apply(key, &Change::HashExpire { field, at });
+        txn.with_command_name("hash-keepttl", |txn| txn.apply(key, &Change::HashExpire { field, at }));
     }
 }
 

@@ -108,7 +108,7 @@ fn events(changed: &KeyChange<'_>) -> Vec<(u8, &'static str)> {
         Cause::Expired => return vec![(b'x', "expired")],
         Cause::Evicted => return vec![(b'e', "evicted")],
         Cause::Primary => return Vec::new(),
-        Cause::Command("object") => return Vec::new(),
+        Cause::Command("object" | "hash-keepttl") => return Vec::new(),
         Cause::Command(name) => name,
     };
     let sorted_set = command.starts_with('z') || command.starts_with("bz") || command.starts_with("geo");
