@@ -336,14 +336,12 @@ impl Client {
                         self.servers.insert(shard, host);
                         unexecuted.push(op);
                     }
-                    Some(Response::Down) => {
+                    Some(error @ (Response::Down | Response::Refused)) => {
+                        self.workload.trace.log(format_args!("client {} {} {error:?}", self.number, op.operation.key));
                         self.workload.ledger.lock().record_error();
-                        self.servers.remove(&shard);
-                        pause_ms = 15;
-                        unexecuted.push(op);
-                    }
-                    Some(Response::Refused) => {
-                        self.workload.ledger.lock().record_error();
+                        if matches!(error, Response::Down) {
+                            self.servers.remove(&shard);
+                        }
                         pause_ms = 15;
                         unexecuted.push(op);
                     }

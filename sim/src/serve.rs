@@ -282,6 +282,8 @@ impl Server {
             }
             ExecOutcome::NotPermitted => match verdict.get() {
                 Admission::Yes | Admission::Park => None,
+                // The ring already names this process as primary, and the gate is about to catch up.
+                Admission::Elsewhere if owner.primary == self.holder => None,
                 Admission::Elsewhere => Some(State::Ready(self.redirect(&ring, shard))),
                 Admission::Refused => Some(State::Ready(Response::Refused)),
             },
