@@ -340,25 +340,23 @@ impl Fixture {
     /// Writes diagnostics for a failed test to a file, and prints their first lines.
     pub async fn describe_failure(&self, test: &str) -> Result<()> {
         let mut report = String::new();
-        let namespaced: [&[&str]; 6] = [
+        let members = "app.kubernetes.io/component=cache";
+        let commands: [&[&str]; 7] = [
             &["-n", NAMESPACE, "get", "pods", "-o", "wide"],
             &["-n", NAMESPACE, "describe", "cacheclusters"],
             &["-n", NAMESPACE, "get", "statefulsets,poddisruptionbudgets"],
             &["get", "nodes"],
             &["-n", OPERATOR_NAMESPACE, "get", "pods", "-o", "wide"],
             &["-n", OPERATOR_NAMESPACE, "logs", "-l", "app.kubernetes.io/component=operator", "--tail=60"],
+            &["-n", NAMESPACE, "logs", "-l", members, "--tail=200", "--prefix", "--ignore-errors"],
         ];
-        for arguments in namespaced {
+        for arguments in commands {
             let output = kubectl(arguments).await.unwrap_or_else(|error| format!("{error:#}"));
             report += &format!("--- kubectl {}\n{output}\n", arguments.join(" "));
         }
         match self.cache.ring().await {
             Ok(ring) => report += &format!("--- ring\n{}\n", serde_json::to_string_pretty(&ring)?),
             Err(error) => report += &format!("--- no ring: {error:#}\n"),
-        }
-        for pod in self.cache.pods().await.unwrap_or_default().keys() {
-            let logs = kubectl(&["-n", NAMESPACE, "logs", pod, "--tail=200"]).await;
-            report += &format!("--- logs of {pod}\n{}\n", logs.unwrap_or_else(|error| format!("{error:#}")));
         }
         std::fs::create_dir_all(&self.settings.out)?;
         let path = self.settings.out.join(format!("failed-{test}.txt"));
