@@ -249,6 +249,25 @@ mod tests {
     }
 
     #[test]
+    fn flushed_data_frees_one_page_after_the_other() {
+        // The first size is stored inside its entry, and the second in an allocation of its own.
+        for (value_bytes, cell_bytes) in [(1_000, 1_024), (3_000, 3_072)] {
+            let (engine, value) = (Engine::new(EngineConfig::default()), "v".repeat(value_bytes));
+            (0..(64 << 20) / cell_bytes).for_each(|key| run(&engine, &format!("SET {key} {value}")));
+            run(&engine, "FLUSHALL");
+            let mut dropped = engine.lanes.take_garbage();
+            let mut most = 0;
+            while dropped.drop_some(STEP_ENTRIES) > 0 {
+                let pages = heap::pages_with_room();
+                let partly_used = pages.iter().filter(|page| page.cell_bytes == cell_bytes && page.used_cells > 0);
+                most = most.max(partly_used.count());
+            }
+            // The data fills about a thousand pages.
+            assert!((1..100).contains(&most), "{most} partly used pages with values of {value_bytes} bytes");
+        }
+    }
+
+    #[test]
     fn small_values_trigger_a_heap_collection_only_when_they_add_up() {
         const COLLECTIONS: usize = 4_000;
         let engine = Engine::new(EngineConfig::default());
