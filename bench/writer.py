@@ -1,4 +1,4 @@
-"""A client that writes at a fixed rate, whatever becomes of the servers, and tells its longest write. For `takeovers`."""
+"""A client that writes at a fixed rate, whatever becomes of the servers, and tells its longest write. For `takeovers` and `refill`."""
 
 import multiprocessing
 import select
