@@ -20,18 +20,30 @@ use parking_lot::{Condvar, Mutex};
 use rustix::thread::{disable_transparent_huge_pages, transparent_huge_pages_are_disabled};
 use tokio::sync::watch;
 
-/// How long to wait for all threads to collect. A thread that is busy with a long command must not hold up the others.
+/// How long to wait for all threads to begin collecting. A thread that is busy with a long command must not hold up the
+/// others.
 const COLLECTION_TIMEOUT: Duration = Duration::from_millis(20);
 
 static COLLECTORS: LazyLock<Collectors> = LazyLock::new(Collectors::default);
+
+/// How thoroughly a thread collects its heap.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Depth {
+    /// Visits only the pages with free space. The next [`purge`] walks over all blocks that were collected since the
+    /// last one, with a cache miss for each.
+    #[default]
+    Collect,
+    /// Visits all pages, and also purges. That second walk is then cheap, because the blocks are still in the cache.
+    Purge,
+}
 
 /// Coordinates the threads that collect their heaps on request.
 #[derive(Debug, Default)]
 struct Collectors {
     /// Held by the thread that asks all threads to collect, so that only one such round of collections runs at a time.
     request_lock: Mutex<()>,
-    /// The number of the last requested round of collections.
-    requested: watch::Sender<u64>,
+    /// The number and depth of the last requested round of collections.
+    requested: watch::Sender<(u64, Depth)>,
     done: Mutex<RoundProgress>,
     is_done: Condvar,
 }
@@ -42,71 +54,51 @@ struct RoundProgress {
     round: u64,
     threads: usize,
     longest: Duration,
-    /// The earliest time at which [`request_collection`] may start another round.
-    next_at: Option<Instant>,
+    /// How many threads are collecting now, for this round or an earlier one.
+    collecting: usize,
 }
 
 impl Collectors {
-    fn begin_round(&self) {
-        let round = *self.requested.borrow() + 1;
-        *self.done.lock() =
-            RoundProgress { round, next_at: Some(Instant::now() + COLLECTION_TIMEOUT), ..RoundProgress::default() };
-        self.requested.send_replace(round);
+    fn run_round(&self, depth: Depth) -> Duration {
+        let _guard = self.request_lock.lock();
+        let mut done = self.done.lock();
+        *done = RoundProgress { round: done.round + 1, collecting: done.collecting, ..RoundProgress::default() };
+        self.requested.send_replace((done.round, depth));
+        let is_incomplete = |done: &mut RoundProgress| done.threads < self.requested.receiver_count();
+        self.is_done.wait_while_for(&mut done, is_incomplete, COLLECTION_TIMEOUT);
+        // If more were dropped during a collection, each collection would take longer than the one before.
+        self.is_done.wait_while(&mut done, |done| done.collecting > 0);
+        done.longest
     }
 
-    /// Records that a thread has collected, and how long it took.
-    fn record(&self, round: u64, elapsed: Duration) {
+    /// Runs the calling thread's collection for a round, and records how long it took.
+    fn take_part(&self, round: u64, collect: impl FnOnce()) {
+        self.done.lock().collecting += 1;
+        let began = Instant::now();
+        collect();
         let mut done = self.done.lock();
-        if done.round == round {
-            done.threads += 1;
-            done.longest = done.longest.max(elapsed);
-            if done.threads == self.requested.receiver_count() {
-                done.next_at = Some(Instant::now() + done.longest);
-            }
-            self.is_done.notify_one();
-        }
+        done.collecting -= 1;
+        done.threads += usize::from(done.round == round);
+        done.longest = done.longest.max(began.elapsed());
+        self.is_done.notify_one();
     }
 }
 
 /// Registers the calling thread, and collects its heap on each request.
 pub async fn collect_on_request() {
-    collect_on_request_then(|| {}).await;
-}
-
-/// Like [`collect_on_request`], and calls `afterwards` after each collection. The requester does not wait for that
-/// call.
-pub async fn collect_on_request_then(afterwards: impl Fn()) {
     let mut requests = COLLECTORS.requested.subscribe();
     while requests.changed().await.is_ok() {
-        let (round, began) = (*requests.borrow_and_update(), Instant::now());
-        collect();
-        COLLECTORS.record(round, began.elapsed());
+        let (round, depth) = *requests.borrow_and_update();
+        COLLECTORS.take_part(round, if depth == Depth::Purge { purge } else { collect });
         // Another request may have arrived meanwhile. Serve clients first.
         tokio::task::yield_now().await;
-        afterwards();
     }
 }
 
-/// Asks every thread that runs [`collect_on_request`] to collect, and waits for them up to a short timeout. Returns how
-/// long the slowest took. Must not be called from one of those threads.
-pub fn collect_all() -> Duration {
-    let _guard = COLLECTORS.request_lock.lock();
-    COLLECTORS.begin_round();
-    let (until, mut done) = (Instant::now() + COLLECTION_TIMEOUT, COLLECTORS.done.lock());
-    while done.threads < COLLECTORS.requested.receiver_count()
-        && !COLLECTORS.is_done.wait_until(&mut done, until).timed_out()
-    {}
-    done.longest
-}
-
-/// Asks each registered thread to collect its heap, without waiting. Does nothing while an earlier request is in
-/// progress, or during the pause after it, which lasts as long as the slowest thread's collection took.
-pub fn request_collection() {
-    let Some(_guard) = COLLECTORS.request_lock.try_lock() else { return };
-    let next_at = COLLECTORS.done.lock().next_at;
-    if next_at.is_none_or(|at| at <= Instant::now()) {
-        COLLECTORS.begin_round();
-    }
+/// Asks every thread that runs [`collect_on_request`] to collect, and waits for those that begin within a short
+/// timeout. Returns how long the slowest took. Must not be called from one of those threads.
+pub fn collect_all(depth: Depth) -> Duration {
+    COLLECTORS.run_round(depth)
 }
 
 /// With base pages of 64 KiB, a huge page has 512 MiB. Memory that grows in such steps would exceed the pod's limit.
@@ -143,52 +135,27 @@ const SHRUNK_BYTES_MIN: u64 = 4 << 20;
 /// After the data has shrunk, free memory is returned to the system on this many consecutive polls, because dropping
 /// large data takes a while.
 const PURGES_IN_A_ROW: u32 = 8;
-/// While data is being dropped, a thread pauses between two purges (returns of memory to the system) to serve clients.
-/// The pause is this many times as long as the last purge.
-const PAUSE_FACTOR: u32 = 20;
 
 /// Decides when a thread returns its heap's free memory to the system. Must be polled periodically.
 #[derive(Debug, Default)]
 pub struct Purger {
     peak_bytes: u64,
     purges_left: u32,
-    paused_until: Option<Instant>,
 }
 
 impl Purger {
     /// Returns free memory to the system if the data, which now occupies `used_bytes`, has shrunk. That takes time
     /// proportional to the heap's size: a millisecond for a few gigabytes.
     pub fn poll(&mut self, used_bytes: u64) {
-        self.record_usage(used_bytes);
-        if self.purges_left > 0 {
-            self.purges_left -= 1;
-            self.purge_now();
-        }
-    }
-
-    /// Returns free memory to the system between two polls, each time that part of a large data set has been dropped.
-    /// mimalloc postpones doing so while more is being freed, so the next poll would return a gigabyte at once, and
-    /// clients would wait 10 ms for the kernel.
-    pub fn purge_between_polls(&mut self, used_bytes: u64) {
-        self.record_usage(used_bytes);
-        if self.purges_left > 0 && self.paused_until.is_none_or(|until| until <= Instant::now()) {
-            self.purge_now();
-        }
-    }
-
-    /// Records the data's size. If it has shrunk enough, the next polls return memory to the system.
-    fn record_usage(&mut self, used_bytes: u64) {
         self.peak_bytes = self.peak_bytes.max(used_bytes);
         let shrunk = self.peak_bytes - used_bytes;
         if shrunk > SHRUNK_BYTES_MIN.max(self.peak_bytes / SHRUNK_DIVISOR) {
             (self.peak_bytes, self.purges_left) = (used_bytes, PURGES_IN_A_ROW);
         }
-    }
-
-    fn purge_now(&mut self) {
-        let began = Instant::now();
-        purge();
-        self.paused_until = Some(Instant::now() + began.elapsed() * PAUSE_FACTOR);
+        if self.purges_left > 0 {
+            self.purges_left -= 1;
+            purge();
+        }
     }
 }
 
@@ -202,17 +169,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn between_polls_memory_is_purged_only_after_data_has_shrunk_and_clients_were_served() {
+    fn memory_is_purged_only_after_data_has_shrunk() {
         let mut purger = Purger::default();
         purger.poll(1 << 30);
-        purger.purge_between_polls(1_000 << 20);
-        assert_eq!(purger.paused_until, None);
-        purger.purge_between_polls(500 << 20);
-        assert!(purger.paused_until.is_some());
-        let later = Some(Instant::now() + Duration::from_secs(3_600));
-        purger.paused_until = later;
-        purger.purge_between_polls(500 << 20);
-        assert_eq!((purger.paused_until, purger.purges_left), (later, PURGES_IN_A_ROW));
+        purger.poll(1_000 << 20);
+        assert_eq!(purger.purges_left, 0);
+        purger.poll(500 << 20);
+        purger.poll(500 << 20);
+        assert_eq!(purger.purges_left, PURGES_IN_A_ROW - 2);
     }
 
     #[test]
@@ -230,19 +194,34 @@ mod tests {
         while COLLECTORS.requested.receiver_count() == 0 {
             thread::yield_now();
         }
-        while COLLECTORS.done.lock().threads == 0 {
-            request_collection();
-            thread::yield_now();
-        }
         // A busy machine may not schedule the collector thread for a while.
         while {
-            collect_all();
+            collect_all(Depth::Collect);
             COLLECTORS.done.lock().threads == 0
         } {}
         let busy = COLLECTORS.requested.subscribe();
-        collect_all();
+        collect_all(Depth::Purge);
         assert!(COLLECTORS.done.lock().threads < COLLECTORS.requested.receiver_count());
         drop((busy, stop));
         collector.join().unwrap();
+    }
+
+    #[test]
+    fn a_round_outlasts_its_timeout_while_a_thread_is_collecting() {
+        let (collectors, has_finished) = (Collectors::default(), AtomicBool::new(false));
+        let (has_begun, begun) = std::sync::mpsc::channel();
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                let _registered = collectors.requested.subscribe();
+                collectors.take_part(0, || {
+                    has_begun.send(()).unwrap();
+                    thread::sleep(COLLECTION_TIMEOUT * 5);
+                    has_finished.store(true, Ordering::Relaxed);
+                });
+            });
+            begun.recv().unwrap();
+            collectors.run_round(Depth::Collect);
+            assert!(has_finished.load(Ordering::Relaxed));
+        });
     }
 }

@@ -6,35 +6,40 @@
 //! steps, and the threads collect after each.
 //!
 //! The memory limit does not count queued data, and new data may arrive immediately. So while live and queued data
-//! together exceed the limit, this thread does not wait for the others.
+//! together exceed the limit, the steps are larger, with no pause between them. This thread still waits for each
+//! collection, so that none grows long.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{io, thread};
 
 use parking_lot::Mutex;
 use ringmaster_engine::{Engine, GarbageBatch};
 use ringmaster_replica::Gate;
 
-use crate::heap;
+use crate::heap::{self, Depth};
 
-/// The minimum number of entries and elements to drop between two heap collections. Collecting them takes each thread a
-/// few tenths of a millisecond.
+/// How many entries and elements are dropped between two heap collections, for each GiB of the heaps. A collection
+/// may visit every page, however little was freed, so small steps would make it dominate on large heaps.
+///
+/// The step must not depend on how long the last collection took. Collecting an entry can take several times as long as
+/// dropping it, and the steps would then keep growing.
 const STEP_ENTRIES: usize = 2_048;
-/// How many entries and elements are dropped per step at full speed. Collecting their memory takes a few milliseconds.
+/// The minimum size of a step at full speed. Collecting its memory takes a few milliseconds.
 const FAST_STEP_ENTRIES: usize = 32_768;
 /// The minimum freed bytes that trigger a heap collection. It visits every page with free space, and small values are
 /// freed all the time.
 const COLLECT_BYTES_MIN: u64 = 4 << 20;
+/// The threads also purge their heaps after each step if the queued data is at least 1/`PURGE_DIVISOR` of all data.
+/// For less, visiting all pages is not worthwhile.
+const PURGE_DIVISOR: u64 = 64;
 /// Live and queued data together may exceed the memory limit by 1/`EXCESS_DIVISOR` of it, because a member that evicts
 /// is always at its limit.
 const EXCESS_DIVISOR: u64 = 32;
 /// After a heap collection, a thread serves clients for this many times as long as the collection took.
 const PAUSE_FACTOR: u32 = 3;
-/// How often memory that no heap holds any more is returned to the system.
-const PURGE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A handle that sends data to the lazy-free thread. The thread exits when the handle is dropped.
 pub struct LazyFree {
@@ -46,7 +51,7 @@ impl LazyFree {
     /// Starts the thread that frees this engine's dropped data.
     pub fn open(engine: Arc<Engine>) -> io::Result<Self> {
         let (lazy_free, backlog) = Self::new();
-        let drop_all = move || backlog.drop_all(&mut Threads, || room(&engine));
+        let drop_all = move || backlog.drop_all(&mut Threads, &engine);
         thread::Builder::new().name("graveyard".into()).spawn(drop_all)?;
         Ok(lazy_free)
     }
@@ -71,7 +76,8 @@ fn room(engine: &Engine) -> u64 {
 
 /// Drops data at full speed. Returns once its memory is free.
 pub fn drop_now(dropped: GarbageBatch) {
-    drop_fast(dropped, &mut Threads);
+    let pace = Pace::new(0, dropped.bytes());
+    drop_in_steps(dropped, &mut Threads, pace, || true);
 }
 
 /// Returns the function that disposes of a member's data when it discards all of it. A member that is about to receive
@@ -92,8 +98,8 @@ struct Backlog {
 }
 
 impl Backlog {
-    fn drop_all(self, owners: &mut impl HeapOwners, room: impl Fn() -> u64) {
-        let is_over_limit = || self.bytes.load(Ordering::Relaxed) > room();
+    fn drop_all(self, owners: &mut impl HeapOwners, engine: &Engine) {
+        let queued_bytes = || self.bytes.load(Ordering::Relaxed);
         let mut uncollected_bytes = 0;
         for dropped in &self.queue {
             let bytes = dropped.bytes();
@@ -101,7 +107,8 @@ impl Backlog {
             if uncollected_bytes < COLLECT_BYTES_MIN {
                 drop(dropped);
             } else {
-                drop_slowly(dropped, owners, is_over_limit);
+                let pace = Pace::new(engine.used_bytes(), queued_bytes());
+                drop_in_steps(dropped, owners, pace, || queued_bytes() > room(engine));
                 uncollected_bytes = 0;
             }
             self.bytes.fetch_sub(bytes, Ordering::Relaxed);
@@ -111,26 +118,23 @@ impl Backlog {
 
 /// The threads whose heaps own the memory.
 trait HeapOwners {
-    /// Makes the threads collect their heaps, then pauses so that they can serve clients. Returns how long the
-    /// collection took.
-    fn collect_and_pause(&mut self) -> Duration;
-    /// Asks the threads to collect. Does not wait.
-    fn request_collection(&mut self);
-    /// Returns memory that no heap holds any more to the system.
+    /// Makes the threads collect their heaps. Returns how long that took.
+    fn collect(&mut self, depth: Depth) -> Duration;
+    /// Lets the threads serve clients undisturbed.
+    fn pause(&mut self, duration: Duration);
+    /// Returns the calling thread's free memory, and memory that no heap holds any more, to the system.
     fn purge(&mut self);
 }
 
 struct Threads;
 
 impl HeapOwners for Threads {
-    fn collect_and_pause(&mut self) -> Duration {
-        let collect_time = heap::collect_all();
-        thread::sleep(collect_time * PAUSE_FACTOR);
-        collect_time
+    fn collect(&mut self, depth: Depth) -> Duration {
+        heap::collect_all(depth)
     }
 
-    fn request_collection(&mut self) {
-        heap::request_collection();
+    fn pause(&mut self, duration: Duration) {
+        thread::sleep(duration);
     }
 
     fn purge(&mut self) {
@@ -138,38 +142,38 @@ impl HeapOwners for Threads {
     }
 }
 
-/// Drops data in small steps, and switches to full speed once memory is over the limit.
-fn drop_slowly(mut dropped: GarbageBatch, owners: &mut impl HeapOwners, is_over_limit: impl Fn() -> bool) {
-    let (mut collect_time, mut purged_at) = (Duration::ZERO, Instant::now());
-    // A heap collection has a fixed cost, however little was freed. Each step of dropping lasts longer when that cost
-    // is higher, so that collections do not dominate on large heaps.
-    while !is_over_limit() && drop_for(&mut dropped, collect_time / 2) {
-        collect_time = owners.collect_and_pause();
-        if purged_at.elapsed() > PURGE_INTERVAL {
-            // Purge on this thread, where it delays no client.
-            owners.purge();
-            purged_at = Instant::now();
-        }
-    }
-    drop_fast(dropped, owners);
+/// How much is dropped in one step, and how the threads collect it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Pace {
+    entries: usize,
+    depth: Depth,
 }
 
-/// Drops data for about `duration`. Returns whether some may be left.
-fn drop_for(dropped: &mut GarbageBatch, duration: Duration) -> bool {
-    let began = Instant::now();
-    while dropped.drop_some(STEP_ENTRIES) > 0 {
-        if began.elapsed() >= duration {
-            return true;
+impl Pace {
+    fn new(live_bytes: u64, queued_bytes: u64) -> Self {
+        let heap_bytes = live_bytes + queued_bytes;
+        Self {
+            entries: STEP_ENTRIES * (heap_bytes >> 30).max(1) as usize,
+            depth: if queued_bytes >= heap_bytes / PURGE_DIVISOR { Depth::Purge } else { Depth::Collect },
         }
     }
-    false
 }
 
-fn drop_fast(mut dropped: GarbageBatch, owners: &mut impl HeapOwners) {
-    while dropped.drop_some(FAST_STEP_ENTRIES) > 0 {
-        owners.request_collection();
+/// Drops data in small steps with pauses, or at full speed while memory is over the limit.
+fn drop_in_steps(
+    mut dropped: GarbageBatch,
+    owners: &mut impl HeapOwners,
+    pace: Pace,
+    is_over_limit: impl Fn() -> bool,
+) {
+    while !dropped.is_empty() {
+        let is_urgent = is_over_limit();
+        dropped.drop_some(if is_urgent { pace.entries.max(FAST_STEP_ENTRIES) } else { pace.entries });
+        let collect_time = owners.collect(pace.depth);
+        if !is_urgent {
+            owners.pause(collect_time * PAUSE_FACTOR);
+        }
     }
-    owners.collect_and_pause();
     owners.purge();
 }
 
@@ -185,19 +189,20 @@ mod tests {
     /// Counts the requests made to the heap owners.
     #[derive(Debug, Default)]
     struct CallCounts {
-        waited: usize,
-        asked: usize,
+        collected: usize,
+        paused: usize,
         purged: usize,
     }
 
     impl HeapOwners for CallCounts {
-        fn collect_and_pause(&mut self) -> Duration {
-            self.waited += 1;
-            Duration::ZERO
+        fn collect(&mut self, _: Depth) -> Duration {
+            self.collected += 1;
+            // However long a collection takes, the next step must not grow.
+            Duration::from_secs(1)
         }
 
-        fn request_collection(&mut self) {
-            self.asked += 1;
+        fn pause(&mut self, _: Duration) {
+            self.paused += 1;
         }
 
         fn purge(&mut self) {
@@ -218,13 +223,17 @@ mod tests {
         engine.lanes.take_garbage()
     }
 
+    fn limited_to(maxmemory_bytes: u64) -> Engine {
+        Engine::new(EngineConfig { maxmemory_bytes, ..EngineConfig::default() })
+    }
+
     /// Queues all items before the first is dropped.
-    fn drop_all(items: impl IntoIterator<Item = GarbageBatch>, room: u64) -> CallCounts {
+    fn drop_all(items: impl IntoIterator<Item = GarbageBatch>, engine: &Engine) -> CallCounts {
         let (lazy_free, queue) = LazyFree::new();
         items.into_iter().for_each(|dropped| lazy_free.enqueue(dropped));
         drop(lazy_free);
         let mut counted = CallCounts::default();
-        queue.drop_all(&mut counted, || room);
+        queue.drop_all(&mut counted, engine);
         counted
     }
 
@@ -232,20 +241,25 @@ mod tests {
     fn flushed_data_is_dropped_at_full_speed_while_new_data_needs_its_memory() {
         let bytes = flushed().bytes();
         let steps = KEYS / STEP_ENTRIES;
-        let engine = Engine::new(EngineConfig { maxmemory_bytes: bytes, ..EngineConfig::default() });
-        let alone = drop_all([flushed()], room(&engine));
-        assert!(alone.waited >= steps * 9 / 10, "{alone:?}");
+        let engine = limited_to(bytes);
+        let alone = drop_all([flushed()], &engine);
+        assert!(alone.paused >= steps * 9 / 10, "{alone:?}");
         run(&engine, &format!("SET new {}", "v".repeat(bytes as usize / 10)));
-        for room in [room(&engine), room(&Engine::new(EngineConfig::default()))] {
-            let CallCounts { waited, asked, .. } = drop_all([flushed()], room);
-            assert!(
-                waited == 1 && asked <= KEYS / FAST_STEP_ENTRIES + 1,
-                "{waited} waits, {asked} collection requests"
-            );
+        for engine in [engine, Engine::new(EngineConfig::default())] {
+            let urgent = drop_all([flushed()], &engine);
+            let fast_steps = KEYS / FAST_STEP_ENTRIES;
+            assert!(urgent.paused == 0 && (fast_steps + 1..steps / 4).contains(&urgent.collected), "{urgent:?}");
         }
         // Dropping the first item brings the second under the limit.
-        let both = drop_all([flushed(), flushed()], bytes * 3 / 2);
-        assert!((steps * 9 / 10..steps * 3 / 2).contains(&both.waited), "{both:?}");
+        let both = drop_all([flushed(), flushed()], &limited_to(bytes * 3 / 2));
+        assert!((steps * 9 / 10..steps * 3 / 2).contains(&both.paused), "{both:?}");
+    }
+
+    #[test]
+    fn steps_grow_with_the_heap_and_only_a_large_share_of_it_is_purged() {
+        assert_eq!(Pace::new(0, 100 << 20), Pace { entries: STEP_ENTRIES, depth: Depth::Purge });
+        assert_eq!(Pace::new(29 << 30, 1 << 30), Pace { entries: 30 * STEP_ENTRIES, depth: Depth::Purge });
+        assert_eq!(Pace::new(30 << 30, 20 << 20), Pace { entries: 30 * STEP_ENTRIES, depth: Depth::Collect });
     }
 
     #[test]
@@ -280,8 +294,8 @@ mod tests {
             })
             .collect();
         let bytes: u64 = churned.iter().map(GarbageBatch::bytes).sum();
-        let CallCounts { waited, asked, purged } = drop_all(churned, 1 << 30);
-        assert!(bytes > 4 << 20 && waited > 0, "{bytes} bytes");
-        assert!(waited + asked + purged < COLLECTIONS / 50, "{waited}, {asked}, {purged} for {bytes} bytes");
+        let CallCounts { collected, purged, .. } = drop_all(churned, &limited_to(1 << 30));
+        assert!(bytes > 4 << 20 && collected > 0, "{bytes} bytes");
+        assert!(collected + purged < COLLECTIONS / 50, "{collected} collections, {purged} purges for {bytes} bytes");
     }
 }

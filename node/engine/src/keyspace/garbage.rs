@@ -65,7 +65,7 @@ impl Garbage {
         self.values.is_empty() && self.tables.is_empty() && self.lists.is_empty() && self.regions.is_empty()
     }
 
-    /// Sorts or drops about `count` entries and elements. Returns how many, which is 0 only if nothing is left.
+    /// Drops about `count` entries and elements. Returns how many, which is 0 only if nothing is left.
     pub(crate) fn drop_some(&mut self, count: usize) -> usize {
         let mut dropped = 0;
         while dropped < count {
@@ -82,9 +82,12 @@ impl Garbage {
                     self.tables.pop();
                     continue;
                 };
-                dropped += entries.len();
-                for entry in entries {
-                    if let Some(address) = entry.data_address(SORTED_BYTES_MIN) {
+                // Read all entries before freeing any, so that their cache misses overlap.
+                let addresses: Vec<_> = entries.iter().map(|entry| entry.data_address(SORTED_BYTES_MIN)).collect();
+                // Sorting an entry frees nothing, but the table has freed the storage of these entries.
+                dropped += addresses.iter().filter(|address| address.is_none()).count().max(1);
+                for (entry, address) in entries.into_iter().zip(addresses) {
+                    if let Some(address) = address {
                         self.regions.entry(address / REGION_BYTES).or_default().push(entry);
                     }
                 }

@@ -14,7 +14,7 @@ use ringmaster_replica::Mono;
 use ringmaster_ring::Bucket;
 use ringmaster_runtime::batch;
 use ringmaster_runtime::env::boot_now;
-use ringmaster_runtime::heap::{Purger, collect_on_request_then};
+use ringmaster_runtime::heap::{Purger, collect_on_request};
 use ringmaster_runtime::memory::defrag;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -281,18 +281,16 @@ async fn finish_tier_reads(thread: Rc<Thread>) {
 
 /// Records this thread's heartbeat, releases its heap's free memory once the data has shrunk, and defragments the heap.
 async fn run_maintenance(thread: Rc<Thread>) {
-    let purger = RefCell::new(Purger::default());
-    let used_bytes = || thread.shared.engine.used_bytes();
+    let mut purger = Purger::default();
     let periodic = async {
         loop {
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;
             thread.counters.pulse.add(1);
             thread.counters.longest_writes.rotate(thread.waiters.oldest_write(), boot_now());
-            purger.borrow_mut().poll(used_bytes());
+            purger.poll(thread.shared.engine.used_bytes());
         }
     };
-    let after_drops = collect_on_request_then(|| purger.borrow_mut().purge_between_polls(used_bytes()));
-    tokio::join!(periodic, after_drops, defrag::run_on_request());
+    tokio::join!(periodic, collect_on_request(), defrag::run_on_request());
 }
 
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
