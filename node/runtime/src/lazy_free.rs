@@ -247,8 +247,7 @@ mod tests {
         run(&engine, &format!("SET new {}", "v".repeat(bytes as usize / 10)));
         for engine in [engine, Engine::new(EngineConfig::default())] {
             let urgent = drop_all([flushed()], &engine);
-            let fast_steps = KEYS / FAST_STEP_ENTRIES;
-            assert!(urgent.paused == 0 && (fast_steps + 1..steps / 4).contains(&urgent.collected), "{urgent:?}");
+            assert_eq!((urgent.paused, urgent.collected), (0, KEYS.div_ceil(FAST_STEP_ENTRIES)));
         }
         // Dropping the first item brings the second under the limit.
         let both = drop_all([flushed(), flushed()], &limited_to(bytes * 3 / 2));
