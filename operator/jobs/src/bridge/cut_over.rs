@@ -1,4 +1,4 @@
-//! One attempt at a cut-over, after which the cluster serves its own data. `model/src/cut_over.rs` checks the order of
+//! One attempt at a cut-over, after which the cluster serves its own data. `verify/model/src/cut_over.rs` checks the order of
 //! these steps.
 
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! An explicit-state model checker for the protocols in `docs/internals/protocol.md`. See `model/README.md`.
+//! An explicit-state model checker for the protocols in `docs/internals/protocol.md`. See `verify/model/README.md`.
 
 mod collections;
 pub mod cut_over;

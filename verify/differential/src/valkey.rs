@@ -22,7 +22,7 @@ impl Valkey {
         let program = match program {
             Some(program) => program.to_owned(),
             None => {
-                let peers = concat!(env!("CARGO_MANIFEST_DIR"), "/../peers");
+                let peers = concat!(env!("CARGO_MANIFEST_DIR"), "/../../bench/peers");
                 let output = std::process::Command::new(peers).arg("valkey").stderr(Stdio::inherit()).output()?;
                 let path = String::from_utf8(output.stdout)?;
                 PathBuf::from(path.lines().last().context("bench/peers brought no Valkey")?)

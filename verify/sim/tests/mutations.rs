@@ -15,10 +15,10 @@ const SEEDS: u64 = 300;
 
 /// The tests that replay fixed message schedules, each with and without a rule.
 const SCHEDULES: &str = concat!(
-    include_str!("../../node/replica/tests/protocol/scripted.rs"),
-    include_str!("../../node/replica/tests/protocol/moves.rs"),
-    include_str!("../../node/replica/tests/protocol/disks.rs"),
-    include_str!("../../node/replica/tests/protocol/grants.rs")
+    include_str!("../../../node/replica/tests/protocol/scripted.rs"),
+    include_str!("../../../node/replica/tests/protocol/moves.rs"),
+    include_str!("../../../node/replica/tests/protocol/disks.rs"),
+    include_str!("../../../node/replica/tests/protocol/grants.rs")
 );
 
 /// The scenario that fails when a rule is disabled.
