@@ -37,7 +37,7 @@ impl Host for KeyCheck {
 
 thread_local! {
     static INTERPRETER: Interpreter =
-        Interpreter::new(Limits { memory_bytes_max: 16 << 20, redis_version: "7.2.4", is_strict: false })
+        Interpreter::new(Limits { memory_bytes_max: 16 << 20, is_strict: false })
             .expect("memory for it");
 }
 

@@ -83,7 +83,7 @@ const SCRIPTS: [&str; 5] = [
 
 thread_local! {
     static INTERPRETER: Interpreter =
-        Interpreter::new(Limits { memory_bytes_max: 256 << 20, redis_version: "7.2.4", is_strict: false }).expect("memory for it");
+        Interpreter::new(Limits { memory_bytes_max: 256 << 20, is_strict: false }).expect("memory for it");
 }
 
 fuzz_target!(|input: &[u8]| {

@@ -10,7 +10,7 @@ mod export;
 mod held;
 mod listener;
 mod top;
-pub mod verify;
+mod verify;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

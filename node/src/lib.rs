@@ -15,9 +15,8 @@ mod standalone;
 mod status;
 
 pub use cli::run;
-pub use http::verify;
 pub use options::{Options, OptionsError, Policy, StorageSync};
-pub use ringmaster_cluster::{backup, bus, consensus, control, export, peer};
+pub use ringmaster_cluster::{bus, consensus, control, export, peer};
 pub use ringmaster_runtime::log::LogFormat;
 pub use ringmaster_runtime::stats::ClientStats;
 pub use ringmaster_runtime::{env, heap, wire};

@@ -13,6 +13,7 @@ mod migration;
 #[cfg(feature = "node")]
 mod playground;
 mod traffic;
+mod validation;
 mod view;
 
 use std::path::PathBuf;

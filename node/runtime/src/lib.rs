@@ -10,6 +10,7 @@ pub mod feed;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
 pub mod heap;
+pub mod jobs;
 pub mod lazy_free;
 pub mod log;
 pub mod memory;

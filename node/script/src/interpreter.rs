@@ -27,6 +27,9 @@ const CALL_ARGS_MAX: usize = 1 << 20;
 /// Lua's message for a failed allocation. A strict interpreter also uses it as the reason for aborting the script.
 pub const OUT_OF_MEMORY: &str = "not enough memory";
 const ABANDONED: &str = "abandoned";
+/// The Redis version whose commands and replies Ringmaster implements. Clients choose their features by it.
+pub const REDIS_VERSION: &str = "7.2.4";
+
 /// The source names that error messages show for scripts and for libraries.
 const USER_SCRIPT: &str = "user_script";
 const USER_FUNCTION: &str = "user_function";
@@ -38,7 +41,6 @@ mod native;
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     pub memory_bytes_max: usize,
-    pub redis_version: &'static str,
     /// The host is polled often enough to enforce a time limit, and scripts cannot catch memory errors.
     pub is_strict: bool,
 }
@@ -194,7 +196,7 @@ impl Interpreter {
             host: CurrentHost::default(),
             reply_buf: RefCell::new(reply_buf),
         });
-        let native = native::functions(&lua, &state, limits.redis_version)?;
+        let native = native::functions(&lua, &state)?;
         native.set("proxies", guards::install(&lua, limits.is_strict)?)?;
         interrupt::install(&lua, &state, limits.is_strict)?;
         direct::replace_pcall(&lua)?;

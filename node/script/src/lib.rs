@@ -2,7 +2,7 @@
 //!
 //! Owns interpreters ([`Interpreter`]) and their compiled scripts. In: a script with its keys and arguments, and a
 //! [`Host`] that executes its commands. Out: one reply. The host decides what a script may access, how long it may run,
-//! and what happens to its writes. This crate sees neither data nor a clock. A script that runs on a [`Fiber`] can be
+//! and what happens to its writes. This crate sees no data. A script that runs on a [`Fiber`] can be
 //! suspended whenever the host is polled.
 //!
 //! Scripts leave no state behind: they can neither create globals nor modify the libraries. `prelude.lua` builds this
@@ -20,6 +20,7 @@ mod guards;
 mod interpreter;
 mod interrupt;
 mod json_parser;
+mod loading;
 mod packing;
 mod patterns;
 mod random;
@@ -29,5 +30,7 @@ mod work;
 
 pub use fiber::{Fiber, Progress, ResumeAction, Stack, is_on_fiber, suspend};
 pub use interpreter::{
-    Host, HostReply, Interpreter, LibraryFunction, Limits, OUT_OF_MEMORY, Script, ScriptFlags, Tick, library_name,
+    Host, HostReply, Interpreter, LibraryFunction, Limits, OUT_OF_MEMORY, REDIS_VERSION, Script, ScriptFlags, Tick,
+    library_name,
 };
+pub use loading::{LoadHost, compile_library, log, run_library};

@@ -22,7 +22,6 @@ mod proxy;
 mod routing;
 mod state;
 
-pub use commands::session::compile_library;
 pub use frontend::listener::{ServeError, ServeHandle, start};
 pub use ringmaster_runtime::control_plane::{ControlPlane, OnFlushed, OnProposed, Replication};
 pub use state::acl::{Acl, RuleError, UserFileError, UserFiles, user_problem};

@@ -65,15 +65,13 @@ use ringmaster_runtime::bus::Bus;
 use ringmaster_runtime::control_plane::{ControlPlane, Persistence};
 use ringmaster_runtime::env::boot_now;
 use ringmaster_runtime::peer::Secrets;
+pub(crate) use ringmaster_script::REDIS_VERSION;
 use scripts::Scripts;
 use stats::{MemoryStats, Rates, Stats};
 use tls::Tls;
 use tokio::sync::watch;
 use tracking::Tracking;
 use wake::{Assignment, WakeHub};
-
-/// The Redis version whose commands and replies this server implements. Clients choose their features by it.
-pub(crate) const REDIS_VERSION: &str = "7.2.4";
 
 /// The optional services that the process provides to its server.
 #[derive(Default)]

@@ -15,11 +15,10 @@ use axum::{BoxError, Json};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited, StreamBody};
 use hyper::body::Frame;
-use ringmaster_cluster::backup::{
-    self, FRAMED, OUTCOME, PieceError, PieceFence, PieceId, RestoreState, Snapshot, SnapshotSpec, WHOLE,
-};
+use ringmaster_cluster::backup::{self, PieceError, RestoreState, Snapshot};
 use ringmaster_engine::{FollowError, SourceProgress};
 use ringmaster_ring::SlotRange;
+use ringmaster_runtime::jobs::backup::{FRAMED, OUTCOME, PieceFence, PieceId, SnapshotSpec, WHOLE};
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::mpsc::{self};

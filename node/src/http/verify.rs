@@ -1,16 +1,14 @@
 //! `POST /v1/verify`: the queries with which the bridge compares a primary with a source. It needs the ring's token.
 
-use std::collections::BTreeMap;
-
 use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use ringmaster_engine::{Engine, Fingerprint, ScriptId, UnixMs};
-use ringmaster_ring::{DATABASES, Database, ShardEpoch, Slot, SlotRange};
+use ringmaster_engine::{Engine, Fingerprint, UnixMs};
+use ringmaster_ring::{DATABASES, Database, Slot, SlotRange};
+use ringmaster_runtime::jobs::verify::{KeyCursor, KeyName, KeyPage, Limits, Query, Request, Summary};
 use ringmaster_server::Shared;
-use serde::{Deserialize, Serialize};
 
 use super::{HttpState, check_token};
 
@@ -19,62 +17,6 @@ const PAGE_KEYS: usize = 1_000;
 const PAGE_BYTES: usize = 256 << 10;
 /// A longer key would make a page exceed the bridge's limit on response size.
 const LISTED_KEY_BYTES_MAX: usize = 1 << 20;
-
-/// A query, which only the primary of `epoch` answers.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Request {
-    pub epoch: ShardEpoch,
-    pub query: Query,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub enum Query {
-    /// The response is a [`Summary`].
-    Summary,
-    /// The response has an `Option<Fingerprint>` for each key.
-    Fingerprints { keys: Vec<KeyName>, now_ms: u64 },
-    /// The response is a [`KeyPage`].
-    Keys(KeyCursor),
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct KeyName {
-    pub db: u64,
-    pub name: Vec<u8>,
-}
-
-/// The remaining slots, and where to continue in the first of them. A cursor is valid at every member of a shard.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct KeyCursor {
-    pub slots: SlotRange,
-    pub hash: u64,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub struct KeyPage {
-    pub keys: Vec<KeyName>,
-    pub next: Option<KeyCursor>,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Summary {
-    /// Memory and disk tier together; `None` without a limit.
-    pub capacity_bytes: Option<u64>,
-    pub eviction: String,
-    /// The SHA-1 of each function library's code, by name.
-    pub libraries: BTreeMap<String, ScriptId>,
-    /// `None` from a member of 0.2.0.
-    pub limits: Option<Limits>,
-}
-
-/// The limits that clients will be subject to after the cut-over.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct Limits {
-    /// How much more data the shard holds than its limit allows.
-    pub excess_bytes: u64,
-    pub string_bytes_max: u64,
-    pub needs_login: bool,
-}
 
 pub(super) async fn verify(
     State(http): State<HttpState>,

@@ -35,6 +35,7 @@ use crate::lease::Elector;
 use crate::metrics::{self, Metrics};
 use crate::reconcile::{
     self, ActOutcome, BucketCache, Clocks, ClusterError, Context, Passwords, ReferencedClusters, Tokens, TtlCache,
+    Validator,
 };
 pub(crate) use turns::Turns;
 pub(crate) use watched::{MaybeDecoded, UnreadableObject};
@@ -70,6 +71,7 @@ pub struct Options {
     /// The address for metrics and health checks. Defaults to port 8080 on all addresses.
     pub listen: Option<SocketAddr>,
     pub defaults: Defaults,
+    pub validator: Validator,
     /// This program's image, which Jobs run.
     pub own_image: String,
     /// Members and Jobs log in the same format as the operator.
@@ -129,6 +131,7 @@ async fn lead(client: &Client, options: &Options, metrics: &Arc<Metrics>, tokens
         ),
         metrics: metrics.clone(),
         defaults: options.defaults.clone(),
+        validator: options.validator,
         endpoints: TtlCache::default(),
         connection_secrets: TtlCache::default(),
         rendered: TtlCache::default(),

@@ -37,7 +37,7 @@ use ringmaster_client::members::Members;
 use ringmaster_plan::backups::JobSettings;
 use ringmaster_plan::crd::CacheCluster;
 use ringmaster_plan::observed::{Defaults, LocalClock};
-use ringmaster_plan::{Observed, Timestamp};
+use ringmaster_plan::{Observed, SpecProblem, Timestamp};
 
 use crate::controller::{MaybeDecoded, Turns};
 use crate::metrics::Metrics;
@@ -55,8 +55,11 @@ pub(crate) use referenced::ReferencedClusters;
 pub use refusals::describe;
 pub use restore::bridge_report;
 pub(crate) use ttl_cache::TtlCache;
+pub use users::Passwords;
 pub(crate) use users::passwords;
-pub use users::{Passwords, validate_acl_and_config};
+
+/// Finds the ACL rules and settings of a cluster that members would reject.
+pub type Validator = fn(&CacheCluster) -> Vec<SpecProblem>;
 
 /// The state that all reconciliations share.
 #[derive(Clone)]
@@ -68,6 +71,7 @@ pub(crate) struct Context {
     pub(crate) recorder: Recorder,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) defaults: Defaults,
+    pub(crate) validator: Validator,
     pub(crate) tokens: Tokens,
     pub(crate) clocks: Clocks,
     pub(crate) passwords: Passwords,
@@ -193,6 +197,7 @@ pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) ->
             return Err(error);
         }
     };
+    observed.environment.invalid_settings = (context.validator)(&cluster);
     context.endpoints.insert(&uid, handles.endpoints.clone(), ENDPOINTS_TTL);
     if let (Some(identity), Some(token)) = (&observed.identity, &handles.token) {
         context.tokens.remember(&cluster, identity, token);

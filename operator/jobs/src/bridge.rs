@@ -24,9 +24,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ringmaster_node::verify::KeyName;
 use ringmaster_plan::crd::Loss;
 use ringmaster_ring::{BridgePhase, BridgeProblem, BridgeReport, FollowRequests, Ring, SourceUrl};
+use ringmaster_runtime::jobs::verify::KeyName;
 use ringmaster_source::SourceError;
 pub(crate) use run::run;
 use tokio::sync::{mpsc, oneshot, watch};

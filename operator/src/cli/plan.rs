@@ -104,6 +104,7 @@ async fn observe(client: &Client, nodes: &Store<Node>, cluster: CacheCluster) ->
     let defaults = Defaults { image: OPERATORS_IMAGE.to_owned() };
     let passwords = reconcile::Passwords::default();
     let (mut observed, _) = reconcile::observe(client, &members(client), nodes, &passwords, cluster, defaults).await?;
+    observed.environment.invalid_settings = crate::validation::validate_acl_and_config(&observed.cluster);
     LocalClock::default().translate(&mut observed.workloads, &mut observed.addresses, Timestamp::now());
     Ok(observed)
 }

@@ -81,6 +81,7 @@ pub(crate) fn run(options: Run) -> anyhow::Result<()> {
             identity,
             listen,
             defaults,
+            validator: crate::validation::validate_acl_and_config,
             own_image,
             logs_json: log_format == LogFormat::Json,
         };

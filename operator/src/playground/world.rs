@@ -8,7 +8,7 @@ use rand::Rng;
 use ringmaster_client::members::{Endpoint, Members, proposal_endpoint};
 use ringmaster_client::recovery::{self, Consent, Site, Survey};
 use ringmaster_controller::certificate::{self, CERTIFICATE, KEY};
-use ringmaster_controller::reconcile::{bridge_report, validate_acl_and_config};
+use ringmaster_controller::reconcile::bridge_report;
 use ringmaster_node::{Certificate, CertificateFiles};
 use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, ClientAddresses, StorageType, Tls, TlsMode};
 use ringmaster_plan::observed::{
@@ -24,6 +24,7 @@ use crate::loopback::HOST;
 use crate::manifest::Documents;
 use crate::migration::Edit;
 use crate::traffic::Traffic;
+use crate::validation::validate_acl_and_config;
 use crate::view::{NodeView, Note, Picture, RaftRole};
 
 /// A placeholder image name for the program that runs the playground.

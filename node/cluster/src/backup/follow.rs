@@ -4,9 +4,10 @@
 use ringmaster_engine::{BadPiece, FollowPiece, SourceProgress, UnixMs};
 use ringmaster_ring::{FollowStage, SlotRange};
 use ringmaster_runtime::env::{RealEnv, wall_now_ms};
+use ringmaster_runtime::jobs::backup::PieceFence;
 
+use super::PieceError;
 use super::restore::{await_commit, is_full, may_write, with_retries};
-use super::{PieceError, PieceFence};
 use crate::control::Driver;
 
 /// Applies a batch of changes that the bridge copied from the source, and blocks until every in-sync copy holds it.

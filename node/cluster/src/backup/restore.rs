@@ -7,8 +7,8 @@ use parking_lot::{Condvar, Mutex};
 use ringmaster_engine::{BadPiece, Engine, FollowError};
 use ringmaster_ring::Seq;
 use ringmaster_runtime::env::RealEnv;
+use ringmaster_runtime::jobs::backup::{PIECES_IN_FLIGHT_MAX, PieceFence, PieceId};
 
-use super::{PIECES_IN_FLIGHT_MAX, PieceFence, PieceId};
 use crate::control::Driver;
 
 /// How long a batch of data may wait for the one before it, for a lease, for free memory, or for the replicas.

@@ -10,9 +10,9 @@ use ringmaster_engine::ScanError;
 use ringmaster_replica::{Access, Admission};
 use ringmaster_ring::{Holder, Position, Ring};
 use ringmaster_runtime::env::{Env, RealEnv};
+use ringmaster_runtime::jobs::backup::SnapshotSpec;
 use ringmaster_store::{Origin, SnapshotEnd, SnapshotError, SnapshotScan, SnapshotStep, SnapshotWriter};
 
-use super::SnapshotSpec;
 use crate::control::{Driver, LogGuard};
 
 /// Roughly how many bytes are read per lock of a lane.

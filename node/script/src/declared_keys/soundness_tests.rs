@@ -177,7 +177,7 @@ impl Host for KeyCheck {
 
 #[test]
 fn accepted_scripts_use_only_their_declared_keys() {
-    let limits = Limits { memory_bytes_max: 64 << 20, redis_version: "7.2.4", is_strict: false };
+    let limits = Limits { memory_bytes_max: 64 << 20, is_strict: false };
     let (interpreter, mut generator) = (Interpreter::new(limits).unwrap(), Generator(1));
     let (mut accepted, mut straying) = (0, 0);
     for _ in 0..30_000 {

@@ -4,7 +4,7 @@ use super::tests::{Echo, TimeoutHost, run, run_against};
 use super::*;
 
 fn small_interpreter(is_strict: bool) -> Interpreter {
-    Interpreter::new(Limits { memory_bytes_max: 2 << 20, redis_version: "7.2.4", is_strict }).unwrap()
+    Interpreter::new(Limits { memory_bytes_max: 2 << 20, is_strict }).unwrap()
 }
 
 #[test]

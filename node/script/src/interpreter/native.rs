@@ -6,15 +6,17 @@ use mlua::{Error, Function, Lua, MultiValue, Result, Table, Value, Variadic};
 use ringmaster_engine::Protocol;
 use sha1::{Digest, Sha1};
 
-use super::{CommandError, State, USER_FUNCTION, USER_SCRIPT, describe, finish_call, finish_pcall, write_argument};
+use super::{
+    CommandError, REDIS_VERSION, State, USER_FUNCTION, USER_SCRIPT, describe, finish_call, finish_pcall, write_argument,
+};
 use crate::{bit, cjson, cmsgpack, direct, interrupt, packing, random};
 
 /// The most bytes of a message that `redis.log` logs, as in Redis and Valkey.
 const LOG_BYTES_MAX: usize = 1_024;
 
-pub(super) fn functions(lua: &Lua, state: &Rc<State>, version: &'static str) -> Result<Table> {
+pub(super) fn functions(lua: &Lua, state: &Rc<State>) -> Result<Table> {
     let native = lua.create_table()?;
-    native.set("version", version)?;
+    native.set("version", REDIS_VERSION)?;
     let call_state = Rc::clone(state);
     let finish = lua.create_function(move |lua, ()| finish_call(lua, &call_state))?;
     native.set("call", direct::create_call(lua, state, &finish)?)?;
@@ -22,7 +24,8 @@ pub(super) fn functions(lua: &Lua, state: &Rc<State>, version: &'static str) -> 
     let finish = lua.create_function(move |lua, ()| finish_pcall(lua, &call_state))?;
     native.set("pcall", direct::create_call(lua, state, &finish)?)?;
     native.set("unpack", direct::create_unpack(lua)?)?;
-    let number = version.split('.').filter_map(|part| part.parse::<u32>().ok()).fold(0, |sum, part| sum << 8 | part);
+    let number =
+        REDIS_VERSION.split('.').filter_map(|part| part.parse::<u32>().ok()).fold(0, |sum, part| sum << 8 | part);
     native.set("version_number", number)?;
     native.set(
         "sha1hex",

@@ -4,7 +4,7 @@ use super::tests::{Echo, TimeoutHost, run, run_against};
 use super::*;
 
 fn strict() -> Interpreter {
-    Interpreter::new(Limits { memory_bytes_max: 16 << 20, redis_version: "7.2.4", is_strict: true }).unwrap()
+    Interpreter::new(Limits { memory_bytes_max: 16 << 20, is_strict: true }).unwrap()
 }
 
 #[test]

@@ -56,7 +56,7 @@ impl Host for TimeoutHost {
 }
 
 fn interpreter() -> Interpreter {
-    Interpreter::new(Limits { memory_bytes_max: 64 << 20, redis_version: "7.2.4", is_strict: false }).unwrap()
+    Interpreter::new(Limits { memory_bytes_max: 64 << 20, is_strict: false }).unwrap()
 }
 
 fn run_in(interpreter: &Interpreter, body: &str, args: &[&[u8]], protocol: Protocol) -> String {

@@ -35,7 +35,6 @@ mod transaction;
 use std::rc::Rc;
 
 pub(crate) use cluster_scan::scan_all_shards;
-pub use function::compile_library;
 pub(crate) use permission::{Identity, NEEDS_AUTH, is_internal};
 pub(crate) use replication::replicas_with_write;
 use ringmaster_engine::{CommandSpec, ReplyBuf, SessionCommand, SubcommandError, UnixMs, text_of};

@@ -31,7 +31,7 @@ use ringmaster_script::{Fiber, Interpreter, Limits, Progress, ResumeAction, Stac
 use self::budget::Budget;
 pub(crate) use self::budget::TIME_LIMIT_MS_MAX;
 use super::registry::Client;
-use super::{REDIS_VERSION, Shared, tracking};
+use super::{Shared, tracking};
 
 pub(crate) const BUSY: &str = "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.";
 const OUT_OF_TIME: &str = "the script exceeded bucket-script-time-limit";
@@ -313,8 +313,7 @@ impl Runner {
                 let (scripts, is_strict) = (&self.shared.scripts, bucket.is_some());
                 let memory_bytes_max =
                     if is_strict { scripts.bucket_memory_bytes_max() } else { scripts.memory_bytes_max() };
-                let interpreter =
-                    Interpreter::new(Limits { memory_bytes_max, redis_version: REDIS_VERSION, is_strict })?;
+                let interpreter = Interpreter::new(Limits { memory_bytes_max, is_strict })?;
                 Rc::new(PooledInterpreter {
                     interpreter,
                     bucket,

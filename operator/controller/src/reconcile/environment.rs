@@ -15,7 +15,7 @@ use ringmaster_plan::observed::{CertificateProblem, Environment, PasswordProblem
 use ringmaster_plan::{Timestamp, build, names};
 use ringmaster_ring::MemberId;
 
-use super::{passwords, validate_acl_and_config, with_timeout};
+use super::{passwords, with_timeout};
 use crate::certificate;
 
 /// The most members whose events are read in one reconciliation. Members that cannot start usually share one cause.
@@ -34,15 +34,7 @@ pub(super) async fn observe_environment(
         certificate_problem(client, &namespace, cluster),
         read_events(client, &namespace, workloads),
     );
-    Environment {
-        foreign_pdbs,
-        password,
-        invalid_settings: validate_acl_and_config(cluster),
-        certificate,
-        pod_rejections,
-        pending_scale_ups,
-        ..Environment::default()
-    }
+    Environment { foreign_pdbs, password, certificate, pod_rejections, pending_scale_ups, ..Environment::default() }
 }
 
 pub(super) async fn limit_ranges(client: &Client, namespace: &str) -> Vec<LimitRange> {

@@ -57,6 +57,7 @@ async fn fixture() -> (FakeApi, Context) {
         recorder: Recorder::new(client, Reporter { controller: "ringmaster".to_owned(), instance: None }),
         metrics: Arc::new(Metrics::default()),
         defaults: Defaults { image: "ringmaster-node:1".to_owned() },
+        validator: |_| Vec::new(),
         endpoints: TtlCache::default(),
         connection_secrets: TtlCache::default(),
         rendered: TtlCache::default(),

@@ -1,4 +1,4 @@
-//! Reads users' passwords from their Secrets, and validates ACL rules and settings with the members' own code.
+//! Reads users' passwords from their Secrets.
 //!
 //! Secrets are read by name, so the operator needs no permission to list them. Results are cached for [`CACHE_TTL`] or
 //! until the resource changes, because a busy cluster is reconciled every second.
@@ -11,9 +11,6 @@ use futures::StreamExt;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::Api;
 use kube::{Client, ResourceExt};
-#[cfg(feature = "node")]
-use ringmaster_node::serve::{setting_problem, user_problem};
-use ringmaster_plan::SpecProblem;
 use ringmaster_plan::crd::{CacheCluster, SecretKey};
 use ringmaster_plan::observed::{PasswordDigests, PasswordProblem};
 
@@ -102,24 +99,4 @@ pub(crate) fn passwords(secret: Option<&Secret>, key: &str) -> Result<PasswordDi
         Some(text) => PasswordDigests::of(&text.0).ok_or(PasswordProblem::Empty),
         None => Err(PasswordProblem::KeyMissing(data.map(|data| data.keys().cloned().collect()).unwrap_or_default())),
     }
-}
-
-/// The ACL rules and settings in the spec that members would reject.
-#[cfg(feature = "node")]
-pub fn validate_acl_and_config(cluster: &CacheCluster) -> Vec<SpecProblem> {
-    let users = cluster.spec.auth.users.iter().filter_map(|user| {
-        let why = user_problem(&user.name, &user.rules)?;
-        Some(SpecProblem { field: "spec.auth.users.rules", why: format!("of {}: {why}", user.name) })
-    });
-    let settings = cluster.spec.config.iter().filter_map(|(name, value)| {
-        let why = setting_problem(name, value)?;
-        Some(SpecProblem { field: "spec.config", why: format!("{name}: {why}") })
-    });
-    users.chain(settings).collect()
-}
-
-/// The plugin alone cannot check ACL rules and settings. The operator does, and reports them in the status.
-#[cfg(not(feature = "node"))]
-pub fn validate_acl_and_config(_: &CacheCluster) -> Vec<SpecProblem> {
-    Vec::new()
 }

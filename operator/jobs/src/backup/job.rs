@@ -9,10 +9,10 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use ringmaster_client::signals::bind_to_parent;
-use ringmaster_node::LogFormat;
 use ringmaster_plan::Timestamp;
 use ringmaster_plan::backups::{EXIT_FAILED, JobReport, JobStats, Location, RestoreOrigin, size};
 use ringmaster_ring::ClusterUuid;
+use ringmaster_runtime::log::LogFormat;
 
 use super::{BackupTrigger, Credentials, Failure, RingClient, restore, take};
 use crate::bridge;
@@ -83,7 +83,7 @@ struct RestoreOptions {
 pub fn run_job(options: JobOptions) -> anyhow::Result<ExitCode> {
     let JobOptions { cluster, members, token_file, tls, report_file, log_format, ends_with_parent, task } = options;
     anyhow::ensure!(!ends_with_parent || bind_to_parent(), "the playground has exited");
-    ringmaster_node::heap::begin_with_small_pages();
+    ringmaster_runtime::heap::begin_with_small_pages();
     log_format.install(
         tracing_subscriber::fmt()
             .with_env_filter(tracing_subscriber::EnvFilter::new("info"))

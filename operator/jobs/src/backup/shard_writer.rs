@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
 use ringmaster_client::members::{Endpoint, MemberError};
-use ringmaster_node::backup::{PIECES_IN_FLIGHT_MAX, PieceId};
 use ringmaster_ring::{Feature, Ring, ShardId};
+use ringmaster_runtime::jobs::backup::{PIECES_IN_FLIGHT_MAX, PieceId};
 use tokio::task::JoinHandle;
 
 use super::{Failure, RingClient};

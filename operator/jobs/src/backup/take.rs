@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use ringmaster_engine::PieceBuilder;
-use ringmaster_node::backup::SnapshotSpec;
 use ringmaster_plan::Timestamp;
 use ringmaster_plan::backups::{JobStats, Location};
 use ringmaster_ring::{Database, Feature, MemberId, Ring, Shard};
+use ringmaster_runtime::jobs::backup::SnapshotSpec;
 use ringmaster_store::{BackupIndex, BackupPart, ShardBackup};
 
 use super::folder::{Folder, Owner};

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use redis::{Value, cmd};
 use ringmaster_engine::{Flags, lookup};
-use ringmaster_node::verify::Summary;
 use ringmaster_plan::crd::Loss;
 use ringmaster_ring::DATABASES;
+use ringmaster_runtime::jobs::verify::Summary;
 use ringmaster_source::{Source, SourceShard};
 
 use super::fence::{FENCED, MIN_REPLICAS};

@@ -193,7 +193,7 @@ fn copy_value(
             bytes += piece.len() as u64;
             sent = send(shard, piece);
             // Other threads free the pieces. Without a collection, the allocator would retain about a hundred of them.
-            ringmaster_node::heap::collect();
+            ringmaster_runtime::heap::collect();
         }
     });
     sent?;

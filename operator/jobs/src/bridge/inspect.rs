@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use futures::future::try_join_all;
 use ringmaster_engine::{Fingerprint, UnixMs};
-use ringmaster_node::verify::{KeyName, Query, Request, Summary};
 use ringmaster_ring::{Ring, ShardId, Slot};
+use ringmaster_runtime::jobs::verify::{KeyName, Query, Request, Summary};
 use serde::de::DeserializeOwned;
 
 use super::Bridge;

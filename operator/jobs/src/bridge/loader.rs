@@ -73,7 +73,7 @@ impl Loader {
 
 /// Runs a function library's code to find its functions. Blocks for at most half a second.
 pub(super) fn compile(code: &[u8]) -> Result<Library, Failure> {
-    ringmaster_node::serve::compile_library(code).map_err(|why| {
+    ringmaster_script::compile_library(code).map_err(|why| {
         let first_line: Vec<u8> = code.iter().copied().take(100).take_while(|byte| *byte != b'\n').collect();
         let (library, why) = (first_line.escape_ascii(), why.escape_debug());
         let message =

@@ -10,7 +10,7 @@ pub(super) use info::Info;
 pub(super) use info::tests::garbled;
 use redis::{Cmd, FromRedisValue, Pipeline, RedisError, Value, cmd, from_redis_value};
 use ringmaster_engine::UnixMs;
-use ringmaster_node::verify::KeyName;
+use ringmaster_runtime::jobs::verify::KeyName;
 use ringmaster_source::{Connection, Source};
 
 use crate::backup::Failure;

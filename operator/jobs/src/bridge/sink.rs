@@ -10,8 +10,8 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use hyper::{Method, StatusCode};
 use ringmaster_engine::{FollowSteps, LibraryChange, Pieces, SourcePosition, SourceProgress, SourceState};
-use ringmaster_node::verify::KeyName;
 use ringmaster_ring::{BridgeProblem, Ring, ShardId, SlotRange};
+use ringmaster_runtime::jobs::verify::KeyName;
 use sha2::{Digest, Sha256};
 
 use super::Bridge;

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use ringmaster_engine::{Fingerprint, ScriptId, UnixMs, script_id};
-use ringmaster_node::verify::{KeyCursor, KeyName, KeyPage, Query};
 use ringmaster_ring::{SlotRange, Verification};
+use ringmaster_runtime::jobs::verify::{KeyCursor, KeyName, KeyPage, Query};
 use ringmaster_source::Source;
 
 use super::loader::blocking;

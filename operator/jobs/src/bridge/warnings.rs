@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::{MutexGuard, PoisonError};
 
-use ringmaster_node::verify::KeyName;
+use ringmaster_runtime::jobs::verify::KeyName;
 
 use super::Bridge;
 

@@ -1,49 +1,15 @@
 //! The FUNCTION command, which manages function libraries. FCALL is implemented in `script`.
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use ringmaster_engine::{
     Function, Library, LibraryChange, QueuedScript, ReplyBuf, SubcommandError, dump_libraries, matches_glob_any_case,
-    read_libraries, script_id,
+    read_libraries,
 };
-use ringmaster_replica::Mono;
-use ringmaster_runtime::env::boot_now;
-use ringmaster_script::{Host, HostReply, Interpreter, Limits, Script, Tick, library_name};
+use ringmaster_script::{Interpreter, LoadHost, Script, run_library};
 
 use super::{Call, RequestOutcome, script};
-use crate::state::REDIS_VERSION;
 use crate::state::thread::Thread;
-
-/// How long a library's code may run while it is being loaded.
-const LOAD_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// The script host for loading a library. It only allows logging.
-#[derive(Default)]
-struct LoadHost {
-    began: Option<Mono>,
-}
-
-impl Host for LoadHost {
-    fn call(&mut self, _: &[&[u8]], reply: &mut ReplyBuf) -> HostReply {
-        reply.error("ERR no command can be called while a library is loaded");
-        HostReply::Replied
-    }
-
-    fn permits(&mut self, _: &[&[u8]]) -> Option<bool> {
-        None
-    }
-
-    fn log(&mut self, level: u8, text: &str) {
-        script::log(level, text);
-    }
-
-    fn tick(&mut self, _: usize) -> Tick {
-        let now = boot_now();
-        let took = now.since(*self.began.get_or_insert(now));
-        if took > LOAD_TIMEOUT { Tick::Abort("FUNCTION LOAD timeout") } else { Tick::Continue }
-    }
-}
 
 /// Looks up a library function by name, and loads it in this interpreter.
 pub(super) fn find(thread: &Thread, interpreter: &Interpreter, name: &[u8]) -> Result<Rc<Script>, String> {
@@ -158,31 +124,9 @@ fn load(thread: &Thread, options: &[&[u8]], code: &[u8]) -> Result<(LibraryChang
     Ok((change, ChangeReply::Name(name)))
 }
 
-/// Compiles a library as FUNCTION LOAD does, in a new interpreter.
-///
-/// # Errors
-/// The error that FUNCTION LOAD would reply with.
-pub fn compile_library(code: &[u8]) -> Result<Library, String> {
-    const MEMORY_BYTES_MAX: usize = 128 << 20;
-    let limits = Limits { memory_bytes_max: MEMORY_BYTES_MAX, redis_version: REDIS_VERSION, is_strict: false };
-    run_library(&Interpreter::new(limits)?, code)
-}
-
 fn compile_on_thread(thread: &Thread, code: &[u8]) -> Result<Library, String> {
     let interpreter = thread.scripts.interpreter()?;
     run_library(&interpreter, code)
-}
-
-/// Runs a library's code once, to find the functions that it registers.
-fn run_library(interpreter: &Interpreter, code: &[u8]) -> Result<Library, String> {
-    let name = library_name(code)?;
-    let registered = interpreter.library(&script_id(code), code, &mut LoadHost::default())?;
-    let functions = registered.iter().map(|function| Function {
-        name: function.name.clone(),
-        description: function.description.clone(),
-        flags: function.flags.clone(),
-    });
-    Ok(Library { name, code: code.into(), functions: functions.collect() })
 }
 
 fn restore(thread: &Thread, payload: &[u8], policy: &[&[u8]]) -> Result<(LibraryChange, ChangeReply), String> {

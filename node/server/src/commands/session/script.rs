@@ -351,7 +351,7 @@ impl Host for ScriptHost<'_, '_, '_, '_> {
 
     fn log(&mut self, level: u8, text: &str) {
         // A tenant must not flood the member's log.
-        log(if self.bucket_user.is_some() { 0 } else { level }, text);
+        ringmaster_script::log(if self.bucket_user.is_some() { 0 } else { level }, text);
     }
 
     fn tick(&mut self, memory_bytes: usize) -> Tick {
@@ -376,15 +376,6 @@ fn member_handler(command: SessionCommand, args: &[&[u8]]) -> Option<ReplyFn> {
         SessionCommand::Lastsave => Some(super::persistence::lastsave),
         SessionCommand::Slowlog => Some(super::command_log::slowlog),
         _ => None,
-    }
-}
-
-/// Writes a script's `redis.log` message to the member's log.
-pub(super) fn log(level: u8, text: &str) {
-    match level {
-        0 => tracing::debug!(script = text),
-        1 | 2 => tracing::info!(script = text),
-        _ => tracing::warn!(script = text),
     }
 }
 

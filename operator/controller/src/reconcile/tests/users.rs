@@ -1,6 +1,7 @@
 //! Tests that passwords are reread from their Secrets when they may have changed, and are never copied elsewhere.
 
 use k8s_openapi::ByteString;
+use ringmaster_plan::SpecProblem;
 use ringmaster_plan::observed::{PasswordDigests, PasswordProblem};
 use serde_json::json;
 
@@ -45,7 +46,15 @@ async fn a_secret_is_read_again_once_the_resource_changes() {
 
 #[tokio::test]
 async fn no_object_or_event_leaks_a_password_and_invalid_rules_are_reported() {
-    let (api, context) = fixture().await;
+    let (api, mut context) = fixture().await;
+    context.validator = |cluster| {
+        let why = match cluster.spec.auth.users[0].rules.as_str() {
+            "~shop:* +gte" => "of shop: +gte: Unknown command",
+            "on >open-sesame" => "of shop: put passwords into a Secret",
+            _ => return Vec::new(),
+        };
+        vec![SpecProblem { field: "spec.auth.users.rules", why: why.to_owned() }]
+    };
     api.put(SECRET, secret_with(PASSWORD));
     api.change(CLUSTER, |cluster| cluster["spec"]["auth"] = json!({"users": users("~shop:* +@read")}));
     for _ in 0..3 {

@@ -11,7 +11,7 @@ use http_body_util::{BodyExt, Limited};
 use hyper::body::{Frame, Incoming};
 use hyper::{Method, Request, header};
 use ringmaster_client::members::{BODY_BYTES_MAX, Endpoint, MemberError, PROPOSE_TIMEOUT, unexpected};
-use ringmaster_node::backup::{FRAMED, OUTCOME, PieceId, SnapshotSpec, WHOLE};
+use ringmaster_runtime::jobs::backup::{FRAMED, OUTCOME, PieceId, SnapshotSpec, WHOLE};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

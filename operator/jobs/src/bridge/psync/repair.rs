@@ -3,7 +3,7 @@
 
 use futures::future::try_join_all;
 use ringmaster_engine::{FollowSteps, SourcePosition, SourceState};
-use ringmaster_node::verify::KeyName;
+use ringmaster_runtime::jobs::verify::KeyName;
 use ringmaster_source::Source;
 
 use crate::backup::Failure;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use redis::Value;
-use ringmaster_node::verify::KeyName;
 use ringmaster_plan::crd::Loss;
+use ringmaster_runtime::jobs::verify::KeyName;
 use ringmaster_source::{Source, SourceShard};
 
 use super::probe;

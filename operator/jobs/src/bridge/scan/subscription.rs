@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures::{FutureExt, StreamExt};
 use redis::aio::{PubSubSink, PubSubStream};
-use ringmaster_node::verify::KeyName;
+use ringmaster_runtime::jobs::verify::KeyName;
 use ringmaster_source::{BARRIER_CHANNEL, EVENTS_LOST};
 use tokio::task::coop::unconstrained;
 use tokio::time::{sleep, timeout};

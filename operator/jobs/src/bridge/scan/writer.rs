@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures::future::try_join_all;
 use ringmaster_engine::{FollowSteps, Library, SourcePosition, SourceState};
-use ringmaster_node::verify::KeyName;
+use ringmaster_runtime::jobs::verify::KeyName;
 use ringmaster_source::{Source, SourceShard};
 
 use crate::backup::Failure;

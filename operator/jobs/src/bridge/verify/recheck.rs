@@ -7,9 +7,9 @@
 //! Existence, value and expiry are compared separately, so a sliding expiry cannot hide a missing key.
 
 use redis::Value;
-use ringmaster_node::verify::KeyName;
 use ringmaster_plan::names::VERIFY_REPAIR;
 use ringmaster_ring::BridgePhase;
+use ringmaster_runtime::jobs::verify::KeyName;
 
 use super::{Verifier, differences, fingerprints};
 use crate::backup::{Failure, with_retries};

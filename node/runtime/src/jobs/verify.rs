@@ -1,0 +1,63 @@
+//! The queries of `POST /v1/verify`, with which the bridge compares a primary with a source.
+
+use std::collections::BTreeMap;
+
+use ringmaster_engine::ScriptId;
+use ringmaster_ring::{ShardEpoch, SlotRange};
+use serde::{Deserialize, Serialize};
+
+/// A query, which only the primary of `epoch` answers.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Request {
+    pub epoch: ShardEpoch,
+    pub query: Query,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Query {
+    /// The response is a [`Summary`].
+    Summary,
+    /// The response has an `Option<Fingerprint>` for each key.
+    Fingerprints { keys: Vec<KeyName>, now_ms: u64 },
+    /// The response is a [`KeyPage`].
+    Keys(KeyCursor),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct KeyName {
+    pub db: u64,
+    pub name: Vec<u8>,
+}
+
+/// The remaining slots, and where to continue in the first of them. A cursor is valid at every member of a shard.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct KeyCursor {
+    pub slots: SlotRange,
+    pub hash: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct KeyPage {
+    pub keys: Vec<KeyName>,
+    pub next: Option<KeyCursor>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Summary {
+    /// Memory and disk tier together; `None` without a limit.
+    pub capacity_bytes: Option<u64>,
+    pub eviction: String,
+    /// The SHA-1 of each function library's code, by name.
+    pub libraries: BTreeMap<String, ScriptId>,
+    /// `None` from a member of 0.2.0.
+    pub limits: Option<Limits>,
+}
+
+/// The limits that clients will be subject to after the cut-over.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Limits {
+    /// How much more data the shard holds than its limit allows.
+    pub excess_bytes: u64,
+    pub string_bytes_max: u64,
+    pub needs_login: bool,
+}

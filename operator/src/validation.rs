@@ -1,0 +1,44 @@
+//! Validates ACL rules and settings with the members' own code. The controller gets this as a function, so that it does
+//! not depend on the data node.
+
+use ringmaster_plan::SpecProblem;
+use ringmaster_plan::crd::CacheCluster;
+
+/// The ACL rules and settings in the spec that members would reject.
+#[cfg(feature = "node")]
+pub(crate) fn validate_acl_and_config(cluster: &CacheCluster) -> Vec<SpecProblem> {
+    use ringmaster_node::serve::{setting_problem, user_problem};
+    let users = cluster.spec.auth.users.iter().filter_map(|user| {
+        let why = user_problem(&user.name, &user.rules)?;
+        Some(SpecProblem { field: "spec.auth.users.rules", why: format!("of {}: {why}", user.name) })
+    });
+    let settings = cluster.spec.config.iter().filter_map(|(name, value)| {
+        let why = setting_problem(name, value)?;
+        Some(SpecProblem { field: "spec.config", why: format!("{name}: {why}") })
+    });
+    users.chain(settings).collect()
+}
+
+/// The plugin alone cannot check ACL rules and settings. The operator does, and reports them in the status.
+#[cfg(not(feature = "node"))]
+pub(crate) fn validate_acl_and_config(_: &CacheCluster) -> Vec<SpecProblem> {
+    Vec::new()
+}
+
+#[cfg(all(test, feature = "node"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_rules_are_explained_without_a_password() {
+        for (rules, why) in [
+            ("~shop:* +gte", "of shop: +gte: Unknown command or category name in ACL"),
+            ("on >open-sesame", "of shop: put passwords into a Secret"),
+        ] {
+            let spec = format!("{{shards: 1, copies: 2, auth: {{users: [{{name: shop, rules: '{rules}'}}]}}}}");
+            let problems =
+                validate_acl_and_config(&CacheCluster::new("sessions", serde_yaml::from_str(&spec).unwrap()));
+            assert_eq!(problems, [SpecProblem { field: "spec.auth.users.rules", why: why.to_owned() }]);
+        }
+    }
+}
