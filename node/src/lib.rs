@@ -22,3 +22,4 @@ pub use ringmaster_runtime::stats::ClientStats;
 pub use ringmaster_runtime::{env, heap, wire};
 pub use ringmaster_server as serve;
 pub use ringmaster_tls::{Certificate, CertificateFiles, CertificateProblem};
+pub use run::raise_file_limit;

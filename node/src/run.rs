@@ -142,7 +142,7 @@ fn exit_for(why: &str) {
 }
 
 /// Raises the limit on open files, and thus sockets, to the hard limit. Container runtimes set a low soft limit.
-fn raise_file_limit() {
+pub fn raise_file_limit() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     // If this fails, the member still works, but for fewer clients.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });

@@ -37,7 +37,7 @@ pub(crate) use redis_cli::{RedisCli, redis_cli};
 pub(crate) use report::report;
 #[cfg(feature = "node")]
 pub(crate) use run::{Run, run};
-pub(crate) use status::status;
+pub(crate) use status::{Status, status};
 pub(crate) use top::{Top, top};
 pub(crate) use view::{ViewOptions, view};
 

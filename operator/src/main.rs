@@ -12,6 +12,7 @@ mod manifest;
 mod migration;
 #[cfg(feature = "node")]
 mod playground;
+mod status_json;
 mod traffic;
 mod validation;
 mod view;
@@ -42,7 +43,7 @@ enum Command {
     /// Show what the operator would do next for a cluster, or for a node drain, without changing anything.
     Plan(cli::Plan),
     /// Show a cluster's members, replacements in progress, and conditions.
-    Status(cli::Target),
+    Status(cli::Status),
     /// Serve a live, read-only web page that shows a cluster.
     View(cli::ViewOptions),
     /// Show a cluster's busiest and largest keys, slots and buckets.
@@ -104,7 +105,7 @@ fn main() -> ExitCode {
         #[cfg(feature = "node")]
         Command::Run(options) => cli::run(options),
         Command::Plan(options) => cli::plan(&options),
-        Command::Status(target) => cli::status(&target),
+        Command::Status(options) => cli::status(&options),
         Command::View(options) => cli::view(options),
         Command::Top(options) => cli::top(options),
         Command::Check(options) => cli::check(options),

@@ -9,7 +9,9 @@ mod buckets;
 mod control;
 mod kubelet;
 mod migration;
+mod ports;
 mod restore;
+mod status;
 mod table;
 mod world;
 
@@ -40,6 +42,7 @@ use world::World;
 use crate::loopback;
 use crate::manifest::{self, Documents};
 use crate::migration::{CutOverOptions, VerifyOptions, copy_again, cut_over, verify};
+use crate::status_json::Output;
 use crate::view::LivePage;
 
 /// The cluster that runs if no file is given. It is small, and its retired members linger only briefly.
@@ -86,7 +89,7 @@ pub(crate) struct Playground {
     #[arg(long, default_value_t = 7_000)]
     port: u16,
     /// Serve the operator's metrics at this address, for example 127.0.0.1:8080. Members serve their own metrics
-    /// starting 2,000 ports above their client ports.
+    /// at the ports that `ringmaster playground status` shows.
     #[arg(long, value_name = "ADDRESS")]
     metrics: Option<SocketAddr>,
     #[command(subcommand)]
@@ -138,8 +141,8 @@ enum Command {
     Top(TopOptions),
     /// Compare all data of every replica with its primary now. Fails unless all copies are equal.
     Check(crate::check::CheckOptions),
-    /// Show the members of the running playground.
-    Status,
+    /// Show the members of the running playground, with their ports.
+    Status(Output),
     /// Show the running playground's hit ratio, with estimates for other amounts of memory.
     HitRatio,
 }
@@ -166,7 +169,7 @@ pub(crate) fn run(options: Playground) -> anyhow::Result<()> {
         }
         Some(Command::Check(options)) => return runtime.block_on(backups::check(options)),
         Some(Command::Bridge) => Request::Bridge,
-        Some(Command::Status) => Request::Status,
+        Some(Command::Status(output)) => Request::Status(output.format),
         Some(Command::HitRatio) => Request::HitRatio,
     };
     print!("{}", runtime.block_on(control::send(&request))?);
@@ -189,6 +192,8 @@ pub(crate) fn node(args: Vec<OsString>) -> ExitCode {
 
 async fn play(Playground { file, import, tls, port, metrics, command: _ }: Playground) -> anyhow::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
+    // Each member's ports take 14 sockets here.
+    ringmaster_node::raise_file_limit();
     let metrics = serve_metrics(metrics).await?;
     let manifest = read(file.as_deref(), &import)?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -198,8 +203,10 @@ async fn play(Playground { file, import, tls, port, metrics, command: _ }: Playg
     let mut backups = backups::PlaygroundBackups::of(&manifest);
     let mut job = RestoreJob::of(&manifest, import.origin.is_some())?;
     let mut world = World::new(manifest, &tls, port)?;
-    let view = loopback::listen(port.saturating_add(PAGE_PORT_OFFSET))
-        .and_then(|listener| Ok(LivePage::serve(listener, Box::new(|| Box::pin(backups::top(TopOptions::DEFAULT))))?));
+    let view = loopback::listen(port.saturating_add(PAGE_PORT_OFFSET)).and_then(|listener| {
+        world.page_port = Some(listener.local_addr()?.port());
+        Ok(LivePage::serve(listener, Box::new(|| Box::pin(backups::top(TopOptions::DEFAULT))))?)
+    });
     let page = match &view {
         Ok(view) => format!("live page: {}", view.url()),
         Err(error) => format!("no live page: {error:#}"),
@@ -237,7 +244,7 @@ async fn play(Playground { file, import, tls, port, metrics, command: _ }: Playg
         let pauses = (observed.workloads.len() / MEMBERS_PER_PAUSE).clamp(1, PAUSES_MAX) as u32;
         let pause = pauses * if plan.busy { BUSY_INTERVAL } else { IDLE_INTERVAL };
         tokio::select! {
-            request = socket.next_change(pause, || table::status(&world)) => {
+            request = socket.next_change(pause, |format| status::render(&world, format)) => {
                 answer(request, &mut world, &mut backups, &job, &mut display).await;
             }
             _ = interrupt.recv() => break,
@@ -269,7 +276,7 @@ async fn answer(
 ) {
     let Some(pending) = pending else { return };
     let text = match pending.request() {
-        Request::Status => table::status(world),
+        Request::Status(format) => Ok(status::render(world, *format)),
         Request::HitRatio => Ok(world.traffic().to_string()),
         Request::Resource => serde_json::to_string(world.cluster()).map_err(|error| error.to_string()),
         Request::Edit(edit) => {

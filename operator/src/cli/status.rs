@@ -6,24 +6,37 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, Client, ResourceExt};
 use ringmaster_controller::{certificate, reconcile};
 use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus};
-use ringmaster_plan::{Bytes, Timestamp, names};
+use ringmaster_plan::{Bytes, Timestamp};
 use ringmaster_ring::{MemberId, MemberStatus};
+use serde_json::Value;
 
 use super::{Target, blocking, client, members, read};
 use crate::migration;
+use crate::status_json::{self, Format, Output};
 use crate::traffic::Traffic;
 
 const DAY_S: i64 = 86_400;
 
-pub(crate) fn status(target: &Target) -> anyhow::Result<()> {
+#[derive(Debug, clap::Args)]
+pub(crate) struct Status {
+    #[command(flatten)]
+    target: Target,
+    #[command(flatten)]
+    output: Output,
+}
+
+pub(crate) fn status(Status { target, output }: &Status) -> anyhow::Result<()> {
     blocking(async {
         let client = client().await?;
         let cluster = read(&client, target).await?;
         // A user without permission to query members still sees everything else.
-        let statuses =
-            reconcile::query_members(&client, &members(&client), &cluster).await.map(|(_, statuses)| statuses);
-        let left_s = certificate_left_s(&client, &cluster).await;
-        print!("{}", overview(&cluster, &statuses.unwrap_or_default(), left_s));
+        let queried = reconcile::query_members(&client, &members(&client), &cluster).await;
+        let statuses = queried.map(|(_, statuses)| statuses).unwrap_or_default();
+        let text = match output.format {
+            Format::Table => overview(&cluster, &statuses, certificate_left_s(&client, &cluster).await),
+            Format::Json => status_json::render(&cluster, &statuses, Value::Null, |_| Value::Null),
+        };
+        print!("{text}");
         Ok(())
     })
 }
@@ -65,9 +78,7 @@ fn overview(
     for member in &status.members {
         let shard = member.shard.map(|shard| shard.to_string()).unwrap_or_default();
         let (role, state) = (format!("{:?}", member.role), format!("{:?}", member.state));
-        let reported =
-            statuses.iter().find(|(id, _)| names::member(&name, **id) == member.name).map(|(_, reported)| reported);
-        let memory = reported
+        let memory = status_json::reported_by(&name, member, statuses)
             .filter(|reported| reported.shard.is_some())
             .map(|reported| memory_usage(reported.used_bytes, memory_max));
         text += &row([

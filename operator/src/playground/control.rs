@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use crate::migration::Edit;
+use crate::status_json::Format;
 
 /// The timeout for the playground's response, and for reading a client's request line.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,7 +38,7 @@ pub(super) enum Request {
     Backup {
         process: i32,
     },
-    Status,
+    Status(Format),
     HitRatio,
     /// Asks for the `CacheCluster` with its status, as JSON.
     Resource,
@@ -66,7 +67,8 @@ impl Request {
             Self::Resource => "resource\n".to_owned(),
             Self::Edit(edit) => format!("edit {}\n", serde_json::json!(edit)),
             Self::Bridge => "bridge\n".to_owned(),
-            Self::Status => "status\n".to_owned(),
+            Self::Status(Format::Table) => "status\n".to_owned(),
+            Self::Status(Format::Json) => "status json\n".to_owned(),
             Self::HitRatio => "hit-ratio\n".to_owned(),
         }
     }
@@ -93,7 +95,8 @@ impl Request {
             ("resource", None) => Some(Self::Resource),
             ("edit", _) => serde_json::from_str(line.strip_prefix("edit")?).ok().map(Self::Edit),
             ("bridge", None) => Some(Self::Bridge),
-            ("status", None) => Some(Self::Status),
+            ("status", None) => Some(Self::Status(Format::Table)),
+            ("status", Some("json")) => Some(Self::Status(Format::Json)),
             ("hit-ratio", None) => Some(Self::HitRatio),
             _ => None,
         }
@@ -186,7 +189,7 @@ impl ControlSocket {
     pub(super) async fn next_change(
         &mut self,
         pause: Duration,
-        status: impl Fn() -> Result<String, String>,
+        status: impl Fn(Format) -> String,
     ) -> Option<PendingRequest> {
         let mut deadline = pin!(tokio::time::sleep(pause));
         loop {
@@ -196,10 +199,8 @@ impl ControlSocket {
                 () = &mut deadline => return None,
                 pending = self.pending.recv() => pending?,
             };
-            if pending.request != Request::Status {
-                return Some(pending);
-            }
-            pending.answer(status()).await;
+            let Request::Status(format) = pending.request else { return Some(pending) };
+            pending.answer(Ok(status(format))).await;
         }
     }
 }
@@ -230,12 +231,12 @@ mod tests {
     async fn the_status_is_returned_without_ending_the_pause() {
         let (sender, pending) = mpsc::channel(QUEUE_MAX);
         let mut socket = ControlSocket { pending, accepting: tokio::spawn(async {}), path: PathBuf::new() };
-        let [mut asking, _scaling] = [Request::Status, Request::Scale(5)].map(|request| {
+        let [mut asking, _scaling] = [Request::Status(Format::Table), Request::Scale(5)].map(|request| {
             let (stream, other_end) = UnixStream::pair().unwrap();
             assert!(sender.try_send(PendingRequest { request, stream }).is_ok());
             other_end
         });
-        let status = || Ok("whole".to_owned());
+        let status = |_| "whole".to_owned();
         assert_eq!(socket.next_change(Duration::from_secs(600), status).await.unwrap().request, Request::Scale(5));
         let mut answer = String::new();
         asking.read_to_string(&mut answer).await.unwrap();
@@ -252,7 +253,8 @@ mod tests {
             Request::Scale(5),
             Request::Compress(true),
             Request::Backup { process: 7 },
-            Request::Status,
+            Request::Status(Format::Table),
+            Request::Status(Format::Json),
             Request::HitRatio,
             Request::PowerCut,
             Request::Resource,

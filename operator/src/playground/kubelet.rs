@@ -1,8 +1,7 @@
 //! Simulates the Kubernetes scheduler, StatefulSet controller and kubelet for local processes: it schedules members,
 //! starts them, restarts them when they exit, and terminates them when they are deleted.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::TcpListener;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -15,6 +14,7 @@ use ringmaster_plan::{NewMember, Spec, Timestamp, VolumeStep, build};
 use ringmaster_ring::{Generation, Holder, MemberId, MemberStatus, Ring, ShardId};
 use tokio::process::{Child, Command};
 
+use super::ports::{Ports, Reservation};
 use crate::loopback::HOST;
 
 /// The delay before an exited process is restarted.
@@ -23,9 +23,6 @@ const RESTART_AFTER: Duration = Duration::from_secs(1);
 /// For tests: a pod that becomes ready counts as having been ready for this many seconds. The planner's waits for
 /// clients and DNS to learn of a new member count from that time, so this shortens all of them.
 const READY_AGO_VARIABLE: &str = "RINGMASTER_PLAYGROUND_READY_AGO_S";
-
-/// How many members get a block of ports for open buckets. More blocks would reach into the ephemeral port range.
-const PORT_BLOCKS: usize = 60;
 
 pub(super) const CLIENT_CA: &str = "client-ca.crt";
 pub(super) const SENTINEL_NAME: &str = "RINGMASTER_SENTINEL_NAME";
@@ -57,27 +54,10 @@ struct Member {
 struct LocalPod {
     observed: Pod,
     ports: Ports,
+    _reservation: Reservation,
     process: Option<Child>,
     exited_at: Option<Instant>,
     sigterm_sent: bool,
-}
-
-#[derive(Clone, Copy)]
-struct Ports {
-    client: u16,
-    proxy: u16,
-    memcached: u16,
-    http_api: u16,
-    sentinel: u16,
-    peer: u16,
-    http: u16,
-}
-
-impl Ports {
-    fn all(self) -> [u16; 7] {
-        let Self { client, proxy, memcached, http_api, sentinel, peer, http } = self;
-        [client, proxy, memcached, http_api, sentinel, peer, http]
-    }
 }
 
 impl Kubelet {
@@ -174,19 +154,13 @@ impl Kubelet {
         observed.collect()
     }
 
-    pub(super) fn process(&self, id: MemberId) -> Option<(u32, u16)> {
+    pub(super) fn process(&self, id: MemberId) -> Option<(u32, Ports)> {
         let pod = self.members.get(&id)?.pod.as_ref()?;
-        Some((pod.process.as_ref()?.id()?, pod.ports.client))
+        Some((pod.process.as_ref()?.id()?, pod.ports))
     }
 
-    /// A member's proxy port, which serves all shards.
-    pub(super) fn proxy_port(&self, id: MemberId) -> Option<u16> {
-        self.members.get(&id)?.pod.as_ref().map(|pod| pod.ports.proxy)
-    }
-
-    /// A member's ports for memcached, HTTP and Sentinel clients.
-    pub(super) fn protocol_ports(&self, id: MemberId) -> Option<[u16; 3]> {
-        self.members.get(&id)?.pod.as_ref().map(|pod| [pod.ports.memcached, pod.ports.http_api, pod.ports.sentinel])
+    pub(super) fn ports(&self, id: MemberId) -> Option<Ports> {
+        Some(self.members.get(&id)?.pod.as_ref()?.ports)
     }
 
     /// Reconciles the running processes with the members that should exist.
@@ -267,11 +241,14 @@ impl Kubelet {
             (copies.contains(name), !is_preferred, in_zone, taken.iter().filter(|taken| taken == name).count())
         });
         let Some((node, _)) = best else { return };
-        let Some(ports) = self.free_ports() else { return };
         let observed = Pod { node: Some(node.clone()), ..Pod::created(self.uid()) };
-        if let Some(member) = self.members.get_mut(&id) {
-            member.pod = Some(LocalPod { observed, ports, process: None, exited_at: None, sigterm_sent: false });
-        }
+        let taken = self.members.values().filter_map(|member| member.pod.as_ref()).flat_map(|pod| pod.ports.all());
+        let taken = taken.collect();
+        let Some(member) = self.members.get_mut(&id) else { return };
+        let has_sentinel = member.environment.iter().any(|(name, _)| *name == SENTINEL_NAME);
+        let Some((ports, _reservation)) = Ports::reserve(self.port, taken, has_sentinel) else { return };
+        member.pod =
+            Some(LocalPod { observed, ports, _reservation, process: None, exited_at: None, sigterm_sent: false });
     }
 
     fn start(&mut self, id: MemberId) {
@@ -346,27 +323,6 @@ impl Kubelet {
         self.next_uid += 1;
         self.next_uid.to_string()
     }
-
-    /// Finds the first free port in each port range.
-    fn free_ports(&self) -> Option<Ports> {
-        let pods = self.members.values().filter_map(|member| member.pod.as_ref());
-        let mut taken: BTreeSet<u16> = pods.map(|pod| pod.ports).flat_map(Ports::all).collect();
-        // With hundreds of members, the ranges overlap.
-        let mut claim = |port: &u16| taken.insert(*port) && TcpListener::bind((HOST, *port)).is_ok();
-        // An open bucket listens on the memcached port plus its database number, which is below 256. So each member
-        // needs its own block of ports.
-        let block = (self.port.saturating_add(4_000)..u16::MAX - 255).step_by(256).take(PORT_BLOCKS).find(&mut claim);
-        let mut next = |begin: u16| (begin.saturating_add(1)..begin.saturating_add(1_000)).find(&mut claim);
-        Some(Ports {
-            client: next(self.port)?,
-            peer: next(self.port.saturating_add(1_000))?,
-            http: next(self.port.saturating_add(2_000))?,
-            proxy: next(self.port.saturating_add(3_000))?,
-            memcached: block.or_else(|| next(self.port.saturating_add(3_300)))?,
-            http_api: next(self.port.saturating_add(3_600))?,
-            sentinel: next(self.port.saturating_add(3_800))?,
-        })
-    }
 }
 
 fn ready_time() -> Timestamp {
@@ -385,7 +341,6 @@ fn spawn(
 ) -> Result<Child, std::io::Error> {
     let data = directory.join("data");
     std::fs::create_dir_all(&data)?;
-    let has_sentinel = environment.iter().any(|(name, _)| *name == SENTINEL_NAME);
     own_program(&directory.join("log"))?
         .arg("node")
         .args(arguments)
@@ -401,7 +356,7 @@ fn spawn(
         // Overrides the UID of any pod in which the playground itself is running.
         .env("POD_UID", pod_uid)
         .envs(environment.iter().map(|(name, value)| (name, value)))
-        .envs(has_sentinel.then(|| ("RINGMASTER_SENTINEL_PORT", ports.sentinel.to_string())))
+        .envs(ports.sentinel.map(|port| ("RINGMASTER_SENTINEL_PORT", port.to_string())))
         .spawn()
 }
 

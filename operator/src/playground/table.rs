@@ -4,10 +4,9 @@ use std::collections::VecDeque;
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
-use ringmaster_plan::crd::{CacheClusterStatus, MemberReport};
-use ringmaster_plan::{PERSISTENT, SETTLED, Timestamp};
+use ringmaster_plan::Timestamp;
 
+use super::status;
 use super::world::World;
 use crate::view::Note;
 
@@ -94,7 +93,7 @@ impl Display {
         line(&mut text, &self.page);
         line(&mut text, &logs);
         text.push('\n');
-        text.push_str(&table(world, &status));
+        text.push_str(&status::table(world, false));
         text.push('\n');
         for note in &self.notes {
             line(&mut text, &note.text);
@@ -117,77 +116,7 @@ impl Display {
     }
 }
 
-/// For `ringmaster playground status`.
-pub(super) fn status(world: &World) -> Result<String, String> {
-    Ok(table(world, &world.status()))
-}
-
-fn table(world: &World, status: &CacheClusterStatus) -> String {
-    let mut text = String::new();
-    line(
-        &mut text,
-        &row(["MEMBER", "SHARD", "ROLE", "STATE", "RING", "PORT", "PID", "KEYS", "ZONE", "NODE"].map(str::to_owned)),
-    );
-    for member in &status.members {
-        line(&mut text, &row(cells(world, member)));
-    }
-    let names = status.members.iter().map(|member| member.name.as_str());
-    let silent: Vec<&str> = names.filter(|name| world.member_status(name).is_none()).collect();
-    if !silent.is_empty() {
-        let quorum = if world.lacks_quorum() { " The ring has no quorum." } else { "" };
-        line(&mut text, &format!("Not responding: {}.{quorum}", silent.join(", ")));
-    }
-    for replacing in &status.replacing {
-        line(
-            &mut text,
-            &format!("replacing {} ({}), waiting for {}", replacing.member, replacing.reason, replacing.waiting_for),
-        );
-    }
-    for moved in &status.moves {
-        line(&mut text, &format!("moving {moved}"));
-    }
-    text.push_str(&crate::migration::describe(world.cluster()));
-    let is_unsettled = |condition: &&Condition| condition.type_ == "Progressing" && condition.reason != SETTLED;
-    if let Some(progressing) = status.conditions.iter().find(is_unsettled) {
-        line(&mut text, &format!("{}: {}", progressing.reason, progressing.message));
-    }
-    if let Some(Condition { reason, message, .. }) = status.conditions.iter().find(|it| it.type_ == "CopiesDiffer") {
-        line(&mut text, &format!("CopiesDiffer=True ({reason}): {message}"));
-    }
-    if status.conditions.iter().any(|condition| condition.type_ == PERSISTENT) {
-        let is_about_disks = |condition: &&Condition| [PERSISTENT, "DataLost"].contains(&condition.type_.as_str());
-        for Condition { type_, status, message, .. } in status.conditions.iter().filter(is_about_disks) {
-            line(&mut text, &format!("{type_}={status}: {message}"));
-        }
-    }
-    text
-}
-
-fn cells(world: &World, member: &MemberReport) -> [String; 10] {
-    let process = world.process(&member.name);
-    let (pid, port) = process.map_or_else(Default::default, |(pid, port)| (pid.to_string(), port.to_string()));
-    let keys = world.member_status(&member.name).map(|status| status.keys.to_string()).unwrap_or_default();
-    let cordoned = if world.is_cordoned(&member.node) { " (cordoned)" } else { "" };
-    [
-        member.name.clone(),
-        member.shard.map(|shard| shard.to_string()).unwrap_or_default(),
-        format!("{:?}", member.role),
-        format!("{:?}", member.state),
-        world.raft_role(&member.name).to_owned(),
-        port,
-        pid,
-        keys,
-        member.zone.clone(),
-        format!("{}{cordoned}", member.node),
-    ]
-}
-
-fn row(cells: [String; 10]) -> String {
-    let [name, shard, role, state, ring, port, pid, keys, zone, node] = cells;
-    format!("{name:<16} {shard:<6} {role:<8} {state:<10} {ring:<6} {port:<6} {pid:<8} {keys:<9} {zone:<8} {node}")
-}
-
-fn line(text: &mut String, line: &str) {
+pub(super) fn line(text: &mut String, line: &str) {
     text.push_str(line);
     text.push('\n');
 }

@@ -19,6 +19,7 @@ use ringmaster_ring::{BridgeReport, MemberId, MemberStatus, Ring};
 
 use super::backups::MemberAccess;
 use super::kubelet::{Kubelet, SENTINEL_NAME};
+use super::ports::Ports;
 use crate::local_proxy::LocalProxy;
 use crate::loopback::HOST;
 use crate::manifest::Documents;
@@ -58,6 +59,8 @@ pub(super) struct World {
     statuses: BTreeMap<MemberId, MemberStatus>,
     ring: Option<Ring>,
     folder: PathBuf,
+    /// The live page's port.
+    pub(super) page_port: Option<u16>,
 }
 
 impl World {
@@ -132,6 +135,7 @@ impl World {
             statuses: BTreeMap::new(),
             ring: None,
             folder,
+            page_port: None,
             cluster,
         })
     }
@@ -141,14 +145,13 @@ impl World {
         let endpoints = self.kubelet.endpoints();
         self.statuses = self.members.statuses(&endpoints).await;
         self.ring = self.members.newest_ring(&endpoints, &self.statuses, Some(&self.token)).await;
-        let member = self.preferred_member();
-        self.client_proxy.route_to(member.map(|(_, port)| port));
-        self.all_shards.route_to(member.and_then(|(id, _)| self.kubelet.proxy_port(id)));
-        let ports = member.and_then(|(id, _)| self.kubelet.protocol_ports(id));
-        self.memcached.route_to(ports.map(|[port, ..]| port));
-        self.http_api.route_to(ports.map(|[_, port, _]| port));
+        let ports = self.preferred_ports();
+        self.client_proxy.route_to(ports.map(|ports| ports.client));
+        self.all_shards.route_to(ports.map(|ports| ports.proxy));
+        self.memcached.route_to(ports.map(|ports| ports.memcached));
+        self.http_api.route_to(ports.map(|ports| ports.http_api));
         if let Some(sentinel) = &self.sentinel {
-            sentinel.route_to(ports.map(|[.., port]| port));
+            sentinel.route_to(ports.and_then(|ports| ports.sentinel));
         }
         self.kubelet.reconcile(&self.nodes).await;
         self.kubelet.update_readiness(&self.statuses, self.ring.as_ref());
@@ -322,11 +325,15 @@ impl World {
         Traffic::of(&self.statuses)
     }
 
+    pub(super) fn statuses(&self) -> &BTreeMap<MemberId, MemberStatus> {
+        &self.statuses
+    }
+
     pub(super) fn member_status(&self, name: &str) -> Option<&MemberStatus> {
         self.statuses.get(&self.member_named(name)?)
     }
 
-    fn member_named(&self, name: &str) -> Option<MemberId> {
+    pub(super) fn member_named(&self, name: &str) -> Option<MemberId> {
         let id = MemberId(name.rsplit('-').next()?.parse().ok()?);
         (names::member(self.cluster.metadata.name.as_deref()?, id) == name).then_some(id)
     }
@@ -353,8 +360,8 @@ impl World {
         })
     }
 
-    /// A member's process ID and client port.
-    pub(super) fn process(&self, name: &str) -> Option<(u32, u16)> {
+    /// A member's process ID and ports.
+    pub(super) fn process(&self, name: &str) -> Option<(u32, Ports)> {
         self.kubelet.process(self.member_named(name)?)
     }
 
@@ -399,21 +406,21 @@ impl World {
 
     /// The memcached port of one member. An open bucket listens on this port plus its database number.
     pub(super) fn memcached_port_of_member(&self) -> Option<u16> {
-        self.kubelet.protocol_ports(self.preferred_member()?.0).map(|[port, ..]| port)
+        self.preferred_ports().map(|ports| ports.memcached)
     }
 
-    /// A ready member and its client port. A member that is leaving is chosen only if there is no other.
-    fn preferred_member(&self) -> Option<(MemberId, u16)> {
+    /// The ports of a ready member. A member that is leaving is chosen only if there is no other.
+    fn preferred_ports(&self) -> Option<Ports> {
         let ring = self.ring.as_ref()?;
         let ready = ring.members.iter().filter(|(id, member)| {
             let is_ready = |boot| ring.is_ready(ringmaster_ring::Holder { member: **id, boot });
             member.shard.is_some() && member.boot().is_some_and(is_ready)
         });
         // Without a quorum, the ring keeps listing members that do not respond.
-        let (id, member) = ready.min_by_key(|(id, member)| {
+        let (id, _) = ready.min_by_key(|(id, member)| {
             (!self.statuses.contains_key(id), member.leaving || ring.spare_of(**id).is_some())
         })?;
-        Some((*id, member.present.as_ref()?.address.client_port))
+        self.kubelet.ports(*id)
     }
 
     /// Kills all processes, and removes the playground's folder.

@@ -13,10 +13,12 @@ use std::time::Duration;
 
 use crate::wait::Wait;
 
-/// A playground uses the first few ports after its own, after each of the offsets 1,000, 2,000, 3,000, 3,600 and 3,800,
-/// and after every 256th port from the offset 4,000. So three playgrounds that begin 64 ports apart share no port. The
-/// last three stay below port 20,000 as long as each has at most 23 members.
-const PLAYGROUNDS: [u16; 6] = [21_000, 21_064, 21_128, 10_000, 10_064, 10_128];
+/// A playground uses a few ports below its own, and the first few after it, after each of the offsets 1,000, 2,000,
+/// 3,000, 3,600 and 3,800, and after every 256th port from the offset 4,000. Playgrounds keep their ports from each
+/// other, but a stale client of one must not reach another. So they begin 32 ports apart, six in each of these ranges.
+/// Those of the second range stay below port 20,000 as long as each has at most 23 members.
+const PLAYGROUNDS: [Range<u16>; 2] = [21_000..21_192, 10_000..10_192];
+const PLAYGROUND_LEN: usize = 32;
 /// The ports of other servers. The first 200 of each 1,000 are left to the playgrounds.
 const SERVERS: Range<u16> = 20_000..24_000;
 const BLOCK_LEN: u16 = 100;
@@ -31,9 +33,12 @@ pub struct PlaygroundPorts {
 impl PlaygroundPorts {
     /// Waits if the maximum number of playgrounds already runs on this machine.
     pub fn reserve() -> Self {
-        let reserve = |first| Some(Self { first, _lock: lock(first).filter(|_| is_unbound(first))? });
+        // The playground would skip a locked port, so the lock is below those that it uses.
+        let reserve = |first| Some(Self { first, _lock: lock(first - 5).filter(|_| is_unbound(first))? });
         let wait = Wait::up_to(Duration::from_secs(600)).every_ms(100);
-        wait.until("ports for a playground", || PLAYGROUNDS.into_iter().find_map(reserve))
+        wait.until("ports for a playground", || {
+            PLAYGROUNDS.into_iter().flatten().step_by(PLAYGROUND_LEN).find_map(reserve)
+        })
     }
 }
 
