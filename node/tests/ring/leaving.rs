@@ -68,12 +68,18 @@ fn a_primary_hands_over_within_a_short_grace_period_without_an_operator() {
     wait("another member leads the ring", &|| second.control.ring_leader().is_some_and(|id| id != leaving.member));
     let Shard { primary: successor, in_sync, .. } = shard();
     assert_eq!(in_sync.len(), 3, "it stays as a replica");
+    // The former primary may still hold a reply, until its successor tells it that the write has survived.
+    let wait_for_a_write = |what| {
+        let before = written.load(Ordering::Relaxed);
+        // The first write may have been answered before now, and only its count be late.
+        wait(what, &|| written.load(Ordering::Relaxed) > before + 1);
+    };
+    wait_for_a_write("the former primary answers its last write, and the successor takes the next one");
 
     // Simulate SIGKILL.
     founder_rt.shutdown_background();
     wait("the shard continues without it", &|| !shard().in_sync.contains_key(&leaving.member));
-    let before = written.load(Ordering::Relaxed);
-    wait("writes go on", &|| written.load(Ordering::Relaxed) > before);
+    wait_for_a_write("writes go on");
     stop.store(true, Ordering::Relaxed);
     writer.join().unwrap();
     let Shard { epoch, primary, losses, .. } = shard();
