@@ -12,9 +12,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from playground import Playground, answers, wait
+from harness import ENDS_WITHIN_S, ROOT, Playground, answers, wait
 
-ROOT = Path(__file__).resolve().parent.parent
 CONNECTIONS = 50
 ONE_SHARD = """
 apiVersion: cache.ringmaster.dev/v1alpha1
@@ -53,11 +52,14 @@ def start_cluster(stack: ExitStack, program: Path, port: int, manifest: str, cop
     """The primary of a cluster of one shard."""
     if not program.is_file():
         sys.exit(f"error: no {program}: run `cargo build --profile dist --package ringmaster-operator`")
-    file = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "cluster.yaml"
-    file.write_text(manifest)
-    playground = Playground(str(program.resolve()), port, options=["--file", str(file), *options])
-    stack.callback(playground.end)
-    wait(lambda: sum(one.state == "InSync" for one in playground.members() if one.shard) == copies, "all copies")
+    playground = Playground(program.resolve(), port, *options, manifest=manifest)
+    stack.callback(playground.end, ENDS_WITHIN_S)
+    playground.wait_until_up()
+
+    def in_sync() -> int:
+        return sum(one.state == "InSync" for one in playground.members() if one.shard is not None)
+
+    wait(lambda: in_sync() == copies, "all copies")
     primary = next(member for member in playground.members() if member.role == "Primary")
     return Server(primary.pid, primary.port, tuple(one.pid for one in playground.members() if one.role == "Copy"))
 
