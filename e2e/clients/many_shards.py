@@ -56,7 +56,7 @@ def test_it_forms_and_every_shard_takes_a_write(cluster, attempt):
 
 def test_a_cordon_and_a_scale_out_are_not_noticed(cluster):
     def on_node():
-        return sum(member["node"].startswith("node1") for member in cluster.playground.members())
+        return sum(member.node == "node1" for member in cluster.playground.members())
 
     with running_ledgers(cluster.playground.port) as ledgers:
         with timed("cordon"):

@@ -8,23 +8,19 @@ process of its own here: `e2e/run scale` kills it."""
 
 import contextlib
 import itertools
-import json
 import os
-import pathlib
 import signal
 import subprocess
 import time
-import urllib.request
 
 import pytest
 from ledgers import CLIENTS, Ledger, Program, summaries
+from playground import running_members
 from redis.crc import key_slot
 
 KEYS = int(os.environ.get("E2E_KEYS", "1000000"))
 WRITES_PER_S = int(os.environ.get("E2E_WRITES_PER_S", "2500"))
 PATIENCE_S = 240
-# A member serves HTTP so many ports after that of its clients.
-HTTP_OFFSET = 2_000
 # The first move has 2/15 of the data and half of this speed, so it lasts for 4 s: time enough to act in its middle.
 SYNC_BYTES_PER_S = max(KEYS * 20, 64 << 10)
 CLUSTER = f"""
@@ -45,7 +41,7 @@ class Cluster:
     """A playground with its keys."""
 
     def __init__(self, playground):
-        self.playground, self.ports = playground, []
+        self.playground, self.members = playground, []
 
     def preload(self, what):
         command = [CLIENTS / "bin/preload", what, "--port", str(self.playground.port), "--keys", str(KEYS)]
@@ -68,31 +64,29 @@ class Cluster:
     def order(self, *words):
         self.until(lambda: self.playground.command(*words), f"an answer to {words}")
 
-    def member(self, **cells):
+    def member(self, **fields):
         def fits(member):
-            return all(member[name] == str(value) for name, value in cells.items())
+            return all(getattr(member, name) == value for name, value in fields.items())
 
-        return self.until(lambda: next(filter(fits, self.playground.members()), None), f"a member with {cells}")
+        return self.until(lambda: next(filter(fits, self.playground.members()), None), f"a member with {fields}")
 
     def ring(self):
         """As one of the members knows it that were there when it was last at rest."""
 
         def ask():
-            for port in self.ports:
-                url = f"http://127.0.0.1:{port + HTTP_OFFSET}/v1/ring"
-                with contextlib.suppress(OSError), urllib.request.urlopen(url, timeout=2) as answer:
-                    return json.load(answer)
+            for member in self.members:
+                with contextlib.suppress(OSError):
+                    return member.get("/v1/ring", timeout_s=2)
             return None
 
         return self.until(ask, "a ring")
 
     def some_has_arrived(self, move):
         """Only then is there something that whoever follows a killed member has to go on from."""
-        port = int(self.member(shard=move["to"], role="Primary")["port"])
+        target = self.member(shard=move["to"], role="Primary")
 
         def has_some():
-            with urllib.request.urlopen(f"http://127.0.0.1:{port + HTTP_OFFSET}/v1/status", timeout=2) as answer:
-                imports = json.load(answer).get("imports", [])
+            imports = target.get("/v1/status", timeout_s=2).get("imports", [])
             return any(each["progress"]["bytesDone"] > each["progress"]["bytesTotal"] / 10 for each in imports)
 
         self.until(has_some, "a part of the slots to arrive")
@@ -104,10 +98,10 @@ class Cluster:
         """Waits for so many shards with all their copies, and for nothing else to be under way."""
 
         def is_done():
-            _, *rows = self.playground.command("status").splitlines()
-            if len(rows) != 2 * shards or not all(" InSync " in row for row in rows):
+            status = self.playground.status()
+            if len(status["members"]) != 2 * shards or not is_at_rest(status):
                 return False
-            self.ports = [int(member["port"]) for member in self.playground.members()]
+            self.members = running_members(status)
             ring = self.ring()
             return len(ring["shards"]) == shards and not ring["moves"]
 
@@ -122,6 +116,16 @@ class Cluster:
         yield move
         owned = self.ring()["shards"][str(move["from"])]["slots"]
         assert any(slots["first"] <= move["slots"]["first"] <= slots["last"] for slots in owned), f"too late for {move}"
+
+
+def is_at_rest(status):
+    """All members respond and are in sync, no copies differ, and the operator has nothing to do."""
+    reasons = {condition["type"]: condition["reason"] for condition in status["conditions"]}
+    return (
+        all(member["state"] == "InSync" and "keys" in member for member in status["members"])
+        and not (status.get("replacing") or status.get("moves") or "CopiesDiffer" in reasons)
+        and reasons.get("Progressing") == "Settled"
+    )
 
 
 def length(slots):
@@ -147,8 +151,8 @@ class Run:
             rate = WRITES_PER_S * percent // 100
             self.ledgers.append(Ledger(writer, cluster.playground.port, prefix, rate, workers, flags))
             ends.callback(self.ledgers[-1].process.kill)
-        seed = f"127.0.0.1:{cluster.ports[0] + HTTP_OFFSET}"
-        sampler = pathlib.Path(cluster.playground.process.args[0]).with_name("sampler")
+        seed = f"127.0.0.1:{cluster.members[0].http_port}"
+        sampler = cluster.playground.program.with_name("sampler")
         self.sampler = Program("sampler", [sampler, "watch", "--seed", seed])
         ends.callback(self.sampler.process.kill)
         self.phase("control")
@@ -231,10 +235,10 @@ def test_a_drain_in_mid_move_is_not_noticed(cluster, run):
         run.phase(f"{shards} shards and a drain")
         with contextlib.ExitStack() as ends:
             with cluster.in_mid_move(shards) as move:
-                node = cluster.member(shard=move["from"], role="Primary")["node"]
+                node = cluster.member(shard=move["from"], role="Primary").node
                 cluster.order("cordon", node)
                 ends.callback(cluster.order, "uncordon", node)
-            cluster.until(lambda: "(cordoned)" not in playground.command("status"), f"{node} to be empty")
+            cluster.until(lambda node=node: node not in playground.nodes(), f"{node} to be empty")
         cluster.has(shards)
     run.must_be_flawless()
 
@@ -246,12 +250,12 @@ def test_a_kill_in_mid_move_loses_nothing_and_reaches_no_application(cluster, ru
     for shards in (5, 3):
         run.phase(f"{shards} shards, {victim} killed")
         with cluster.in_mid_move(shards) as move:
-            cells = {
+            fields = {
                 "source": {"shard": move["from"], "role": "Primary"},
                 "target": {"shard": move["to"], "role": "Primary"},
-                "leader": {"ring": "leads"},
+                "leader": {"leads": True},
             }
-            pid = int(cluster.member(**cells[victim])["pid"])
+            pid = cluster.member(**fields[victim]).pid
             cluster.some_has_arrived(move)
             os.kill(pid, signal.SIGKILL)
         cluster.has(shards)

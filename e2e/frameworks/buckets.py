@@ -36,7 +36,7 @@ def start_with_buckets(start: Callable[..., Any], folder: pathlib.Path, shards: 
         patch.setenv("RINGMASTER_MEMCACHED_PATIENCE_MS", "30000")
         playground = start("-f", str(folder / "buckets.yaml"))
     for name in placements:
-        playground.named(rf"^Bucket {name}: redis://.*:(\d+)")
+        playground.wait_for_line(rf"^Bucket {name}: redis://.*:\d+")
     until(lambda: len(ready_ports(playground)) == 2 * shards, lambda: playground.command("status"))
     return playground
 
@@ -53,5 +53,5 @@ def secret(playground: Any, name: str, port: int) -> dict[str, object]:
         "CACHE_USERNAME": name,
         "CACHE_PASSWORD": password(name),
         "CACHE_URI": f"redis://{name}:{password(name)}@127.0.0.1:{port}",
-        "MEMCACHED_PORT": playground.port_of("memcached"),
+        "MEMCACHED_PORT": playground.ports.memcached,
     }

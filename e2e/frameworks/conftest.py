@@ -33,9 +33,9 @@ def start_standalone(start_playground):
     playground = start_playground("-f", str(HERE / "standalone.yaml"))
 
     def find():
-        roles = {member["role"]: int(member["port"]) for member in playground.members() if member["state"] == "InSync"}
+        roles = {member.role: member.port for member in playground.members() if member.state == "InSync"}
         for role in ("Primary", "Copy"):
-            assert role in roles, playground.said(f"no {role}: {playground.command('status')}")
+            assert role in roles, playground.said(f"has no {role}: {playground.command('status')}")
             redis.Redis(port=roles[role], socket_timeout=5).set("ready", "yes")
         return playground, roles["Primary"], roles["Copy"]
 

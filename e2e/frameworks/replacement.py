@@ -4,7 +4,6 @@ import itertools
 import json
 import os
 import pathlib
-import re
 import socket
 import subprocess
 import threading
@@ -34,19 +33,18 @@ def until(holds, what, within_s=PATIENCE_S):
 
 def ready_ports(playground):
     """The ports of the primaries, and then of their copies in sync."""
-    members = [member for member in playground.members() if member["state"] == "InSync"]
-    return [int(member["port"]) for role in ("Primary", "Copy") for member in members if member["role"] == role]
+    members = [member for member in playground.members() if member.state == "InSync"]
+    return [member.port for role in ("Primary", "Copy") for member in members if member.role == role]
 
 
 def ready_proxy_ports(playground):
     """The proxy ports of the primaries and of their replicas in sync."""
-    members = [one for one in playground.members() if one["state"] == "InSync" and one["role"] in ("Primary", "Copy")]
-    commands = [pathlib.Path(f"/proc/{member['pid']}/cmdline").read_text() for member in members]
-    return [int(re.search(r"--outside-port=(\d+)", command)[1]) for command in commands]
+    members = [member for member in playground.members() if member.state == "InSync"]
+    return [member.proxy_port for member in members if member.role in ("Primary", "Copy")]
 
 
 def replace_everybody(playground):
-    return replace(playground, {member["member"] for member in playground.members()})
+    return replace(playground, {member.name for member in playground.members()})
 
 
 def replace(playground, originals):
@@ -54,13 +52,8 @@ def replace(playground, originals):
     their clients then."""
 
     def nodes():
-        """Where those are that are not retired. A cordoned node is said to be that behind its name."""
-        left = [
-            member
-            for member in playground.members()
-            if member["member"] in originals and member["state"] != "Lingering"
-        ]
-        return [member["node"].split()[0] for member in left]
+        """Where those are that are not retired."""
+        return [one.node for one in playground.members() if one.name in originals and one.state != "Lingering"]
 
     def replace_those_of(node):
         playground.command("cordon", node)
@@ -75,7 +68,7 @@ def replace(playground, originals):
 def all_ended(playground, members):
     """Waits until the processes of these members have ended."""
     until(
-        lambda: not members & {member["member"] for member in playground.members()},
+        lambda: not members & {member.name for member in playground.members()},
         lambda: playground.command("status"),
     )
 

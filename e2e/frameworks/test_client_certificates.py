@@ -62,13 +62,13 @@ class Cluster:
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("RINGMASTER_MEMCACHED_PATIENCE_MS", "30000")
             self.files, self.playground = files, start("-f", str(files / "cache.yaml"))
-        self.folder = pathlib.Path(self.playground.environment["TMPDIR"])
-        self.playground.named(r"^Bucket pages: redis.*:(\d+)")
+        self.folder = pathlib.Path(self.playground.status()["folder"])
+        self.playground.wait_for_line(r"^Bucket pages: redis.*:\d+")
         until(lambda: len(self.ports()) == 2, self.logs)
 
     @property
     def proxy(self):
-        return self.playground.port_of("Without cluster support")
+        return self.playground.ports.proxy
 
     def ports(self):
         return ready_ports(self.playground)
@@ -108,8 +108,8 @@ def cluster(start_for_module, files):
 
 
 def test_every_port_rejects_clients_without_a_valid_certificate(cluster):
-    others = map(cluster.playground.port_of, ("memcached", "HTTP API"))
-    proxy, sentinel = cluster.proxy, cluster.playground.named(r"^Sentinel: \S+:(\d+)$")
+    others = cluster.playground.ports.memcached, cluster.playground.ports.http_api
+    proxy, sentinel = cluster.proxy, cluster.playground.ports.sentinel
     for port in [*cluster.ports(), proxy, sentinel, *others]:
         assert "CERTIFICATE_REQUIRED" in cluster.ask(None, port)
         assert "UNKNOWN_CA" in cluster.ask("renewed", port)
@@ -130,7 +130,7 @@ def test_the_certificate_names_the_user_at_every_shard(cluster):
 
 
 def test_memcached_and_http_clients_need_no_password(cluster):
-    memcached, api = map(cluster.playground.port_of, ("memcached", "HTTP API"))
+    memcached, api = cluster.playground.ports.memcached, cluster.playground.ports.http_api
     web = http.client.HTTPSConnection(HOST, api, context=cluster.context("pages"))
     for key in "abcd":
         assert cluster.ask("pages", memcached, f"set {key} 0 0 1\r\n{key}") == "STORED"

@@ -14,12 +14,12 @@ def test_busy_clients_move_and_idle_pools_reconnect(start_playground, tmp_path):
     told = {"maint_notifications_config": MaintNotificationsConfig(enabled=True, endpoint_type=EndpointType.NONE)}
     idle, busy = ([redis.from_url(url, **options) for options in ({}, {}, told, told)] for _ in range(2))
     counts = [client.incr("redis-py") for client in idle + busy]
-    primary = {member["member"] for member in playground.members() if member["role"] == "Primary"}
+    primary = {member.name for member in playground.members() if member.role == "Primary"}
     go = Program([LIBRARIES / "go" / "pool"], tmp_path / "go.log", **where)
 
     def has_ended():
         counts.extend(client.incr("redis-py") for client in busy)
-        return not primary & {member["member"] for member in playground.members()}
+        return not primary & {member.name for member in playground.members()}
 
     try:
         until(lambda: go.said, "go-redis does not start")

@@ -64,10 +64,10 @@ def test_no_request_fails_while_the_primary_is_replaced(handover):
 
     busy = [Busy(work) for work in (count, visit, transact, push, take)]
     [one.start() for one in busy]
-    (node,) = [member["node"] for member in playground.members() if member["port"] == str(primary)]
+    (node,) = [member.node for member in playground.members() if member.port == primary]
     playground.command("cordon", node)
     deadline = time.monotonic() + PATIENCE_S
-    while any(member["node"].startswith(node) for member in playground.members()):
+    while any(member.node == node for member in playground.members()):
         assert time.monotonic() < deadline, playground.command("status")
         assert not any(one.failure for one in busy), [one.failure for one in busy]
         time.sleep(0.1)
@@ -81,7 +81,7 @@ def test_no_request_fails_while_the_primary_is_replaced(handover):
     assert [one.failure for one in busy] == [None] * 5
     assert all(one.done >= least + 20 for one, least in zip(busy, before)), "all go on afterwards"
     assert busy[4].done == busy[3].done
-    assert str(primary) not in [member["port"] for member in playground.members()], "the old primary is gone"
+    assert primary not in [member.port for member in playground.members()], "the old primary is gone"
     after = connect(copy)
     assert int(after.get("counter")) == busy[0].done
     assert after.get("pair:one") == after.get("pair:other") == str(busy[2].done)
@@ -92,7 +92,7 @@ def test_clients_of_the_former_primary_are_served_by_the_next(handover):
     playground, primary, copy = handover
     client = connect(primary)
     assert client.incr("n") == 1
-    (node,) = [member["node"] for member in playground.members() if member["port"] == str(primary)]
+    (node,) = [member.node for member in playground.members() if member.port == primary]
     playground.command("cordon", node)
     done, deadline = 1, time.monotonic() + PATIENCE_S
     while time.monotonic() < deadline:
@@ -114,7 +114,7 @@ def test_a_script_that_a_handover_overtakes_is_not_kept_half_done(handover):
     client = redis.Redis(port=primary, retry=Retry(NoBackoff(), 0), socket_timeout=None)
     endless = Busy(lambda done: client.eval("redis.call('SET', 'half', 'done') while true do end", 0))
     endless.start()
-    (node,) = [member["node"] for member in playground.members() if member["port"] == str(primary)]
+    (node,) = [member.node for member in playground.members() if member.port == primary]
     playground.command("cordon", node)
     endless.join(PATIENCE_S)
     assert isinstance(endless.failure, redis.ConnectionError), "nobody can say that it was executed"

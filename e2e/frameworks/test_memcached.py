@@ -27,7 +27,7 @@ def own(start_for_module):
 
 @pytest.fixture(scope="module")
 def port(own):
-    port = own.port_of("memcached")
+    port = own.ports.memcached
     until(lambda: Server(port).ask("flush_all") == ["OK"], "not all shards are served")
     return port
 

@@ -135,7 +135,7 @@ def all_write(ledgers):
 @pytest.mark.timeout(600)
 def test_no_acknowledged_write_is_lost_while_every_member_is_replaced(start_playground):
     playground = start_playground("-f", str(HERE / "memcached.yaml"))
-    port = playground.port_of("memcached")
+    port = playground.ports.memcached
 
     def ask(request, answer):
         """The lines that the request gets, once they begin with this answer."""
@@ -145,7 +145,7 @@ def test_no_acknowledged_write_is_lost_while_every_member_is_replaced(start_play
     with contextlib.ExitStack() as stack:
         dalli = stack.enter_context(contextlib.closing(Program([*ruby(), HERE / "dalli_writer.rb"], port)))
         java = stack.enter_context(contextlib.closing(Program([*JAVA, HERE / "java/SpymemcachedWriter.java"], port)))
-        python, web = Ledger("pymemcache", Pymemcache(port)), Ledger("http", Http(playground.port_of("HTTP API")))
+        python, web = Ledger("pymemcache", Pymemcache(port)), Ledger("http", Http(playground.ports.http_api))
         counting = [python, Ledger("Dalli", dalli, DALLI_REPEATS_AFTER_S), Ledger("spymemcached", java)]
         ledgers = [*counting, web]
         for ledger in counting:

@@ -61,7 +61,7 @@ def test_subscribers_hear_on_after_every_member_was_replaced(mode, start_playgro
     try:
         everybody_hears(listeners, publish, "before")
         # The hardest order: when the primary ends, no member is left that its subscribers knew at first.
-        roles = {member["member"]: member["role"] for member in playground.members()}
+        roles = {member.name: member.role for member in playground.members()}
         all_ended(playground, replace(playground, {name for name, role in roles.items() if role != "Primary"}))
         replaced = replace(playground, set(roles))
         everybody_hears(listeners, publish, "while the last ones redirect their clients")

@@ -130,11 +130,11 @@ class Tenant:
 def shard_of(playground, bucket):
     """The shard whose primary has the bucket's keys. The others redirect a cluster client."""
     for member in playground.members():
-        if member["role"] == "Primary":
-            with redis.Redis(port=int(member["port"]), username=bucket, password=password(bucket)) as client:
+        if member.role == "Primary":
+            with redis.Redis(port=member.port, username=bucket, password=password(bucket)) as client:
                 try:
                     if client.exists("PHPREDIS_SESSION:visitor"):
-                        return member["shard"]
+                        return member.shard
                 except redis.exceptions.MovedError:
                     continue
     return None
@@ -165,10 +165,10 @@ def test_frameworks_lose_nothing_while_members_are_replaced_and_a_bucket_moves(s
         return {shard_of(shared, tenant.name) for tenant in tenants}
 
     all_keep_working(replaced=0)
-    assert shards() == {"0"}
+    assert shards() == {0}
 
     shared.command("scale", "2")
-    until(lambda: "1" in shards(), lambda: f"no bucket has moved\n{shared.command('status')}")
+    until(lambda: 1 in shards(), lambda: f"no bucket has moved\n{shared.command('status')}")
     all_keep_working(replaced=0)
 
     all_ended(shared, replace_everybody(shared))

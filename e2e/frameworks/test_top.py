@@ -2,7 +2,6 @@
 
 import concurrent.futures
 import json
-import pathlib
 import re
 import urllib.error
 import urllib.request
@@ -23,7 +22,7 @@ def shared(start_for_module, tmp_path_factory):
 
 
 def connect(playground, user, db=0):
-    port = playground.named(r"^Bucket jobs: redis://.*:(\d+)")
+    port = playground.ports.proxy
     return redis.Redis(port=port, username=user, password=password(user), db=db, socket_timeout=60)
 
 
@@ -73,14 +72,13 @@ def test_top_ranks_keys_slots_and_buckets(shared):
 
 
 def test_names_need_the_token_at_a_member_and_the_secret_at_the_page(shared):
-    arguments = pathlib.Path(f"/proc/{shared.members()[0]['pid']}/cmdline").read_text()
-    member = re.search(r"--http-port=(\d+)", arguments)[1]
+    member = shared.members()[0].http_port
     body = json.dumps({"seconds": 1, "count": 1, "withSizes": True}).encode()
     assert fetch(f"http://127.0.0.1:{member}/v1/top", body, content_type="application/json")[0] == 401
     with pytest.raises(redis.exceptions.NoPermissionError):
         connect(shared, "jobs").execute_command("CLUSTER", "SLOT-STATS", "ORDERBY", "key-count")
 
-    page = f"http://127.0.0.1:{shared.named(r'^live page: http://127.0.0.1:([0-9]+)')}/top.json"
+    page = f"http://127.0.0.1:{shared.ports.page}/top.json"
     assert fetch(page)[0] == 403
     status, text = fetch(page, x_page_secret="0")
     assert status == 200 and "(hidden)" in text and "queue" not in text

@@ -123,7 +123,7 @@ def start(start_playground, tmp_path):
 
 def primary_and_replica(playground):
     members = playground.members()
-    return [{member["member"] for member in members if member["role"] == role} for role in ("Primary", "Copy")]
+    return [{member.name for member in members if member.role == role} for role in ("Primary", "Copy")]
 
 
 def primary_of(playground):
@@ -169,7 +169,7 @@ def test_applications_of_a_cluster_work_on_while_every_member_is_replaced(start)
     applications.go_on()
 
     # PUBLISH is never redirected. So the publisher keeps the first primary, which was retired before the replica, and is heard from there.
-    assert primary <= {member["member"] for member in playground.members()}
+    assert primary <= {member.name for member in playground.members()}
     hear(playground, "numbers")
     assert "publisher" not in applications.errors()
     applications.pop("publisher").end()

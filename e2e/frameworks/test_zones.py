@@ -27,7 +27,7 @@ def ports(start_for_module, tmp_path_factory):
     file.write_text(MANIFEST)
     playground = start_for_module("-f", str(file))
     until(lambda: len(ready_ports(playground)) == 3, lambda: playground.command("status"))
-    ports = {member["zone"]: int(member["port"]) for member in playground.members()}
+    ports = {member.zone: member.port for member in playground.members()}
     assert sorted(ports) == ["zone-1", "zone-2", "zone-3"]
     return ports
 

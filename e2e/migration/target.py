@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import redis
+from playground import Playground
 from replacement import until
 from servers import Cluster, Endpoint, SentinelGroup, Server
 
@@ -15,18 +16,18 @@ PATIENCE_S = 60
 
 
 class Target(Endpoint):
-    """A playground. Its `port` is known once the playground has printed it."""
+    """A playground. Its `port` is known once the playground is up."""
 
-    def __init__(self, playground: Any, is_cluster: bool, password: str | None) -> None:
+    def __init__(self, playground: Playground, is_cluster: bool, password: str | None) -> None:
         super().__init__(0, is_cluster, password=password)
         self.playground = playground
 
     def options(self) -> dict[str, Any]:
-        self.port = self.playground.wait_for_address()
+        self.port = self.playground.port
         return super().options()
 
     def output(self) -> str:
-        return "".join(self.playground.lines)
+        return self.playground.output()
 
     def bridge(self) -> Any:
         """What `playground bridge` prints, or {} while the playground is starting."""
@@ -46,7 +47,7 @@ class Target(Endpoint):
             return bool(report.get("phase") == "Following" and report["lagMs"] is not None and not report["problem"])
 
         self.until(holds)
-        self.port = self.playground.wait_for_address()
+        self.port = self.playground.port
 
     def problem(self) -> Any:
         """Waits until the bridge reports a problem, and returns its reason and message."""
@@ -73,7 +74,7 @@ class Target(Endpoint):
                 return False
             return bool(ports)
 
-        self.port = self.playground.wait_for_address()
+        self.port = self.playground.port
         self.until(holds)
 
     def cut_over(self, *flags: str, ignore_clients: bool = True) -> Any:

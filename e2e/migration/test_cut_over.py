@@ -86,8 +86,8 @@ def test_no_acknowledged_write_is_lost_by_a_kill_at_each_stage(servers, targets,
 
     def kill():
         members = playground.members()
-        primary = next(member for member in members if member["role"] == "Primary")
-        killed.append(target.until(lambda: target.bridge()["pid"]) if victim == "bridge" else int(primary["pid"]))
+        primary = next(member for member in members if member.role == "Primary")
+        killed.append(target.until(lambda: target.bridge()["pid"]) if victim == "bridge" else primary.pid)
         os.kill(killed[-1], signal.SIGKILL)
         return victim != "bridge"
 

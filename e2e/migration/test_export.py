@@ -60,7 +60,7 @@ def refusal(playground, *flags):
 
 
 def start_export(playground, stdout=subprocess.PIPE):
-    words = [playground.process.args[0], "playground", "export"]
+    words = [playground.program, "playground", "export"]
     return subprocess.Popen(words, stdout=stdout, stderr=subprocess.PIPE, env=playground.environment, bufsize=0)
 
 
@@ -124,7 +124,7 @@ def test_losses_are_counted_and_need_consent(single, load):
     single.call("BF.ADD", "filter\n", "item")
     single.call("HSETEX", "hash", "EX", 1_000, "FIELDS", 1, "field", "value")
     single.call("FUNCTION", "LOAD", LIBRARY.replace("redis.", "server."))
-    with socket.create_connection((HOST, single.playground.port_of("memcached")), 30) as connection:
+    with socket.create_connection((HOST, single.playground.ports.memcached), 30) as connection:
         connection.sendall(b"set item 7 0 1\r\nv\r\n")
         assert connection.makefile("rb").readline() == b"STORED\r\n"
     message = refusal(single.playground, "--for", "redis-7.0")
@@ -220,7 +220,7 @@ def test_a_replica_is_refused_and_keeps_its_data(single, servers, kind, rule, me
 
 def test_each_bucket_is_exported_alone_and_its_user_cannot_sync(start_playground, load, tmp_path):
     playground = buckets.start_with_buckets(start_playground, tmp_path, 2, shop="OneShard", blog="Spread")
-    port = playground.named(r"^Bucket shop: redis://.*:(\d+)")
+    port = playground.ports.proxy
     users = {
         name: Endpoint(port, username=name, password=buckets.password(name)) for name in ("default", "shop", "blog")
     }

@@ -31,7 +31,7 @@ def kill_bridge(target):
 
 
 def kill_primary(target):
-    os.kill(next(int(one["pid"]) for one in target.playground.members() if one["role"] == "Primary"), signal.SIGKILL)
+    os.kill(next(one.pid for one in target.playground.members() if one.role == "Primary"), signal.SIGKILL)
 
 
 @contextlib.contextmanager

@@ -242,12 +242,12 @@ def test_memcached_and_http_wait_for_the_cut_over(servers, targets):
     target = targets.following(source, memcached=True)
 
     def set_by_memcached():
-        with socket.create_connection((HOST, target.playground.port_of("memcached")), 30) as client:
+        with socket.create_connection((HOST, target.playground.ports.memcached), 30) as client:
             client.sendall(b"set key 0 0 1\r\nx\r\n")
             return client.makefile("rb").readline()
 
     def get_by_http():
-        client = http.client.HTTPConnection(HOST, target.playground.port_of("HTTP API"), timeout=30)
+        client = http.client.HTTPConnection(HOST, target.playground.ports.http_api, timeout=30)
         client.request("GET", "/keys/key")
         return client.getresponse().status
 

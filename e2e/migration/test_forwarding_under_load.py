@@ -95,14 +95,9 @@ def test_no_request_fails_while_the_primary_is_replaced(servers, targets, cluste
     source = servers.standalone()
     target = targets.following(source, cluster_mode=cluster_mode, copies=2)
     target.until(lambda: len(ready_ports(target.playground)) == 2)
-    primary, replica = (
-        one for role in ("Primary", "Copy") for one in target.playground.members() if one["role"] == role
-    )
-    order = [one["member"] for one in target.playground.members() if one["role"] in ("Primary", "Copy")]
-    port = (
-        ready_proxy_ports(target.playground)[order.index(replica["member"])] if cluster_mode else int(replica["port"])
-    )
-    direct, indirect = target.client(port=int(primary["port"])), target.node(port=port, socket_timeout=90)
+    primary, replica = (one for role in ("Primary", "Copy") for one in target.playground.members() if one.role == role)
+    port = replica.proxy_port if cluster_mode else replica.port
+    direct, indirect = target.client(port=primary.port), target.node(port=port, socket_timeout=90)
     script = indirect.script_load("return 7")
 
     def count(n):
@@ -111,7 +106,7 @@ def test_no_request_fails_while_the_primary_is_replaced(servers, targets, cluste
     with ThreadPoolExecutor() as pool:
         blocked = pool.submit(indirect.blpop, "queue")
         with repeating(count, *counters(indirect, "a"), messages(indirect, "a")):
-            replace(target.playground, {primary["member"]})
+            replace(target.playground, {primary.name})
         source.call("RPUSH", "queue", "job")
         assert blocked.result() == (b"queue", b"job")
     assert indirect.evalsha(script, 0) == 7

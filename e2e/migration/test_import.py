@@ -23,7 +23,7 @@ def slow(*values):
 
 
 def primary_of(target):
-    return next(member for member in target.playground.members() if member["role"] == "Primary")
+    return next(member for member in target.playground.members() if member.role == "Primary")
 
 
 @pytest.fixture(scope="module")
@@ -133,7 +133,7 @@ def test_a_cut_file_serves_nothing_until_it_is_replaced(large, servers, targets,
     target = targets.start(restoreFrom={"url": str(path)}, copies=2, wait=False)
     target.until(lambda: f"RdbCut: {path}: the RDB data is cut off" in target.output())
     with pytest.raises(redis.BusyLoadingError):
-        Endpoint(int(primary_of(target)["port"])).call("STRLEN", "leftover")
+        Endpoint(primary_of(target).port).call("STRLEN", "leftover")
 
     path.write_bytes(whole)
     target.serving()
@@ -176,7 +176,7 @@ def test_an_import_shows_progress_and_begins_again_after_a_failover(large, targe
         target.until(lambda: target.report().get("bytesDone") == len(whole) - 100)
         path.unlink()
         path.write_bytes(whole)
-        os.kill(int(primary_of(target)["pid"]), signal.SIGKILL)
+        os.kill(primary_of(target).pid, signal.SIGKILL)
         pipe.write(whole[-100:])
     target.serving()
     assert_same(large, target)

@@ -31,7 +31,7 @@ def test_forwarding_into_two_shards_keeps_the_refusals_of_both_sides(servers, ta
     source = servers.standalone("valkey9", 'rename-command FLUSHALL ""', password="old")
     source.node().mset({str(number): number for number in range(100)})
     target = targets.following(source, shards=2)
-    proxy = Endpoint(target.playground.named(r"Without cluster support: \S+:(\d+)"))
+    proxy = Endpoint(target.playground.ports.proxy)
     for words, error in [(["FLUSHALL"], "unknown command"), (["SORT", "ids", "BY", "w_*"], "Cluster mode")]:
         with pytest.raises(redis.ResponseError, match=error):
             proxy.call(*words)

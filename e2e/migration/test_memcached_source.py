@@ -55,7 +55,7 @@ def test_items_of_several_servers_keep_their_flags_and_get_capped_lifetimes(star
     assert {key: client.get(key) for key in client.scan_iter(count=1_000)} == items
     assert 0 < client.ttl("short") <= 900 < client.ttl("long") <= 5_000
     assert 900 < client.ttl("item:1") <= 5_000
-    assert Client((HOST, target.playground.port_of("memcached"))).raw_command("mg short f") == b"HD f4294967295"
+    assert Client((HOST, target.playground.ports.memcached)).raw_command("mg short f") == b"HD f4294967295"
     assert one.raw_command("mg item:1 h t") == b"HD h0 t-1"
 
 

@@ -27,7 +27,7 @@ def test_no_request_fails_while_applications_move(servers, targets, topology):
     with running_ledgers(old, "--password", PASSWORD, *flags) as ledgers:
         target = targets.following(source, copies=2, password=PASSWORD, **spec)
         for ledger in ledgers:
-            ledger.move(target.playground.port_of("Sentinel") if topology == "sentinel" else target.port)
+            ledger.move(target.playground.ports.sentinel if topology == "sentinel" else target.port)
             ledger.writing()
         target.playground.command("verify", "--timeout-seconds", "55")
         target.cut_over(ignore_clients=False)

@@ -18,7 +18,7 @@ def as_source(old, port=None):
 
 
 def proxy_port(target):
-    return target.playground.named(r"Without cluster support: \S+:(\d+)")
+    return target.playground.ports.proxy
 
 
 def filled(target):
@@ -57,10 +57,10 @@ def test_shards_move_into_one_server_through_a_handover_at_the_source(targets, p
     fill(old)
     new = targets.following(as_source(old, proxy_port(old) if port == "proxy" else None))
     with running_ledgers(new.port, "--plain", rate=50, writers=["go"]) as ledgers:
-        primary = next(member for member in old.playground.members() if member["role"] == "Primary")
-        old.playground.command("cordon", primary["node"])
+        primary = next(member for member in old.playground.members() if member.role == "Primary")
+        old.playground.command("cordon", primary.node)
         new.until(lambda: "starts over" in new.output() or new.report()["problem"])
-        old.until(lambda: primary["pid"] not in [member["pid"] for member in old.playground.members()])
+        old.until(lambda: primary.pid not in [member.pid for member in old.playground.members()])
         new.caught_up()
         new.cut_over()
         ledgers[0].writing()

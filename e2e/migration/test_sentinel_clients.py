@@ -63,7 +63,7 @@ def target(module_targets):
 
 @pytest.fixture
 def port(target):
-    return target.playground.port_of("Sentinel")
+    return target.playground.ports.sentinel
 
 
 def replies(port, requests):
@@ -118,7 +118,7 @@ def test_a_client_of_the_port_cannot_take_much_memory(port):
 
 def assert_members_look_like_the_primary(target):
     question = "SENTINEL", "GET-MASTER-ADDR-BY-NAME", "mymaster"
-    address = Endpoint(target.playground.port_of("Sentinel")).call(*question)
+    address = Endpoint(target.playground.ports.sentinel).call(*question)
     for port in [int(address[1]), *(ready_proxy_ports if target.is_cluster else ready_ports)(target.playground)]:
         with target.node(port=port) as member:
             assert member.role()[0] == b"master"
@@ -130,7 +130,7 @@ def assert_members_look_like_the_primary(target):
 
 def work_through_a_replacement(target, folder, workers):
     """The ledgers use redis-py, ioredis and go-redis. Each of the other workers counts in a key of its own."""
-    playground, port = target.playground, target.playground.port_of("Sentinel")
+    playground, port = target.playground, target.playground.ports.sentinel
     programs = [Program(words, folder / f"{words[-1]}.log", SENTINEL_PORT=port, PASSWORD=PASSWORD) for words in workers]
 
     def go_on():
@@ -184,7 +184,7 @@ def test_other_libraries_connect(target, port, tmp_path, library):
 def test_the_port_follows_the_tls_setting(targets, servers):
     certificate, key, authority = (str(servers.certificates / name) for name in ("tls.crt", "tls.key", "ca.crt"))
     spec = {"tls": {"secretName": "certificate"}, "sentinel": {"name": "mymaster"}}
-    port = targets.start("--tls", certificate, key, wait=False, **spec).playground.named(r"^Sentinel: \S+:(\d+)$")
+    port = targets.start("--tls", certificate, key, wait=False, **spec).playground.ports.sentinel
     tls = {"ssl": True, "ssl_ca_certs": authority}
     assert redis.Sentinel([("localhost", port)], sentinel_kwargs=tls).master_for("mymaster", **tls).set("key", "value")
     with pytest.raises(redis.RedisError, match="needs TLS"):

@@ -9,22 +9,16 @@ import signal
 from typing import Any
 
 
-def port_of(member: dict[str, str], name: str) -> int:
-    """The `http` or `outside` port of a row of `playground status`."""
-    arguments = pathlib.Path(f"/proc/{member['pid']}/cmdline").read_text().split("\0")
-    return int(dict(argument.partition("=")[::2] for argument in arguments)[f"--{name}-port"])
-
-
 class Primaries:
     def __init__(self, playground: Any) -> None:
         self.playground = playground
-        (token,) = pathlib.Path(playground.environment["TMPDIR"]).glob("ringmaster-playground-*/token")
+        token = pathlib.Path(playground.status()["folder"], "token")
         self.headers = {"Authorization": f"Bearer {token.read_text()}", "Content-Type": "application/json"}
         # Only members of shard 0 are killed, so this one stays.
-        self.survivor = next(member for member in playground.members() if member["shard"] == "1")
+        self.survivor = next(member for member in playground.members() if member.shard == 1)
 
     def ask(self, method: str, path: str, body: str | None = None) -> tuple[int, Any]:
-        connection = http.client.HTTPConnection("127.0.0.1", port_of(self.survivor, "http"), timeout=30)
+        connection = http.client.HTTPConnection("127.0.0.1", self.survivor.http_port, timeout=30)
         with contextlib.closing(connection):
             connection.request(method, path, body, self.headers)
             response = connection.getresponse()
@@ -53,10 +47,10 @@ class Primaries:
 
     def kill_first(self) -> bool:
         """Kills the primary of shard 0, if another member can take over."""
-        pids = {member["port"]: member["pid"] for member in self.playground.members()}
+        pids = {member.port: member.pid for member in self.playground.members()}
         if not successor(self.ring()["shards"]["0"]):
             return False
-        os.kill(int(pids[str(self.first_port())]), signal.SIGKILL)
+        os.kill(pids[self.first_port()], signal.SIGKILL)
         return True
 
 

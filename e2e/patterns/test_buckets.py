@@ -13,7 +13,7 @@ PATIENCE_S = 60
 @pytest.fixture(scope="module")
 def uris(start_for_module):
     playground = start_for_module("-f", str(pages.DOCS / "examples" / "buckets.yaml"))
-    port = playground.named(r"^Bucket shop: redis://.*:(\d+)$")
+    port = playground.wait_for_line(r"^Bucket shop: redis://.*:(\d+)$")[1]
     return {name: f"redis://{name}:{name}-password@127.0.0.1:{port}" for name in ("shop", "blog")}
 
 

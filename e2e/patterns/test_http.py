@@ -15,7 +15,7 @@ def ports(playground, cache):
     # All shards are served once each has taken a write.
     cache.mset_nonatomic({f"http-{number}": number for number in range(20)})
     cache.delete("john", "ann")
-    return {6997: playground.port_of("HTTP API")}
+    return {6997: playground.ports.http_api}
 
 
 def test_the_page_s_lines_print_what_it_says(cache, ports):

@@ -16,7 +16,7 @@ import postgres
 import psycopg
 import pytest
 import redis
-from primaries import Primaries, port_of
+from primaries import Primaries
 from redis.exceptions import ClusterError, RedisClusterException, TryAgainError
 
 PAGE = "use/cache-aside.md"
@@ -142,7 +142,7 @@ def disturb(primaries):
 
 def new_client(primaries):
     options = {"decode_responses": True, "dynamic_startup_nodes": False, "driver_info": DRIVER}
-    return insist(lambda: redis.RedisCluster("127.0.0.1", int(primaries.survivor["port"]), **options))
+    return insist(lambda: redis.RedisCluster("127.0.0.1", primaries.survivor.port, **options))
 
 
 class ClientOfThread(threading.local):
@@ -183,7 +183,7 @@ def test_a_waiting_caller_takes_over_from_one_that_never_refills(client):
 
 def test_javascript_stores_a_refill_unless_a_writer_overtook_it(primaries):
     before = f"""import {{ Cluster }} from 'ioredis'
-        const cache = new Cluster([{{ host: '127.0.0.1', port: {primaries.survivor["port"]} }}])"""
+        const cache = new Cluster([{{ host: '127.0.0.1', port: {primaries.survivor.port} }}])"""
     after = """const overtaken = await cached('js', async () => { await cache.del('js'); return 'old' })
         let loads = 0
         const ask = () => cached('js', () => `new ${++loads}`, { hold: 60, wait: 60 })
@@ -198,7 +198,7 @@ def test_a_crowd_that_misses_one_key_reads_the_database_once_for_each_primary(pr
     # The tag leads to shard 0.
     key, loads = f"{{b}}crowd-{kills}", itertools.count()
     options = {"decode_responses": True, "max_connections": CROWD, "socket_timeout": PATIENCE_S, "driver_info": DRIVER}
-    cache = redis.Redis("127.0.0.1", port_of(primaries.survivor, "outside"), **options)
+    cache = redis.Redis("127.0.0.1", primaries.survivor.proxy_port, **options)
     cached = pages.run_python(PAGE, cache)["cached"]
 
     def all_others_wait():
@@ -254,7 +254,7 @@ def test_keys_stay_old_with_setex_and_none_does_with_tokens(primaries, connect):
 
 def test_javascript_stores_a_result_unless_one_of_its_tags_was_flushed_meanwhile(primaries):
     before = f"""import {{ Cluster }} from 'ioredis'
-        const cache = new Cluster([{{ host: '127.0.0.1', port: {primaries.survivor["port"]} }}])"""
+        const cache = new Cluster([{{ host: '127.0.0.1', port: {primaries.survivor.port} }}])"""
     after = """const ask = (load) => cached('top10', ['row:7', 'row:9'], load)
         const seen = [await ask(async () => { await changed('row:9'); return 'overtaken' })]
         seen.push(await ask(() => 'first'), await ask(() => 'not loaded'))

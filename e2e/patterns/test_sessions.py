@@ -96,7 +96,7 @@ def test_sessions_survive_the_cordon_of_a_node(sessions, playground):
     try:
         playground.command("cordon", "node1")
         deadline = time.monotonic() + 60
-        while "node1" in members_by_node(playground):
+        while "node1" in playground.nodes():
             assert not failures, failures
             assert time.monotonic() < deadline, "the members of node1 are not replaced"
             time.sleep(0.2)
@@ -106,9 +106,3 @@ def test_sessions_survive_the_cordon_of_a_node(sessions, playground):
         playground.command("uncordon", "node1")
     assert not failures, failures
     assert all(sessions.visit(token) == counted[token] + 1 for token in tokens)
-
-
-def members_by_node(playground):
-    """The nodes on which `playground status` shows members."""
-    table = playground.command("status")
-    return {word for line in table.splitlines() for word in line.split() if word.startswith("node")}
