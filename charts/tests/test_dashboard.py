@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 import yaml
 from helm import CHART
-from playground import Playground, ask, free_port, running, until
+from support import ask, free_port, ring_of, running, running_playground, until
 
 SCRAPED_EVERY_S = 1
 # What has no series as long as nothing goes wrong.
@@ -20,15 +20,16 @@ ONLY_IN_TROUBLE = {"refused a second"}
 def prometheus(tmp_path_factory):
     """A Prometheus that knows a playground as it would know a cluster on Kubernetes: the chart's monitors add these labels."""
     folder = tmp_path_factory.mktemp("prometheus")
-    with Playground(folder).started() as playground:
-        ring, web = playground.ring(), free_port(playground.port + 3_300)
+    metrics = f"127.0.0.1:{free_port(30_200)}"
+    with running_playground("--metrics", metrics) as playground:
+        ring, web = ring_of(playground), free_port(30_300)
         config = {
             "global": {"scrape_interval": f"{SCRAPED_EVERY_S}s"},
             "scrape_configs": [
                 {
                     "job_name": "operator",
                     "honor_labels": True,
-                    "static_configs": [{"targets": [f"127.0.0.1:{playground.metrics}"]}],
+                    "static_configs": [{"targets": [metrics]}],
                 },
                 {
                     "job_name": "members",
@@ -41,11 +42,11 @@ def prometheus(tmp_path_factory):
         with running(["prometheus", *options, f"--web.listen-address=127.0.0.1:{web}", "--log.level=warn"]):
             # It sees an increase only of what it has read before.
             until("Prometheus to read everybody", lambda: query(web, f"count(up == 1) == {len(ring['members']) + 1}"))
-            use(playground.entrance)
+            use(playground.port)
             time.sleep(2 * SCRAPED_EVERY_S)
-            playground.order("cordon", "node1")
+            playground.command("cordon", "node1")
             done = 'sum(ringmaster_replacements_total{outcome="done"}) > 0'
-            until("a replacement", lambda: (use(playground.entrance), query(web, done))[1])
+            until("a replacement", lambda: (use(playground.port), query(web, done))[1])
             time.sleep(3 * SCRAPED_EVERY_S)
             yield web
 

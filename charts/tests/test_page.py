@@ -9,8 +9,8 @@ import socket
 
 import pytest
 from axe_playwright_python.sync_playwright import Axe
-from playground import PATIENCE_S, Playground, ask
 from playwright.sync_api import expect, sync_playwright
+from support import PATIENCE_S, ask, running_playground
 
 # Without these, Chromium looks for its makers' servers at every start.
 QUIET = ["--disable-background-networking", "--disable-component-update", "--disable-quic", "--disable-sync"]
@@ -18,8 +18,8 @@ expect.set_options(timeout=PATIENCE_S * 1_000)
 
 
 @pytest.fixture(scope="module")
-def playground(tmp_path_factory):
-    with Playground(tmp_path_factory.mktemp("page")).started() as playground:
+def playground():
+    with running_playground() as playground:
         yield playground
 
 
@@ -45,7 +45,7 @@ def open_page(browser, playground):
         page.on("pageerror", lambda error: said.append(str(error)))
         if picture:
             page.route("**/picture.json", lambda route: route.fulfill(json=picture))
-        page.goto(url or f"http://127.0.0.1:{playground.port + 3_000}")
+        page.goto(url or f"http://127.0.0.1:{playground.ports.page}")
         page.wait_for_selector("main:not([hidden])")
         return page
 
@@ -59,7 +59,7 @@ def open_page(browser, playground):
 @pytest.fixture
 def picture(playground):
     """The cluster as it is: tests change what they are about."""
-    return json.loads(ask(playground.port + 3_000, "/picture.json"))
+    return json.loads(ask(playground.ports.page, "/picture.json"))
 
 
 def write(port, key, value):
@@ -119,13 +119,13 @@ def test_a_drain_is_seen_from_its_beginning_to_its_end(open_page, playground):
     expect(page.locator("#shards tr")).to_have_count(3)
     node = page.locator(".node", has=page.get_by_role("heading", name="node1"))
     expect(node.locator(".member")).not_to_have_count(0)
-    playground.order("cordon", "node1")
+    playground.command("cordon", "node1")
     expect(node).to_have_class(re.compile("cordoned"))
     expect(page.locator("#changes")).to_contain_text("replaces")
     expect(node).to_contain_text("no members")
     expect(page.locator("#changes")).to_have_text("Nothing.")
     expect(page.locator("#notes")).to_contain_text("was retired")
-    playground.order("uncordon", "node1")
+    playground.command("uncordon", "node1")
     expect(node).not_to_have_class(re.compile("cordoned"))
 
 
@@ -133,7 +133,7 @@ def test_the_longest_write_is_told(open_page, playground):
     page = open_page()
     told = page.locator("#figures div", has_text="longest write").locator("dd")
     expect(told).to_have_text("–")
-    write(playground.entrance, "greeting", "hello")
+    write(playground.port, "greeting", "hello")
     expect(told).to_have_text(re.compile(r"^(< 1|\d+) ms$"))
 
 
@@ -231,8 +231,8 @@ def test_a_healthy_cluster_that_grows_shows_no_outage_and_no_red_shard(open_page
 
 
 def test_keys_are_measured_only_once_their_section_is_open(open_page, playground):
-    write(playground.entrance, "<b>large</b>", "x" * 5_000)
-    url = next(line for line in playground.process.stdout if line.startswith("live page: ")).split()[-1]
+    write(playground.port, "<b>large</b>", "x" * 5_000)
+    url = playground.wait_for_line(r"^live page: (\S+)$")[1]
     page = open_page(url=url, viewport={"width": 400, "height": 800})
     assert not page.evaluate("performance.getEntries().some((entry) => entry.name.endsWith('top.json'))")
     expect(page.locator("#top-tables")).to_have_text("Measuring…")

@@ -11,7 +11,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
-from playground import Playground, ask, free_port, running, until
+from support import ask, free_port, ring_of, running, running_playground, until
 
 PODS = "/api/v1/namespaces/default/pods"
 
@@ -129,9 +129,9 @@ def objects_of(ring, token):
 def environment(tmp_path_factory):
     """Where `kubectl ringmaster` finds its cluster."""
     folder = tmp_path_factory.mktemp("plugin")
-    with Playground(folder).started() as playground:
-        ring = playground.ring()
-        token = next(Path("/tmp").glob(f"ringmaster-playground-{playground.process.pid}/token")).read_text()
+    with running_playground() as playground:
+        ring = ring_of(playground)
+        token = Path(playground.status()["folder"], "token").read_text()
         Api.members = {
             f"playground-{serial}-0": member["present"]["address"]["httpPort"]
             for serial, member in ring["members"].items()
@@ -200,6 +200,18 @@ def test_a_status_has_the_memory_of_each_member(plugin):
     members = [line.split() for line in lines if line.startswith("playground-")]
     assert len(members) == 6
     assert all(re.fullmatch(r"\d+%", member[-1]) for member in members)
+
+
+def test_a_status_in_json_adds_the_keys_and_bytes_of_each_member_to_that_of_the_resource(plugin):
+    known = Api.objects["/apis/cache.ringmaster.dev/v1alpha1/namespaces/default/cacheclusters/playground"]["status"]
+    status = json.loads(plugin("status", "playground", "-o", "json"))
+    assert (status["name"], status["memory"]) == ("playground", "256Mi")
+    assert (status["shards"]["wanted"], status["copies"]["summary"]) == (3, "2/2")
+    assert not status.keys() & {"folder", "ports"}
+    for member in status["members"]:
+        assert member.pop("keys") == 0
+        assert member.pop("usedBytes") >= 0
+    assert status["members"] == known["members"]
 
 
 def test_a_plan_says_what_the_drain_of_a_node_does(plugin):
