@@ -30,27 +30,26 @@ kubeadmConfigPatches:
   kind: ClusterConfiguration
   apiServer:
     extraArgs:
-    - { name: audit-policy-file, value: /audit/policy.yaml }
-    - { name: audit-log-path, value: /audit/audit.log }
-    # One file for a whole run: a rotated one would be missing in a count.
-    - { name: audit-log-maxsize, value: "4096" }
+      audit-policy-file: /audit/policy.yaml
+      audit-log-path: /audit/audit.log
+      # One file for a whole run: a rotated one would be missing in a count.
+      audit-log-maxsize: "4096"
     extraVolumes:
     - { name: audit, hostPath: /audit, mountPath: /audit, pathType: Directory }
   controllerManager:
     extraArgs:
-    - { name: enable-hostpath-provisioner, value: "true" }
-    - { name: leader-elect, value: "false" }
-    # A lost node is NotReady after this, not after 50 s.
-    - { name: node-monitor-grace-period, value: 16s }
-    - { name: node-monitor-period, value: 2s }
+      leader-elect: "false"
+      # A lost node is NotReady after this, not after 50 s.
+      node-monitor-grace-period: 16s
+      node-monitor-period: 2s
   scheduler:
     extraArgs:
-    - { name: leader-elect, value: "false" }
+      leader-elect: "false"
   etcd:
     local:
       extraArgs:
-      # The cluster's data is not worth a disk's wait: it goes with the containers.
-      - { name: unsafe-no-fsync, value: "true" }
+        # The cluster's data is not worth a disk's wait: it goes with the containers.
+        unsafe-no-fsync: "true"
 - |
   kind: KubeletConfiguration
   failCgroupV1: false

@@ -1,6 +1,7 @@
 # Owns the names, places and small habits that every script of this folder shares: where the cache and the running
 # cluster's state live, how a step reports itself, how a command's noise is kept in a log, and the lock that lets one
-# script change the cluster at a time. In: XDG_CACHE_HOME, HOME. Out: variables and functions; nothing is started here.
+# script change the cluster at a time. In: XDG_CACHE_HOME, HOME, E2E_KUBERNETES. Out: variables and functions; nothing
+# is started here.
 # shellcheck shell=bash
 # shellcheck disable=SC2034 # the variables are for the scripts that source this file
 
@@ -11,9 +12,15 @@ umask 022
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 e2e=$(dirname "$here")
 
-kubernetes_version=v1.36.3
+packaged_version=v1.34.3
+kubernetes=${E2E_KUBERNETES:-packaged}
+case $kubernetes in
+packaged) kubernetes_version=$packaged_version ;;
+newest) kubernetes_version=v1.36.3 ;;
+*) echo "error: E2E_KUBERNETES is packaged or newest, not $kubernetes" >&2 && exit 2 ;;
+esac
 cluster_name=ringmaster
-node_image_name=localhost/ringmaster-e2e-node
+node_image_name=localhost/ringmaster-e2e-node-$kubernetes
 
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/ringmaster/e2e
 state=$cache/cluster

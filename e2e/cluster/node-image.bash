@@ -1,5 +1,5 @@
 # Owns the node image of our own engine: what kind's own node image is (systemd, containerd, kubelet, kubeadm and the
-# control plane's images), assembled from Debian packages and our Go tools. In: `tools.bash`, the files of kind's base
+# control plane's images), assembled from packages of Debian and conda-forge. In: `tools.bash`, the files of kind's base
 # image as they lie in the Go module cache, `node-image/`. Out: `node_image_build`, an archive in the cache, and
 # `node_image_load`, the same in the running engine as `$node_image`.
 #
@@ -11,23 +11,21 @@ source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
 # shellcheck source=tools.bash
 source "$(dirname "${BASH_SOURCE[0]}")/tools.bash"
 
-node_image_tools=(cluster runc)
 node_packages=(
   systemd                                     # runs the node
   conntrack iptables nftables iproute2 ethtool # kubelet, kube-proxy and Docker's address translation
-  kmod libseccomp2 mount util-linux            # containers
+  kmod mount runc util-linux                   # containers
   ca-certificates jq procps                    # kind's scripts
 )
 
 node_image_key() {
-  local name
   {
-    cat "${BASH_SOURCE[0]}" "$here/build-image" "$here"/node-image/* /etc/debian_version
-    for name in "${node_image_tools[@]}"; do basename "$(tool_dir "$name")"; done
+    cat "${BASH_SOURCE[0]}" "$here"/{build-image,tools.bash} "$here"/node-image/* /etc/debian_version
+    kubernetes_dir
   } | short_hash
 }
 
-node_image_archive() { echo "$cache/node-image-$(node_image_key)"; }
+node_image_archive() { echo "$cache/node-image-$kubernetes-$(node_image_key)"; }
 
 node_image_build() {
   local archive
@@ -48,7 +46,7 @@ node_image_build() {
   tar -C "$node_work/rootfs" --numeric-owner -cf "$archive.partial" .
   mv "$archive.partial" "$archive"
   rm -rf --one-file-system "$node_work"
-  remove_other_versions "$cache/node-image" "$archive"
+  remove_other_versions "$cache/node-image-$kubernetes" "$archive"
 }
 
 node_rootfs() {
@@ -66,13 +64,15 @@ node_rootfs() {
   mkdir "$node_work/rootfs"
   tar -C "$node_work/rootfs" --exclude='./dev/*' -xf "$node_work/debian.tar"
   rm "$node_work/debian.tar"
+  # Debian 12's containerd and etcd are too old for Kubernetes. Debian 13's programs run on its C library.
+  quietly node-trixie mmdebstrap --variant=extract --include=containerd,containernetworking-plugins,etcd-server \
+    --aptopt='Acquire::Languages "none"' trixie "$node_work/trixie"
 }
 
 # What kind's base image does in its Dockerfile.
 node_programs() {
-  local root=$node_work/rootfs kind_files programs
-  programs=$(tool_dir cluster)
-  kind_files=$(module_dir cluster sigs.k8s.io/kind)/images/base/files
+  local root=$node_work/rootfs kind_files programs=$node_work/trixie/usr/bin
+  kind_files=$(kind_source)/images/base/files
   # The module cache is read-only, and a copy of its modes would keep the owner from writing.
   cp -r --no-preserve=mode "$kind_files/." "$root/"
   chmod 0755 "$root"/usr/local/bin/* "$root"/kind/bin/*
@@ -84,16 +84,15 @@ node_programs() {
     "$root"/etc/systemd/system/*.wants/*
   echo 'ReadKMsg=no' >>"$root/etc/systemd/journald.conf"
   ln -sfn /lib/systemd/systemd "$root/sbin/init"
-  mkdir -p "$wants" "$root/etc/kubernetes/manifests" "$root/opt/cni/bin"
+  mkdir -p "$wants" "$root/etc/kubernetes/manifests" "$root/usr/lib/cni"
   local unit
   for unit in kubelet containerd undo-mount-hacks; do ln -sfn "/etc/systemd/system/$unit.service" "$wants/$unit.service"; done
   # Tells a machine-global kernel table about file formats; not a container's to do.
   ln -sfn /dev/null "$units/systemd-binfmt.service"
 
   install -m 0755 "$programs"/{containerd,containerd-shim-runc-v2,ctr} "$root/usr/local/bin/"
-  install -m 0755 "$(tool_dir runc)/runc" "$root/usr/local/sbin/"
-  install -m 0755 "$programs"/{kubeadm,kubelet,kubectl} "$root/usr/bin/"
-  install -m 0755 "$programs"/{host-local,loopback,ptp,portmap} "$root/opt/cni/bin/"
+  install -m 0755 "$(kubernetes_dir)"/{kubeadm,kubelet} "$cache/bin/kubectl" "$root/usr/bin/"
+  install -m 0755 "$node_work"/trixie/usr/lib/cni/{host-local,loopback,ptp,portmap} "$root/usr/lib/cni/"
 
   # Containers inherit containerd's limits instead of the low ones that `ctr` writes down.
   "$programs/ctr" oci spec | jq 'del(.process.rlimits)' >"$root/etc/containerd/cri-base.json"
@@ -110,16 +109,17 @@ node_programs() {
 
 xtables_extensions() { dpkg --listfiles iptables | grep '/xtables$'; }
 
-# Under the names that this kubeadm asks for; a program's version may be newer than its image's name.
+# Under the names that this kubeadm asks for; a program's version may differ from its image's name.
 node_component_images() {
-  local programs images image program xtables iptables=() builds=()
-  programs=$(tool_dir cluster)
+  local programs images image program xtables iptables=() builds=() coredns
+  programs=$(kubernetes_dir)
+  coredns=$(conda coredns 1.8.4)/coredns
   # One program under many names; its extensions are libraries that it opens by itself.
   xtables=$(command -v xtables-nft-multi)
   for program in {iptables,ip6tables}{,-save,-restore}; do iptables+=("/usr/sbin/$program=$xtables"); done
   iptables+=("$(xtables_extensions)=$(xtables_extensions)")
   gcc -Os -static -DVERSION=e2e -o "$node_work/pause" \
-    "$(module_dir cluster k8s.io/kubernetes)/build/pause/linux/pause.c"
+    "$(module_dir k8s.io/kubernetes)/build/pause/linux/pause.c"
   mapfile -t images < <({
     "$programs/kubeadm" config images list --kubernetes-version "$kubernetes_version"
     sed -n 's/^ *sandbox_image = "\(.*\)"/\1/p' "$node_work/rootfs/etc/containerd/config.toml"
@@ -130,12 +130,13 @@ node_component_images() {
     case $name in
     kube-proxy) program=/usr/local/bin/kube-proxy files=("$program=$programs/kube-proxy" "${iptables[@]}") ;;
     kube-*) program=/usr/local/bin/$name files=("$program=$programs/$name") ;;
-    etcd) program=/usr/local/bin/etcd files=("$program=$programs/server") ;;
-    coredns) program=/coredns files=("$program=$programs/coredns") ;;
+    etcd) program=/usr/local/bin/etcd files=("$program=$here/node-image/etcd" "/etcd=$node_work/trixie/usr/bin/etcd" /bin/sh=/bin/dash) ;;
+    # The shell drops the pod's arguments, which name kubeadm's Corefile.
+    coredns) program="/bin/sh -c 'exec /coredns -conf /Corefile'" files=("/coredns=$coredns" "/Corefile=$here/node-image/Corefile" /bin/sh=/bin/dash) ;;
     pause) program=/pause files=("$program=$node_work/pause") ;;
     *) fail "kubeadm asks for an image that nothing here makes: $image" ;;
     esac
-    "$here/build-image" --gzip --user 0:0 "$image" "$node_work/images/${#builds[@]}.tar" "$program" "${files[@]}" &
+    "$here/build-image" --user 0:0 "$image" "$node_work/images/${#builds[@]}.tar" "$program" "${files[@]}" &
     builds+=($!)
   done
   local build
@@ -145,10 +146,8 @@ node_component_images() {
 
 # A containerd whose store lies in the node's file system, for as long as the import takes.
 node_import_images() {
-  local programs socket=$node_work/containerd.sock
-  programs=$(tool_dir cluster)
-  printf 'version = 3\ndisabled_plugins = ["io.containerd.cri.v1.runtime", "io.containerd.cri.v1.images", "io.containerd.grpc.v1.cri"]\n' \
-    >"$node_work/containerd.toml"
+  local programs=$node_work/trixie/usr/bin socket=$node_work/containerd.sock
+  printf 'version = 2\ndisabled_plugins = ["io.containerd.grpc.v1.cri"]\n' >"$node_work/containerd.toml"
   "$programs/containerd" --config "$node_work/containerd.toml" --address "$socket" \
     --root "$node_work/rootfs/var/lib/containerd" --state "$node_work/containerd-state" \
     >"$log_dir/node-containerd.log" 2>&1 </dev/null 9>&- &

@@ -1,10 +1,30 @@
-# Owns the programs that are built from pinned Go modules (tools/NAME/go.mod names them with `tool` directives, go.sum
-# pins their content). In: those modules. Out: `tool_dir NAME`, the cached folder with a module's programs, and
-# `build_tools NAME...`, which fills it. All are in one module, whose versions agree, so that nothing is compiled twice;
-# but for runc, which needs C.
+# Owns the programs that are not Debian's: packages of conda-forge, and the newest Kubernetes, which is built from its Go
+# module (tools/cluster/go.mod names the programs with `tool` directives, go.sum pins their content).
+# Out: `link_clients`, `build_kubernetes`, and the folders that hold programs and files.
 # shellcheck shell=bash
 # shellcheck source=lib.bash
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
+
+kind_version=0.31.0
+
+conda() { "$e2e/../ci/conda" "$@"; }
+
+helm_dir() { conda kubernetes-helm 4.2.0; }
+
+# module_dir MODULE[@VERSION]: where the Go module cache holds a module's files. The default version is that of tools/cluster.
+module_dir() { go -C "$here/tools/cluster" mod download "$1" && go -C "$here/tools/cluster" list -m -f '{{.Dir}}' "$1"; }
+
+kind_source() { module_dir "sigs.k8s.io/kind@v$kind_version"; }
+
+# What a person or a test calls by name; the rest is called by its place.
+link_clients() {
+  local kind kubectl helm
+  kind=$(conda kubernetes-kind "$kind_version")
+  kubectl=$(conda kubernetes-client "${packaged_version#v}")
+  helm=$(helm_dir)
+  mkdir -p "$cache/bin"
+  ln -sfn "$kind/kind" "$kubectl/kubectl" "$helm/helm" "$cache/bin/"
+}
 
 tool_build_flags() {
   local package=k8s.io/component-base/version
@@ -14,59 +34,28 @@ tool_build_flags() {
   local stamp="-X $package.gitVersion=$kubernetes_version -X $package.gitMajor=${version%%.*} -X $package.gitMinor=${minor%%.*}"
   # Nobody debugs these, and they seldom work hard: without what a debugger needs they are compiled in a seventh less time, and
   # without inlining in a fifth less again. The standard library, where the hot loops are, keeps it.
-  local flags=(-trimpath -buildvcs=false -mod=readonly "-gcflags=all=-dwarf=false -l" -gcflags=std=-dwarf=false)
-  case $1 in
-  cluster) flags+=(-ldflags "-s -w $stamp") ;;
-  runc) flags+=(-ldflags "-s -w" -tags seccomp) ;;
-  esac
-  printf '%s\n' "${flags[@]}"
+  printf '%s\n' -trimpath -buildvcs=false -mod=readonly "-gcflags=all=-dwarf=false -l" -gcflags=std=-dwarf=false -ldflags "-s -w $stamp"
 }
 
-# runc alone needs C: its seccomp filters come from libseccomp, and its first steps in a container are C.
-tool_cgo() { if [ "$1" = runc ]; then echo 1; else echo 0; fi; }
-
-tool_dir() {
-  local module=$here/tools/$1
-  local key
-  key=$({
-    go env GOVERSION GOARCH
-    tool_build_flags "$1"
-    find "$module" -type f -print0 | sort -z | xargs -0 cat
-  } | short_hash)
-  echo "$cache/tools/$1-$key"
+# The folder with kubeadm, the kubelet and the programs of the control plane.
+kubernetes_dir() {
+  if [ "$kubernetes" = packaged ]; then
+    conda kubernetes-server "${packaged_version#v}"
+  else
+    echo "$cache/tools/cluster-$({ go env GOVERSION GOARCH && tool_build_flags && cat "$here"/tools/cluster/go.*; } | short_hash)"
+  fi
 }
 
-# module_dir NAME MODULE: where the Go module cache holds the files of a module that tools/NAME uses.
-module_dir() { (cd "$here/tools/$1" && go mod download "$2" && go list -m -f '{{.Dir}}' "$2"); }
-
-# download_tools NAME...: fetches the modules that `build_tools` will need.
-download_tools() {
-  local name
-  for name in "$@"; do
-    [ -d "$(tool_dir "$name")" ] || (cd "$here/tools/$name" && quietly "download-$name" go list -deps tool)
-  done
-}
-
-build_tools() {
-  command -v go >/dev/null || fail "Go is missing; it builds the cluster's programs (see tools/*/go.mod for the version)"
-  mkdir -p "$cache/tools" "$cache/bin"
-  local name dir flags
-  for name in "$@"; do
-    dir=$(tool_dir "$name")
-    if [ ! -d "$dir" ]; then
-      step "building the Go tools of $name"
-      mapfile -t flags < <(tool_build_flags "$name")
-      rm -rf "$dir.partial"
-      mkdir -p "$dir.partial"
-      (
-        cd "$here/tools/$name" || exit
-        # Memory for time: the compiler collects its garbage seldom.
-        GOGC=400 CGO_ENABLED=$(tool_cgo "$name") quietly "build-$name" nice -n 5 go build "${flags[@]}" -o "$dir.partial/" tool
-      )
-      mv "$dir.partial" "$dir"
-      remove_other_versions "$cache/tools/$name" "$dir"
-    fi
-    # What a person or a test calls by name; the rest is called by its place.
-    [ "$name" != cluster ] || ln -sfn "$dir"/{kind,kubectl,helm} "$cache/bin/"
-  done
+build_kubernetes() {
+  local dir flags
+  dir=$(kubernetes_dir)
+  [ ! -d "$dir" ] || return 0
+  step "building Kubernetes $kubernetes_version"
+  mapfile -t flags < <(tool_build_flags)
+  rm -rf "$dir.partial"
+  mkdir -p "$dir.partial"
+  # Memory for time: the compiler collects its garbage seldom.
+  GOGC=400 CGO_ENABLED=0 quietly build-cluster nice -n 5 go -C "$here/tools/cluster" build "${flags[@]}" -o "$dir.partial/" tool
+  mv "$dir.partial" "$dir"
+  remove_other_versions "$cache/tools/cluster" "$dir"
 }
