@@ -23,7 +23,10 @@ runs:
         init-shell: none
     - uses: actions/cache@v4
       with:
-        path: |
-          ~/.cache/ringmaster/e2e
-          ~/.cache/ringmaster/released
-        key: ${{ inputs.cache }}-${{ hashFiles('e2e/cluster/**', 'e2e/released') }}
+        path: ~/.cache/ringmaster/released
+        key: ${{ inputs.cache }}-${{ hashFiles('e2e/released') }}
+    # Only a job that has compiled Kubernetes has this folder, and saves it.
+    - uses: actions/cache@v4
+      with:
+        path: ~/.cache/ringmaster/e2e/tools
+        key: kubernetes-${{ hashFiles('e2e/cluster/tools/**', 'e2e/cluster/tools.bash') }}
