@@ -1,7 +1,5 @@
 //! Measures the CPU cost and the speed of the background comparison of copies. The other servers have no such check.
 
-use std::io::Write;
-use std::net::TcpStream;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -11,7 +9,7 @@ use crate::benchmarks::{Bench, fill};
 use crate::cpu::REPLICA;
 use crate::load::{Load, Request};
 use crate::results::Measure;
-use crate::servers::{Kind, ServerConfig, port_of};
+use crate::servers::{Kind, Server, ServerConfig};
 use crate::usage::cpu_percent;
 
 /// Each data set is large enough that the check's first pass outlasts the measurement.
@@ -32,19 +30,19 @@ pub(crate) fn run(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
         let idle = cpu_percent(&pids, SAMPLE_DURATION)?;
         fill(std::slice::from_ref(&server), load)?;
         let filled_at = Instant::now();
-        while checked_bytes(server.pid)? == 0.0 {
+        while checked_bytes(&server)? == 0.0 {
             anyhow::ensure!(filled_at.elapsed() < START_TIMEOUT, "the check does not start");
             sleep(Duration::from_secs(1));
         }
         let [mut cpu, mut speed] =
             ["CPU above idle, % of one", "minutes per GiB"].map(|metric| Measure::new(format!("{name}: {metric}")));
         for _ in 0..bench.rounds(3) {
-            let before = checked_bytes(server.pid)?;
+            let before = checked_bytes(&server)?;
             let busy = cpu_percent(&pids, SAMPLE_DURATION)?;
             for ((member, busy), idle) in [server.kind.name(), REPLICA].into_iter().zip(busy).zip(&idle) {
                 cpu.record(member, busy - idle);
             }
-            let gibibytes = (checked_bytes(server.pid)? - before) / f64::from(1 << 30);
+            let gibibytes = (checked_bytes(&server)? - before) / f64::from(1 << 30);
             speed.record(server.kind.name(), SAMPLE_DURATION.as_secs_f64() / 60.0 / gibibytes);
         }
         measures.extend([cpu, speed]);
@@ -52,10 +50,8 @@ pub(crate) fn run(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     Ok(measures)
 }
 
-fn checked_bytes(primary: u32) -> anyhow::Result<f64> {
-    let mut stream = TcpStream::connect(("127.0.0.1", port_of(primary, "--http-port=").context("no HTTP port")?))?;
-    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
-    let metrics = std::io::read_to_string(stream)?;
+fn checked_bytes(server: &Server) -> anyhow::Result<f64> {
+    let metrics = server.member()?.request("GET", "/metrics", "")?;
     let value = metrics.lines().find_map(|line| line.strip_prefix("ringmaster_copy_check_bytes_total "));
     Ok(value.context("the member does not check copies")?.parse()?)
 }

@@ -23,7 +23,6 @@ mod load;
 mod maintenance;
 mod memory;
 mod one_address;
-mod ports;
 mod readme;
 mod report;
 mod results;

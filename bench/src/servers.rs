@@ -3,18 +3,21 @@
 use std::fs;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use ringmaster_ring::{MemberStatus, Role};
+use ringmaster_testkit::playground::{Options, Playground, Process};
+use ringmaster_testkit::ports::free_port;
+use ringmaster_testkit::process::KillOnDrop;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::client::{Client, StopAfter};
 use crate::load::{Protocol, Request};
-use crate::ports::free_port;
 
 /// How long a server may take to start serving.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a member may take to be replaced and exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// The size of a disk tier, as a multiple of the memory limit.
@@ -89,13 +92,15 @@ pub(crate) struct Server {
     pub(crate) pid: u32,
     /// The replica's process, if there is one.
     pub(crate) replica_pid: Option<u32>,
-    child: Process,
-    /// A competitor's replica. Ringmaster's belongs to its playground.
-    replica: Option<Process>,
+    owner: Owner,
 }
 
-/// A child process that is terminated when this is dropped.
-pub(crate) struct Process(Child);
+/// What keeps a server running.
+enum Owner {
+    Playground(Playground),
+    /// A competitor's process, and that of its replica.
+    Processes(KillOnDrop, Option<KillOnDrop>),
+}
 
 impl Kind {
     /// In the order of the tables' columns.
@@ -166,61 +171,58 @@ impl Programs {
         Ok(format!("{} {}", kind.name().split(',').next().unwrap_or_default(), version.unwrap_or("?")))
     }
 
-    /// The command that runs a manifest. Each playground needs a folder of its own for its socket.
-    pub(crate) fn playground(&self, node: &Path, folder: &Path, manifest: &str, port: u16) -> anyhow::Result<Command> {
-        fs::create_dir_all(folder)?;
-        let (file, mut command) = (folder.join("cluster.yaml"), Command::new(&self.playground));
-        fs::write(&file, manifest)?;
-        command.arg("playground").arg("--file").arg(file).arg("--port").arg(port.to_string());
-        command.env("TMPDIR", folder).env("XDG_RUNTIME_DIR", folder).env("RINGMASTER_PLAYGROUND_NODE", node);
-        Ok(command)
+    /// Starts a playground whose members run `node`.
+    pub(crate) fn playground(&self, node: &Path, manifest: &str) -> anyhow::Result<Playground> {
+        Playground::start(Options {
+            program: Some(&self.playground),
+            manifest: Some(manifest),
+            variables: &[("RINGMASTER_PLAYGROUND_NODE", node.to_str().context("the node's path is not UTF-8")?)],
+            parent: Some(&self.folder),
+            ..Options::default()
+        })
     }
 
     pub(crate) fn start(&self, kind: Kind, config: ServerConfig) -> anyhow::Result<Server> {
+        let (port, owner) = if kind.is_competitor() {
+            let port = free_port();
+            (port, self.start_competitor(kind, config, port)?)
+        } else {
+            (0, Owner::Playground(self.playground(self.program(kind)?, &cluster_manifest(kind, config))?))
+        };
+        let mut server = Server { kind, port, protocol: kind.protocol(), pid: 0, replica_pid: None, owner };
+        retry(|| server.probe(config.is_plain_pair || kind.has_replica()))
+            .with_context(|| format!("{} does not serve", kind.name()))?;
+        Ok(server)
+    }
+
+    fn start_competitor(&self, kind: Kind, config: ServerConfig, port: u16) -> anyhow::Result<Owner> {
         let ServerConfig { threads, memory, is_plain_pair } = config;
         // Servers that run at the same time differ in kind or policy, so this name is unique.
         let name = [kind.name(), memory.map_or("", |memory| memory.policy)].join(" ");
-        let port = free_port()?;
         let mut command = Command::new(self.program(kind)?);
-        match kind {
-            Kind::Ringmaster
-            | Kind::RingmasterAsync
-            | Kind::RingmasterInSync
-            | Kind::RingmasterVolume
-            | Kind::RingmasterTiered
-            | Kind::Before => {
-                let folder = self.folder.join(name.trim_end());
-                command = self.playground(self.program(kind)?, &folder, &cluster_manifest(kind, config), port)?;
+        if kind == Kind::Memcached {
+            command.args(["-l", "127.0.0.1", "-U", "0", "-m", "4096", "-t", &threads.to_string()]);
+            command.args(["-u", &whoami()?, "-p", &port.to_string()]);
+        } else {
+            // Otherwise the server would load a snapshot left by an earlier benchmark.
+            drop(fs::remove_file(self.folder.join("dump.rdb")));
+            let threads = threads.max(if kind == Kind::ValkeyThreads { 2 } else { 1 }).to_string();
+            command.args(["--bind", "127.0.0.1", "--save", "", "--appendonly", "no", "--io-threads", &threads]);
+            command.arg("--port").arg(port.to_string()).arg("--dir").arg(&self.folder);
+            if is_plain_pair {
+                command.args(["--repl-diskless-sync-delay", "0", "--repl-diskless-load", "swapdb"]);
             }
-            Kind::Valkey | Kind::ValkeyThreads | Kind::Redis => {
-                // Otherwise the server would load a snapshot left by an earlier benchmark.
-                drop(fs::remove_file(self.folder.join("dump.rdb")));
-                let threads = threads.max(if kind == Kind::ValkeyThreads { 2 } else { 1 }).to_string();
-                command.args(["--bind", "127.0.0.1", "--save", "", "--appendonly", "no", "--io-threads", &threads]);
-                command.arg("--port").arg(port.to_string()).arg("--dir").arg(&self.folder);
-                if is_plain_pair {
-                    command.args(["--repl-diskless-sync-delay", "0", "--repl-diskless-load", "swapdb"]);
-                }
-                if let Some(MemoryLimit { max_bytes, policy }) = memory {
-                    command.args(["--maxmemory", &max_bytes.to_string(), "--maxmemory-policy", policy]);
-                }
-            }
-            Kind::Memcached => {
-                command.args(["-l", "127.0.0.1", "-U", "0", "-m", "4096", "-t", &threads.to_string()]);
-                command.args(["-u", &whoami()?, "-p", &port.to_string()]);
+            if let Some(MemoryLimit { max_bytes, policy }) = memory {
+                command.args(["--maxmemory", &max_bytes.to_string(), "--maxmemory-policy", policy]);
             }
         }
-        let child = Process::spawn(&mut command, &self.folder.join(format!("{}.log", name.trim_end())))?;
-        let mut replica = None;
-        if is_plain_pair && kind.is_competitor() {
+        let primary = spawn(&mut command, &self.folder.join(format!("{}.log", name.trim_end())))?;
+        let replica = is_plain_pair.then(|| {
             // The last `--port` counts.
-            command.args(["--port", &free_port()?.to_string(), "--replicaof", "127.0.0.1", &port.to_string()]);
-            replica = Some(Process::spawn(&mut command, &self.folder.join(format!("{} replica.log", kind.name())))?);
-        }
-        let (pid, replica_pid) = (child.id(), None);
-        let mut server = Server { kind, port, protocol: kind.protocol(), pid, replica_pid, child, replica };
-        server.wait_until_ready(is_plain_pair || kind.has_replica())?;
-        Ok(server)
+            command.args(["--port", &free_port().to_string(), "--replicaof", "127.0.0.1", &port.to_string()]);
+            spawn(&mut command, &self.folder.join(format!("{} replica.log", kind.name())))
+        });
+        Ok(Owner::Processes(primary, replica.transpose()?))
     }
 }
 
@@ -229,9 +231,15 @@ impl Server {
         Client::connect(self.port, self.protocol, connections, seed)
     }
 
+    /// The member that clients connect to.
+    pub(crate) fn member(&self) -> anyhow::Result<Process> {
+        let Owner::Playground(playground) = &self.owner else { anyhow::bail!("{} has no members", self.kind.name()) };
+        playground.processes().into_iter().find(|member| member.id() == self.pid).context("the member has exited")
+    }
+
     /// Makes later clients connect to the member's memcached port.
     pub(crate) fn switch_to_memcached(&mut self) -> anyhow::Result<()> {
-        self.port = port_of(self.pid, "--memcached-port=").context("the member has no port for memcached")?;
+        self.port = self.member()?.memcached_port;
         self.protocol = Protocol::Memcached;
         Ok(())
     }
@@ -278,38 +286,26 @@ impl Server {
         Ok(())
     }
 
-    fn wait_until_ready(&mut self, has_replica: bool) -> anyhow::Result<()> {
-        let began = Instant::now();
-        loop {
-            match self.probe(has_replica) {
-                Ok(()) => return Ok(()),
-                Err(error) if began.elapsed() > START_TIMEOUT => {
-                    return Err(error.context(format!("{} does not serve", self.kind.name())));
-                }
-                Err(_) => std::thread::sleep(Duration::from_millis(100)),
-            }
-            if let Some(status) = self.child.0.try_wait()? {
-                anyhow::bail!("{} ended with {status}", self.kind.name());
-            }
-        }
-    }
-
+    /// Finds the primary and its replica, and checks that they serve.
     fn probe(&mut self, has_replica: bool) -> anyhow::Result<()> {
-        if !self.kind.is_competitor() {
-            let members = members_of(self.child.id())?;
-            // Without cluster mode, a replica accepts writes too, and forwards them.
-            let primary = members.iter().filter(|(pid, _)| is_primary(*pid)).find(|(_, port)| {
-                let response = query(*port, b"SET begun yes\r\n");
-                response.is_ok_and(|reply| reply.starts_with("+OK"))
-            });
-            let &(pid, port) = primary.context("no primary yet")?;
-            if has_replica {
-                let &(replica_pid, _) = members.iter().find(|(other, _)| *other != pid).context("no copy yet")?;
-                self.replica_pid = Some(replica_pid);
+        match &self.owner {
+            Owner::Playground(playground) => {
+                let (primaries, others): (Vec<_>, Vec<_>) = playground.processes().into_iter().partition(|member| {
+                    member.get::<MemberStatus>("/v1/status").is_ok_and(|status| status.role == Role::Primary)
+                });
+                let primary = primaries.first().context("no primary yet")?;
+                (self.pid, self.port) = (primary.id(), primary.client_port);
+                anyhow::ensure!(
+                    self.query(b"SET begun yes\r\n")?.starts_with("+OK"),
+                    "the primary takes no writes yet"
+                );
+                if has_replica {
+                    self.replica_pid = Some(others.first().context("no copy yet")?.id());
+                }
             }
-            (self.pid, self.port) = (pid, port);
-        } else {
-            self.replica_pid = self.replica.as_ref().map(Process::id);
+            Owner::Processes(primary, replica) => {
+                (self.pid, self.replica_pid) = (primary.id(), replica.as_ref().map(|replica| replica.id()));
+            }
         }
         if has_replica {
             anyhow::ensure!(self.query(b"INFO replication\r\n")?.contains("state=online"), "no copy in sync yet");
@@ -319,34 +315,20 @@ impl Server {
     }
 }
 
-impl Process {
-    pub(crate) fn spawn(command: &mut Command, log: &Path) -> anyhow::Result<Self> {
-        let log = fs::File::create(log)?;
-        let child = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn();
-        child.map(Self).with_context(|| format!("cannot start {}", command.get_program().display()))
-    }
-
-    pub(crate) fn id(&self) -> u32 {
-        self.0.id()
-    }
+pub(crate) fn spawn(command: &mut Command, log: &Path) -> anyhow::Result<KillOnDrop> {
+    let log = fs::File::create(log)?;
+    let child = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn();
+    child.map(KillOnDrop).with_context(|| format!("cannot start {}", command.get_program().display()))
 }
 
-impl Drop for Process {
-    fn drop(&mut self) {
-        // On SIGTERM, a playground also stops its members and removes its folder.
-        if let Some(pid) = i32::try_from(self.id()).ok().and_then(Pid::from_raw) {
-            // The process may have exited already.
-            let _ = kill_process(pid, Signal::TERM);
+/// Repeats `attempt` while servers start.
+pub(crate) fn retry<T>(mut attempt: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    let began = Instant::now();
+    loop {
+        match attempt() {
+            Err(_) if began.elapsed() < START_TIMEOUT => std::thread::sleep(Duration::from_millis(100)),
+            result => return result,
         }
-        let began = Instant::now();
-        while began.elapsed() < Duration::from_secs(10) {
-            if !matches!(self.0.try_wait(), Ok(None)) {
-                return;
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        drop(self.0.kill());
-        drop(self.0.wait());
     }
 }
 
@@ -365,26 +347,6 @@ fn cluster_manifest(kind: Kind, ServerConfig { threads, memory, is_plain_pair }:
          copies: {copies}\n  threads: {threads}\n  memory: {{max: \"{max_bytes}\", policy: {policy}}}\n  consistency: {{acks: {acks}}}\n  \
          storage: {{{storage}}}\n  maintenance: {{lingerSeconds: 1}}\n{cluster_mode}"
     )
-}
-
-/// The process id and the client port of each member of a playground.
-pub(crate) fn members_of(playground: u32) -> anyhow::Result<Vec<(u32, u16)>> {
-    let children = fs::read_to_string(format!("/proc/{playground}/task/{playground}/children"))?;
-    let pids = children.split_whitespace().filter_map(|pid| pid.parse::<u32>().ok());
-    Ok(pids.filter_map(|pid| Some((pid, port_of(pid, "--client-port=")?))).collect())
-}
-
-/// Whether a member's status says that it is a primary.
-fn is_primary(pid: u32) -> bool {
-    let status =
-        port_of(pid, "--http-port=").map(|port| query(port, b"GET /v1/status HTTP/1.1\r\nHost: bench\r\n\r\n"));
-    status.is_some_and(|status| status.is_ok_and(|status| status.contains(r#""role":"Primary""#)))
-}
-
-/// Reads the port after `option` from a member's command line.
-pub(crate) fn port_of(pid: u32, option: &str) -> Option<u16> {
-    let line = fs::read_to_string(Path::new("/proc").join(pid.to_string()).join("cmdline")).ok()?;
-    line.split('\0').find_map(|argument| argument.strip_prefix(option))?.parse().ok()
 }
 
 /// Sends one inline command, and returns the first chunk of the reply.

@@ -22,6 +22,7 @@ fn every_example_serves_in_its_mode_with_its_eviction_policy() {
 fn the_readme_example_requires_its_generated_password() {
     let manifest = include_str!("../../README.md").split("```").find_map(|block| block.strip_prefix("yaml")).unwrap();
     let (playground, password) = Playground::start_until(manifest, "The generated password is ");
+    let playground = playground.when_ready();
     let set = |login: &str| {
         let client = Client::open(format!("redis://{login}127.0.0.1:{}", playground.port))?;
         redis::cmd("SET").arg("greeting").arg("hello").exec(&mut client.get_connection()?)

@@ -14,6 +14,6 @@ mod smoke;
 
 #[allow(dead_code, reason = "the system tests use the rest")]
 mod support {
+    pub mod permits;
     pub mod playground;
-    pub mod reservation;
 }

@@ -24,7 +24,7 @@ use redis::{AsyncCommands, Commands};
 use ringmaster_testkit::wait::Wait;
 use rustix::process::Signal;
 
-use crate::support::playground::{Member, Playground, SLOW_REPAIR_CLUSTER, TIMEOUT, file_with, signal};
+use crate::support::playground::{Member, Playground, SLOW_REPAIR_CLUSTER, TIMEOUT, signal};
 
 /// A background writer that remembers acknowledged writes. It sets each key only once, so the client's own retries are
 /// harmless.
@@ -108,14 +108,14 @@ impl Ledger {
 
 #[test]
 fn members_of_a_cordoned_node_are_replaced_under_writes_without_an_error() {
-    let playground = Playground::start_alone(&[]);
+    let playground = Playground::start_alone(None);
     let members = playground.wait("every node to have a member", |members| members.iter().any(|m| m.node == "node1"));
     let on_node1: Vec<&String> = members.iter().filter(|m| m.node == "node1").map(|m| &m.name).collect();
     let ledger = Ledger::begin(&playground);
     playground.run(&["cordon", "node1"]);
     playground.wait("the members of node1 to go", |members| members.iter().all(|m| !on_node1.contains(&&m.name)));
     playground.wait_for_every_copy();
-    assert!(playground.members().iter().all(|member| member.node != "(cordoned)"));
+    assert!(playground.members().iter().all(|member| !member.cordoned));
     ledger.wait_for_progress();
     // The printed address keeps working for as long as the playground runs, even after members have left.
     let newcomer = ClusterClient::new([format!("redis://127.0.0.1:{}", playground.port)]).unwrap();
@@ -130,39 +130,41 @@ fn the_address_serves_while_no_spare_has_room() {
     let playground = Playground::start();
     playground.wait_for_every_copy();
     (1..=4).for_each(|node| drop(playground.run(&["cordon", &format!("node{node}")])));
-    let count = |state| playground.run(&["status"]).lines().filter(|line| line.contains(state)).count();
-    playground.wait("a spare for each member", |_| count(" Starting ") >= 6 && count(" InSync ") == 6);
+    playground.wait_for_status("a spare for each member", |status| {
+        let count = |state| status.members.iter().filter(|member| member.state == state).count();
+        count("Starting") >= 6 && count("InSync") == 6
+    });
     assert_eq!(raw_replies(playground.port, &["PING"]).as_deref(), Some("+PONG\r\n"));
 }
 
 #[test]
 fn a_killed_primary_loses_no_acknowledged_write() {
-    kill(|members| members.iter().find(|member| member.role == "Primary" && !member.leads));
+    kill(|members| members.iter().find(|member| member.role == "Primary" && !member.leads()));
 }
 
 #[test]
 fn a_killed_replica_loses_no_acknowledged_write() {
-    kill(|members| members.iter().find(|member| member.role == "Copy" && !member.leads));
+    kill(|members| members.iter().find(|member| member.role == "Copy" && !member.leads()));
 }
 
 #[test]
 fn a_killed_ring_leader_loses_no_acknowledged_write() {
-    kill(|members| members.iter().find(|member| member.leads));
+    kill(|members| members.iter().find(|member| member.leads()));
 }
 
 #[test]
 fn a_stopped_primary_is_replaced_and_comes_back_as_a_copy() {
-    stop(|members| members.iter().find(|member| member.role == "Primary" && !member.leads));
+    stop(|members| members.iter().find(|member| member.role == "Primary" && !member.leads()));
 }
 
 #[test]
 fn a_stopped_copy_does_not_block_writes_for_long() {
-    stop(|members| members.iter().find(|member| member.role == "Copy" && !member.leads));
+    stop(|members| members.iter().find(|member| member.role == "Copy" && !member.leads()));
 }
 
 #[test]
 fn a_stopped_ring_leader_is_replaced() {
-    stop(|members| members.iter().find(|member| member.leads));
+    stop(|members| members.iter().find(|member| member.leads()));
 }
 
 /// Kills the chosen member with SIGKILL in the middle of writes.
@@ -171,7 +173,7 @@ fn kill(victim: impl Fn(&[Member]) -> Option<&Member>) {
     let members = playground.wait("a victim", |members| victim(members).is_some());
     let pid = victim(&members).unwrap().pid;
     let ledger = Ledger::begin(&playground);
-    thread::sleep(Duration::from_millis(500));
+    ledger.wait_for_progress();
     signal(pid, Signal::KILL);
     playground.wait("the process to be gone", |members| members.iter().all(|member| member.pid != pid));
     playground.wait_for_every_copy();
@@ -190,7 +192,7 @@ fn stop(choose: impl Fn(&[Member]) -> Option<&Member>) {
     let was_primary = victim.role == "Primary";
     let ledger = Ledger::begin(&playground);
     let mut client = playground.client();
-    thread::sleep(Duration::from_millis(500));
+    ledger.wait_for_progress();
     signal(victim.pid, Signal::STOP);
     let is_out = |member: &Member| member.pid == victim.pid && member.state != "InSync";
     playground.wait("the victim to be out of sync", |members| members.iter().any(is_out));
@@ -202,8 +204,8 @@ fn stop(choose: impl Fn(&[Member]) -> Option<&Member>) {
         // Some of these keys are in the victim's shard, which keeps accepting writes without it.
         (0..30).for_each(|number| client.set(format!("without-it-{number}"), number).unwrap());
     }
-    if victim.leads {
-        playground.wait("another leader", |members| members.iter().any(|m| m.leads && is_other(m)));
+    if victim.leads() {
+        playground.wait("another leader", |members| members.iter().any(|m| m.leads() && is_other(m)));
     }
     thread::sleep(Duration::from_secs(3));
     signal(victim.pid, Signal::CONT);
@@ -244,13 +246,13 @@ fn users_and_settings_of_a_file_hold_at_every_member() {
     playground.wait_for_every_copy();
     playground.wait_until_all_reply("+OK", "AUTH shop old");
     for member in playground.members() {
-        let reply = raw_replies(member.port, &["AUTH ops new", "CONFIG GET timeout"]).unwrap();
+        let reply = raw_replies(member.ports.client, &["AUTH ops new", "CONFIG GET timeout"]).unwrap();
         assert!(reply.ends_with("$7\r\ntimeout\r\n$3\r\n300\r\n"), "{}: {reply}", member.name);
         for refused in ["PING", "AUTH shop other", "AUTH old"] {
-            let reply = raw_replies(member.port, &[refused]).unwrap();
+            let reply = raw_replies(member.ports.client, &[refused]).unwrap();
             assert!(reply.starts_with("-NOAUTH") || reply.starts_with("-WRONGPASS"), "{refused}: {reply}");
         }
-        let reply = raw_replies(member.port, &["AUTH ops new", "ACL SETUSER shop +@all"]).unwrap();
+        let reply = raw_replies(member.ports.client, &["AUTH ops new", "ACL SETUSER shop +@all"]).unwrap();
         assert!(reply.contains("the CacheCluster sets the user shop"), "{reply}");
     }
     let mut shop = playground.cluster_for("shop:new@").get_connection().unwrap();
@@ -281,9 +283,8 @@ fn buckets_of_a_file_have_keys_and_limits_of_their_own_through_a_replacement() {
     assert!((3_200..=3_600).contains(&shop.ttl::<_, i64>(0).unwrap()));
     let node = playground.members().into_iter().find(|member| member.role == "Primary").unwrap().node;
     playground.run(&["cordon", &node]);
-    // The table shows a cordoned node as `node1 (cordoned)`, and `members` takes the last word.
-    let is_elsewhere = |member: &Member| member.node != node && member.node != "(cordoned)";
-    playground.wait("the node to be empty", |members| members.len() == 4 && members.iter().all(is_elsewhere));
+    playground
+        .wait("the node to be empty", |members| members.len() == 4 && members.iter().all(|member| member.node != node));
     // The blocking client of redis-rs fails on a connection whose member has exited.
     let [mut shop, mut blog] = connect();
     redis::cmd("FLUSHTAG").arg(1).exec(&mut shop).unwrap();
@@ -309,12 +310,12 @@ fn the_port_of_an_open_bucket_is_printed() {
 
 #[test]
 fn users_change_at_all_members_at_once_while_members_are_replaced_and_others_write() {
-    let playground = Playground::start_alone(&[]);
+    let playground = Playground::start_alone(None);
     let everybody = Ledger::begin(&playground);
     let members = playground.wait("every node to have a member", |members| members.iter().any(|m| m.node == "node1"));
     let on_node1: Vec<&String> = members.iter().filter(|m| m.node == "node1").map(|m| &m.name).collect();
     // The members on the other nodes stay until the end of the test.
-    let stays = members.iter().find(|member| member.node != "node1").unwrap().port;
+    let stays = members.iter().find(|member| member.node != "node1").unwrap().ports.client;
     let change = |words: &str| {
         let reply = raw_replies(stays, &[words]).unwrap();
         assert!(reply == "+OK\r\n" || reply == ":1\r\n", "{words}: {reply}");
@@ -373,11 +374,10 @@ impl Playground {
         let (begin, mut late_rounds) = (Instant::now(), 0);
         loop {
             late_rounds += usize::from(begin.elapsed() > limit);
-            let mut members = self.members();
-            members.retain(|member| member.port > 0);
+            let members = self.members();
             let query = |member: &Member| {
                 let after = begin.elapsed();
-                let reply = raw_replies_within(Duration::from_secs(1), member.port, &[request]);
+                let reply = raw_replies_within(Duration::from_secs(1), member.ports.client, &[request]);
                 let is_wrong = reply.as_ref().is_some_and(|reply| !reply.starts_with(expected));
                 assert!(!is_wrong || after <= limit, "{request}: {} says {reply:?} after {after:?}", member.name);
                 reply
@@ -417,7 +417,7 @@ fn members_with_tls_form_a_ring_and_move_slots_under_writes_without_an_error() {
     let [certificate, key] = ["tls.crt", "tls.key"].map(|name| format!("{}/{name}", env!("CARGO_TARGET_TMPDIR")));
     std::fs::write(&certificate, generated.cert.pem()).unwrap();
     std::fs::write(&key, generated.signing_key.serialize_pem()).unwrap();
-    let playground = Playground::start_undisturbed(&["--tls", &certificate, &key]);
+    let playground = Playground::start_undisturbed(None, &["--tls", &certificate, &key]);
     playground.wait_for_every_copy();
     let ledger = Ledger::begin(&playground);
     playground.run(&["scale", "4"]);

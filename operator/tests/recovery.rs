@@ -31,7 +31,7 @@ impl Playground {
     /// Kills a member with SIGKILL, and deletes its disk before it is restarted.
     fn lose(&self, member: &Member) {
         signal(member.pid, Signal::KILL);
-        for entry in std::fs::read_dir(self.folder_of(member)).unwrap() {
+        for entry in std::fs::read_dir(&member.folder).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
                 std::fs::remove_dir_all(path).unwrap();
@@ -52,8 +52,8 @@ impl Playground {
 }
 
 fn client(members: &[Member]) -> redis::cluster::ClusterConnection {
-    let ports = members.iter().filter(|member| member.port > 0 && member.role != "Witness");
-    ClusterClient::builder(ports.map(|member| format!("redis://127.0.0.1:{}", member.port)))
+    let ports = members.iter().filter(|member| member.role != "Witness");
+    ClusterClient::builder(ports.map(|member| format!("redis://127.0.0.1:{}", member.ports.client)))
         .response_timeout(Duration::from_secs(10))
         .retries(20)
         .build()
@@ -70,7 +70,7 @@ fn are_two_in_sync(members: &[Member]) -> bool {
 /// Whether both copies are in sync and all three members vote. A new cluster serves before its founder has handed out
 /// the votes, and only voters keep the ring's log.
 fn is_complete(members: &[Member]) -> bool {
-    are_two_in_sync(members) && members.iter().filter(|member| member.votes).count() == 3
+    are_two_in_sync(members) && members.iter().filter(|member| member.votes()).count() == 3
 }
 
 #[test]

@@ -14,6 +14,6 @@ mod playground;
 mod recovery;
 
 mod support {
+    pub mod permits;
     pub mod playground;
-    pub mod reservation;
 }

@@ -4,21 +4,22 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context as _;
+use ringmaster_testkit::playground::{MemberPorts, Playground, Process};
+use ringmaster_testkit::ports::free_port;
+use ringmaster_testkit::process::KillOnDrop;
 
 use super::Entry;
 use crate::load::Protocol;
-use crate::ports::free_port;
-use crate::servers::{Process, Programs, members_of, port_of};
+use crate::servers::{Programs, retry, spawn};
 use crate::usage::cpu_ns;
 
 /// The password of every user.
 pub(super) const PASSWORD: &str = "bench";
 /// HTTP as the bucket's user: `spread:bench` in base64.
 pub(super) const HTTP: Protocol = Protocol::Http { credentials: "c3ByZWFkOmJlbmNo" };
-const START_TIMEOUT: Duration = Duration::from_secs(120);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
 const ONE_SHARD: &str = "
@@ -66,7 +67,8 @@ pub(super) enum Topology {
 #[derive(Default)]
 pub(super) struct Deployment {
     folder: PathBuf,
-    processes: Vec<Process>,
+    processes: Vec<KillOnDrop>,
+    playground: Option<Playground>,
     /// The processes whose CPU time is measured. The playground stands in for Kubernetes, and is left out.
     pids: Vec<u32>,
     entries: Vec<(Entry, u16)>,
@@ -112,14 +114,14 @@ impl Deployment {
     }
 
     fn spawn(&mut self, command: &mut Command) -> anyhow::Result<u32> {
-        let process = Process::spawn(command, &self.folder.join(format!("{}.log", self.processes.len())))?;
+        let process = spawn(command, &self.folder.join(format!("{}.log", self.processes.len())))?;
         let pid = process.id();
         self.processes.push(process);
         Ok(pid)
     }
 
     fn start_valkey(&mut self, programs: &Programs, options: &[&str]) -> anyhow::Result<u16> {
-        let (port, mut command) = (free_port()?, Command::new(&programs.valkey));
+        let (port, mut command) = (free_port(), Command::new(&programs.valkey));
         command.args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--save", "", "--dir"]).arg(&self.folder);
         command.args(["--repl-diskless-sync-delay", "0", "--repl-diskless-load", "swapdb"]).args(options);
         let pid = self.spawn(&mut command)?;
@@ -138,14 +140,14 @@ impl Deployment {
 
     fn start_twemproxy(&mut self, programs: &Programs) -> anyhow::Result<()> {
         (0..3).try_for_each(|_| self.start_valkey_shard(programs))?;
-        let (port, file) = (free_port()?, self.folder.join("twemproxy.yaml"));
+        let (port, file) = (free_port(), self.folder.join("twemproxy.yaml"));
         let mut lines =
             vec![format!("bench:\n  listen: 127.0.0.1:{port}\n  redis: true\n  hash: murmur\n  servers:\n")];
         lines.extend(self.asynchronous.iter().map(|port| format!("    - 127.0.0.1:{port}:1\n")));
         fs::write(&file, lines.concat())?;
         let mut command = Command::new(&programs.twemproxy);
         command.arg("--output").arg(self.folder.join("twemproxy.log"));
-        command.args(["--stats-addr", "127.0.0.1", "--stats-port", &free_port()?.to_string(), "--conf-file"]).arg(file);
+        command.args(["--stats-addr", "127.0.0.1", "--stats-port", &free_port().to_string(), "--conf-file"]).arg(file);
         let pid = self.spawn(&mut command)?;
         self.pids.push(pid);
         self.entries.push((Entry::Proxy, port));
@@ -160,35 +162,28 @@ impl Deployment {
         shards: usize,
         user: Option<&str>,
     ) -> anyhow::Result<()> {
-        let playground = self.spawn(&mut programs.playground(node, &self.folder, manifest, free_port()?)?)?;
-        let (primary, replica) = retry(|| roles(programs, &self.folder, shards))?;
-        self.pids = members_of(playground)?.into_iter().map(|(pid, _)| pid).collect();
-        for (entry, pid, option) in [
-            (Entry::Primary, primary, "--client-port="),
-            (Entry::Replica, replica, "--client-port="),
-            (Entry::Proxy, primary, "--outside-port="),
-            (Entry::ProxyAtReplica, replica, "--outside-port="),
-            (Entry::Http, primary, "--http-api-port="),
-        ] {
-            self.entries.push((entry, port_of(pid, option).context(option)?));
-        }
-        await_reply(self.port(Entry::ProxyAtReplica)?, user, "DBSIZE")
+        let playground = self.playground.insert(programs.playground(node, manifest)?);
+        let (primary, replica) = retry(|| roles(playground, shards))?;
+        self.pids = playground.processes().iter().map(Process::id).collect();
+        self.entries = vec![
+            (Entry::Primary, primary.client),
+            (Entry::Replica, replica.client),
+            (Entry::Proxy, primary.proxy),
+            (Entry::ProxyAtReplica, replica.proxy),
+            (Entry::Http, primary.http_api),
+        ];
+        await_reply(replica.proxy, user, "DBSIZE")
     }
 }
 
-/// The process ids of a primary and of a replica, once every copy is in sync.
-fn roles(programs: &Programs, folder: &Path, shards: usize) -> anyhow::Result<(u32, u32)> {
-    let mut status = Command::new(&programs.playground);
-    let status = status.args(["playground", "status"]).env("XDG_RUNTIME_DIR", folder).output()?;
-    let status = String::from_utf8_lossy(&status.stdout);
-    let in_sync = |role: &str| -> Vec<u32> {
-        let members = status.lines().filter(|line| line.contains(role) && line.contains(" InSync "));
-        // The first three numbers in a line are the shard, the port and the process id.
-        members.filter_map(|line| line.split_whitespace().filter_map(|word| word.parse().ok()).nth(2)).collect()
+/// The ports of a primary and of a replica, once every copy is in sync.
+fn roles(playground: &Playground, shards: usize) -> anyhow::Result<(MemberPorts, MemberPorts)> {
+    let members = playground.status()?.members;
+    let first = |role: &str| {
+        let mut in_sync = members.iter().filter(|member| member.role == role && member.state == "InSync");
+        (in_sync.clone().count() == shards).then(|| in_sync.next()).flatten().map(|member| member.ports)
     };
-    let (primaries, replicas) = (in_sync(" Primary "), in_sync(" Copy "));
-    let first = primaries.first().copied().zip(replicas.first().copied());
-    first.filter(|_| primaries.len() == shards && replicas.len() == shards).with_context(|| status.to_string())
+    first("Primary").zip(first("Copy")).with_context(|| format!("not every copy is in sync: {members:?}"))
 }
 
 fn connect(port: u16, user: Option<&str>) -> anyhow::Result<redis::Connection> {
@@ -202,14 +197,4 @@ fn connect(port: u16, user: Option<&str>) -> anyhow::Result<redis::Connection> {
 /// Waits until a server answers this command without an error.
 fn await_reply(port: u16, user: Option<&str>, command: &str) -> anyhow::Result<()> {
     retry(|| Ok(redis::cmd(command).exec(&mut connect(port, user)?)?))
-}
-
-fn retry<T>(attempt: impl Fn() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    let began = Instant::now();
-    loop {
-        match attempt() {
-            Err(_) if began.elapsed() < START_TIMEOUT => std::thread::sleep(Duration::from_millis(200)),
-            result => return result.context("the servers did not start"),
-        }
-    }
 }

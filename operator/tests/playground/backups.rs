@@ -35,7 +35,7 @@ pub(super) fn restored_from(name: &str) -> Value {
 /// A `ringmaster playground backup` command with no other credentials than those of `s3`.
 pub(super) fn backup(playground: &Playground, s3: &S3, name: &str) -> Command {
     let mut backup = playground.command();
-    backup.env_clear().env("XDG_RUNTIME_DIR", playground.scratch.path()).envs(s3.credentials());
+    backup.env_clear().env("XDG_RUNTIME_DIR", playground.driver.scratch()).envs(s3.credentials());
     backup.args(["backup", "--to", "s3://backups", "--name", name]);
     backup
 }
@@ -65,12 +65,12 @@ fn index(s3: &S3, name: &str) -> BackupIndex {
 fn primaries(playground: &Playground) -> Vec<Member> {
     let mut primaries = playground.members();
     primaries.retain(|member| member.role == "Primary");
-    primaries.sort_by_key(|member| member.shard.clone());
+    primaries.sort_by_key(|member| member.shard);
     primaries
 }
 
 fn get_json(member: &Member, path: &str) -> Value {
-    serde_json::from_slice(&http(member.port + 2_000, "GET", path, b"")).unwrap()
+    serde_json::from_slice(&http(member.ports.http, "GET", path, b"")).unwrap()
 }
 
 /// The digests of the non-empty slots, from the members with this role.
@@ -96,8 +96,10 @@ struct ShardWriter {
 
 impl ShardWriter {
     fn new(primary: &Member, slots: SlotRange) -> Self {
-        let connection =
-            redis::Client::open(format!("redis://127.0.0.1:{}", primary.port)).unwrap().get_connection().unwrap();
+        let connection = redis::Client::open(format!("redis://127.0.0.1:{}", primary.ports.client))
+            .unwrap()
+            .get_connection()
+            .unwrap();
         let tags =
             (0..).map(|number| format!("{{{number}}}")).filter(|tag| slots.contains(Slot::of_key(tag.as_bytes())));
         Self {
@@ -182,7 +184,7 @@ fn digests_at(requests: &[Request], seq: u64) -> BTreeMap<String, Value> {
 #[test]
 fn a_backup_under_2000_writes_a_second_is_restored_into_twice_the_shards_as_of_its_positions() {
     let s3 = S3::start();
-    let source = Playground::start_alone(&["--file", &file_with(&manifest(2, json!({}), &[]))]);
+    let source = Playground::start_alone(Some(&manifest(2, json!({}), &[])));
     source.wait_for_shards(2);
     let primaries = primaries(&source);
     let mut writers: Vec<_> =
@@ -260,7 +262,8 @@ fn with_tls_and_a_password_buckets_tags_and_functions_come_back_although_members
     }
     redis::cmd("FLUSHTAG").arg(0).exec(&mut shop).unwrap();
     // Kill the replica that the backup reads in one shard, and the primary of another shard.
-    let is_victim = |member: &Member| [("0", "Copy"), ("1", "Primary")].contains(&(&*member.shard, &*member.role));
+    let is_victim =
+        |member: &Member| [(Some(0), "Copy"), (Some(1), "Primary")].contains(&(member.shard, &*member.role));
     let victims: Vec<Member> = source.members().into_iter().filter(is_victim).collect();
     let mut taking = backup(&source, &s3, "all").stderr(Stdio::piped()).spawn().unwrap();
     let mut log = BufReader::new(taking.stderr.take().unwrap()).lines().map(Result::unwrap);
@@ -279,14 +282,14 @@ fn with_tls_and_a_password_buckets_tags_and_functions_come_back_although_members
     let target = Playground::begin_from(&with(2, spec, &["a-shop", "blog", "new"]));
     target.wait_for_shards_to_load(2);
     let first = primaries(&target).remove(0);
-    let query = |request| raw_replies(first.port, &["AUTH default", request]).unwrap();
+    let query = |request| raw_replies(first.ports.client, &["AUTH default", request]).unwrap();
     target.wait("LOADING", |_| query("GET 2").contains("-LOADING"));
     assert!(query("SET 2 early").contains("-LOADING") && query("INFO persistence").contains("\nloading:1"));
     s3.signal(Signal::CONT);
     Wait::up_to(TIMEOUT).every_ms(0).until(target.describe("keys"), || get_json(&first, "/v1/status")["keys"] != 0);
     signal(first.pid, Signal::KILL);
     target.wait("the killed member to be back", |members| {
-        members.iter().all(|member| ![0, first.pid].contains(&member.pid))
+        members.iter().any(|member| member.name == first.name && member.pid != first.pid)
     });
     target.wait_for_shards(2);
     let [mut admin, mut blog, mut new, mut shop] =
@@ -364,7 +367,7 @@ fn keep_deletes_only_its_own_backups_and_bad_credentials_or_backups_are_reported
 impl Playground {
     fn wait_for_shards_to_load(&self, wanted: usize) {
         self.wait("a ring that waits for data", |members| {
-            members.iter().filter(|member| member.state == "InSync" && member.port > 0).count() == 2 * wanted
+            members.iter().filter(|member| member.state == "InSync").count() == 2 * wanted
         });
     }
 }

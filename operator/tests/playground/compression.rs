@@ -40,22 +40,9 @@ fn assert_every_value(playground: &Playground, when: &str) {
     }
 }
 
-/// Waits for the shards and their copies. The status also has lines about storage.
-fn wait_for_shards(playground: &Playground, shards: usize) {
-    playground.wait(&format!("{shards} shards"), |members| {
-        let is_settled = |member: &Member| member.state == "InSync" && member.node != "(cordoned)";
-        let is_routine = |line: &str| {
-            ["MEMBER", "playground-", "Persistent=True", "DataLost=False"].iter().any(|it| line.starts_with(it))
-        };
-        members.len() == 2 * shards
-            && members.iter().all(is_settled)
-            && playground.run(&["status"]).lines().all(is_routine)
-    });
-}
-
 /// How many strings the members with this role hold compressed.
 fn compressed_values(playground: &Playground, role: &str) -> u64 {
-    let status = |member: Member| serde_json::from_slice::<Value>(&http(member.port + 2_000, "GET", "/v1/status", b""));
+    let status = |member: Member| serde_json::from_slice::<Value>(&http(member.ports.http, "GET", "/v1/status", b""));
     let members = playground.members().into_iter().filter(|member| member.role == role);
     members.filter_map(|member| status(member).unwrap()["compression"]["0"]["values"].as_u64()).sum()
 }
@@ -65,7 +52,7 @@ fn twice_the_memory_survives_a_drain_scaling_a_power_cut_a_restore_and_switching
     let (s3, memory) = (S3::start(), json!({"max": MEMORY_BYTES, "policy": "noeviction", "compression": "Zstd"}));
     let spec = json!({"memory": memory, "storage": {"type": "Volume", "sync": "always"}});
     let playground = Playground::start_from(&manifest(SHARDS, spec, &[]));
-    wait_for_shards(&playground, 2);
+    playground.wait_for_shards(2);
     let client = RefCell::new(playground.client());
     for batch in batches() {
         // A very fast client can fill the memory before the first dictionary is trained.
@@ -74,15 +61,13 @@ fn twice_the_memory_survives_a_drain_scaling_a_power_cut_a_restore_and_switching
     assert!(playground.run(&["top", "--seconds", "1"]).contains("Compression, estimated"));
 
     playground.run(&["cordon", "node1"]);
-    playground.wait("node1 to be empty", |members| {
-        members.iter().all(|member| !["node1", "(cordoned)"].contains(&&*member.node))
-    });
-    wait_for_shards(&playground, 2);
+    playground.wait("node1 to be empty", |members| members.iter().all(|member| member.node != "node1"));
+    playground.wait_for_shards(2);
     playground.run(&["uncordon", "node1"]);
     assert_every_value(&playground, "after a drain");
     for shards in [3, 2] {
         playground.run(&["scale", &shards.to_string()]);
-        wait_for_shards(&playground, shards);
+        playground.wait_for_shards(shards);
         assert_every_value(&playground, &format!("on {shards} shards"));
     }
     cut_power(&playground);

@@ -20,7 +20,7 @@ spec: {{shards: 1, copies: 2, memory: {{max: 64Mi}}, maintenance: {{lingerSecond
 
 /// Alters a key at a replica. Retries, because a replica applies a write a moment after acknowledging it.
 fn alter(playground: &Playground, replica: &Member, key: &str) {
-    let alter = || redis::cmd("DEBUG").arg("ALTER-COPY").arg(key).exec(&mut connect(replica.port));
+    let alter = || redis::cmd("DEBUG").arg("ALTER-COPY").arg(key).exec(&mut connect(replica.ports.client));
     playground.wait("the key at the replica", |_| alter().is_ok());
 }
 
@@ -36,7 +36,7 @@ fn wait_for_replica(playground: &Playground, accepts: impl Fn(&Member) -> bool) 
 fn assert_repaired(playground: &Playground, altered: &Member) {
     wait_for_replica(playground, |member| member.name != altered.name);
     assert_eq!(playground.run(&["check"]), "Shard 0: 2 copies are equal.\n");
-    assert!(!playground.run(&["status"]).contains("CopiesDiffer"));
+    assert!(playground.status().condition("CopiesDiffer").is_none());
     assert_eq!(connect(playground.port).get::<_, String>("altered").unwrap(), "right");
 }
 

@@ -23,10 +23,10 @@ spec: {{shards: 1, copies: 2, memory: {{max: 32Mi}}, maintenance: {{lingerSecond
 
 /// The primary and the replica, once both are in sync and none of the `former` processes is left.
 fn copies(playground: &Playground, former: &[&Member]) -> [Member; 2] {
-    let is_copy = |member: &&Member| member.shard == "0" && member.state == "InSync";
+    let is_copy = |member: &&Member| member.shard == Some(0) && member.state == "InSync";
     let find = |members: &[Member], role| members.iter().filter(is_copy).find(|it| it.role == role).cloned();
     let members = playground.wait("a primary and a replica", |members| {
-        let is_former = |member: &Member| member.pid == 0 || former.iter().any(|old| old.pid == member.pid);
+        let is_former = |member: &Member| former.iter().any(|old| old.pid == member.pid);
         ["Primary", "Copy"].into_iter().all(|role| find(members, role).is_some())
             && !members.iter().filter(is_copy).any(is_former)
     });
@@ -34,7 +34,7 @@ fn copies(playground: &Playground, former: &[&Member]) -> [Member; 2] {
 }
 
 fn connect(member: &Member) -> redis::Connection {
-    let mut connection = redis::Client::open(("127.0.0.1", member.port)).unwrap().get_connection().unwrap();
+    let mut connection = redis::Client::open(("127.0.0.1", member.ports.client)).unwrap().get_connection().unwrap();
     redis::cmd("READONLY").exec(&mut connection).unwrap();
     connection
 }

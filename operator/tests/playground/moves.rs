@@ -1,6 +1,7 @@
 //! Slot migrations to more and to fewer shards, under writes and while primaries are killed.
 
 use super::*;
+use crate::support::playground::Move;
 
 /// A cluster whose migrations take seconds, which leaves time to disturb the members.
 const SLOW_CLUSTER: &str = "
@@ -16,7 +17,7 @@ spec:
 
 #[test]
 fn shards_are_added_and_removed_under_writes_without_an_error() {
-    let (playground, values) = with_values(Playground::start_undisturbed(&["--file", &file_with(SLOW_REPAIR_CLUSTER)]));
+    let (playground, values) = with_values(Playground::start_undisturbed(Some(SLOW_REPAIR_CLUSTER), &[]));
     let ledger = Ledger::begin(&playground);
     for shards in ["5", "3"] {
         playground.run(&["scale", shards]);
@@ -31,7 +32,7 @@ fn shards_are_added_and_removed_under_writes_without_an_error() {
 
 #[test]
 fn a_number_of_shards_that_is_changed_back_while_slots_move_costs_nothing() {
-    let (playground, values) = with_values(Playground::start_undisturbed(&["--file", &file_with(SLOW_CLUSTER)]));
+    let (playground, values) = with_values(Playground::start_undisturbed(Some(SLOW_CLUSTER), &[]));
     let ledger = Ledger::begin(&playground);
     playground.run(&["scale", "5"]);
     playground.wait_for_migration();
@@ -46,16 +47,16 @@ fn a_number_of_shards_that_is_changed_back_while_slots_move_costs_nothing() {
 
 #[test]
 fn a_primary_that_is_killed_while_its_slots_leave_loses_no_acknowledged_write() {
-    kill_during_migration(|(from, _)| from);
+    kill_during_migration(|moved| moved.from);
 }
 
 #[test]
 fn a_primary_that_is_killed_while_slots_come_to_it_loses_no_acknowledged_write() {
-    kill_during_migration(|(_, to)| to);
+    kill_during_migration(|moved| moved.to);
 }
 
 /// Kills one shard's primary with SIGKILL during a slot migration, both when scaling up and when scaling back down.
-fn kill_during_migration(of_shard: fn(&(String, String)) -> &String) {
+fn kill_during_migration(of_shard: fn(Move) -> u16) {
     let (playground, values) = with_values(Playground::start_from(SLOW_CLUSTER));
     let ledger = Ledger::begin(&playground);
     for shards in ["4", "3"] {
@@ -71,16 +72,16 @@ fn kill_during_migration(of_shard: fn(&(String, String)) -> &String) {
 
 /// Stops the primary of one of a migration's shards, and returns its PID. Retries if the migration had finished before
 /// the stop.
-fn stop_during_migration(playground: &Playground, of_shard: fn(&(String, String)) -> &String) -> i32 {
+fn stop_during_migration(playground: &Playground, of_shard: fn(Move) -> u16) -> i32 {
     let begin = Instant::now();
     loop {
         assert!(begin.elapsed() < TIMEOUT, "no primary was stopped in a move");
         let moved = playground.wait_for_migration();
-        let is_victim = |member: &&Member| member.role == "Primary" && member.shard == *of_shard(&moved);
+        let is_victim = |member: &&Member| member.role == "Primary" && member.shard == Some(of_shard(moved));
         let members = playground.wait("a victim", |members| members.iter().any(|member| is_victim(&member)));
         let victim = members.iter().find(is_victim).unwrap().pid;
         signal(victim, Signal::STOP);
-        if playground.run(&["status"]).contains(&format!(" from shard {} to shard {} ", moved.0, moved.1)) {
+        if playground.status().moves.contains(&moved) {
             return victim;
         }
         signal(victim, Signal::CONT);
@@ -121,8 +122,10 @@ fn scaling_down_stops_for_good_when_the_data_cannot_move_to_the_tier() {
     }
     playground.run(&["scale", "1"]);
     let is_given_up = || {
-        let status = playground.run(&["status"]);
-        status.contains("cannot move to the disk tier") && !status.contains("moving slots")
+        let status = playground.status();
+        let is_explained =
+            status.condition("Progressing").is_some_and(|it| it.message.contains("cannot move to the disk tier"));
+        is_explained && status.moves.is_empty()
     };
     playground.wait("the migration to be aborted", |_| is_given_up());
     // The target shard discards the data that it has received.

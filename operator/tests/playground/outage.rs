@@ -14,15 +14,10 @@ fn healthy_shards_serve_while_a_majority_of_the_voters_is_stopped() {
     let outage =
         Duration::from_secs(std::env::var("RINGMASTER_OUTAGE_S").map_or(3, |seconds| seconds.parse().unwrap()));
     let playground = Playground::start_from(CLUSTER);
-    let voters = || -> Vec<String> {
-        let status = playground.run(&["status"]);
-        let rows = status.lines().filter(|line| line.contains(" leads ") || line.contains(" votes "));
-        rows.map(|line| line.split(' ').next().unwrap().to_owned()).collect()
-    };
-    playground.wait("five voters", |_| voters().len() == 5);
+    playground.wait("five voters", |members| members.iter().filter(|member| member.votes()).count() == 5);
     playground.wait_for_shards(4);
-    let (members, voters) = (playground.members(), voters());
-    let stopped: Vec<&Member> = members.iter().filter(|member| voters.contains(&member.name)).take(3).collect();
+    let members = playground.members();
+    let stopped: Vec<&Member> = members.iter().filter(|member| member.votes()).take(3).collect();
     let is_healthy = |member: &&Member| stopped.iter().all(|voter| voter.shard != member.shard);
     let primaries = members.iter().filter(|member| member.role == "Primary").filter(is_healthy);
     let mut counters: Vec<_> = primaries.map(counter_at).collect();
@@ -49,7 +44,7 @@ fn healthy_shards_serve_while_a_majority_of_the_voters_is_stopped() {
 
 /// A connection to a primary, and a key of its shard with the value 0.
 fn counter_at(primary: &Member) -> (redis::Connection, String) {
-    let mut connection = redis::Client::open(("127.0.0.1", primary.port)).unwrap().get_connection().unwrap();
+    let mut connection = redis::Client::open(("127.0.0.1", primary.ports.client)).unwrap().get_connection().unwrap();
     connection.set_read_timeout(Some(TIMEOUT)).unwrap();
     let mut keys = (0..1_000).map(|number| format!("counter-{number}"));
     let key = keys.find(|key| connection.set::<_, _, ()>(key, 0).is_ok()).unwrap();

@@ -6,12 +6,15 @@ use super::*;
 fn with_storage(storage: &str) -> Playground {
     let playground =
         Playground::start_from(&SLOW_REPAIR_CLUSTER.replace("memory:", &format!("storage: {storage}, memory:")));
-    wait_for_line(&playground, "Persistent=True");
+    wait_for_condition(&playground, "Persistent=True");
     playground
 }
 
-fn wait_for_line(playground: &Playground, beginning: &str) {
-    playground.wait(beginning, |_| playground.run(&["status"]).lines().any(|line| line.starts_with(beginning)));
+/// Waits for a condition that, written as `TYPE=STATUS: MESSAGE`, starts with `beginning`.
+fn wait_for_condition(playground: &Playground, beginning: &str) {
+    playground.wait_for_status(beginning, |status| {
+        status.conditions.iter().any(|it| format!("{}={}: {}", it.r#type, it.status, it.message).starts_with(beginning))
+    });
 }
 
 /// Returns once the same members are in sync again, each as a new process.
@@ -19,14 +22,13 @@ pub(super) fn cut_power(playground: &Playground) {
     let before = playground.members();
     let output = playground.run(&["power-cut"]);
     assert!(output.starts_with(&format!("Killed {} members", before.len())), "{output}");
-    // The table shows the last reconciliation, which may predate the cut. New PIDs prove that it is a later one.
+    // The status shows the last reconciliation, which may predate the cut. New PIDs prove that it is a later one.
     playground.wait("the same members to be back", |members| {
-        let is_back = |old: &Member| {
-            members.iter().any(|it| it.name == old.name && ![0, old.pid].contains(&it.pid) && it.state == "InSync")
-        };
+        let is_back =
+            |old: &Member| members.iter().any(|it| it.name == old.name && it.pid != old.pid && it.state == "InSync");
         before.iter().all(is_back)
     });
-    wait_for_line(playground, "Persistent=True");
+    wait_for_condition(playground, "Persistent=True");
 }
 
 #[test]
@@ -39,7 +41,7 @@ fn with_sync_always_two_power_cuts_under_writes_lose_nothing_acknowledged() {
     }
     ledger.wait_for_progress();
     ledger.verify(&playground);
-    wait_for_line(&playground, "DataLost=False");
+    wait_for_condition(&playground, "DataLost=False");
     playground.assert_clean_exit();
 }
 
@@ -53,16 +55,17 @@ fn with_sync_every_second_synced_writes_survive_and_the_status_reports_possible_
     // snapshots.
     playground.run(&["cordon", "node1"]);
     playground.wait("the members of node1 to go", |members| {
-        members.len() == 6 && members.iter().all(|member| member.node != "(cordoned)")
+        members.len() == 6 && members.iter().all(|member| !member.cordoned)
     });
     let has_synced = |member: &Member| {
-        raw_replies(member.port, &["INFO persistence"]).is_some_and(|info| info.contains("storage_unsynced_ms:0\r\n"))
+        raw_replies(member.ports.client, &["INFO persistence"])
+            .is_some_and(|info| info.contains("storage_unsynced_ms:0\r\n"))
     };
     playground
         .wait("every write to be synced", |members| ledger.writer.is_finished() && members.iter().all(has_synced));
     cut_power(&playground);
     ledger.verify(&playground);
-    wait_for_line(
+    wait_for_condition(
         &playground,
         "DataLost=True: shard 0 resumed 1 time from a disk that may have lacked its latest writes",
     );
@@ -74,7 +77,7 @@ fn buckets_and_tags_are_restored_from_snapshots_and_logs_without_flushed_keys() 
     let stored = "  shards: 3\n  storage: {type: Volume, sync: always}";
     let playground =
         Playground::start_from(&include_str!("../../../docs/examples/buckets.yaml").replace("  shards: 2", stored));
-    wait_for_line(&playground, "Persistent=True");
+    wait_for_condition(&playground, "Persistent=True");
     let connect = |name: &str| {
         playground.wait_until_all_reply("+OK", &format!("AUTH {name} {name}-password"));
         playground.cluster_for(&format!("{name}:{name}-password@")).get_connection().unwrap()
@@ -87,7 +90,7 @@ fn buckets_and_tags_are_restored_from_snapshots_and_logs_without_flushed_keys() 
     }
     flush(&mut shop, 0);
     for member in playground.members() {
-        let query = |request| raw_replies(member.port, &["AUTH admin-password", request]).unwrap();
+        let query = |request| raw_replies(member.ports.client, &["AUTH admin-password", request]).unwrap();
         assert!(query("BGSAVE").ends_with("+Background saving started\r\n"));
         playground.wait("the snapshot", |_| query("INFO persistence").contains("rdb_bgsave_in_progress:0\r\n"));
     }
@@ -110,18 +113,18 @@ fn a_log_that_has_lost_synced_writes_does_not_win_against_the_complete_one() {
     let cluster = SLOW_REPAIR_CLUSTER.replace("shards: 3", "shards: 1, storage: {type: Volume, sync: always}");
     for role in ["Primary", "Copy"] {
         let playground = Playground::start_from(&cluster);
-        wait_for_line(&playground, "Persistent=True");
+        wait_for_condition(&playground, "Persistent=True");
         let are_two_in_sync =
-            |members: &[Member]| members.iter().filter(|it| it.shard == "0" && it.state == "InSync").count() == 2;
+            |members: &[Member]| members.iter().filter(|it| it.shard == Some(0) && it.state == "InSync").count() == 2;
         let before = playground.wait("two copies", are_two_in_sync);
         let mut client = playground.client();
         (0..200).for_each(|key| client.set(key, key).unwrap());
-        let damaged = playground.folder_of(before.iter().find(|member| member.role == role).unwrap());
+        let damaged = &before.iter().find(|member| member.role == role).unwrap().folder;
         let log = std::fs::File::options().write(true).open(damaged.join("data/shard/log-0000000001")).unwrap();
         // The members restart a second later.
         playground.run(&["power-cut"]);
         log.set_len(log.metadata().unwrap().len() / 2).unwrap();
-        let is_new = |member: &Member| member.pid > 0 && before.iter().all(|old| old.pid != member.pid);
+        let is_new = |member: &Member| before.iter().all(|old| old.pid != member.pid);
         playground.wait("two new copies", |members| members.iter().all(is_new) && are_two_in_sync(members));
         let mut client = playground.client();
         (0..200).for_each(|key| assert_eq!(client.get::<_, Option<u32>>(key).unwrap(), Some(key), "{role}"));

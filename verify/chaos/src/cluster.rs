@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{anyhow, ensure};
+use anyhow::{Context, anyhow, ensure};
 use parking_lot::Mutex;
 use rand::seq::IteratorRandom;
-use ringmaster_differential::playground::{Playground, Process};
 use ringmaster_plan::Spec;
 use ringmaster_plan::build::MemberMemory;
 use ringmaster_ring::{Feature, MemberId, Ring};
 use ringmaster_testkit::http;
+use ringmaster_testkit::playground::{Options, Playground, Ports, Process, SKIP_WAITS};
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use tokio_rustls::TlsConnector;
 
@@ -28,6 +28,7 @@ const TLS_NAME: &str = "localhost";
 pub struct Cluster {
     pub scenario: Scenario,
     pub playground: Playground,
+    pub ports: Ports,
     /// Holds the round's histories and logs.
     pub directory: PathBuf,
     /// The memory limit that the operator would give a member's container.
@@ -57,20 +58,22 @@ impl Cluster {
         // Members read the limit as they would in a pod. The monitor enforces it.
         std::fs::write(directory.join("memory.max"), limit_bytes.to_string())?;
         let variables = [
-            ("RINGMASTER_CGROUP_DIR", directory.as_os_str()),
-            ("RINGMASTER_PLAYGROUND_READY_AGO_S", "60".as_ref()),
-            ("RINGMASTER_TEST_HOOKS", "1".as_ref()),
-            ("RINGMASTER_TEST_EAGER_COMPRESSION", "1".as_ref()),
+            ("RINGMASTER_CGROUP_DIR", directory.to_str().context("the round's directory is not UTF-8")?),
+            SKIP_WAITS,
+            ("RINGMASTER_TEST_HOOKS", "1"),
+            ("RINGMASTER_TEST_EAGER_COMPRESSION", "1"),
         ];
         let identity = rcgen::generate_simple_self_signed([TLS_NAME.to_owned()])?;
         let certificate = identity.cert.pem();
         let tls = ringmaster_tls::Authorities::parse(certificate.as_bytes())?.client_config()?.with_no_client_auth();
         let manifest = scenario.manifest(&certificate, &identity.signing_key.serialize_pem());
-        let playground = Playground::start(program, &manifest, &variables)?;
+        let options = Options { program, manifest: Some(&manifest), variables: &variables, ..Options::default() };
+        let mut playground = Playground::start(options)?;
         for bucket in &scenario.tenants[1..] {
-            wait_for("a bucket", || Ok(playground.port(&format!("Bucket {}", bucket.name))))?;
+            playground.wait_for_line(&format!("Bucket {}: ", bucket.name))?;
         }
         Ok(Self {
+            ports: playground.status()?.ports,
             topology: Mutex::new(Topology::read(&playground)?),
             tls: scenario.has_tls.then(|| Arc::new(tls)),
             directory: directory.to_owned(),
@@ -96,14 +99,18 @@ impl Cluster {
         Some(Arc::clone(&newest))
     }
 
-    /// False for the programs of version 0.2.0.
+    /// False for members of version 0.2.0.
     pub fn has_copy_checks(&self) -> bool {
         self.topology().ring.has(Feature::CopyChecks)
     }
 
     /// Asks the members to compare their copies of all data. Fails unless the copies are equal.
     pub fn check_copies(&self) -> anyhow::Result<()> {
-        if self.has_copy_checks() { self.playground.run("check --timeout-seconds 60").map(drop) } else { Ok(()) }
+        if self.has_copy_checks() {
+            self.playground.run(&["check", "--timeout-seconds", "60"]).map(drop)
+        } else {
+            Ok(())
+        }
     }
 
     pub fn connect(&self, port: u16) -> anyhow::Result<Connection> {

@@ -5,15 +5,14 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use ringmaster_differential::playground::Process;
 use ringmaster_ring::MemberStatus;
+use ringmaster_testkit::playground::Process;
 use rustix::process::{Signal, kill_process};
 
 use crate::cluster::{Cluster, Topology, wait_for};
 use crate::cut_off::cut_off;
 use crate::history::History;
 use crate::monitor::Monitor;
-use crate::scenario::NAME;
 
 /// A maintenance step or a fault. `target` selects one of the members that are running at the time.
 #[derive(Clone, Copy, Debug)]
@@ -98,11 +97,6 @@ impl<'a> EventRunner<'a> {
 
     /// Waits until the cluster matches its spec, and the operator has nothing left to do.
     pub fn settle(&self) -> anyhow::Result<()> {
-        let mut status = String::new();
-        let is_quiet = |line: &str| match line.strip_prefix(NAME) {
-            Some(member) => !member.contains("(cordoned)"),
-            None => ["MEMBER", "Persistent=True", "DataLost=False"].iter().any(|start| line.starts_with(start)),
-        };
         wait_for("the cluster to settle", || {
             let Some(topology) = self.cluster.refresh_topology() else { return Ok(None) };
             let shards = &topology.ring.shards;
@@ -110,10 +104,11 @@ impl<'a> EventRunner<'a> {
                 let live = shard.in_sync.keys().filter(|member| topology.process(**member).is_some_and(is_in_sync));
                 live.count() == self.cluster.scenario.copies
             });
-            status = self.cluster.playground.run("status")?;
-            Ok((has_all_copies && shards.len() == self.shards && status.lines().all(is_quiet)).then_some(()))
+            let is_settled =
+                has_all_copies && shards.len() == self.shards && self.cluster.playground.status()?.is_settled();
+            Ok(is_settled.then_some(()))
         })
-        .with_context(|| status)?;
+        .with_context(|| self.cluster.playground.run(&["status"]).unwrap_or_default())?;
         self.history.record("settled");
         Ok(())
     }
@@ -129,7 +124,7 @@ impl<'a> EventRunner<'a> {
 
     fn run(&self, subcommand: &str) -> anyhow::Result<()> {
         self.history.record(subcommand);
-        self.cluster.playground.run(subcommand).map(drop)
+        self.cluster.playground.run(&subcommand.split(' ').collect::<Vec<_>>()).map(drop)
     }
 
     fn kill(&self, process: &Process) {

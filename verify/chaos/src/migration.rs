@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::thread;
 
 use anyhow::{Context, anyhow, ensure};
-use ringmaster_differential::playground::Playground;
 use ringmaster_differential::reply::Reply;
+use ringmaster_testkit::playground::{Options, Playground};
 
 use crate::cluster::{Cluster, HANG_TIMEOUT, unless_disconnected, wait_for};
 use crate::history::History;
@@ -20,7 +20,7 @@ use crate::round::THINK_TIME;
 use crate::scenario::successor_manifest;
 use crate::session::write;
 
-const CUT_OVER: &str = "cut-over --ignore-clients --accept Buckets --timeout-seconds 120";
+const CUT_OVER: &[&str] = &["cut-over", "--ignore-clients", "--accept", "Buckets", "--timeout-seconds", "120"];
 
 pub struct Migration {
     successor: Playground,
@@ -43,14 +43,15 @@ impl Migration {
         let Some(shards) = cluster.scenario.successor_shards.filter(|_| cluster.has_copy_checks()) else {
             return Ok(None);
         };
-        let source_port = cluster.playground.port("Ready").context("the cluster has no address")?;
+        let source_port = cluster.ports.client.context("the cluster has no address")?;
         let mut source = cluster.connect(source_port)?.stream;
         for line in ["AUTH default", "CONFIG SET notify-keyspace-events EA"] {
             Outcome::Executed(call(&mut source, line)?).reply()?;
         }
-        let successor = Playground::start(program, &successor_manifest(shards, source_port), &[])?;
-        let label = if shards > 1 { "Without cluster support" } else { "Ready" };
-        let port = wait_for("the new cluster's address", || Ok(successor.port(label)))?;
+        let manifest = successor_manifest(shards, source_port);
+        let successor = Playground::start(Options { program, manifest: Some(&manifest), ..Options::default() })?;
+        let ports = successor.status()?.ports;
+        let port = if shards > 1 { ports.proxy } else { ports.client }.context("the new cluster has no address")?;
         let history = History::create(&cluster.directory, "migration")?;
         let application = Application { port, connection: None, history, outcomes: Vec::new() };
         Ok(Some(Self { successor, application, log: cluster.directory.join("successor.log") }))

@@ -196,7 +196,7 @@ impl<'a> Session<'a> {
         Ok(match (self.connections.keys().next(), self.route) {
             (Some(port), _) => Some(*port),
             (None, Route::Sentinel) => {
-                unless_disconnected(cluster.playground.port("Sentinel").map_or(Ok(None), ask_sentinel))?.flatten()
+                unless_disconnected(cluster.ports.sentinel.map_or(Ok(None), ask_sentinel))?.flatten()
             }
             (None, Route::ProxyPort) => self.topology.any_copy().map(|process| process.proxy_port),
             (None, Route::Copy(index)) => self.topology.copy(index).map(|process| process.proxy_port),

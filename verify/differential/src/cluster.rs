@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use ringmaster_engine::Protocol;
 use ringmaster_ring::{Command, Holder, Shard, ShardChange, ShardId};
+use ringmaster_testkit::playground::{Options, Playground};
 
 use crate::cluster_client::ClusterClient;
-use crate::playground::Playground;
 use crate::target::Endpoint;
 
 const HANDOVER_INTERVAL: Duration = Duration::from_secs(1);
@@ -83,8 +83,9 @@ impl Cluster {
         if compresses {
             spec["spec"]["memory"]["compression"] = "Zstd".into();
         }
-        let eager = [("RINGMASTER_TEST_EAGER_COMPRESSION", "1".as_ref())];
-        let playground = Arc::new(Playground::start(program, &spec.to_string(), &eager)?);
+        let eager = [("RINGMASTER_TEST_EAGER_COMPRESSION", "1")];
+        let options = Options { program, manifest: Some(&spec.to_string()), variables: &eager, ..Options::default() };
+        let playground = Arc::new(Playground::start(options)?);
         let handovers = Arc::<Handovers>::default();
         let mut cluster = Self { route, playground, handovers, proposer: None, first_epoch: 0 };
         let started_at = Instant::now();

@@ -1,5 +1,5 @@
 //! The parts of the comparison with Valkey that the chaos test uses too: generated commands, replies and their
-//! comparison, a node in this process, and a playground.
+//! comparison, and a node in this process.
 
 #![allow(clippy::indexing_slicing, reason = "a test tool fails by panicking")]
 
@@ -7,7 +7,6 @@ pub mod compare;
 pub mod generate;
 pub mod grammar;
 pub mod node;
-pub mod playground;
 pub mod reply;
 mod scripts;
 pub mod state;

@@ -28,7 +28,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use clap::Parser;
-use ringmaster_differential::{compare, generate, grammar, node, playground, reply, state, target};
+use ringmaster_differential::{compare, generate, grammar, node, reply, state, target};
 use ringmaster_engine::Protocol;
 
 use cluster::{Cluster, Route};

@@ -1,9 +1,9 @@
-//! What the tests of several crates share. It depends on no other crate of the workspace, so that every crate can use
-//! it and none waits for it to be rebuilt.
+//! What tests and benchmarks share. Of the workspace, it depends only on the ring, so it is seldom rebuilt.
 
 #![allow(clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 pub mod http;
+pub mod playground;
 pub mod ports;
 pub mod process;
 pub mod wait;

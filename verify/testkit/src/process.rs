@@ -1,8 +1,7 @@
 //! Child processes of tests.
 
 use std::ops::{Deref, DerefMut};
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Child;
 
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -40,11 +39,4 @@ impl Drop for KillOnDrop {
         drop(self.kill());
         drop(self.wait());
     }
-}
-
-/// The command `ringmaster playground`, for the playground that keeps its files and its socket in `folder`.
-pub fn playground_command(program: impl AsRef<Path>, folder: impl AsRef<Path>) -> Command {
-    let (mut command, folder) = (Command::new(program.as_ref()), folder.as_ref());
-    command.arg("playground").env("TMPDIR", folder).env("XDG_RUNTIME_DIR", folder).stdin(Stdio::null());
-    command
 }

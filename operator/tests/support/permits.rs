@@ -1,8 +1,6 @@
-//! Limits how many playgrounds run concurrently, and gives each its own ports.
+//! Limits how many playgrounds run concurrently.
 
 use std::sync::{Condvar, Mutex, PoisonError};
-
-use ringmaster_testkit::ports::PlaygroundPorts;
 
 const PLAYGROUNDS_MAX: usize = 3;
 
@@ -11,15 +9,9 @@ static RELEASED: Condvar = Condvar::new();
 /// Held while a test waits for its permits, so that later tests cannot overtake one that needs all of them.
 static QUEUE: Mutex<()> = Mutex::new(());
 
-pub struct Reservation {
-    pub ports: PlaygroundPorts,
-    // Fields drop in order, so the next test finds the ports released.
-    _permits: Permits,
-}
+pub struct Permits(usize);
 
-struct Permits(usize);
-
-impl Reservation {
+impl Permits {
     pub fn shared() -> Self {
         Self::of(1)
     }
@@ -32,7 +24,7 @@ impl Reservation {
     fn of(count: usize) -> Self {
         let _turn = QUEUE.lock().unwrap_or_else(PoisonError::into_inner);
         *RELEASED.wait_while(TAKEN.lock().unwrap(), |taken| *taken + count > PLAYGROUNDS_MAX).unwrap() += count;
-        Self { _permits: Permits(count), ports: PlaygroundPorts::reserve() }
+        Self(count)
     }
 }
 
