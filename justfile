@@ -43,7 +43,7 @@ e2e *args:
 
 # The chart, the plugin and the live page. Brings Helm, Prometheus and Chromium.
 chart *args:
-    cargo build -p ringmaster-operator
+    cargo build
     charts/tests/run {{args}}
 
 # Regenerates the CRDs, their copies in the chart, and the reference pages. Needs micromamba.

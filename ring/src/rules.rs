@@ -2,7 +2,7 @@
 //! failure.
 //!
 //! Code that enforces a rule calls [`Rule::holds`]. In production that is a constant, so the compiler removes the other
-//! branch. With the feature `mutations`, it checks which rules the test has disabled on the current thread: see
+//! branch. With debug assertions, it checks which rules the test has disabled on the current thread: see
 //! [`Mutations::during`].
 
 /// One rule of the protocol. Each closes a hole in an early version of the design. `docs/internals/verification.md`
@@ -242,7 +242,7 @@ impl Rule {
     pub const OF_READS: [Self; 1] = [Self::ReadsNeedLease];
 
     /// Whether this rule is enforced. Always true, unless a test disabled it.
-    #[cfg(not(feature = "mutations"))]
+    #[cfg(not(debug_assertions))]
     #[inline(always)]
     #[must_use]
     pub const fn holds(self) -> bool {
@@ -250,17 +250,17 @@ impl Rule {
     }
 
     /// Whether this rule is enforced. Always true, unless a test disabled it.
-    #[cfg(feature = "mutations")]
+    #[cfg(debug_assertions)]
     #[must_use]
     pub fn holds(self) -> bool {
         dropped::DROPPED.get() & (1 << self as u64) == 0
     }
 }
 
-/// The rules that a test disables. Without the feature `mutations`, [`Mutations::none`] is the only value.
+/// The rules that a test disables. Without debug assertions, [`Mutations::none`] is the only value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mutations {
-    #[cfg(feature = "mutations")]
+    #[cfg(debug_assertions)]
     dropped: u64,
 }
 
@@ -269,24 +269,24 @@ impl Mutations {
     #[must_use]
     pub const fn none() -> Self {
         Self {
-            #[cfg(feature = "mutations")]
+            #[cfg(debug_assertions)]
             dropped: 0,
         }
     }
 
     /// Every rule but `rule` holds.
-    #[cfg(feature = "mutations")]
+    #[cfg(debug_assertions)]
     #[must_use]
     pub const fn only(rule: Rule) -> Self {
         Self { dropped: 1 << rule as u64 }
     }
 
-    /// Every rule but `rule` holds. `None` without the feature `mutations`.
+    /// Every rule but `rule` holds. `None` without debug assertions.
     #[must_use]
     pub const fn without(rule: Rule) -> Option<Self> {
-        #[cfg(feature = "mutations")]
+        #[cfg(debug_assertions)]
         return Some(Self::only(rule));
-        #[cfg(not(feature = "mutations"))]
+        #[cfg(not(debug_assertions))]
         {
             let _holds = rule;
             None
@@ -295,13 +295,13 @@ impl Mutations {
 
     /// Calls `run` with these rules disabled. This affects only the current thread, and only during the call.
     pub fn during<T>(self, run: impl FnOnce() -> T) -> T {
-        #[cfg(feature = "mutations")]
+        #[cfg(debug_assertions)]
         let _restored = dropped::RestoreGuard(dropped::DROPPED.replace(self.dropped));
         run()
     }
 }
 
-#[cfg(feature = "mutations")]
+#[cfg(debug_assertions)]
 mod dropped {
     use std::cell::Cell;
 
@@ -320,7 +320,7 @@ mod dropped {
     }
 }
 
-#[cfg(all(test, feature = "mutations"))]
+#[cfg(all(test, debug_assertions))]
 mod tests {
     use super::*;
 

@@ -22,3 +22,6 @@ mod released_levels;
 mod stable_addresses;
 mod succession;
 mod users;
+
+/// The long searches are this many times smaller here than in `system`, which is optimized.
+const SEARCH_DIVISOR: u32 = 8;

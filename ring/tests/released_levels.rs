@@ -8,7 +8,7 @@
 //! When the next level is released, add it to [`RELEASED`] and generate its file right away. The release itself must
 //! generate the file: check out that release, copy this file to its `ring/tests`, and run
 //! `WRITE_GOLDEN=1 cargo test -p ringmaster-ring released_level`. This file compiles there because it uses only JSON,
-//! and no field of a Rust type. If the command generator changes, every file must be regenerated.
+//! and no field of a Rust type. Up to 0.3.0, write 1 for `SEARCH_DIVISOR`. If the command generator changes, every file must be regenerated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -252,7 +252,7 @@ fn at_a_released_level_commands_have_the_same_results_as_in_that_release() {
         }
         let golden = std::fs::read_to_string(&path).unwrap();
         assert_eq!(golden.lines().count() as u64, SEEDS);
-        for (seed, line) in golden.lines().enumerate() {
+        for (seed, line) in golden.lines().enumerate().step_by(crate::SEARCH_DIVISOR as usize) {
             for (nth, (step, then)) in run(level, seed as u64).iter().zip(line.split(' ')).enumerate() {
                 let Step { done, outcome } = step;
                 let outcome = outcome.as_ref().map(|_| "it is applied");

@@ -79,7 +79,12 @@ fn check_rollback(primary: &Engine, replica: &Engine, ctx: &Ctx<'_>, lines: &[St
 
 #[test]
 fn any_series_of_writes_rolls_back() {
-    let config = Config { cases: 20, failure_persistence: None, max_shrink_iters: 0, ..Config::default() };
+    let config = Config {
+        cases: 20 / crate::SEARCH_DIVISOR,
+        failure_persistence: None,
+        max_shrink_iters: 0,
+        ..Config::default()
+    };
     let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
     let scripts = prop::collection::vec(prop::collection::vec(write(), 1..15), 30);
     let checked = runner.run(&(prop::sample::select(vec![SPREAD, ONE_SHARD]), scripts), |(db, scripts)| {

@@ -40,7 +40,7 @@ fn each_database_answers_as_if_it_were_alone_and_reaches_replicas() {
     let config = Config { cases: 25, failure_persistence: None, ..Config::default() };
     let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
     let checked = runner.run(&prop::collection::vec((0..3usize, line), 0..120), |steps| {
-        let (shared, alone, mut now) = (with_buckets(LARGE_QUOTA), [2, 3, 4].map(engine_seeded), NOW);
+        let (shared, alone, mut now) = (with_buckets(LARGE_QUOTA), Vec::from_iter((2..5).map(engine_seeded)), NOW);
         for (number, line) in &steps {
             if line == "expire" {
                 now.0 += 2_000;

@@ -354,7 +354,7 @@ fn the_compressed_records_of_level_14_can_be_read() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(40))]
+    #![proptest_config(ProptestConfig::with_cases(40 / crate::SEARCH_DIVISOR))]
 
     #[test]
     fn replies_are_the_same_with_every_string_compressed(

@@ -86,7 +86,7 @@ fn additions(n: usize) -> [String; 7] {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 48 / crate::SEARCH_DIVISOR, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn equal_copies_never_differ(

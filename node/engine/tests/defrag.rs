@@ -25,7 +25,7 @@ fn complete(engine: &Engine, mut pass: DefragPass) -> Vec<u64> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(24))]
+    #![proptest_config(ProptestConfig::with_cases(24 / crate::SEARCH_DIVISOR))]
 
     #[test]
     fn commands_between_the_steps_of_a_pass_give_the_same_replies_and_data(

@@ -16,7 +16,7 @@ fn bulk(reply: &[u8]) -> Vec<u8> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(100))]
+    #![proptest_config(ProptestConfig::with_cases(100 / crate::SEARCH_DIVISOR))]
 
     #[test]
     fn a_value_survives_dump_and_restore(writes in prop::collection::vec(command(), 0..120)) {

@@ -44,3 +44,6 @@ mod stream;
 mod tags;
 mod tier;
 mod usage;
+
+/// The long searches are this many times smaller here than in `system`, which is optimized.
+const SEARCH_DIVISOR: u32 = 8;

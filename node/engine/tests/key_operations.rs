@@ -117,7 +117,7 @@ fn steps(count: usize) -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(ProptestConfig::with_cases(64 / crate::SEARCH_DIVISOR))]
 
     #[test]
     fn naming_the_keys_has_the_same_effect_as_logging_every_element(steps in steps(150)) {

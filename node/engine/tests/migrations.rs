@@ -305,7 +305,7 @@ fn keys(engine: &Engine, now: UnixMs) -> Vec<String> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(100))]
+    #![proptest_config(ProptestConfig::with_cases(100 / crate::SEARCH_DIVISOR))]
 
     #[test]
     fn migrated_slots_arrive_intact_whatever_happens_meanwhile(

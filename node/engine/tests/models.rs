@@ -91,7 +91,7 @@ fn bounds(start: i16, end: i16, len: usize) -> std::ops::Range<usize> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(32))]
+    #![proptest_config(ProptestConfig::with_cases(32 / crate::SEARCH_DIVISOR))]
 
     #[test]
     fn hashes_equal_a_map(steps in prop::collection::vec(prop_oneof![

@@ -64,7 +64,7 @@ fn the_disk_tier_takes_and_counts_values_by_their_older_size() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(32))]
+    #![proptest_config(ProptestConfig::with_cases(32 / crate::SEARCH_DIVISOR))]
 
     #[test]
     fn counting_again_gives_what_counting_each_write_gave(

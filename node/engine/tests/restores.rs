@@ -18,7 +18,7 @@ fn log_of(source: &Engine, slots: SlotRange, buckets: &[(u8, u8)]) -> bytes::Byt
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(24))]
+    #![proptest_config(ProptestConfig::with_cases(24 / crate::SEARCH_DIVISOR))]
 
     #[test]
     fn shards_with_other_seeds_and_their_replicas_get_the_data_as_of_the_end_of_the_scan(

@@ -147,7 +147,7 @@ fn perform(primary: &Engine, step: &Step, now: &mut UnixMs) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(200))]
+    #![proptest_config(ProptestConfig::with_cases(200 / crate::SEARCH_DIVISOR))]
 
     #[test]
     fn a_full_sync_with_concurrent_writes_makes_an_identical_copy(

@@ -124,7 +124,7 @@ fn read() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(60))]
+    #![proptest_config(ProptestConfig::with_cases(60 / crate::SEARCH_DIVISOR))]
 
     #[test]
     fn an_engine_whose_values_are_all_cold_replies_and_replicates_as_one_without_a_tier(

@@ -376,7 +376,7 @@ fn bounds() -> Vec<[u8; 4]> {
 #[test]
 fn no_state_loses_more_than_its_mode_allows() {
     for sync in [SyncMode::Always, SyncMode::EverySecond] {
-        for [writes, rest @ ..] in bounds() {
+        for [writes, rest @ ..] in bounds().into_iter().step_by(crate::SEARCH_DIVISOR as usize) {
             let states = Model { sync, writes, without: None }.search(rest);
             println!("{sync:?}, {writes} {rest:?}: {states:?}");
             assert!(states.as_ref().is_ok_and(|states| *states > 1_000), "{sync:?}, {writes} {rest:?}: {states:?}");

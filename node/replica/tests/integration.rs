@@ -16,3 +16,6 @@ mod member;
 mod moves;
 mod protocol;
 mod reads;
+
+/// The long searches are this many times smaller here than in `system`, which is optimized.
+const SEARCH_DIVISOR: u32 = 8;

@@ -7,7 +7,7 @@ pub mod bus;
 pub mod control_plane;
 pub mod env;
 pub mod feed;
-#[cfg(any(test, feature = "fixture"))]
+#[cfg(any(test, debug_assertions))]
 pub mod fixture;
 pub mod heap;
 pub mod jobs;

@@ -61,7 +61,8 @@ fn assert_settles_on(world: &mut World, image: &str) {
 fn disrupt_each_phase(shapes: &[(u8, u8)], is_planned: bool, disrupt: impl Fn(&mut World, MemberId, MemberId)) {
     let scenarios =
         [(SLOW, Starting, 1), (SLOW, Following, 3), (SLOW, Serving, 5), (SLOW, Aborted, 0), (GOOD, Serving, 5)];
-    for (shape, (image, phase, turns)) in shapes.iter().flat_map(|shape| scenarios.map(|scenario| (*shape, scenario))) {
+    let all = shapes.iter().flat_map(|shape| scenarios.map(|scenario| (*shape, scenario)));
+    for (shape, (image, phase, turns)) in all.step_by(crate::SEARCH_DIVISOR as usize) {
         let mut world = start_rollout(shape, OLD, image);
         run_until(&mut world, phase);
         run_turns(&mut world, turns);

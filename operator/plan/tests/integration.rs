@@ -34,3 +34,6 @@ mod users;
 mod warnings;
 mod world;
 mod zones;
+
+/// The long searches are this many times smaller here than in `system`, which is optimized.
+const SEARCH_DIVISOR: u32 = 8;

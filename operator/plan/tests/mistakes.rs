@@ -331,7 +331,7 @@ fn apply_mistake(world: &mut World, mistake: &Mistake) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { max_shrink_iters: 8, ..ProptestConfig::with_cases(ProptestConfig::default().cases / 8) })]
+    #![proptest_config(ProptestConfig { max_shrink_iters: 8, ..ProptestConfig::with_cases(ProptestConfig::default().cases / 8 / crate::SEARCH_DIVISOR) })]
 
     /// The quota stays full until every pod's grace period has expired.
     #[test]

@@ -93,7 +93,7 @@ fn check_final_state(world: &World, copies: i32) -> Result<(), TestCaseError> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 64 / crate::SEARCH_DIVISOR, ..ProptestConfig::default() })]
 
     /// Runs any planned maintenance in any order, while the operator dies between any two steps and sometimes loses its
     /// status. No copy is ever missing, and the cluster finally matches its spec.

@@ -46,7 +46,7 @@ struct Arguments {
     /// Run so many shards and a quarter as many, and check that the traffic between members grows about linearly.
     #[arg(long, value_parser = clap::value_parser!(u16).range(8..=200), conflicts_with_all = ["weather", "plot", "storage", "moves"])]
     shards: Option<u16>,
-    /// A rule of the protocol to do without, by its name in the code. Only in a program that was built with `--features mutations`.
+    /// A rule of the protocol to do without, by its name in the code. Only in a program with debug assertions, as from `--profile system`.
     #[arg(long, value_parser = |text: &str| parse_name(text, &[&Rule::OF_SHARDS[..], &Rule::OF_MOVES, &Rule::OF_DISKS, &Rule::OF_GRANTS, &Rule::OF_READS].concat()))]
     without: Option<Rule>,
     /// Threads; each runs whole seeds.
@@ -64,7 +64,7 @@ fn main() -> anyhow::Result<ExitCode> {
     }
     let mutations = match arguments.without {
         Some(rule) => Mutations::without(rule)
-            .context("--without: this program keeps every rule; build it with --features mutations")?,
+            .context("--without: this program keeps every rule; build it with --profile system")?,
         None => Mutations::none(),
     };
     let (first, end) = arguments.seed.map_or(arguments.seeds, |seed| (seed, seed + 1));
@@ -192,8 +192,8 @@ fn print_report(report: &Report, arguments: &Arguments) {
         println!("  {violation}");
     }
     let Arguments { weather, plot, storage, moves, shards, without, .. } = arguments;
-    let feature = if without.is_some() { " --features mutations" } else { "" };
-    let mut command = format!("cargo run --release -p ringmaster-sim{feature} -- --seed {}", report.seed);
+    let profile = if without.is_some() { "--profile system" } else { "--release" };
+    let mut command = format!("cargo run {profile} -p ringmaster-sim -- --seed {}", report.seed);
     command.extend(weather.map(|weather| format!(" --weather {weather:?}")));
     command.extend(plot.map(|plot| format!(" --plot {plot:?}")));
     command.extend(storage.map(|sync| format!(" --storage {sync:?}")));

@@ -13,14 +13,14 @@ fn run_hash(seed: u64) -> u64 {
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    for seed in SEEDS {
+    for seed in SEEDS.into_iter().step_by(crate::SEARCH_DIVISOR as usize) {
         assert_eq!(run_hash(seed), run_hash(seed), "seed {seed}");
     }
 }
 
 #[test]
 fn the_same_seed_gives_the_same_run_in_another_process() {
-    for seed in SEEDS {
+    for seed in SEEDS.into_iter().step_by(crate::SEARCH_DIVISOR as usize) {
         let output = Command::new(env!("CARGO_BIN_EXE_ringmaster-sim"))
             .args(["--seed", &seed.to_string()])
             .output()

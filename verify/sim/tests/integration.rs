@@ -9,3 +9,6 @@
 )]
 
 mod determinism;
+
+/// The long searches are this many times smaller here than in `system`, which is optimized.
+const SEARCH_DIVISOR: u32 = 8;

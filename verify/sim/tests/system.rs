@@ -8,6 +8,9 @@
     reason = "a test fails by panicking"
 )]
 
+mod determinism;
 mod failover;
 mod mutations;
 mod seeds;
+
+const SEARCH_DIVISOR: u32 = 1;

@@ -206,12 +206,12 @@ fn planned(seed: u64) -> World {
     world
 }
 
-/// The seeds that the environment variables select, or the first `default` seeds.
+/// The seeds that the environment variables select, or this tier's share of the first `default` seeds.
 pub fn seeds(default: u64) -> std::ops::Range<u64> {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     match (number("RINGMASTER_SEED"), number("RINGMASTER_SEEDS")) {
         (Some(seed), _) => seed..seed + 1,
-        (None, seeds) => 0..seeds.unwrap_or(default),
+        (None, seeds) => 0..seeds.unwrap_or(default / u64::from(crate::SEARCH_DIVISOR)),
     }
 }
 

@@ -1,0 +1,27 @@
+//! The long searches at their full size, in the second tier of tests. `just system` runs them.
+
+#![allow(
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    clippy::panic,
+    clippy::unwrap_used,
+    reason = "a test fails by panicking"
+)]
+
+mod bucket_scripts;
+mod buckets;
+#[allow(dead_code, reason = "the first tier uses the rest")]
+mod common;
+mod compression;
+mod copy_checks;
+mod defrag;
+mod dumps;
+mod key_operations;
+mod migrations;
+mod models;
+mod older_sizes;
+mod restores;
+mod stream;
+mod tier;
+
+const SEARCH_DIVISOR: u32 = 1;
