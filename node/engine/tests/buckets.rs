@@ -1,6 +1,6 @@
 //! Buckets, without connections: each is a separate keyspace with its own memory quota and TTL limits.
 use crate::common::writes::command;
-use crate::common::{ALL_SLOTS, NOW, always, engine, engine_seeded, full_sync_into, replicate, run_in};
+use crate::common::{ALL_SLOTS, NOW, always, engine, engine_seeded, engines_seeded, full_sync_into, replicate, run_in};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use ringmaster_engine::{BucketLimits, Ctx, Engine, Eviction, Protocol, ReplyBuf, TxnCommand, UnixMs, lookup};
@@ -40,7 +40,7 @@ fn each_database_answers_as_if_it_were_alone_and_reaches_replicas() {
     let config = Config { cases: 25, failure_persistence: None, ..Config::default() };
     let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
     let checked = runner.run(&prop::collection::vec((0..3usize, line), 0..120), |steps| {
-        let (shared, alone, mut now) = (with_buckets(LARGE_QUOTA), Vec::from_iter((2..5).map(engine_seeded)), NOW);
+        let (shared, alone, mut now) = (with_buckets(LARGE_QUOTA), engines_seeded([2, 3, 4]), NOW);
         for (number, line) in &steps {
             if line == "expire" {
                 now.0 += 2_000;

@@ -103,7 +103,7 @@ proptest! {
     fn all_databases_survive_replication_a_full_sync_a_migration_and_a_restore(
         steps in prop::collection::vec((0..6_usize, line()), 50..150),
     ) {
-        let (source, copies) = (shard(), [2, 3, 4, 5].map(engine_seeded));
+        let (source, copies) = (shard(), engines_seeded([2, 3, 4, 5]));
         let mut steps = steps.iter().map(|(at, line)| run_on(&source, USED[*at], line));
         steps.by_ref().take(50).for_each(drop);
         migrate(&source, &copies[0], || steps.by_ref().take(3).for_each(drop));
@@ -114,7 +114,7 @@ proptest! {
             let slots = ["t", "k0", "k1", "k2"].map(|key| [SHOP, JOBS].map(|db| db.slot_of(key.as_bytes())));
             (slots.map(|slots| slots.map(|slot| engine.lanes.slot_digest(slot))), USED.map(|db| engine.dbsize(db)))
         };
-        prop_assert_eq!(copies.each_ref().map(state), [state(&source); 4]);
+        prop_assert_eq!(copies.each_ref().map(|copy| state(copy)), [state(&source); 4]);
     }
 }
 

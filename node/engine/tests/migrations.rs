@@ -4,7 +4,9 @@
 mod emptying;
 
 use crate::common::writes::command;
-use crate::common::{NOW, always, digests, engine, engine_seeded, execute_raw, lane_of, replicate, run, run_at, words};
+use crate::common::{
+    NOW, always, digests, engine, engine_seeded, engines_seeded, execute_raw, lane_of, replicate, run, run_at, words,
+};
 use proptest::prelude::*;
 use ringmaster_engine::{
     Access, Batch, CacheChange, Ctx, Cursor, Engine, Eviction, ExecOutcome, Import, Library, LibraryChange, Protocol,
@@ -105,13 +107,13 @@ struct JoiningReplica {
 /// A slot migration between two shards with two copies each. Every engine has its own hash seed.
 struct Migration {
     slots: SlotRange,
-    source: Engine,
-    source_replica: Engine,
-    target: Engine,
-    target_replica: Engine,
+    source: Box<Engine>,
+    source_replica: Box<Engine>,
+    target: Box<Engine>,
+    target_replica: Box<Engine>,
     joining: Option<JoiningReplica>,
     /// Executes the same commands as the target, but imports nothing.
-    control: Engine,
+    control: Box<Engine>,
     cursor: Cursor,
     sent: Seq,
     now: UnixMs,
@@ -120,7 +122,7 @@ struct Migration {
 
 impl Migration {
     fn new(slots: SlotRange) -> Self {
-        let [source, source_replica, target, target_replica, control] = [1, 2, 3, 4, 5].map(engine_seeded);
+        let [source, source_replica, target, target_replica, control] = engines_seeded([1, 2, 3, 4, 5]);
         target.slots().set(STARTED, &other_slots(&slots), &[]);
         target_replica.slots().set(STARTED, &other_slots(&slots), &[]);
         let (cursor, sent, now) = (Cursor::after_slots(0, &slots), Seq(0), NOW);
@@ -217,11 +219,11 @@ impl Migration {
                     assert!(crate::common::flush_tag(engine, 0, &other_slots(&self.slots), &format!("t{tag}")));
                 }
             }
-            Step::SweepTags => [&self.source, &self.target_replica].into_iter().for_each(crate::common::sweep_tags),
+            Step::SweepTags => [&*self.source, &*self.target_replica].into_iter().for_each(crate::common::sweep_tags),
             Step::AdvanceClock(ms) => self.now.0 += u64::from(*ms),
             Step::Expire => {
                 self.source.expire_cycle(now, 1000, &always);
-                [&self.target, &self.control].into_iter().for_each(crate::common::sweep_tags);
+                [&*self.target, &*self.control].into_iter().for_each(crate::common::sweep_tags);
                 let [expired, expected] =
                     [&self.target, &self.control].map(|engine| engine.expire_cycle(now, 10_000, &always));
                 assert_eq!(expired, expected);
@@ -282,7 +284,7 @@ impl Migration {
         if cursor.is_end()
             && let Some(joining) = self.joining.take()
         {
-            self.target_replica = joining.engine;
+            *self.target_replica = joining.engine;
         }
     }
 
@@ -330,7 +332,7 @@ proptest! {
         replicate(&world.source, &world.source_replica);
         replicate(&world.target, &world.target_replica);
         let Migration { source, source_replica, target, target_replica, control, now, .. } = &world;
-        [source, target, control].into_iter().for_each(crate::common::sweep_tags);
+        [source, target, control].into_iter().for_each(|engine| crate::common::sweep_tags(engine));
 
         // Clients cannot see the imported keys yet.
         prop_assert_eq!(keys(target, *now), keys(control, *now));

@@ -27,7 +27,7 @@ proptest! {
         compresses in any::<bool>(),
     ) {
         let (source, thirds) = (engine(), SlotRange::split(3));
-        let targets = [2, 3, 4].map(engine_seeded);
+        let targets = engines_seeded([2, 3, 4]);
         let mut builders: Vec<PieceBuilder> = thirds.iter().map(|slots| PieceBuilder::new(vec![*slots], BTreeMap::new())).collect();
         before.iter().for_each(|line| drop(run(&source, line)));
         let (mut cursor, mut sent, mut meanwhile) = (Cursor::start(), source.log().end().seq, meanwhile.iter());

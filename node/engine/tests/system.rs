@@ -10,7 +10,6 @@
 
 mod bucket_scripts;
 mod buckets;
-#[allow(dead_code, reason = "the first tier uses the rest")]
 mod common;
 mod compression;
 mod copy_checks;

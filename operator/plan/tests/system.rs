@@ -12,7 +12,6 @@ mod canary;
 mod cases;
 mod mistakes;
 mod properties;
-#[allow(dead_code, reason = "the first tier uses the rest")]
 mod world;
 
 const SEARCH_DIVISOR: u32 = 1;

@@ -23,6 +23,11 @@ pub fn engine_seeded(seed: u64) -> Engine {
     engine
 }
 
+/// On the heap, because several engines would overflow the stack of an unoptimized test.
+pub fn engines_seeded<const N: usize>(seeds: [u64; N]) -> [Box<Engine>; N] {
+    seeds.map(|seed| Box::new(engine_seeded(seed)))
+}
+
 /// Mirrors the engine's mapping of slots to lanes, for tests that need keys in the same lane or in different ones.
 pub fn lane_of(slot: Slot) -> u16 {
     (slot.number() + slot.number() / 256) % 256
