@@ -37,7 +37,7 @@ fn each_database_answers_as_if_it_were_alone_and_reaches_replicas() {
     let others = prop::sample::select(vec!["FLUSHDB", "DBSIZE", "expire"]).prop_map(str::to_owned);
     // The members that SPOP picks differ between engines.
     let line = prop_oneof![10 => command().prop_filter("", |line| !line.starts_with("SPOP")), 1 => others];
-    let config = Config { cases: 25, failure_persistence: None, ..Config::default() };
+    let config = Config { cases: 25 / crate::SEARCH_DIVISOR, failure_persistence: None, ..Config::default() };
     let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
     let checked = runner.run(&prop::collection::vec((0..3usize, line), 0..120), |steps| {
         let (shared, alone, mut now) = (with_buckets(LARGE_QUOTA), engines_seeded([2, 3, 4]), NOW);

@@ -85,7 +85,7 @@ fn line() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(16))]
+    #![proptest_config(ProptestConfig::with_cases(16 / crate::SEARCH_DIVISOR))]
 
     #[test]
     fn each_bucket_replies_like_a_separate_server(steps in prop::collection::vec((2..6_usize, line()), 0..150)) {

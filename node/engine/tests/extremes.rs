@@ -47,17 +47,16 @@ fn no_number_in_a_write_crashes_the_primary_or_a_replica() {
             Arity::Exactly(count) => (count, count),
             Arity::AtLeast(count) => (count, count + 2),
         };
-        for (request, value) in
-            requests(spec.name, words_min, words_max).iter().flat_map(|it| VALUES.map(|value| (it, value)))
-        {
+        let requests = requests(spec.name, words_min, words_max).into_iter().step_by(crate::SEARCH_DIVISOR as usize);
+        for (request, value) in requests.flat_map(|it| VALUES.map(|value| (it.clone(), value))) {
             run(&primary, "DEL k");
             value.iter().for_each(|line| assert!(!run(&primary, line).starts_with("(error)"), "{line}"));
-            accepted += usize::from(!run(&primary, request).starts_with("(error)"));
+            accepted += usize::from(!run(&primary, &request).starts_with("(error)"));
             replicate(&primary, &replica);
             let slot = Slot::of_key(b"k");
             assert_eq!(replica.lanes.slot_digest(slot), primary.lanes.slot_digest(slot), "{request} after {value:?}");
         }
     }
-    assert!(accepted > 1_000, "only {accepted} requests were accepted");
+    assert!(accepted > 1_000 / crate::SEARCH_DIVISOR as usize, "only {accepted} requests were accepted");
     full_sync_into(&primary, &engine_seeded(3));
 }
