@@ -16,7 +16,7 @@ mod table;
 mod world;
 
 use std::ffi::OsString;
-use std::io::IsTerminal;
+use std::io::{IsTerminal, Write as _};
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -68,6 +68,9 @@ const PAUSES_MAX: usize = 4;
 /// The environment variable for a `ringmaster-node` binary that members run instead of the built-in one. `bench/run`
 /// uses it to measure the binary that pods run.
 const NODE_VARIABLE: &str = "RINGMASTER_PLAYGROUND_NODE";
+
+/// Enough open files for the ports of 200 members, which take 14 sockets each.
+const FILES_MIN: usize = 4_096;
 
 /// The offset of the live page's port from the playground's port. Members use the ports in between.
 const PAGE_PORT_OFFSET: u16 = 3_000;
@@ -172,8 +175,7 @@ pub(crate) fn run(options: Playground) -> anyhow::Result<()> {
         Some(Command::Status(output)) => Request::Status(output.format),
         Some(Command::HitRatio) => Request::HitRatio,
     };
-    print!("{}", runtime.block_on(control::send(&request))?);
-    Ok(())
+    Ok(std::io::stdout().write_all(runtime.block_on(control::send(&request))?.as_bytes())?)
 }
 
 /// The entry point of a member's process: runs the cache node, which is killed when its playground exits.
@@ -192,8 +194,12 @@ pub(crate) fn node(args: Vec<OsString>) -> ExitCode {
 
 async fn play(Playground { file, import, tls, port, metrics, command: _ }: Playground) -> anyhow::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
-    // Each member's ports take 14 sockets here.
     ringmaster_node::raise_file_limit();
+    if let files @ ..FILES_MIN = ringmaster_node::env::open_files_limit() {
+        eprintln!(
+            "Only {files} files may be open, so members may not start, or refuse clients. Raise `ulimit -Hn` to {FILES_MIN}."
+        );
+    }
     let metrics = serve_metrics(metrics).await?;
     let manifest = read(file.as_deref(), &import)?;
     let mut interrupt = signal(SignalKind::interrupt())?;

@@ -1,6 +1,7 @@
 //! `ringmaster status`: a cluster at a glance.
 
 use std::collections::BTreeMap;
+use std::io::Write as _;
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, Client, ResourceExt};
@@ -36,8 +37,7 @@ pub(crate) fn status(Status { target, output }: &Status) -> anyhow::Result<()> {
             Format::Table => overview(&cluster, &statuses, certificate_left_s(&client, &cluster).await),
             Format::Json => status_json::render(&cluster, &statuses, Value::Null, |_| Value::Null),
         };
-        print!("{text}");
-        Ok(())
+        Ok(std::io::stdout().write_all(text.as_bytes())?)
     })
 }
 
