@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -18,6 +18,7 @@ use crate::load::{Protocol, Request};
 
 /// How long a server may take to start serving.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a member may take to be replaced and exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// The size of a disk tier, as a multiple of the memory limit.
@@ -190,8 +191,13 @@ impl Programs {
             (0, Owner::Playground(self.playground(self.program(kind)?, &cluster_manifest(kind, config))?))
         };
         let mut server = Server { kind, port, protocol: kind.protocol(), pid: 0, replica_pid: None, owner };
-        retry(|| server.probe(config.is_plain_pair || kind.has_replica()))
-            .with_context(|| format!("{} does not serve", kind.name()))?;
+        let exit = retry(|| match server.exit_status()? {
+            None => server.probe(config.is_plain_pair || kind.has_replica()).map(|()| None),
+            exit => Ok(exit),
+        });
+        if let Some(status) = exit.with_context(|| format!("{} does not serve", kind.name()))? {
+            anyhow::bail!("{} ended with {status}", kind.name());
+        }
         Ok(server)
     }
 
@@ -286,6 +292,12 @@ impl Server {
         Ok(())
     }
 
+    /// `Some` if a competitor's process has exited.
+    fn exit_status(&mut self) -> std::io::Result<Option<ExitStatus>> {
+        let Owner::Processes(primary, _) = &mut self.owner else { return Ok(None) };
+        primary.try_wait()
+    }
+
     /// Finds the primary and its replica, and checks that they serve.
     fn probe(&mut self, has_replica: bool) -> anyhow::Result<()> {
         match &self.owner {
@@ -353,7 +365,7 @@ fn cluster_manifest(kind: Kind, ServerConfig { threads, memory, is_plain_pair }:
 fn query(port: u16, line: &[u8]) -> anyhow::Result<String> {
     use std::io::{Read as _, Write as _};
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    stream.set_read_timeout(Some(START_TIMEOUT))?;
+    stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
     stream.write_all(line)?;
     let mut reply = vec![0; 8 << 10];
     let count = stream.read(&mut reply)?;
