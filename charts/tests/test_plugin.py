@@ -228,6 +228,13 @@ def test_a_plan_says_what_the_drain_of_a_node_does(plugin):
     ), text
 
 
+def test_a_plan_applies_no_setting_that_members_would_refuse(plugin, monkeypatch):
+    cluster = Api.objects["/apis/cache.ringmaster.dev/v1alpha1/namespaces/default/cacheclusters/playground"]
+    for timeout, is_applied in [("300", True), ("soon", False)]:
+        monkeypatch.setitem(cluster["spec"], "config", {"timeout": timeout})
+        assert ("Applying spec.config" in plugin("plan", "playground")) == is_applied, timeout
+
+
 def test_a_client_starts_at_the_primary_of_a_shard_with_the_first_password(plugin, monkeypatch):
     cluster = Api.objects["/apis/cache.ringmaster.dev/v1alpha1/namespaces/default/cacheclusters/playground"]
     [primary] = [it for it in cluster["status"]["members"] if (it["role"], it["shard"]) == ("Primary", 1)]
