@@ -13,7 +13,7 @@ from redis.exceptions import RedisClusterException
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 STARTS_WITHIN_S = 60
-# Playgrounds that begin 64 ports apart never choose the same port, so each worker of pytest-xdist has its own.
+# Each worker of pytest-xdist has its own ports, so that a stale client cannot reach another worker's playground.
 FIRST_PORT = 7_000 + 64 * int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
 
 

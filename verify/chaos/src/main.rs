@@ -48,7 +48,7 @@ struct Options {
     /// Continue after a round with findings.
     #[arg(long)]
     keep_going: bool,
-    /// The `ringmaster` to test. Default: the one beside this program.
+    /// The `ringmaster` to test, of version 0.4.0 or later. Default: the one beside this program.
     #[arg(long)]
     program: Option<PathBuf>,
     /// Where a round with findings leaves its histories and the members' logs.
