@@ -207,6 +207,7 @@ fn stop(choose: impl Fn(&[Member]) -> Option<&Member>) {
     if victim.leads() {
         playground.wait("another leader", |members| members.iter().any(|m| m.leads() && is_other(m)));
     }
+    // The stop must outlast every lease.
     thread::sleep(Duration::from_secs(3));
     signal(victim.pid, Signal::CONT);
     playground.wait("the victim as a copy", |members| {

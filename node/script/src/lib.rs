@@ -2,8 +2,8 @@
 //!
 //! Owns interpreters ([`Interpreter`]) and their compiled scripts. In: a script with its keys and arguments, and a
 //! [`Host`] that executes its commands. Out: one reply. The host decides what a script may access, how long it may run,
-//! and what happens to its writes. This crate sees no data. A script that runs on a [`Fiber`] can be
-//! suspended whenever the host is polled.
+//! and what happens to its writes. This crate sees no data. A script that runs on a [`Fiber`] can be suspended whenever
+//! the host is polled.
 //!
 //! Scripts leave no state behind: they can neither create globals nor modify the libraries. `prelude.lua` builds this
 //! sandbox.

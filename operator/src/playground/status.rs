@@ -10,6 +10,13 @@ use super::table::line;
 use super::world::World;
 use crate::status_json::{self, Format, merge};
 
+/// The headings and widths of the table's columns.
+#[rustfmt::skip]
+const COLUMNS: [(&str, usize); 16] = [
+    ("MEMBER", 16), ("SHARD", 6), ("ROLE", 8), ("STATE", 10), ("RING", 6), ("PORT", 6), ("PID", 8), ("KEYS", 9),
+    ("PROXY", 6), ("MEMCACHED", 10), ("HTTP-API", 9), ("METRICS", 8), ("PEER", 6), ("SENTINEL", 9), ("ZONE", 8), ("NODE", 0),
+];
+
 pub(super) fn render(world: &World, format: Format) -> String {
     match format {
         Format::Table => table(world, true),
@@ -40,35 +47,16 @@ fn member_fields(world: &World, member: &MemberReport) -> Value {
 /// Without `has_all_ports`, the table shows only the client ports, and fits into a narrower terminal.
 pub(super) fn table(world: &World, has_all_ports: bool) -> String {
     let (status, mut text) = (world.status(), String::new());
-    let has_sentinel = world.cluster().spec.sentinel.is_some();
-    let mut row = |cells: [String; 16]| {
-        let [
-            name,
-            shard,
-            role,
-            state,
-            ring,
-            port,
-            pid,
-            keys,
-            proxy,
-            memcached,
-            api,
-            metrics,
-            peer,
-            sentinel,
-            zone,
-            node,
-        ] = cells;
-        text += &format!("{name:<16} {shard:<6} {role:<8} {state:<10} {ring:<6} {port:<6} {pid:<8} {keys:<9} ");
-        if has_all_ports {
-            text += &format!("{proxy:<6} {memcached:<10} {api:<9} {metrics:<8} {peer:<6} ");
-            text.extend(has_sentinel.then(|| format!("{sentinel:<9} ")));
-        }
-        text += &format!("{zone:<8} {node}\n");
+    let is_shown = |heading| match heading {
+        "PROXY" | "MEMCACHED" | "HTTP-API" | "METRICS" | "PEER" => has_all_ports,
+        "SENTINEL" => has_all_ports && world.cluster().spec.sentinel.is_some(),
+        _ => true,
     };
-    row(HEADINGS.map(str::to_owned));
-    status.members.iter().for_each(|member| row(cells(world, member)));
+    let headings = COLUMNS.map(|(heading, _)| heading.to_owned());
+    for row in std::iter::once(headings).chain(status.members.iter().map(|member| cells(world, member))) {
+        let shown = COLUMNS.iter().zip(row).filter(|((heading, _), _)| is_shown(*heading));
+        line(&mut text, &shown.map(|((_, width), cell)| format!("{cell:<width$}")).collect::<Vec<_>>().join(" "));
+    }
     let names = status.members.iter().map(|member| member.name.as_str());
     let silent: Vec<&str> = names.filter(|name| world.member_status(name).is_none()).collect();
     if !silent.is_empty() {
@@ -100,12 +88,6 @@ pub(super) fn table(world: &World, has_all_ports: bool) -> String {
     }
     text
 }
-
-#[rustfmt::skip]
-const HEADINGS: [&str; 16] = [
-    "MEMBER", "SHARD", "ROLE", "STATE", "RING", "PORT", "PID", "KEYS",
-    "PROXY", "MEMCACHED", "HTTP-API", "METRICS", "PEER", "SENTINEL", "ZONE", "NODE",
-];
 
 fn cells(world: &World, member: &MemberReport) -> [String; 16] {
     let (pid, ports) = world.process(&member.name).unzip();
