@@ -23,7 +23,7 @@ use axum::{Json, Router};
 pub(crate) use listener::TlsOrPlain;
 use ringmaster_cluster::peer::{ProposalOutcome, Secrets};
 use ringmaster_ring::{
-    Command, Formation, Generation, Holder, ProposalFailure, ProposalSuccess, Ring, RingEpoch, Succession,
+    Command, Formation, Generation, Holder, ProposalFailure, ProposalSuccess, Ring, RingEpoch, STATUS_WAIT, Succession,
 };
 use serde::Deserialize;
 use tokio::sync::{mpsc, oneshot};
@@ -94,6 +94,7 @@ pub fn router(reporter: Arc<Reporter>, secrets: Secrets, requests: mpsc::Sender<
         .route("/v1/status", get(status))
         .route("/v1/digests", get(digests::digests))
         .route("/v1/check", post(check))
+        .route("/v1/accepts", post(accepts))
         .route("/v1/propose", post(propose))
         .route("/v1/form", post(form))
         .route("/v1/disband", post(disband))
@@ -178,7 +179,20 @@ async fn rings(State(http): State<HttpState>, Query(query): Query<RingsQuery>) -
     Json(rings).into_response()
 }
 
-async fn status(State(http): State<HttpState>) -> Result<Response, Response> {
+/// The version of the ring that the caller has.
+#[derive(Deserialize)]
+struct StatusQuery {
+    generation: Option<u32>,
+    after: Option<u64>,
+}
+
+/// With a version in the query, this is a long poll: it responds once this member knows a newer ring, or after
+/// [`STATUS_WAIT`].
+async fn status(State(http): State<HttpState>, Query(query): Query<StatusQuery>) -> Result<Response, Response> {
+    if let Some((generation, epoch)) = query.generation.zip(query.after) {
+        let changed = http.reporter.wait_for_ring_after(Generation(generation), RingEpoch(epoch));
+        let _ = tokio::time::timeout(STATUS_WAIT, changed).await;
+    }
     Ok(Json(http.blocking(Reporter::status).await?).into_response())
 }
 
@@ -189,6 +203,15 @@ async fn check(State(http): State<HttpState>, headers: HeaderMap) -> Response {
         return refused;
     }
     Json(http.reporter.driver().check_replicas().await).into_response()
+}
+
+/// Responds with 204 if the user `default` may log in with the password whose SHA-256 is the body, in hexadecimal
+/// digits, and with 403 otherwise.
+async fn accepts(State(http): State<HttpState>, headers: HeaderMap, digest: String) -> Response {
+    if let Some(refused) = check_token(&http, &headers) {
+        return refused;
+    }
+    if http.reporter.accepts_digest(&digest) { StatusCode::NO_CONTENT } else { StatusCode::FORBIDDEN }.into_response()
 }
 
 async fn propose(State(http): State<HttpState>, headers: HeaderMap, Json(command): Json<Command>) -> Response {

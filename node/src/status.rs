@@ -6,7 +6,7 @@ use ringmaster_cluster::control::{Control, Driver};
 use ringmaster_cluster::restart::FormerRing;
 use ringmaster_cluster::storage::StorageReport;
 use ringmaster_engine::Engine;
-use ringmaster_ring::{Holder, MemberStatus, Ring, RingEpoch, Role, SyncProgress};
+use ringmaster_ring::{Generation, Holder, MemberStatus, Ring, RingEpoch, Role, SyncProgress};
 use ringmaster_runtime::control_plane::Persistence;
 use ringmaster_runtime::env::{Env, RealEnv};
 use ringmaster_runtime::memory;
@@ -50,6 +50,16 @@ impl Reporter {
 
     pub fn ring(&self) -> Option<Arc<Ring>> {
         self.control.view().ring().or_else(|| self.former.as_ref().map(|former| Arc::clone(&former.ring)))
+    }
+
+    pub(crate) async fn wait_for_ring_after(&self, generation: Generation, epoch: RingEpoch) {
+        let is_newer = |ring: &Arc<Ring>| (ring.generation, ring.epoch) > (generation, epoch);
+        // The sender lives as long as `control`.
+        let _ = self.control.view().subscribe().wait_for(|ring| ring.as_ref().is_some_and(is_newer)).await;
+    }
+
+    pub(crate) fn accepts_digest(&self, digest: &str) -> bool {
+        self.clients.acl.default_accepts_digest(digest.as_bytes())
     }
 
     pub fn has_passwords(&self) -> bool {

@@ -2,7 +2,7 @@
 //! passwords are not disclosed.
 
 use crate::support::nodes::{Node, TOKEN, cluster, folder, formation, until};
-use ringmaster_ring::{Feature, FeatureLevel, Formation, UserRules};
+use ringmaster_ring::{Feature, FeatureLevel, Formation, MemberStatus, UserRules};
 
 const PASSWORD: &str = "open-sesame";
 /// The SHA-256 of `PASSWORD`.
@@ -47,6 +47,25 @@ fn passwords_and_their_hashes_are_not_disclosed_without_the_rings_secret() {
     nodes[1].kill();
     let log = std::fs::read_to_string(log).unwrap();
     assert!(log.contains("started") && !log.contains(DIGEST) && !log.contains(PASSWORD), "{log}");
+}
+
+#[test]
+fn a_member_tells_the_operator_when_the_ring_changes_and_which_passwords_it_accepts() {
+    let (_folder, nodes) = cluster("users-asked", 0);
+    until_users_are_shared(&nodes[1]);
+    let accepts = |token, digest| nodes[1].request_as(token, "POST", "/v1/accepts", digest).unwrap().0;
+    let other = "0".repeat(64);
+    assert_eq!([accepts(TOKEN, &other), accepts("guessed", &other)], [204, 401]);
+    let known = nodes[1].status().ring_epoch.unwrap();
+    let path = format!("/v1/status?generation=1&after={known}");
+    std::thread::scope(|scope| {
+        let poll = scope.spawn(|| until("a response", || nodes[1].get::<MemberStatus>(&path)));
+        std::thread::sleep(std::time::Duration::from_millis(300));
+        nodes[0].until_reply(&["ACL", "SETUSER", "default", &format!(">{PASSWORD}")], "+OK");
+        assert!(poll.join().unwrap().ring_epoch > Some(known));
+    });
+    until("the password", || (accepts(TOKEN, &other) == 403).then_some(()));
+    assert_eq!(accepts(TOKEN, DIGEST), 204);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! A member's status report for the operator, tools and users: the body of `GET /v1/status`.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -8,6 +9,9 @@ use crate::{
     BootId, ClusterUuid, Generation, Holder, MemberId, Position, Presence, Rejection, RingEpoch, ShardId, SlotRange,
     StorageStatus, VoterId, Work,
 };
+
+/// How long `GET /v1/status?generation=G&after=EPOCH` waits for a newer ring.
+pub const STATUS_WAIT: Duration = Duration::from_secs(120);
 
 /// One member's own view. It is informational: only the ring is authoritative.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

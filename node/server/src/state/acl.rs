@@ -78,6 +78,12 @@ impl Acl {
         !self.default_user().is_some_and(|user| user.on && user.no_password)
     }
 
+    /// Whether the default user may log in with the password that has this SHA-256, in hexadecimal digits.
+    #[must_use]
+    pub fn default_accepts_digest(&self, hash: &[u8]) -> bool {
+        self.default_user().zip(user::parse_hash(hash)).is_some_and(|(user, digest)| user.admits_digest(&digest))
+    }
+
     /// Whether any data may be inaccessible to clients without a password.
     pub(crate) fn has_passwords(&self) -> bool {
         self.is_authentication_required()

@@ -80,8 +80,11 @@ impl User {
     /// Whether the user is enabled and accepts this password. Timing reveals nothing about a wrong password: only
     /// digests are compared, and an attacker cannot choose the digest of a guess.
     pub(super) fn admits(&self, password: &[u8]) -> bool {
-        let known = self.passwords.contains(&digest(password));
-        self.on && (known || self.no_password)
+        self.admits_digest(&digest(password))
+    }
+
+    pub(super) fn admits_digest(&self, digest: &PasswordDigest) -> bool {
+        self.on && (self.passwords.contains(digest) || self.no_password)
     }
 
     /// Applies one rule. On an error nothing is changed.
@@ -219,7 +222,7 @@ pub(super) fn hex(digest: &PasswordDigest) -> String {
     digest.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn parse_hash(text: &[u8]) -> Option<PasswordDigest> {
+pub(super) fn parse_hash(text: &[u8]) -> Option<PasswordDigest> {
     let is_hex = |byte: &u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
     let text =
         std::str::from_utf8(text).ok().filter(|text| text.len() == 64 && text.bytes().all(|byte| is_hex(&byte)))?;
