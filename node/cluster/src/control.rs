@@ -313,7 +313,8 @@ impl<E: Env> Control<E> {
         loop {
             let ring = rings.borrow_and_update().clone();
             if let Some(ring) = ring {
-                if work_versions.replace(self.work_versions(&ring)) != work_versions {
+                let creates_work = work_versions.replace(self.work_versions(&ring)) != work_versions;
+                if creates_work {
                     idle::record_activity();
                 }
                 self.record_announced(&ring);
@@ -321,7 +322,10 @@ impl<E: Env> Control<E> {
                 self.limit_hold(&ring);
                 self.driver.update_log_retention();
                 self.driver.engine().set_feature_level(ring.feature_level);
-                self.driver.handle(Input::Ring(ring));
+                match creates_work {
+                    true => drop(self.driver.handle(Input::Ring(ring))),
+                    false => self.driver.handle_ring_of_others(ring),
+                }
             }
             if rings.changed().await.is_err() {
                 return;

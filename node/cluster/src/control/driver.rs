@@ -255,13 +255,23 @@ impl<E: Env> Driver<E> {
         self.handle_with(|| input)
     }
 
+    /// Passes a ring that changed only for other shards. Every member gets every change, so it must not count as
+    /// activity by itself: in a large cluster, no member would ever be idle.
+    pub(super) fn handle_ring_of_others(&self, ring: Arc<Ring>) {
+        self.step(|| Input::Ring(ring), |_| true);
+    }
+
     /// Like [`Self::handle`], but builds the input while the core is locked.
     fn handle_with(&self, input: impl FnOnce() -> Input) -> bool {
+        self.step(input, ticks::is_routine)
+    }
+
+    fn step(&self, input: impl FnOnce() -> Input, is_routine: fn(&Input) -> bool) -> bool {
         let mut replica = self.replica.lock();
         let Some(core) = replica.as_mut() else { return false };
         let mut outputs = Vec::new();
         let (input, now) = (input(), self.env.now());
-        let is_routine = ticks::is_routine(&input);
+        let is_routine = is_routine(&input);
         core.handle(input, now, &mut outputs);
         if !is_routine || !outputs.iter().all(ticks::is_routine_output) {
             self.activity.record(now);
