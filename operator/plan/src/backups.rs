@@ -23,7 +23,7 @@ use job::JobBuilder;
 pub use job::{EXIT_FAILED, JOB_CONTAINERS, JobReport, JobSettings, JobState, JobStats, job_name, restore_selector};
 pub use location::{BadLocation, Location};
 pub use origin::{BadOrigin, RestoreOrigin};
-pub use restore::{RestoreTask, needs_restore_job, restore_job};
+pub use restore::{RestoreTask, is_same_task, needs_restore_job, restore_job};
 pub use schedule::{Schedule, obsolete};
 
 /// The default timeout of a backup, in seconds. The `CacheBackup` or its cluster can override it.

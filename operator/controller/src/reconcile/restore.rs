@@ -11,7 +11,7 @@ use ringmaster_client::members::{Endpoint, Members};
 use ringmaster_plan::backups::{self, JobState, RestoreOrigin, RestoreTask, needs_restore_job};
 use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus};
 use ringmaster_plan::{Blocker, CAUGHT_UP, Observed, RESTORED, Timestamp};
-use ringmaster_ring::{BridgeReport, Feature, MemberId};
+use ringmaster_ring::{BridgePhase, BridgeReport, Feature, MemberId};
 
 use super::act::publish;
 use super::backups::{create_job, creation_blocker, delete, state_of};
@@ -44,7 +44,7 @@ pub async fn bridge_report(
     None
 }
 
-/// Ensures that only the Job that the spec asks for exists. Returns the Job's problem, if any.
+/// Ensures that only one Job exists, with the task that the spec asks for. Returns the Job's problem, if any.
 pub(super) async fn reconcile_job(context: &Context, observed: &Observed) -> Option<Blocker> {
     let problem = try_reconcile_job(context, observed).await.unwrap_or_else(|error| Some(creation_blocker(&error)));
     missing_secret(context, observed).await.or(problem)
@@ -60,7 +60,21 @@ async fn try_reconcile_job(context: &Context, observed: &Observed) -> Result<Opt
     let of_restore = ListParams::default().labels(&backups::restore_selector(&cluster.uid().unwrap_or_default()));
     let present = with_timeout("list jobs", api.list(&of_restore)).await?;
     let follows = cluster.spec.follow.is_some();
-    let name = wanted.as_ref().and_then(|wanted| wanted.metadata.name.as_ref());
+    let mut name = wanted.as_ref().and_then(|wanted| wanted.metadata.name.as_ref());
+    // A new Job would start from nothing, so an outdated one that works may finish its copy. A bridge that has caught up
+    // is replaced, because it runs for as long as the migration lasts.
+    let report = observed.environment.bridge.as_ref();
+    let makes_progress =
+        |it: &BridgeReport| it.problem.is_none() && matches!(it.phase, BridgePhase::Checking | BridgePhase::Copying);
+    let is_copying = !follows || report.is_none_or(makes_progress);
+    let is_outdated = |job: &&Job| {
+        job.metadata.name.as_ref() != name && wanted.as_ref().is_some_and(|wanted| backups::is_same_task(job, wanted))
+    };
+    if let Some(job) = present.iter().find(is_outdated).filter(|_| is_copying)
+        && matches!(state_of(context, job).await?, JobState::Running | JobState::Done(_))
+    {
+        name = job.metadata.name.as_ref();
+    }
     let (kept, others): (Vec<&Job>, Vec<&Job>) =
         present.iter().partition(|job| job.metadata.name.as_ref() == name && !(follows && has_lost_its_pod(job)));
     for other in others {

@@ -3,7 +3,7 @@
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, PodTemplateSpec, Toleration, Volume};
 
-use super::{JobSettings, RestoreOrigin, blocker, job_builder, own_or_cluster};
+use super::{JOB_CONTAINERS, JobSettings, RestoreOrigin, blocker, job_builder, own_or_cluster};
 use crate::build::{SOURCE_SECRET_DIR, literal, mount, source_volume};
 use crate::plan::is_forwarding;
 use crate::{Blocker, Observed, Spec, names};
@@ -81,6 +81,21 @@ pub fn restore_job(observed: &Observed, settings: &JobSettings) -> Result<Option
             Err(blocker("InvalidSpec", "restoreFrom.url must be a URL: only the playground reads local files"))
         }
     }
+}
+
+/// Whether two restore Jobs copy the same data with the same credentials. They may differ in their image, their log
+/// format and their pods' settings.
+#[must_use]
+pub fn is_same_task(one: &Job, other: &Job) -> bool {
+    let task = |job: &Job| {
+        let pod = job.spec.as_ref()?.template.spec.as_ref()?;
+        let container = pod.containers.iter().find(|container| JOB_CONTAINERS.contains(&container.name.as_str()))?;
+        let arguments = container.args.iter().flatten().filter(|argument| !argument.starts_with("--log-format"));
+        let mounted = pod.volumes.iter().flatten().filter_map(|volume| volume.secret.as_ref()?.secret_name.as_ref());
+        let credentials = container.env_from.iter().flatten().filter_map(|from| Some(&from.secret_ref.as_ref()?.name));
+        Some(arguments.chain(mounted).chain(credentials).cloned().collect::<Vec<_>>())
+    };
+    task(one) == task(other)
 }
 
 fn configure_bridge(template: &mut PodTemplateSpec, secret_name: &str) {

@@ -206,3 +206,19 @@ async fn the_metrics_show_when_a_scheduled_backup_is_overdue() {
         assert!(metrics.contains(&line), "{metrics}");
     }
 }
+
+#[tokio::test]
+async fn an_upgrade_of_the_operator_replaces_a_restore_job_only_if_it_fails() {
+    let (api, mut context) = fixture().await;
+    api.change(CLUSTER, |cluster| cluster["spec"]["restoreFrom"] = json!({"url": "s3://b/backup"}));
+    let (observed, _) = reconcile_backups(&context, Some(0)).await;
+    let name = ringmaster_plan::backups::restore_job(&observed, &context.jobs).unwrap().unwrap().metadata.name.unwrap();
+    (context.jobs.image, context.jobs.logs_json) = ("ringmaster:2".to_owned(), false);
+    api.change(CLUSTER, |cluster| cluster["spec"]["pod"] = json!({"labels": {"team": "shop"}}));
+    api.take_writes();
+    reconcile_backups(&context, Some(0)).await;
+    assert_eq!(api.take_writes(), Vec::<String>::new());
+    finish_job_pod(&api, &format!("{JOBS}/{name}"), &json!({"failed": {"reason": "Bug", "message": ""}}));
+    reconcile_backups(&context, Some(0)).await;
+    assert_eq!(api.take_writes(), [format!("DELETE {JOBS}/{name}"), format!("POST {JOBS}")]);
+}

@@ -2,7 +2,7 @@
 
 use ringmaster_plan::backups::restore_job;
 use ringmaster_plan::{Observed, Timestamp};
-use ringmaster_ring::{FollowRequests, FollowSettings, FollowStage, Ring};
+use ringmaster_ring::{BridgeReport, FollowRequests, FollowSettings, FollowStage, Ring};
 use serde_json::json;
 
 use super::super::{Context, backups, observe, read, restore};
@@ -59,6 +59,20 @@ async fn an_evicted_bridge_gets_a_new_job_but_not_in_a_loop() {
             job["status"] = json!({"active": active, "failed": 1});
         });
         assert_eq!(writes(&api, &context, FollowStage::Forwarding).await, expected);
+    }
+}
+
+#[tokio::test]
+async fn an_outdated_bridge_stays_only_while_its_first_copy_makes_progress() {
+    let (api, mut context) = following_cluster().await;
+    let mut observed = reconcile_at(&context, FollowStage::Forwarding).await;
+    context.jobs.image = "ringmaster:2".to_owned();
+    for (problem, writes) in [(json!(null), 0), (json!({"reason": "SourceUnreachable", "message": ""}), 2)] {
+        let problem = serde_json::from_value(problem).unwrap();
+        observed.environment.bridge = Some(BridgeReport { problem, ..BridgeReport::default() });
+        api.take_writes();
+        restore::reconcile_job(&context, &observed).await;
+        assert_eq!(api.take_writes().len(), writes);
     }
 }
 
