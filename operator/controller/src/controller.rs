@@ -37,6 +37,7 @@ use crate::reconcile::{
     self, ActOutcome, BucketCache, Clocks, ClusterError, Context, Passwords, ReferencedClusters, Tokens, TtlCache,
     Validator,
 };
+use crate::throttle::throttled;
 pub(crate) use turns::Turns;
 pub(crate) use watched::{MaybeDecoded, UnreadableObject};
 
@@ -68,6 +69,8 @@ pub struct Options {
     pub lease_namespace: String,
     pub lease: String,
     pub identity: String,
+    /// How long another operator waits before it takes over from one that has stopped renewing the Lease.
+    pub lease_duration: Duration,
     /// The address for metrics and health checks. Defaults to port 8080 on all addresses.
     pub listen: Option<SocketAddr>,
     pub defaults: Defaults,
@@ -86,7 +89,10 @@ pub async fn run(client: Client, options: Options) -> anyhow::Result<()> {
     let metrics = Arc::new(Metrics::default());
     let listener = metrics::listen(options.listen).await?;
     let mut serve = tokio::spawn(metrics::serve(listener, metrics.clone()));
-    let mut elector = Elector::new(client.clone(), &options.lease_namespace, &options.lease, options.identity.clone());
+    // The Lease is not throttled: a pause would end the leadership, and the next leader would list everything again.
+    let leases = Api::namespaced(client.clone(), &options.lease_namespace);
+    let mut elector = Elector::new(leases, &options.lease, options.identity.clone(), options.lease_duration);
+    let client = throttled(&client);
     let mut terminated = std::pin::pin!(ringmaster_client::signals::termination()?);
     tokio::select! {
         checked = check_crd(&client, &options) => checked?,

@@ -8,5 +8,6 @@ mod controller;
 mod lease;
 pub mod metrics;
 pub mod reconcile;
+mod throttle;
 
 pub use controller::{Options, run};

@@ -2,6 +2,7 @@
 
 use std::io::IsTerminal;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use clap::Args;
 use ringmaster_node::LogFormat;
@@ -27,6 +28,10 @@ pub(crate) struct Run {
     /// The name of the leader election Lease. Operators that watch the same clusters must use the same Lease.
     #[arg(long, env = "RINGMASTER_LEASE", default_value = "ringmaster")]
     lease: String,
+    /// How long a standby waits for a leader that has stopped renewing the Lease, in seconds. The leader needs answers
+    /// from the API server within a third of this time.
+    #[arg(long, env = "RINGMASTER_LEASE_SECONDS", default_value_t = 15, value_parser = clap::value_parser!(u64).range(6..=600))]
+    lease_seconds: u64,
     /// The name of this process in the leader election.
     #[arg(long, env = "POD_NAME", default_value = "ringmaster")]
     identity: String,
@@ -64,6 +69,7 @@ pub(crate) fn run(options: Run) -> anyhow::Result<()> {
         namespaces,
         lease_namespace,
         lease,
+        lease_seconds,
         identity,
         listen,
         log: _,
@@ -78,6 +84,7 @@ pub(crate) fn run(options: Run) -> anyhow::Result<()> {
             namespaces,
             lease_namespace,
             lease,
+            lease_duration: Duration::from_secs(lease_seconds),
             identity,
             listen,
             defaults,
