@@ -22,9 +22,13 @@ image:
   # CacheCluster, or the pull secrets of their ServiceAccount.
   pullSecrets: []
 
-# -- The number of operator pods. With 2, one is the elected leader and the other is a hot standby. The older name
-# `replicas` still works.
-replicaCount: 1
+# -- The number of operator pods. One is the elected leader, and the others stand by. The older name `replicas` still
+# works.
+replicaCount: 2
+
+# -- How long a standby waits for a leader that has stopped renewing its Lease, in seconds. The leader needs answers from
+# the API server within a third of this time.
+leaseSeconds: 15
 
 # -- The namespaces to watch. The operator gets a Role in each. If empty, it watches all namespaces with a ClusterRole.
 # Two releases must not watch the same namespace. The older `watchNamespace`, for a single namespace, still works.
@@ -96,7 +100,7 @@ metrics:
   service: false
 
 podDisruptionBudget:
-  # -- Create a PodDisruptionBudget for the operator. This is useful with `replicaCount: 2`.
+  # -- Create a PodDisruptionBudget for the operator, so that drains evict one of its pods at a time.
   enabled: false
   # -- A number or a percentage. You can set `minAvailable` instead, which takes precedence.
   maxUnavailable: 1
@@ -109,9 +113,9 @@ podAnnotations: {}
 priorityClassName: ""
 # -- The node selector of the operator's pod.
 nodeSelector: {}
-# -- The tolerations of the operator's pod.
+# -- The tolerations of the operator's pod. Unless they say otherwise, it leaves a lost node after 30 seconds.
 tolerations: []
-# -- The affinity of the operator's pod.
+# -- The affinity of the operator's pod. Without `podAntiAffinity`, its pods prefer different nodes and zones.
 affinity: {}
 # -- The topology spread constraints of the operator's pod.
 topologySpreadConstraints: []

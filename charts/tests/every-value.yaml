@@ -5,6 +5,7 @@ image:
   pullPolicy: Always
   pullSecrets: [{name: registry-secret}]
 replicaCount: 4
+leaseSeconds: 47
 watchNamespaces: [first-namespace, 9991103]
 nameOverride: other-name
 fullnameOverride: other-fullname

@@ -68,6 +68,32 @@ def test_the_operator_may_act_in_the_named_namespaces_only():
     assert bound == {"ringmaster-system-ringmaster-nodes"}
 
 
+def test_by_default_the_operator_survives_its_node_and_still_fits_on_one():
+    manifests = render()
+    (deployment,) = of_kind(manifests, "Deployment")
+    pod = deployment["spec"]["template"]["spec"]
+    assert deployment["spec"]["replicas"] == 2 and not of_kind(manifests, "PodDisruptionBudget")
+    assert [toleration["tolerationSeconds"] for toleration in pod["tolerations"]] == [30, 30]
+    ((kind, terms),) = pod["affinity"]["podAntiAffinity"].items()
+    keys = [term["podAffinityTerm"]["topologyKey"] for term in terms]
+    assert kind.startswith("preferred") and keys == ["kubernetes.io/hostname", "topology.kubernetes.io/zone"]
+
+
+@pytest.mark.parametrize(
+    ("own", "added"),
+    [
+        ({"key": "pool", "operator": "Exists"}, 2),
+        ({"operator": "Exists", "effect": "NoSchedule"}, 2),
+        ({"key": "node.kubernetes.io/unreachable", "operator": "Exists", "tolerationSeconds": 5}, 1),
+        ({"operator": "Exists"}, 0),
+    ],
+)
+def test_own_tolerations_come_before_the_short_ones(own, added):
+    (deployment,) = of_kind(render("--set-json", f"tolerations={json.dumps([own])}"), "Deployment")
+    first, *rest = deployment["spec"]["template"]["spec"]["tolerations"]
+    assert (first, len(rest)) == (own, added)
+
+
 def test_whoever_edits_a_namespace_may_edit_its_caches():
     roles = of_kind(render(), "ClusterRole")
     reach = {
@@ -106,12 +132,13 @@ def test_an_upgrade_that_keeps_the_first_release_s_values_works():
     first = {"image", "watchNamespace", "crds", "serviceAccount", "log", "resources", "metrics"}
     first |= {"nodeSelector", "tolerations", "affinity", "podAnnotations"}
     later = set(yaml.safe_load((CHART / "values.yaml").read_text())) - first | {"serviceAccount.create"}
-    values = ["replicas=1", *(f"{name}=null" for name in sorted(later))]
+    values = ["replicas=2", *(f"{name}=null" for name in sorted(later))]
     manifests, fresh = render("--set", ",".join(values)), render()
     for manifest in manifests + fresh:
         if manifest["kind"] == "Deployment":
             environment = manifest["spec"]["template"]["spec"]["containers"][0]["env"]
-            environment[:] = [variable for variable in environment if variable["name"] != "RINGMASTER_LOG_FORMAT"]
+            optional = ("RINGMASTER_LOG_FORMAT", "RINGMASTER_LEASE_SECONDS")
+            environment[:] = [variable for variable in environment if variable["name"] not in optional]
     assert manifests == fresh
 
 

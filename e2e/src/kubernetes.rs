@@ -83,6 +83,36 @@ impl Kubernetes {
         Ok(pods.list(&ListParams::default().labels(selector)).await?.items)
     }
 
+    /// The operator's pod that holds the Lease. Waits until there is one.
+    pub async fn leading_operator(&self) -> Result<Pod> {
+        wait_for("an operator to lead", Duration::from_secs(60), || async {
+            let holder = "jsonpath={.items[*].spec.holderIdentity}";
+            let holder = kubectl(&["-n", OPERATOR_NAMESPACE, "get", "leases", "-o", holder]).await?;
+            let leads =
+                |pod: &Pod| is_ready(pod) && pod.metadata.name.as_ref().is_some_and(|name| holder.contains(name));
+            Ok(self.operator_pods().await?.into_iter().find(leads).ok_or(format!("the Lease names {holder:?}")))
+        })
+        .await
+    }
+
+    /// Stops the operator, or starts the chart's default number of its pods again.
+    pub async fn set_operator_running(&self, is_running: bool) -> Result<()> {
+        if !is_running {
+            return self.reduce_operator_to(0).await;
+        }
+        kubectl(&["-n", OPERATOR_NAMESPACE, "scale", "deployment", "--all", "--replicas=2"]).await?;
+        self.wait_for_operator().await
+    }
+
+    pub async fn reduce_operator_to(&self, replicas: usize) -> Result<()> {
+        kubectl(&["-n", OPERATOR_NAMESPACE, "scale", "deployment", "--all", &format!("--replicas={replicas}")]).await?;
+        wait_for("the operator's pods to stop", Duration::from_secs(120), || async {
+            let pods = self.operator_pods().await?.len();
+            Ok(if pods <= replicas { Ok(()) } else { Err(format!("it has {pods} pods")) })
+        })
+        .await
+    }
+
     /// Waits until an operator pod is Ready.
     pub async fn wait_for_operator(&self) -> Result<()> {
         wait_for("the operator", Duration::from_secs(120), || async {

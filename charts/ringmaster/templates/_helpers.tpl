@@ -61,3 +61,36 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- range $key, $value := . }}{{ $_ := set $texts $key (include "ringmaster.text" $value) }}{{ end }}
 {{- toYaml $texts }}
 {{- end }}
+
+{{/* The user's tolerations, and a short one for each taint of a lost node that they do not cover. */}}
+{{- define "ringmaster.tolerations" -}}
+{{- $all := .Values.tolerations | default list }}
+{{- range $key := list "node.kubernetes.io/not-ready" "node.kubernetes.io/unreachable" }}
+{{- $covered := false }}
+{{- range $.Values.tolerations }}
+{{- if and (eq (.key | default $key) $key) (eq (.effect | default "NoExecute") "NoExecute") }}{{ $covered = true }}{{ end }}
+{{- end }}
+{{- if not $covered }}
+{{- $all = append $all (dict "key" $key "operator" "Exists" "effect" "NoExecute" "tolerationSeconds" 30) }}
+{{- end }}
+{{- end }}
+{{- toYaml $all }}
+{{- end }}
+
+{{/*
+The user's affinity. By default the pods of one revision prefer different nodes and zones, so that they still fit on a
+single node. Spread constraints would not do: the scheduler ignores all of them on nodes without a zone.
+*/}}
+{{- define "ringmaster.affinity" -}}
+{{- $affinity := deepCopy (.Values.affinity | default dict) }}
+{{- if not (hasKey $affinity "podAntiAffinity") }}
+{{- $terms := list }}
+{{- $selector := dict "matchLabels" (include "ringmaster.selector" . | fromYaml) }}
+{{- range $key := list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
+{{- $term := dict "topologyKey" $key "labelSelector" $selector "matchLabelKeys" (list "pod-template-hash") }}
+{{- $terms = append $terms (dict "weight" 100 "podAffinityTerm" $term) }}
+{{- end }}
+{{- $_ := set $affinity "podAntiAffinity" (dict "preferredDuringSchedulingIgnoredDuringExecution" $terms) }}
+{{- end }}
+{{- toYaml $affinity }}
+{{- end }}

@@ -39,6 +39,10 @@ spec:
                   fieldPath: metadata.namespace
             - name: RINGMASTER_LEASE
               value: {{ include "ringmaster.lease" . | quote }}
+            {{- with .Values.leaseSeconds }}
+            - name: RINGMASTER_LEASE_SECONDS
+              value: {{ int . | quote }}
+            {{- end }}
             - name: RINGMASTER_OPERATOR_IMAGE
               value: {{ include "ringmaster.image" (dict "image" .Values.image.operator "context" .) | quote }}
             - name: RINGMASTER_NODE_IMAGE
@@ -76,8 +80,10 @@ spec:
             {{- $own := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true "runAsNonRoot" true }}
             {{- $_ := set $own "capabilities" (dict "drop" (list "ALL")) }}
             {{- merge (deepCopy (.Values.securityContext | default dict)) $own | toYaml | nindent 12 }}
+      tolerations: {{- include "ringmaster.tolerations" . | nindent 8 }}
+      affinity: {{- include "ringmaster.affinity" . | nindent 8 }}
       {{- /* Passed on as they are. */}}
-      {{- range $field := list "nodeSelector" "tolerations" "affinity" "topologySpreadConstraints" "priorityClassName" }}
+      {{- range $field := list "nodeSelector" "topologySpreadConstraints" "priorityClassName" }}
       {{- with index $.Values $field }}
       {{ $field }}: {{- toYaml . | nindent 8 }}
       {{- end }}

@@ -81,6 +81,10 @@ rules:
   - apiGroups: [""]
     resources: [pods/resize]
     verbs: [patch]
+  # The operator marks the pod of a lost copy as not ready, before Kubernetes notices its node.
+  - apiGroups: [""]
+    resources: [pods/status]
+    verbs: [patch]
   # The operator deletes a pod only to free its room for a spare, or when its ring is lost.
   - apiGroups: [""]
     resources: [pods]
@@ -100,7 +104,7 @@ rules:
     verbs: [get, create, patch, delete]
   - apiGroups: [policy]
     resources: [poddisruptionbudgets]
-    verbs: [get, list, watch, create, patch]
+    verbs: [get, list, watch, create, patch, delete]
   # The operator updates only the connection Secrets that it created.
   - apiGroups: [""]
     resources: [secrets]

@@ -123,9 +123,9 @@ async fn start_applications(fixture: &Fixture, pods: &mut Variant, services: &mu
 /// Finds a node without the operator that hosts a member of each cluster, and promotes those members if they are
 /// replicas.
 async fn node_with_primaries(fixture: &Fixture, pods: &Variant, services: &Variant) -> Result<String> {
-    let operators = fixture.kubernetes.operator_pods().await?;
+    let operator = fixture.kubernetes.leading_operator().await?;
     for node in fixture.kubernetes.workers().await? {
-        if operators.iter().all(|operator| node_of(operator) != Some(node.as_str()))
+        if node_of(&operator) != Some(node.as_str())
             && let (Some(one), Some(other)) = (pods.member_on(&node).await?, services.member_on(&node).await?)
         {
             tokio::try_join!(pods.cache.promote(one), services.cache.promote(other))?;

@@ -8,7 +8,7 @@ use ringmaster_e2e::cache::Cache;
 use ringmaster_e2e::fixture::{COPIES, Fixture, ROLLOUT_TIMEOUT};
 use ringmaster_e2e::prometheus::{AlertDelay, Prometheus};
 use ringmaster_e2e::run::Run;
-use ringmaster_e2e::settings::{NAMESPACE, OPERATOR_NAMESPACE};
+use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, node_tool};
 use serde_json::json;
 
@@ -116,14 +116,9 @@ fn a_missing_operator_fires_an_alert() {
     run_test("a_missing_operator_fires_an_alert", |fixture| async move {
         fixture.ensure_operator().await?;
         let prometheus = Prometheus::start(&fixture.settings, AlertDelay::Short).await?;
-        let scale = async |replicas: &str| {
-            kubectl(&["-n", OPERATOR_NAMESPACE, "scale", "deployment", "--all", &format!("--replicas={replicas}")])
-                .await
-        };
-        scale("0").await?;
+        fixture.kubernetes.set_operator_running(false).await?;
         let fired = prometheus.wait_for_alert("OperatorMissing", "", ALERT_TIMEOUT).await;
-        scale("1").await?;
-        fixture.kubernetes.wait_for_operator().await?;
+        fixture.kubernetes.set_operator_running(true).await?;
         fired
     });
 }

@@ -72,13 +72,12 @@ fn a_lost_node_loses_nothing_acknowledged() {
     run_test("a_lost_node_loses_nothing_acknowledged", |fixture| async move {
         fixture.require_node_access()?;
         fixture.ensure_preloaded().await?;
-        let operators = fixture.kubernetes.operator_pods().await?;
-        let operator_nodes: Vec<&str> = operators.iter().filter_map(node_of).collect();
+        let operator = fixture.kubernetes.leading_operator().await?;
         let ring = fixture.cache.ring().await?;
         let mut lost = None;
         for shard in ring.shards.values() {
             let node = node_of(&fixture.cache.pod(shard.primary.member).await?).unwrap_or_default().to_owned();
-            if !operator_nodes.contains(&node.as_str()) {
+            if node_of(&operator) != Some(&node) {
                 lost = Some(node);
             }
         }

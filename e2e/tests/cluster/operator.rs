@@ -126,18 +126,14 @@ fn members_of_a_deleted_cluster_exit_without_an_operator() {
         let cache = Cache::new(&fixture.kubernetes, "orphans");
         cache.apply(&json!({ "shards": 1, "copies": 2, "memory": { "max": "64Mi" } })).await?;
         cache.wait_settled(Duration::from_secs(120)).await?;
-        let scale = async |replicas: &str| {
-            kubectl(&["-n", OPERATOR_NAMESPACE, "scale", "deployment", "--all", replicas]).await.map(drop)
-        };
-        scale("--replicas=0").await?;
+        fixture.kubernetes.set_operator_running(false).await?;
         let started = Instant::now();
         // The pods must not spend their ten-minute grace period waiting for spares that no operator creates.
         let deleted = cache.delete().await;
-        scale("--replicas=1").await?;
-        deleted?;
         let after = format!("{:.1} s", started.elapsed().as_secs_f64());
-        record(&fixture.settings, "orphans", "deleted without an operator, last pod gone after", after)?;
-        fixture.kubernetes.wait_for_operator().await
+        fixture.kubernetes.set_operator_running(true).await?;
+        deleted?;
+        record(&fixture.settings, "orphans", "deleted without an operator, last pod gone after", after)
     });
 }
 

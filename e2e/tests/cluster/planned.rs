@@ -169,7 +169,7 @@ fn an_operator_killed_in_a_drain_resumes_it() {
     run_test("an_operator_killed_in_a_drain_resumes_it", |fixture| async move {
         fixture.require_node_access()?;
         fixture.ensure_preloaded().await?;
-        let operator = fixture.kubernetes.operator_pods().await?.into_iter().next().context("no operator")?;
+        let operator = fixture.kubernetes.leading_operator().await?;
         let operator_node = node_of(&operator).unwrap_or_default().to_owned();
         let node = primary_node_except(&fixture, &operator_node).await?;
         let mut run = Run::start(&fixture, &fixture.cache, "kill-operator", &[]).await?;

@@ -61,9 +61,10 @@ fn automatic_waits_fail_neither_busy_clients_nor_idle_pools() {
 
 /// Prefers a node without the operator, because rescheduling the operator would add to the measured time.
 async fn node_of_a_primary(fixture: &Fixture, cache: &Cache) -> Result<String> {
-    let (ring, pods, operators) = (cache.ring().await?, cache.pods().await?, fixture.kubernetes.operator_pods().await?);
+    let (ring, pods, operator) =
+        (cache.ring().await?, cache.pods().await?, fixture.kubernetes.leading_operator().await?);
     let nodes = ring.shards.values().filter_map(|shard| node_of(pods.get(&cache.pod_name(shard.primary.member))?));
-    let node = nodes.min_by_key(|node| operators.iter().any(|operator| node_of(operator) == Some(node)));
+    let node = nodes.min_by_key(|node| node_of(&operator) == Some(node));
     node.map(str::to_owned).context("no primary has a node")
 }
 

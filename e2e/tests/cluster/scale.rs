@@ -175,9 +175,7 @@ impl Victim {
             Self::Source => migration.from,
             Self::Target => migration.to,
             Self::RingLeader => return fixture.cache.pod(fixture.cache.ring_leader().await?).await,
-            Self::Operator => {
-                return fixture.kubernetes.operator_pods().await?.into_iter().next().context("no operator");
-            }
+            Self::Operator => return fixture.kubernetes.leading_operator().await,
         };
         let ring = fixture.cache.ring().await?;
         fixture.cache.pod(ring.shards.get(&shard).context("no such shard")?.primary.member).await

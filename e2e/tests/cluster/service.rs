@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use ringmaster_e2e::cache::Cache;
 use ringmaster_e2e::fixture::Fixture;
 use ringmaster_e2e::kubernetes::restarts_of;
-use ringmaster_e2e::settings::{NAMESPACE, OPERATOR_NAMESPACE};
+use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, wait_for};
 use serde_json::{Value, json};
 
@@ -41,13 +41,9 @@ fn new_connections_survive_a_handover_and_a_failover_without_the_operator() {
         cache.wait_settled(TIMEOUT).await?;
         let count = hand_over(&fixture, &cache).await?;
         cache.wait_settled(TIMEOUT).await?;
-        let scale = async |replicas: &str| {
-            kubectl(&["-n", OPERATOR_NAMESPACE, "scale", "deployment", "--all", replicas]).await.map(drop)
-        };
-        scale("--replicas=0").await?;
+        fixture.kubernetes.set_operator_running(false).await?;
         let after_failover = fail_over(&fixture, &cache).await;
-        scale("--replicas=1").await?;
-        fixture.kubernetes.wait_for_operator().await?;
+        fixture.kubernetes.set_operator_running(true).await?;
         ensure!(after_failover? >= count + CONNECTIONS, "the failover lost acknowledged writes");
         cache.delete().await
     });
@@ -129,11 +125,6 @@ async fn hand_over(fixture: &Fixture, cache: &Cache) -> Result<u64> {
 
 /// Freezes the primary until the Service works without it. Returns the counter.
 async fn fail_over(fixture: &Fixture, cache: &Cache) -> Result<u64> {
-    wait_for("the operator to stop", TIMEOUT, || async {
-        let pods = fixture.kubernetes.operator_pods().await?.len();
-        Ok(if pods == 0 { Ok(()) } else { Err(format!("it has {pods} pods")) })
-    })
-    .await?;
     let (primary, _) = cache.primary_and_replica(0).await?;
     let pod = cache.pod(primary).await?;
     fixture.kubernetes.signal(&fixture.settings, &pod, "STOP").await?;

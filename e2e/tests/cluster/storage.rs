@@ -269,12 +269,12 @@ async fn fill(fixture: &Fixture, cache: &Cache, spec: &Value) -> Result<()> {
 
 /// The node of a primary. Avoids the operator's node, because the operator must observe the failure.
 async fn node_of_a_primary(fixture: &Fixture, cache: &Cache) -> Result<String> {
-    let operators = fixture.kubernetes.operator_pods().await?;
+    let operator = fixture.kubernetes.leading_operator().await?;
     let mut nodes = Vec::new();
     for shard in cache.ring().await?.shards.values() {
         nodes.extend(node_of(&cache.pod(shard.primary.member).await?).map(str::to_owned));
     }
-    let is_apart = |node: &String| operators.iter().all(|pod| node_of(pod) != Some(node));
+    let is_apart = |node: &String| node_of(&operator) != Some(node);
     nodes.into_iter().find(is_apart).context("all primaries stand beside the operator")
 }
 
