@@ -91,10 +91,14 @@ spec:
                           rule: self.size() >= 1 && self.size() <= 253
                       name:
                         description: The name of a Secret in this namespace.
+                        maxLength: 253
                         type: string
                         x-kubernetes-validations:
                         - message: passwordSecret.name must name a Secret in this namespace
-                          rule: self.size() >= 1 && self.size() <= 253
+                          rule: self.size() >= 1
+                        - message: 'passwordSecret.name must be the name of a Kubernetes object: lowercase letters, digits, ''-'' and ''.'''
+                          optionalOldSelf: true
+                          rule: oldSelf.hasValue() && oldSelf.value() == self || self.matches('^([a-z0-9]([-a-z0-9.]*[a-z0-9])?)?$')
                     required:
                     - name
                     type: object
@@ -128,10 +132,14 @@ spec:
                                 rule: self.size() >= 1 && self.size() <= 253
                             name:
                               description: The name of a Secret in this namespace.
+                              maxLength: 253
                               type: string
                               x-kubernetes-validations:
                               - message: passwordSecret.name must name a Secret in this namespace
-                                rule: self.size() >= 1 && self.size() <= 253
+                                rule: self.size() >= 1
+                              - message: 'passwordSecret.name must be the name of a Kubernetes object: lowercase letters, digits, ''-'' and ''.'''
+                                optionalOldSelf: true
+                                rule: oldSelf.hasValue() && oldSelf.value() == self || self.matches('^([a-z0-9]([-a-z0-9.]*[a-z0-9])?)?$')
                           required:
                           - name
                           type: object
@@ -194,6 +202,10 @@ spec:
                       `AWS_ENDPOINT_URL`. Default: none, which requires a `pod.serviceAccountName` that is bound to an AWS IAM role.
                     maxLength: 253
                     type: string
+                    x-kubernetes-validations:
+                    - message: 'secretName must be the name of a Kubernetes object: lowercase letters, digits, ''-'' and ''.'''
+                      optionalOldSelf: true
+                      rule: oldSelf.hasValue() && oldSelf.value() == self || self.matches('^([a-z0-9]([-a-z0-9.]*[a-z0-9])?)?$')
                   to:
                     description: 'The S3 location. Each backup is stored in a folder `CLUSTER/NAME` under it. Example: `s3://bucket/path`.'
                     maxLength: 512
@@ -223,6 +235,10 @@ spec:
                   members.
                 maxProperties: 128
                 type: object
+                x-kubernetes-validations:
+                - message: 'config lists a setting that is unknown or cannot be set here: check its spelling, and use memory.max for maxmemory, memory.policy for maxmemory-policy, auth for requirepass, and storage for appendonly and save'
+                  optionalOldSelf: true
+                  rule: self.all(key, oldSelf.hasValue() && key in oldSelf.value() || key.lowerAscii() in ["acllog-max-len","active-defrag-cycle-max","active-defrag-cycle-min","active-defrag-cycle-us","active-defrag-ignore-bytes","active-defrag-max-scan-fields","active-defrag-threshold-lower","active-defrag-threshold-upper","active-expire-effort","activedefrag","activerehashing","aof-load-truncated","aof-rewrite-incremental-fsync","aof-timestamp-enabled","aof-use-rdb-preamble","appendfsync","auto-aof-rewrite-min-size","auto-aof-rewrite-percentage","availability-zone","bucket-script-time-limit","busy-reply-threshold","client-output-buffer-limit","client-query-buffer-limit","cluster-allow-pubsubshard-when-down","cluster-allow-replica-migration","cluster-blacklist-ttl","cluster-link-sendbuf-limit","cluster-manual-failover-timeout","cluster-migration-barrier","cluster-node-timeout","cluster-replica-validity-factor","cluster-slot-migration-log-max-len","cluster-slot-stats-enabled","commandlog-execution-slower-than","commandlog-large-reply-max-len","commandlog-large-request-max-len","commandlog-reply-larger-than","commandlog-request-larger-than","commandlog-slow-execution-max-len","crash-log-enabled","crash-memcheck-enabled","dual-channel-replication-enabled","extended-redis-compatibility","hash-max-listpack-entries","hash-max-listpack-value","hide-user-data-from-log","hll-sparse-max-bytes","hz","ignore-warnings","jemalloc-bg-thread","latency-monitor-threshold","latency-tracking","latency-tracking-info-percentiles","lazyfree-lazy-eviction","lazyfree-lazy-expire","lazyfree-lazy-server-del","lazyfree-lazy-user-del","lazyfree-lazy-user-flush","lfu-decay-time","lfu-log-factor","linearizable-replica-reads","list-compress-depth","list-max-listpack-size","log-format","log-timestamp-format","loglevel","max-new-connections-per-cycle","max-new-tls-connections-per-cycle","maxclients","maxmemory-clients","maxmemory-eviction-tenacity","maxmemory-samples","no-appendfsync-on-rewrite","notify-keyspace-events","oom-score-adj","oom-score-adj-values","prefetch-batch-max-size","proc-title-template","propagation-error-behavior","proto-max-bulk-len","proxy-split-transactions","rdb-del-sync-files","rdb-save-incremental-fsync","rdb-version-check","rdbcompression","repl-backlog-size","repl-backlog-ttl","repl-disable-tcp-nodelay","repl-diskless-load","repl-diskless-sync","repl-diskless-sync-delay","repl-diskless-sync-max-replicas","repl-ping-replica-period","repl-timeout","replica-ignore-disk-write-errors","replica-ignore-maxmemory","replica-lazy-flush","set-max-intset-entries","set-max-listpack-entries","set-max-listpack-value","shutdown-on-sigint","shutdown-on-sigterm","shutdown-timeout","slot-migration-max-failover-repl-bytes","stop-writes-on-bgsave-error","stream-node-max-bytes","stream-node-max-entries","tcp-keepalive","timeout","tracking-table-max-keys","zset-max-listpack-entries","zset-max-listpack-value"])
               consistency:
                 default:
                   acks: inSync
@@ -302,7 +318,12 @@ spec:
                     description: |-
                       Annotations for the Service, for example to configure a load balancer. Default: none. Example:
                       `{service.beta.kubernetes.io/aws-load-balancer-scheme: internal}`.
+                    maxProperties: 256
                     type: object
+                    x-kubernetes-validations:
+                    - message: the keys of expose.annotations must be at most 63 letters, digits, '-', '_' and '.', after an optional prefix, for example example.com/cost-center
+                      optionalOldSelf: true
+                      rule: self.all(key, oldSelf.hasValue() && key in oldSelf.value() || key.matches('^([A-Za-z0-9]([-A-Za-z0-9.]*[A-Za-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$'))
                   type:
                     default: ClusterIP
                     description: |-
@@ -356,6 +377,10 @@ spec:
                       different Secret starts a rolling update.
                     maxLength: 253
                     type: string
+                    x-kubernetes-validations:
+                    - message: 'secretName must be the name of a Kubernetes object: lowercase letters, digits, ''-'' and ''.'''
+                      optionalOldSelf: true
+                      rule: oldSelf.hasValue() && oldSelf.value() == self || self.matches('^([a-z0-9]([-a-z0-9.]*[a-z0-9])?)?$')
                   serve:
                     default: Source
                     description: |-
@@ -478,7 +503,7 @@ spec:
                   paused:
                     description: |-
                       With `true`, the operator does not add, replace or remove members, even when their node is drained. Members keep
-                      serving and still fail over. Changes to users and passwords still apply. Default: `false`.
+                      serving and still fail over, and the Services follow. Changes to users and passwords still apply. Default: `false`.
                     type: boolean
                   repairAfterSeconds:
                     default: 60
@@ -537,7 +562,12 @@ spec:
                       timeZone:
                         default: UTC
                         description: 'The IANA time zone of `from`. Default: `UTC`. Example: `Europe/Berlin`.'
+                        maxLength: 64
                         type: string
+                        x-kubernetes-validations:
+                        - message: maintenance.window.timeZone must be an IANA name such as Europe/Berlin or UTC
+                          optionalOldSelf: true
+                          rule: oldSelf.hasValue() && oldSelf.value() == self || self.contains('/') || self.lowerAscii() in ["cet","cst6cdt","cuba","eet","egypt","eire","est","est5edt","factory","gb","gb-eire","gmt","gmt+0","gmt-0","gmt0","greenwich","hongkong","hst","iceland","iran","israel","jamaica","japan","kwajalein","libya","met","mst","mst7mdt","navajo","nz","nz-chat","poland","portugal","prc","pst8pdt","roc","rok","singapore","turkey","uct","universal","utc","w-su","wet","zulu"]
                     required:
                     - from
                     - hours
@@ -580,7 +610,7 @@ spec:
                     description: |-
                       The memory for keys and values in each member, at least `16Mi`. The cluster holds `shards` times this amount.
                       The container's memory limit is higher, to leave room for buffers. Default: `1Gi`. Lowering it evicts the keys
-                      that no longer fit, so one change can reduce it by at most half.
+                      that no longer fit once the rolling update may start, so one change can reduce it by at most half.
                     maxLength: 32
                     x-kubernetes-int-or-string: true
                     x-kubernetes-validations:
@@ -763,7 +793,12 @@ spec:
                     additionalProperties:
                       type: string
                     description: 'Members run only on nodes that have these labels. Default: none. Example: `{pool: cache}`.'
+                    maxProperties: 256
                     type: object
+                    x-kubernetes-validations:
+                    - message: the keys of placement.nodeSelector must be at most 63 letters, digits, '-', '_' and '.', after an optional prefix, for example example.com/cost-center
+                      optionalOldSelf: true
+                      rule: self.all(key, oldSelf.hasValue() && key in oldSelf.value() || key.matches('^([A-Za-z0-9]([-A-Za-z0-9.]*[A-Za-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$'))
                   spread:
                     default: topology.kubernetes.io/zone
                     description: |-
@@ -806,7 +841,12 @@ spec:
                     additionalProperties:
                       type: string
                     description: 'Extra annotations for the members'' pods. Default: none. Example: `{sidecar.istio.io/inject: "false"}`.'
+                    maxProperties: 256
                     type: object
+                    x-kubernetes-validations:
+                    - message: the keys of pod.annotations must be at most 63 letters, digits, '-', '_' and '.', after an optional prefix, for example example.com/cost-center
+                      optionalOldSelf: true
+                      rule: self.all(key, oldSelf.hasValue() && key in oldSelf.value() || key.matches('^([A-Za-z0-9]([-A-Za-z0-9.]*[A-Za-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$'))
                   env:
                     description: |-
                       Extra environment variables for the member's container, in the same form as a container's `env`. Default: none.
@@ -829,12 +869,20 @@ spec:
                     x-kubernetes-validations:
                     - message: pod.labels must not start with ringmaster.dev/ or app.kubernetes.io/, because the operator selects members by those labels
                       rule: self.all(label, !label.startsWith('ringmaster.dev/') && !label.startsWith('app.kubernetes.io/'))
+                    - message: the keys of pod.labels must be at most 63 letters, digits, '-', '_' and '.', after an optional prefix, for example example.com/cost-center
+                      optionalOldSelf: true
+                      rule: self.all(key, oldSelf.hasValue() && key in oldSelf.value() || key.matches('^([A-Za-z0-9]([-A-Za-z0-9.]*[A-Za-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$'))
                   priorityClassName:
                     description: |-
                       The PriorityClass of the members' pods, which lets them preempt pods of lower priority when nodes are full.
                       While it changes, a new member is created only where it fits without preemption. Default: the Kubernetes
                       cluster's default priority.
+                    maxLength: 253
                     type: string
+                    x-kubernetes-validations:
+                    - message: 'pod.priorityClassName must be the name of a Kubernetes object: lowercase letters, digits, ''-'' and ''.'''
+                      optionalOldSelf: true
+                      rule: oldSelf.hasValue() && oldSelf.value() == self || self.matches('^([a-z0-9]([-a-z0-9.]*[a-z0-9])?)?$')
                   securityContext:
                     description: |-
                       Fields of the pods' `securityContext`, also for backup and restore Jobs. Default: `runAsNonRoot` and the
@@ -847,7 +895,12 @@ spec:
                     description: |-
                       The ServiceAccount of the members' pods, for admission policies and registry credentials. Members do not call
                       the Kubernetes API, so its token is not mounted. Default: the namespace's `default` ServiceAccount.
+                    maxLength: 253
                     type: string
+                    x-kubernetes-validations:
+                    - message: 'pod.serviceAccountName must be the name of a Kubernetes object: lowercase letters, digits, ''-'' and ''.'''
+                      optionalOldSelf: true
+                      rule: oldSelf.hasValue() && oldSelf.value() == self || self.matches('^([a-z0-9]([-a-z0-9.]*[a-z0-9])?)?$')
                   sidecars:
                     description: |-
                       Extra containers, in the same form as a pod's `containers`. They start before the member and stop after it.
@@ -933,6 +986,10 @@ spec:
                       server. Default: `backup.secretName` for S3, otherwise none.
                     maxLength: 253
                     type: string
+                    x-kubernetes-validations:
+                    - message: 'secretName must be the name of a Kubernetes object: lowercase letters, digits, ''-'' and ''.'''
+                      optionalOldSelf: true
+                      rule: oldSelf.hasValue() && oldSelf.value() == self || self.matches('^([a-z0-9]([-a-z0-9.]*[a-z0-9])?)?$')
                   skipKeys:
                     description: |-
                       Glob patterns of keys that are left out of RDB files or of a server's data. It cannot be used with a backup.
@@ -978,14 +1035,24 @@ spec:
                     description: |-
                       Annotations for the Service that has the cluster's name. Default: none. Example:
                       `{service.kubernetes.io/topology-mode: Auto}`.
+                    maxProperties: 256
                     type: object
+                    x-kubernetes-validations:
+                    - message: the keys of service.annotations must be at most 63 letters, digits, '-', '_' and '.', after an optional prefix, for example example.com/cost-center
+                      optionalOldSelf: true
+                      rule: self.all(key, oldSelf.hasValue() && key in oldSelf.value() || key.matches('^([A-Za-z0-9]([-A-Za-z0-9.]*[A-Za-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$'))
                   memberAnnotations:
                     additionalProperties:
                       type: string
                     description: |-
                       Annotations for the Services that lead to individual members: `NAME-members` and the stable addresses. Default:
                       none.
+                    maxProperties: 256
                     type: object
+                    x-kubernetes-validations:
+                    - message: the keys of service.memberAnnotations must be at most 63 letters, digits, '-', '_' and '.', after an optional prefix, for example example.com/cost-center
+                      optionalOldSelf: true
+                      rule: self.all(key, oldSelf.hasValue() && key in oldSelf.value() || key.matches('^([A-Za-z0-9]([-A-Za-z0-9.]*[A-Za-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$'))
                   trafficDistribution:
                     description: |-
                       Makes the Services of the cluster and of its buckets prefer members close to the client, so that most reads stay
@@ -1157,10 +1224,14 @@ spec:
                         description: |-
                           A Secret in this namespace whose `ca.crt` holds one or more CAs that issue client certificates. Members reload
                           it without restarting.
+                        maxLength: 253
                         type: string
                         x-kubernetes-validations:
                         - message: tls.clientCertificates.caSecretName must name a Secret in this namespace with ca.crt
-                          rule: self.size() >= 1 && self.size() <= 253
+                          rule: self.size() >= 1
+                        - message: 'tls.clientCertificates.caSecretName must be the name of a Kubernetes object: lowercase letters, digits, ''-'' and ''.'''
+                          optionalOldSelf: true
+                          rule: oldSelf.hasValue() && oldSelf.value() == self || self.matches('^([a-z0-9]([-a-z0-9.]*[a-z0-9])?)?$')
                       mode:
                         default: Required
                         description: |-
@@ -1198,10 +1269,14 @@ spec:
                       A Secret in this namespace with `tls.crt` and `tls.key`, such as one that cert-manager issues. Members reload a
                       renewed certificate without restarting. The certificate must cover `*.NAME-members.NAMESPACE.svc` and the
                       Service name that clients first connect to. Referencing a different Secret starts a rolling update.
+                    maxLength: 253
                     type: string
                     x-kubernetes-validations:
                     - message: tls.secretName must name a Secret in this namespace with tls.crt and tls.key
-                      rule: self.size() >= 1 && self.size() <= 253
+                      rule: self.size() >= 1
+                    - message: 'tls.secretName must be the name of a Kubernetes object: lowercase letters, digits, ''-'' and ''.'''
+                      optionalOldSelf: true
+                      rule: oldSelf.hasValue() && oldSelf.value() == self || self.matches('^([a-z0-9]([-a-z0-9.]*[a-z0-9])?)?$')
                 required:
                 - secretName
                 type: object
@@ -1820,7 +1895,7 @@ spec:
         x-kubernetes-validations:
         - message: metadata.name must be at most 40 lowercase letters, digits and '-', start with a letter and not end with '-', because Services and pods are named after it
           rule: self.metadata.name.size() <= 40 && self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
-        - message: 'memory.max cannot be reduced by more than half in one change, because keys that no longer fit are evicted immediately: reduce it in steps'
+        - message: 'memory.max cannot be reduced by more than half in one change, because keys that no longer fit are evicted: reduce it in steps'
           rule: '!has(self.spec.memory) || !has(oldSelf.spec.memory) || !isQuantity(string(self.spec.memory.max)) || !isQuantity(string(oldSelf.spec.memory.max)) || quantity(string(self.spec.memory.max)).add(quantity(string(self.spec.memory.max))).compareTo(quantity(string(oldSelf.spec.memory.max))) >= 0 || has(self.status) && has(self.status.memory) && isQuantity(self.status.memory) && quantity(string(self.spec.memory.max)).compareTo(quantity(self.status.memory)) >= 0'
         - message: shards times copies must be at most 400
           rule: self.spec.shards * self.spec.copies <= 400

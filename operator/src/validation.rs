@@ -29,6 +29,18 @@ pub(crate) fn validate_acl_and_config(_: &CacheCluster) -> Vec<SpecProblem> {
 mod tests {
     use super::*;
 
+    /// `RINGMASTER_RECORD=1` writes the file. Run `just generate` afterwards.
+    #[test]
+    fn the_crd_knows_the_settings_that_members_accept() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/plan/src/crd/setting_names.txt");
+        let names: std::collections::BTreeSet<_> = ringmaster_node::serve::setting_names().collect();
+        let text: String = names.iter().map(|name| format!("{name}\n")).collect();
+        if std::env::var_os("RINGMASTER_RECORD").is_some() {
+            std::fs::write(path, &text).unwrap();
+        }
+        assert_eq!(std::fs::read_to_string(path).unwrap(), text);
+    }
+
     #[test]
     fn invalid_rules_are_explained_without_a_password() {
         for (rules, why) in [

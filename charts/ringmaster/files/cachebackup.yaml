@@ -74,6 +74,10 @@ spec:
                   cluster's `backup.secretName`.
                 maxLength: 253
                 type: string
+                x-kubernetes-validations:
+                - message: 'secretName must be the name of a Kubernetes object: lowercase letters, digits, ''-'' and ''.'''
+                  optionalOldSelf: true
+                  rule: oldSelf.hasValue() && oldSelf.value() == self || self.matches('^([a-z0-9]([-a-z0-9.]*[a-z0-9])?)?$')
               to:
                 description: |-
                   The S3 location. The backup is stored in the folder `CLUSTER/NAME` under it. Default: the cluster's `backup.to`.

@@ -21,7 +21,9 @@ fn a_wrong_spec_is_refused_with_a_message_that_explains_the_fix() {
         let secret = json!({ "name": "shop-cache" });
         let default_off = json!({ "name": "default", "rules": "off" });
         let with_users = |users: Value| json!({ "shards": 3, "copies": 2, "auth": { "users": users } });
-        let wrong: [(&str, Value, &str); 17] = [
+        let with = |field: &str, value: Value| json!({ "shards": 3, "copies": 2, field: value });
+        let window = |zone: &str| json!({ "window": { "from": "02:00", "hours": 4, "timeZone": zone } });
+        let wrong: [(&str, Value, &str); 26] = [
             ("w", json!({ "shards": 0, "copies": 2 }), "shards must be between 1 and 200"),
             ("w", json!({ "shards": 3, "copies": 0 }), "copies must be between 1 and 5"),
             ("w", json!({ "shards": 3, "copies": 9 }), "copies must be between 1 and 5"),
@@ -70,6 +72,15 @@ fn a_wrong_spec_is_refused_with_a_message_that_explains_the_fix() {
                 json!({ "shards": 3, "copies": 2, "maintenance": { "window": { "from": "2 am", "hours": 4 } } }),
                 "maintenance.window.from must be a time",
             ),
+            ("w", with("pod", json!({ "labels": { "a b": "x" } })), "the keys of pod.labels must be"),
+            ("w", with("service", json!({ "annotations": { "a b": "x" } })), "the keys of service.annotations"),
+            ("w", with("placement", json!({ "nodeSelector": { "a b": "x" } })), "the keys of placement.nodeSelector"),
+            ("w", with("pod", json!({ "priorityClassName": "No_Such" })), "pod.priorityClassName must be the name"),
+            ("w", with("auth", json!({ "passwordSecret": { "name": "Bad Name" } })), "passwordSecret.name must be"),
+            ("w", with("config", json!({ "timeoutt": "5" })), "config lists a setting that is unknown"),
+            ("w", with("config", json!({ "maxmemory-policy": "noeviction" })), "memory.policy for maxmemory-policy"),
+            ("w", with("maintenance", window("CEST")), "timeZone must be an IANA name"),
+            ("w", with("maintenance", window("Berlin")), "timeZone must be an IANA name"),
             (
                 "a-name-that-is-much-too-long-for-the-services-and-pods-that-follow-from-it",
                 json!({ "shards": 3, "copies": 2 }),
@@ -89,12 +100,12 @@ fn a_wrong_spec_is_refused_with_a_message_that_explains_the_fix() {
                 "copies": 2,
                 "memory": { "max": 268_435_456 },
                 "resources": { "requests": { "cpu": 0.5 }, "limits": { "cpu": 2 } },
-                "pod": { "labels": { "team": "shop" }, "priorityClassName": "high", "serviceAccountName": "cache" },
+                "pod": { "labels": { "example.com/Team_1": "shop" }, "priorityClassName": "high", "serviceAccountName": "cache" },
                 "maintenance": { "paused": true, "window": { "days": ["Sat"], "from": "02:00", "hours": 4 } },
                 "auth": {
                     "users": [default_off, { "name": "shop", "rules": "~shop:* +@all -@dangerous", "passwordSecret": secret }],
                 },
-                "config": { "notify-keyspace-events": "Ex", "timeout": 300 },
+                "config": { "notify-keyspace-events": "Ex", "Timeout": 300 },
             },
         });
         run_with_input("kubectl", &["apply", "--dry-run=server", "-f", "-"], &valid.to_string()).await?;

@@ -18,6 +18,7 @@ mod follow;
 mod maintenance;
 mod network;
 mod pod;
+mod rules;
 mod status;
 mod storage;
 mod tls;
@@ -87,7 +88,7 @@ const LESS_MEMORY: &str = "!has(self.spec.memory) || !has(oldSelf.spec.memory) \
     validation = Rule::new("self.metadata.name.size() <= 40 && self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')")
         .message("metadata.name must be at most 40 lowercase letters, digits and '-', start with a letter and not end with '-', because Services and pods are named after it"),
     validation = Rule::new(LESS_MEMORY)
-        .message("memory.max cannot be reduced by more than half in one change, because keys that no longer fit are evicted immediately: reduce it in steps"),
+        .message("memory.max cannot be reduced by more than half in one change, because keys that no longer fit are evicted: reduce it in steps"),
     validation = Rule::new("self.spec.shards * self.spec.copies <= 400")
         .message("shards times copies must be at most 400"),
     validation = Rule::new(follow::REMOVED_AFTER_CUT_OVER)
@@ -277,7 +278,7 @@ fn cels<const COUNT: usize>(rules: [(&str, &str); COUNT]) -> serde_json::Value {
 pub struct Memory {
     /// The memory for keys and values in each member, at least `16Mi`. The cluster holds `shards` times this amount.
     /// The container's memory limit is higher, to leave room for buffers. Default: `1Gi`. Lowering it evicts the keys
-    /// that no longer fit, so one change can reduce it by at most half.
+    /// that no longer fit once the rolling update may start, so one change can reduce it by at most half.
     #[schemars(extend("x-kubernetes-validations" = cels([
         ("string(self).size() <= 32 && isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('16Mi')) >= 0", "memory.max must be a quantity of at least 16Mi, in units such as Mi or Gi, for example 1Gi"),
     ])))]
@@ -434,6 +435,7 @@ pub struct PlacementRules {
     pub spread: String,
     /// Members run only on nodes that have these labels. Default: none. Example: `{pool: cache}`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("maxProperties" = rules::KEYS_MAX, "x-kubernetes-validations" = [rules::keys("placement.nodeSelector")]))]
     pub node_selector: BTreeMap<String, String>,
     /// The taints that members tolerate. Default: none. Example: `[{key: pool, value: cache, effect: NoSchedule}]`.
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -346,6 +346,12 @@ impl Change {
     }
 }
 
+/// The names that a `CacheCluster` may list in its `config`.
+pub fn setting_names() -> impl Iterator<Item = &'static str> {
+    let with_effect = LIVE.iter().map(|live| live.name).chain(SETTINGS.iter().map(|setting| setting.name));
+    with_effect.chain(WITHOUT_EFFECT.iter().map(|(name, ..)| *name))
+}
+
 /// Validates a setting of a `CacheCluster`, and returns the problem if there is one.
 #[must_use]
 pub fn setting_problem(name: &str, value: &str) -> Option<String> {

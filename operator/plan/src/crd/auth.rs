@@ -6,7 +6,7 @@ use kube::ResourceExt;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
 
-use super::{CacheCluster, cel, cels};
+use super::{CacheCluster, cel, cels, rules};
 
 /// Client authentication.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,7 +115,7 @@ fn users(generator: &mut SchemaGenerator) -> Schema {
 #[serde(rename_all = "camelCase")]
 pub struct SecretKey {
     /// The name of a Secret in this namespace.
-    #[schemars(extend("x-kubernetes-validations" = cel("self.size() >= 1 && self.size() <= 253", "passwordSecret.name must name a Secret in this namespace")))]
+    #[schemars(extend("maxLength" = 253, "x-kubernetes-validations" = [{"rule": "self.size() >= 1", "message": "passwordSecret.name must name a Secret in this namespace"}, rules::object_name("passwordSecret.name")]))]
     pub name: String,
     /// The key in the Secret. Default: `password`.
     #[serde(default = "password_key")]

@@ -51,7 +51,7 @@ pub struct CacheBackupSpec {
     /// The Secret with the S3 credentials, in the same form as for the cluster's `backup.secretName`. Default: the
     /// cluster's `backup.secretName`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    #[schemars(extend("maxLength" = 253))]
+    #[schemars(extend("maxLength" = 253, "x-kubernetes-validations" = [super::rules::object_name("secretName")]))]
     pub secret_name: String,
     /// The backup fails if it has not finished this many seconds after its creation, from 10 to 86400. Default: the
     /// cluster's `backup.deadlineSeconds`, or `3600`.
@@ -126,7 +126,7 @@ pub struct BackupSettings {
     /// A Secret in this namespace with `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`, and optionally `AWS_REGION` and
     /// `AWS_ENDPOINT_URL`. Default: none, which requires a `pod.serviceAccountName` that is bound to an AWS IAM role.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    #[schemars(extend("maxLength" = 253))]
+    #[schemars(extend("maxLength" = 253, "x-kubernetes-validations" = [super::rules::object_name("secretName")]))]
     pub secret_name: String,
     /// The backup schedule, as a five-field cron expression in UTC. Default: none, so a backup is taken only when you
     /// create a CacheBackup. Example: `0 3 * * *`.
@@ -160,7 +160,7 @@ pub struct RestoreFrom {
     /// The Secret with the credentials, in the form of `backup.secretName` for S3 and of `follow.secretName` for a
     /// server. Default: `backup.secretName` for S3, otherwise none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    #[schemars(extend("maxLength" = 253))]
+    #[schemars(extend("maxLength" = 253, "x-kubernetes-validations" = [super::rules::object_name("secretName")]))]
     pub secret_name: String,
     /// Maps each CacheBucket in the backup to the CacheBucket of this cluster that receives its keys. `""` skips a
     /// bucket. Default: the bucket of the same name; the restore waits until it exists. Example: `{shop: shop-copy,

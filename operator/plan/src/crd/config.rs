@@ -6,11 +6,12 @@ use schemars::{Schema, SchemaGenerator, json_schema};
 const SETTINGS_MAX: usize = 128;
 const VALUE_LENGTH_MAX: usize = 1_024;
 
-/// The schema does not list the valid names. The operator checks them with the members' own code.
+/// The operator checks the values with the members' own code.
 pub(super) fn settings(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "object",
         "additionalProperties": { "x-kubernetes-int-or-string": true, "maxLength": VALUE_LENGTH_MAX },
         "maxProperties": SETTINGS_MAX,
+        "x-kubernetes-validations": [super::rules::setting_names()],
     })
 }

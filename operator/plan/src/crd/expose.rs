@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::rules;
+
 /// The Service for the proxy port, where the whole cluster looks like a single server.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -15,6 +17,7 @@ pub struct Expose {
     /// Annotations for the Service, for example to configure a load balancer. Default: none. Example:
     /// `{service.beta.kubernetes.io/aws-load-balancer-scheme: internal}`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("maxProperties" = rules::KEYS_MAX, "x-kubernetes-validations" = [rules::keys("expose.annotations")]))]
     pub annotations: BTreeMap<String, String>,
 }
 

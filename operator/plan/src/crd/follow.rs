@@ -31,7 +31,7 @@ pub struct Follow {
     /// `sentinel-username`, `sentinel-password`, `ca.crt`, `tls.crt` and `tls.key`. Default: none. Referencing a
     /// different Secret starts a rolling update.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    #[schemars(extend("maxLength" = 253))]
+    #[schemars(extend("maxLength" = 253, "x-kubernetes-validations" = [super::rules::object_name("secretName")]))]
     pub secret_name: String,
     /// Who executes requests. `Source`: members forward them to the source. `Here`: the cluster cuts over as soon as it
     /// safely can. It can be set back to `Source` only until the cut-over has happened. Default: `Source`.

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Amount, cel};
+use super::{Amount, cel, rules};
 
 /// How and when the operator replaces members.
 #[derive(JsonSchema, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +47,7 @@ pub struct Maintenance {
     #[serde(skip_serializing_if = "is_default_canary")]
     pub canary_seconds: i32,
     /// With `true`, the operator does not add, replace or remove members, even when their node is drained. Members keep
-    /// serving and still fail over. Changes to users and passwords still apply. Default: `false`.
+    /// serving and still fail over, and the Services follow. Changes to users and passwords still apply. Default: `false`.
     #[serde(skip_serializing_if = "is_false")]
     pub paused: bool,
     /// The maintenance window. Rolling updates and other replacements that are not urgent start only inside it. Drains
@@ -127,6 +127,7 @@ pub struct Window {
     pub hours: i32,
     /// The IANA time zone of `from`. Default: `UTC`. Example: `Europe/Berlin`.
     #[serde(default = "utc")]
+    #[schemars(extend("maxLength" = 64, "x-kubernetes-validations" = [rules::time_zone()]))]
     pub time_zone: String,
 }
 

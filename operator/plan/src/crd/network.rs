@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Embedded;
+use super::{Embedded, rules};
 
 /// Extra settings for the cluster's Services.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,10 +14,12 @@ pub struct ServiceSettings {
     /// Annotations for the Service that has the cluster's name. Default: none. Example:
     /// `{service.kubernetes.io/topology-mode: Auto}`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("maxProperties" = rules::KEYS_MAX, "x-kubernetes-validations" = [rules::keys("service.annotations")]))]
     pub annotations: BTreeMap<String, String>,
     /// Annotations for the Services that lead to individual members: `NAME-members` and the stable addresses. Default:
     /// none.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("maxProperties" = rules::KEYS_MAX, "x-kubernetes-validations" = [rules::keys("service.memberAnnotations")]))]
     pub member_annotations: BTreeMap<String, String>,
     /// Makes the Services of the cluster and of its buckets prefer members close to the client, so that most reads stay
     /// in the client's zone. `PreferSameZone` and `PreferSameNode` need Kubernetes 1.34. Default: no preference.

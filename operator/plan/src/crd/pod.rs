@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
-use super::{Embedded, cel};
+use super::{Embedded, rules};
 
 /// Extra settings for the members' pods.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,15 +18,18 @@ pub struct PodSettings {
     pub labels: BTreeMap<String, String>,
     /// Extra annotations for the members' pods. Default: none. Example: `{sidecar.istio.io/inject: "false"}`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("maxProperties" = rules::KEYS_MAX, "x-kubernetes-validations" = [rules::keys("pod.annotations")]))]
     pub annotations: BTreeMap<String, String>,
     /// The PriorityClass of the members' pods, which lets them preempt pods of lower priority when nodes are full.
     /// While it changes, a new member is created only where it fits without preemption. Default: the Kubernetes
     /// cluster's default priority.
     #[serde(skip_serializing_if = "String::is_empty")]
+    #[schemars(extend("maxLength" = 253, "x-kubernetes-validations" = [rules::object_name("pod.priorityClassName")]))]
     pub priority_class_name: String,
     /// The ServiceAccount of the members' pods, for admission policies and registry credentials. Members do not call
     /// the Kubernetes API, so its token is not mounted. Default: the namespace's `default` ServiceAccount.
     #[serde(skip_serializing_if = "String::is_empty")]
+    #[schemars(extend("maxLength" = 253, "x-kubernetes-validations" = [rules::object_name("pod.serviceAccountName")]))]
     pub service_account_name: String,
     /// Extra containers, in the same form as a pod's `containers`. They start before the member and stop after it.
     /// Default: none. Example: `[{name: agent, image: registry.example/agent:1}]`.
@@ -69,9 +72,12 @@ fn labels(_: &mut SchemaGenerator) -> Schema {
             "pattern": "^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$",
         },
         "maxProperties": 64,
-        "x-kubernetes-validations": cel(
-            &format!("self.all(label, {first} && {second})"),
-            "pod.labels must not start with ringmaster.dev/ or app.kubernetes.io/, because the operator selects members by those labels",
-        ),
+        "x-kubernetes-validations": [
+            {
+                "rule": format!("self.all(label, {first} && {second})"),
+                "message": "pod.labels must not start with ringmaster.dev/ or app.kubernetes.io/, because the operator selects members by those labels",
+            },
+            rules::keys("pod.labels"),
+        ],
     })
 }

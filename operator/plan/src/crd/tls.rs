@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::cel;
+use super::{cel, rules};
 
 /// TLS for client connections, on the same port as plaintext.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,7 +13,7 @@ pub struct Tls {
     /// A Secret in this namespace with `tls.crt` and `tls.key`, such as one that cert-manager issues. Members reload a
     /// renewed certificate without restarting. The certificate must cover `*.NAME-members.NAMESPACE.svc` and the
     /// Service name that clients first connect to. Referencing a different Secret starts a rolling update.
-    #[schemars(extend("x-kubernetes-validations" = cel("self.size() >= 1 && self.size() <= 253", "tls.secretName must name a Secret in this namespace with tls.crt and tls.key")))]
+    #[schemars(extend("maxLength" = 253, "x-kubernetes-validations" = [{"rule": "self.size() >= 1", "message": "tls.secretName must name a Secret in this namespace with tls.crt and tls.key"}, rules::object_name("tls.secretName")]))]
     pub secret_name: String,
     /// `Required`: new connections without TLS are rejected, while existing ones stay open. `Optional`: clients may
     /// connect with or without TLS. Default: `Required`. Changes apply without replacing members.
@@ -31,7 +31,7 @@ pub struct Tls {
 pub struct ClientCertificates {
     /// A Secret in this namespace whose `ca.crt` holds one or more CAs that issue client certificates. Members reload
     /// it without restarting.
-    #[schemars(extend("x-kubernetes-validations" = cel("self.size() >= 1 && self.size() <= 253", "tls.clientCertificates.caSecretName must name a Secret in this namespace with ca.crt")))]
+    #[schemars(extend("maxLength" = 253, "x-kubernetes-validations" = [{"rule": "self.size() >= 1", "message": "tls.clientCertificates.caSecretName must name a Secret in this namespace with ca.crt"}, rules::object_name("tls.clientCertificates.caSecretName")]))]
     pub ca_secret_name: String,
     /// `Required`: clients without a certificate are rejected. `Optional`: they are accepted. An invalid certificate is
     /// always rejected. Default: `Required`.
