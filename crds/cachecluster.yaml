@@ -1318,6 +1318,9 @@ spec:
             description: The most recently observed state of the cache cluster.
             nullable: true
             properties:
+              acceptedSpec:
+                description: Internal. The last spec that was accepted, as JSON. Repairs and drains continue from it while `spec` is refused.
+                type: string
               binding:
                 description: The connection Secret, with `host`, `port`, `uri` and, if clients need them, `username` and `password`.
                 nullable: true
@@ -1630,9 +1633,14 @@ spec:
                       format: date-time
                       nullable: true
                       type: string
+                    creatingSince:
+                      description: Internal. When the operator first tried to create the member's StatefulSet, while it does not exist.
+                      format: date-time
+                      nullable: true
+                      type: string
                     failedTemplate:
                       description: |-
-                        A hash of the spec with which the member's last spare failed to start. The next spare is created from a
+                        Internal. A hash of the spec with which the member's last spare failed to start. The next spare is created from a
                         different spec.
                       type: string
                     lag:
@@ -1649,13 +1657,13 @@ spec:
                       description: The node that the member's pod runs on.
                       type: string
                     placementTried:
-                      description: When the operator last looked for a better node and found none. It tries again after ten minutes.
+                      description: Internal. When the operator last looked for a better node and found none. It tries again after ten minutes.
                       format: date-time
                       nullable: true
                       type: string
                     received:
                       description: |-
-                        A sync progress counter that grows with each write and each MiB received. For a witness, the ring version that
+                        Internal. A sync progress counter that grows with each write and each MiB received. For a witness, the ring version that
                         it knows. -1 means that the member responds but knows no ring. -2 means that it is loading from disk or writing
                         all of its data to disk.
                       format: int64
@@ -1663,7 +1671,7 @@ spec:
                       type: integer
                     resizingSince:
                       description: |-
-                        When an in-place resize of the member's memory or volumes was requested. If it has not taken effect after 30
+                        Internal. When an in-place resize of the member's memory or volumes was requested. If it has not taken effect after 30
                         seconds, the member is replaced. A volume that has started to expand gets ten minutes.
                       format: date-time
                       nullable: true
@@ -1687,15 +1695,15 @@ spec:
                       nullable: true
                       type: integer
                     silentSince:
-                      description: When the member stopped responding to the operator although its pod is running.
+                      description: Internal. When the member stopped responding to the operator although its pod is running.
                       format: date-time
                       nullable: true
                       type: string
                     spareLostOn:
-                      description: The node on which the member's last spare was lost or failed to start. The next spare prefers other nodes.
+                      description: Internal. The node on which the member's last spare was lost or failed to start. The next spare prefers other nodes.
                       type: string
                     stalledSince:
-                      description: When `received` stopped growing although the member is still syncing.
+                      description: Internal. When `received` stopped growing although the member is still syncing.
                       format: date-time
                       nullable: true
                       type: string
@@ -1792,7 +1800,7 @@ spec:
                 type: array
               ringEpoch:
                 description: |-
-                  The newest ring version that the operator has seen in this generation. After a loss of quorum, it shows whether
+                  Internal. The newest ring version that the operator has seen in this generation. After a loss of quorum, it shows whether
                   the surviving members missed a change.
                 format: int64
                 nullable: true
@@ -1831,7 +1839,7 @@ spec:
                     type: integer
                 type: object
               stalls:
-                description: The slot migrations that are stalled or were abandoned because the target shard is full.
+                description: Internal. The slot migrations that are stalled or were abandoned because the target shard is full.
                 items:
                   description: |-
                     A slot migration whose target shard is full. An abandoned migration is retried only when the target has room for

@@ -100,7 +100,7 @@ async fn client() -> anyhow::Result<Client> {
 }
 
 fn with_timeouts(mut config: Config) -> Config {
-    // A failed reconciliation is repeated within two seconds, and the client's own retries would only delay it.
+    // A failed reconciliation is repeated, and the client's own retries would only delay it.
     config.default_retry = false;
     // Watches end by themselves within five minutes, so a longer silence means a dead connection.
     config.read_timeout = Some(std::time::Duration::from_secs(300));

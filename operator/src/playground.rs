@@ -31,7 +31,7 @@ use ringmaster_client::signals::bind_to_parent;
 use ringmaster_client::top::{KeyNames, TopOptions};
 use ringmaster_controller::metrics::{self, Metrics};
 use ringmaster_plan::crd::Compression;
-use ringmaster_plan::{Step, Timestamp, counted, plan};
+use ringmaster_plan::{Step, Timestamp, accepted, counted, plan};
 
 use control::Request;
 use migration::{ImportOptions, RunningPlayground};
@@ -122,6 +122,9 @@ enum Command {
         #[arg(value_parser = ["Zstd", "None"], ignore_case = true)]
         compression: String,
     },
+    /// Set a maintenance window that is always open, in this time zone. The chaos test gives one that does not exist.
+    #[command(hide = true)]
+    TimeZone { name: String },
     /// Kill all members at once with SIGKILL. They restart and, with `spec.storage`, load their data from disk.
     PowerCut,
     /// Recover from the surviving copies after a majority of the ring's voters was lost with their disks.
@@ -159,6 +162,7 @@ pub(crate) fn run(options: Playground) -> anyhow::Result<()> {
         Some(Command::Uncordon { node }) => Request::Uncordon(node),
         Some(Command::Scale { shards }) => Request::Scale(shards),
         Some(Command::Compression { compression }) => Request::Compress(compression.eq_ignore_ascii_case("zstd")),
+        Some(Command::TimeZone { name }) => Request::TimeZone(name),
         Some(Command::Recover(consent)) => Request::Recover(consent),
         Some(Command::PowerCut) => Request::PowerCut,
         Some(Command::Backup(options)) => return runtime.block_on(backups::take(options)),
@@ -221,6 +225,7 @@ async fn play(Playground { file, import, tls, port, metrics, command: _ }: Playg
     let mut outcome = job.mount_secret(&world);
     while outcome.is_ok() {
         let mut observed = world.observe().await;
+        accepted::fall_back(&mut observed, None);
         backups.observe(&mut observed);
         outcome = job.reconcile(&mut observed, &world, &mut display).await;
         let now = Timestamp::now();
@@ -296,6 +301,10 @@ async fn answer(
         Request::Compress(is_on) => {
             world.set_compression(if *is_on { Compression::Zstd } else { Compression::None });
             Ok(format!("Switching compression {}.\n", if *is_on { "on" } else { "off" }))
+        }
+        Request::TimeZone(name) => {
+            world.set_time_zone(name);
+            Ok(String::new())
         }
         Request::PowerCut => {
             let message = world.cut_power().await;

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::{Stream, StreamExt};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::{Method, Request, Response, StatusCode};
@@ -22,7 +22,7 @@ use kube::ResourceExt;
 use ringmaster_plan::names::HTTP_PORT;
 use ringmaster_ring::{
     BridgeReport, Command, Feature, FeatureLevel, Formation, Generation, MemberId, MemberStatus, ProposalFailure,
-    ProposalSuccess, Rejection, Ring, RingEpoch, Succession,
+    ProposalSuccess, Rejection, Ring, RingEpoch, STATUS_WAIT, Succession,
 };
 use ringmaster_tls::TlsFailure;
 use serde::Serialize;
@@ -42,7 +42,7 @@ pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const API_PROXY_EXTRA_TIMEOUT: Duration = Duration::from_secs(4);
 const STATUS_PATH: &str = "/v1/status";
 /// How many members are queried concurrently.
-const CONCURRENT_REQUESTS: usize = 32;
+pub const CONCURRENT_REQUESTS: usize = 32;
 
 /// A member's HTTP endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -164,10 +164,18 @@ impl Members {
 
     /// Queries all members concurrently. Members that do not respond are missing from the result.
     pub async fn statuses(&self, endpoints: &BTreeMap<MemberId, Endpoint>) -> BTreeMap<MemberId, MemberStatus> {
+        self.stream_statuses(endpoints).collect().await
+    }
+
+    /// Like [`Self::statuses`], in the order of the responses.
+    pub fn stream_statuses(
+        &self,
+        endpoints: &BTreeMap<MemberId, Endpoint>,
+    ) -> impl Stream<Item = (MemberId, MemberStatus)> {
         // Each request owns its arguments, because the compiler cannot prove that borrowed ones outlive the stream.
         let targets: Vec<(MemberId, Endpoint)> = endpoints.iter().map(|(id, at)| (*id, at.clone())).collect();
         let answers = futures::stream::iter(targets).map(|(id, endpoint)| self.status(id, endpoint));
-        answers.buffer_unordered(CONCURRENT_REQUESTS).filter_map(std::future::ready).collect().await
+        answers.buffer_unordered(CONCURRENT_REQUESTS).filter_map(std::future::ready)
     }
 
     async fn status(&self, id: MemberId, endpoint: Endpoint) -> Option<(MemberId, MemberStatus)> {
@@ -180,6 +188,28 @@ impl Members {
                 None
             }
         }
+    }
+
+    /// A member's status, once it knows a ring that is newer than this one, or after [`STATUS_WAIT`]. Members before
+    /// 0.4.0 respond at once. `None` if the member does not respond.
+    pub async fn status_after(
+        &self,
+        endpoint: &Endpoint,
+        (generation, epoch): (Generation, RingEpoch),
+    ) -> Option<MemberStatus> {
+        let path = format!("{STATUS_PATH}?generation={generation}&after={epoch}");
+        let timeout = STATUS_WAIT.saturating_add(PROPOSE_TIMEOUT);
+        let (_, body) = self.send(endpoint, Method::GET, &path, None, Bytes::new(), timeout).await.ok()?;
+        serde_json::from_slice(&body).ok()
+    }
+
+    /// Whether a member lets `default` log in with the password that has this digest. `None` if the member does not
+    /// respond, or is older than 0.4.0.
+    pub async fn accepts_password(&self, endpoint: &Endpoint, token: &str, digest: &str) -> Option<bool> {
+        let body = Bytes::copy_from_slice(digest.as_bytes());
+        let (status, _) =
+            self.send(endpoint, Method::POST, "/v1/accepts", Some(token), body, READ_TIMEOUT).await.ok()?;
+        [StatusCode::NO_CONTENT, StatusCode::FORBIDDEN].contains(&status).then(|| status.is_success())
     }
 
     /// The newest ring of the newest generation, read from a member that has it. Without the token, the ring's users
@@ -364,7 +394,7 @@ impl Members {
         }
         let request = request.body(body).map_err(|error| unreachable(error.to_string()))?;
         let timeout = if self.api.is_some() { timeout.saturating_add(API_PROXY_EXTRA_TIMEOUT) } else { timeout };
-        let bytes_max = if path == STATUS_PATH { STATUS_BYTES_MAX } else { BODY_BYTES_MAX };
+        let bytes_max = if path.starts_with(STATUS_PATH) { STATUS_BYTES_MAX } else { BODY_BYTES_MAX };
         let answer = async {
             let (status, body) = match &self.api {
                 None => {

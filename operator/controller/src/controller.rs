@@ -1,8 +1,12 @@
-//! Decides when each cluster is reconciled: when one of its objects changes, when a node changes in a relevant way,
-//! every second while an operation is in progress, and otherwise every 30 seconds (less often with hundreds of
-//! clusters). The reconciliation itself is in `reconcile`.
+//! Decides when each cluster is reconciled: when one of its objects or its ring changes, when a node changes in a way
+//! that affects it, every second while an operation is in progress, and otherwise every 30 seconds (less often with
+//! hundreds of clusters). The reconciliation itself is in `reconcile`.
 
+mod backoff;
+mod nodes;
+mod rings;
 mod turns;
+mod wakeups;
 mod watched;
 
 use std::collections::HashMap;
@@ -12,16 +16,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::channel::mpsc;
 use futures::{Stream, StreamExt};
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::api::{Api, PartialObjectMeta};
 use kube::runtime::controller::{Action, Config as ControllerConfig};
 use kube::runtime::events::{Recorder, Reporter};
 use kube::runtime::reflector::ObjectRef;
-use kube::runtime::reflector::store::Writer;
 use kube::runtime::watcher::{self, Event, watcher};
 use kube::runtime::{Controller, WatchStreamExt, reflector};
 use kube::{Client, Resource, ResourceExt};
@@ -38,8 +40,12 @@ use crate::reconcile::{
     Validator,
 };
 use crate::throttle::throttled;
+pub(crate) use backoff::Failures;
+pub use nodes::NodeSummary;
+pub(crate) use rings::RingWatches;
 pub(crate) use turns::Turns;
-pub(crate) use watched::{MaybeDecoded, UnreadableObject};
+pub(crate) use wakeups::{ClusterKey, Wakeups};
+pub(crate) use watched::MaybeDecoded;
 
 /// The requeue delay after a change, when the next step may be possible at once.
 const CHANGED_INTERVAL: Duration = Duration::from_millis(200);
@@ -51,8 +57,6 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 /// quiet clusters from loading the operator or the API server: each takes a dozen requests, and 1% of a core allows 5
 /// ms for them.
 const IDLE_SPACING: Duration = Duration::from_millis(500);
-/// The requeue delay after a failure.
-const FAILURE_INTERVAL: Duration = Duration::from_secs(2);
 /// Events within this time are merged into one reconciliation.
 const DEBOUNCE: Duration = Duration::from_millis(100);
 /// The requeue delay while the plan is blocked by something that only time or a person can resolve.
@@ -126,10 +130,14 @@ pub async fn run(client: Client, options: Options) -> anyhow::Result<()> {
 /// Reconciles all clusters. Only the tokens carry over from an earlier term as leader, because the Secrets of clusters
 /// that are being deleted may be gone.
 async fn lead(client: &Client, options: &Options, metrics: &Arc<Metrics>, tokens: &Tokens) {
-    let (nodes, nodes_writer) = reflector::store();
+    let mut wakeups = Wakeups::default();
+    let scopes: Vec<_> = options.scopes().into_iter().map(|scope| (scope, wakeups.subscribe(scope))).collect();
     let context = Arc::new(Context {
         client: client.clone(),
-        nodes,
+        nodes: NodeSummary::default(),
+        rings: RingWatches::default(),
+        wakeups,
+        failures: Failures::default(),
         members: Members::default(),
         recorder: Recorder::new(
             client.clone(),
@@ -149,7 +157,12 @@ async fn lead(client: &Client, options: &Options, metrics: &Arc<Metrics>, tokens
         jobs: JobSettings { image: options.own_image.clone(), logs_json: options.logs_json },
         turns: Arc::new(Turns::new()),
     });
-    control(client, options, &context, nodes_writer).await;
+    let controllers = scopes.into_iter().map(|(scope, woken)| control(client, scope, &context, woken));
+    // These futures never finish by themselves.
+    tokio::select! {
+        () = context.nodes.watch(client.clone(), &context.wakeups) => {}
+        _ = futures::future::join_all(controllers) => {}
+    }
 }
 
 impl Options {
@@ -162,40 +175,12 @@ impl Options {
     }
 }
 
-/// Runs a controller for each scope, and reconciles all clusters when a node changes.
-async fn control(client: &Client, options: &Options, context: &Arc<Context>, nodes: Writer<Node>) {
-    let (mut notify, controllers): (Vec<_>, Vec<_>) = options
-        .scopes()
-        .into_iter()
-        .map(|scope| {
-            // One pending notification is as good as several.
-            let (notify, changes) = mpsc::channel(1);
-            (notify, control_scope(client, scope, context, changes))
-        })
-        .unzip();
-    let nodes = watcher(Api::<Node>::all(client.clone()), watcher::Config::default())
-        .default_backoff()
-        .modify(strip_unused_fields)
-        .reflect(nodes);
-    let changes = relevant_changes(nodes, node_fingerprint).for_each(|node| {
-        match node {
-            Ok(_) => notify.iter_mut().for_each(|notify| drop(notify.try_send(()))),
-            Err(error) => tracing::warn!(%error, "failed to watch nodes, so cordons are not noticed"),
-        }
-        std::future::ready(())
-    });
-    // These futures never finish by themselves.
-    tokio::select! {
-        () = changes => {}
-        _ = futures::future::join_all(controllers) => {}
-    }
-}
-
-async fn control_scope(
+/// Runs the controller of one scope.
+async fn control(
     client: &Client,
     namespace: Option<&str>,
     context: &Arc<Context>,
-    nodes: impl Stream<Item = ()> + Send + 'static,
+    woken: impl Stream<Item = ClusterKey> + Send + 'static,
 ) {
     let of_cluster = watcher::Config::default().labels("app.kubernetes.io/component=cache");
     let (clusters_store, writer) = reflector::store();
@@ -232,7 +217,7 @@ async fn control_scope(
             known_backups.record(&namespace, &backup.spec.cluster);
             Some(ObjectRef::new(&backup.spec.cluster).within(&namespace))
         })
-        .reconcile_all_on(nodes)
+        .reconcile_on(woken.map(|(namespace, name)| ObjectRef::new(&name).within(&namespace)))
         .run(reconcile, after_failure, context.clone())
         .for_each_concurrent(None, async |result| {
             match result {
@@ -282,29 +267,45 @@ where
 }
 
 async fn reconcile(cluster: Arc<Trigger>, context: Arc<Context>) -> Result<Action, ClusterError> {
-    let (namespace, name) = (cluster.namespace().unwrap_or_default(), cluster.name_any());
+    let key = key_of(&cluster);
+    let (namespace, name) = &key;
     // The controller's own concurrency limit would let the same clusters go first every time.
-    let _turn = context.turns.take(&namespace).await;
+    let _turn = context.turns.take(namespace).await;
     // Boxed, or every cluster that waits for its turn would hold the memory of a whole reconciliation's future.
-    let outcome = match Box::pin(reconcile::reconcile(&context, &namespace, &name)).await {
+    let outcome = match Box::pin(reconcile::reconcile(&context, namespace, name)).await {
         Ok(outcome) => outcome,
         Err(error) => {
-            // The status may still show a healthy cluster, so an event reports the failure.
-            Box::pin(reconcile::report_failure(&context, &cluster.object_ref(&()), &error)).await;
+            let failures = context.failures.record(&key);
+            if failures > 1 {
+                context.metrics.clusters.withdraw(namespace, name);
+            }
+            // The status may still show a healthy cluster, so an event reports the failure, but ever more rarely.
+            if failures.is_power_of_two() {
+                Box::pin(reconcile::report_failure(&context, &cluster.object_ref(&()), &error)).await;
+            }
             return Err(error);
         }
     };
     context.metrics.record_reconciliation(outcome.failed.unwrap_or("ok"));
+    if outcome.failed.is_none() || outcome.changed {
+        context.failures.forget(&key);
+    }
     let after = match outcome {
         ActOutcome { changed: true, .. } => CHANGED_INTERVAL,
-        // Checked before `failed`, so that a step that keeps failing is retried at the slower rate.
+        // Checked before `failed`, so that the timeouts of a blocked step are noticed in time.
         ActOutcome { stuck: true, .. } => STUCK_INTERVAL,
-        ActOutcome { failed: Some(_), .. } => FAILURE_INTERVAL,
+        // The step that fails may have nothing to do with the drain that is in progress.
+        ActOutcome { failed: Some(_), busy: true, .. } => backoff::FIRST_DELAY,
+        ActOutcome { failed: Some(_), .. } => backoff::delay(context.failures.record(&key)),
         ActOutcome { busy: true, .. } => BUSY_INTERVAL,
         ActOutcome { quiet: true, .. } => idle_interval(context.clocks.clusters()),
         ActOutcome { .. } => IDLE_INTERVAL,
     };
     Ok(Action::requeue(outcome.due_in.map_or(after, |due_in| due_in.min(after))))
+}
+
+fn key_of(cluster: &Trigger) -> ClusterKey {
+    (cluster.namespace().unwrap_or_default(), cluster.name_any())
 }
 
 fn idle_interval(clusters: usize) -> Duration {
@@ -322,7 +323,7 @@ fn after_failure(cluster: Arc<Trigger>, error: &ClusterError, context: Arc<Conte
         | ClusterError::NodesUnknown
         | ClusterError::CrdsOutdated
         | ClusterError::Orphaned { .. }
-        | ClusterError::NameTaken { .. } => Action::requeue(FAILURE_INTERVAL),
+        | ClusterError::NameTaken { .. } => Action::requeue(backoff::delay(context.failures.count(&key_of(&cluster)))),
     }
 }
 
@@ -369,25 +370,9 @@ fn resource_fingerprint<K: Resource>(resource: &K) -> u64 {
     hasher.finish()
 }
 
-/// Drops the fields that the planner never reads. Most of a Node object is the list of its images.
-fn strip_unused_fields(node: &mut Node) {
-    node.managed_fields_mut().clear();
-    if let Some(status) = &mut node.status {
-        status.images = None;
-    }
-}
-
 fn cluster_of(pod: &MaybeDecoded<Pod>) -> Option<ObjectRef<Trigger>> {
     let name = pod.labels().get("app.kubernetes.io/instance")?;
     Some(ObjectRef::new(name).within(&pod.namespace()?))
-}
-
-/// A kubelet updates its Node every few seconds, but plans depend only on what `reconcile::node` reads: cordon, taints,
-/// labels and readiness.
-fn node_fingerprint(node: &Node) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    format!("{:?}", reconcile::node(node)).hash(&mut hasher);
-    hasher.finish()
 }
 
 fn pod_fingerprint(pod: &MaybeDecoded<Pod>) -> u64 {

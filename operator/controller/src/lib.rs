@@ -10,4 +10,4 @@ pub mod metrics;
 pub mod reconcile;
 mod throttle;
 
-pub use controller::{Options, run};
+pub use controller::{NodeSummary, Options, run};

@@ -1,5 +1,6 @@
 //! Reconciles one `CacheCluster` on Kubernetes: observe, plan, act. `reconcile` is the outline of the whole operator.
 
+mod acceptance;
 mod act;
 mod addresses;
 mod backups;
@@ -18,6 +19,7 @@ mod refusals;
 mod restore;
 mod room_checks;
 mod status;
+mod statuses;
 #[cfg(test)]
 mod tests;
 mod ttl_cache;
@@ -27,11 +29,9 @@ mod volumes;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use k8s_openapi::api::core::v1::Node;
 use kube::api::Api;
 use kube::core::Resource;
 use kube::runtime::events::Recorder;
-use kube::runtime::reflector::Store;
 use kube::{Client, ResourceExt};
 use ringmaster_client::members::Members;
 use ringmaster_plan::backups::JobSettings;
@@ -39,7 +39,7 @@ use ringmaster_plan::crd::CacheCluster;
 use ringmaster_plan::observed::{Defaults, LocalClock};
 use ringmaster_plan::{Observed, SpecProblem, Timestamp};
 
-use crate::controller::{MaybeDecoded, Turns};
+use crate::controller::{Failures, MaybeDecoded, NodeSummary, RingWatches, Turns, Wakeups};
 use crate::metrics::Metrics;
 
 pub use act::kind;
@@ -65,8 +65,10 @@ pub type Validator = fn(&CacheCluster) -> Vec<SpecProblem>;
 #[derive(Clone)]
 pub(crate) struct Context {
     pub(crate) client: Client,
-    /// Every node, kept up to date by a watch, because each reconciliation asks for all of them.
-    pub(crate) nodes: Store<Node>,
+    pub(crate) nodes: NodeSummary,
+    pub(crate) rings: RingWatches,
+    pub(crate) wakeups: Wakeups,
+    pub(crate) failures: Failures,
     pub(crate) members: Members,
     pub(crate) recorder: Recorder,
     pub(crate) metrics: Arc<Metrics>,
@@ -150,6 +152,14 @@ impl ClusterError {
         }
     }
 
+    /// Whether the API server did not answer, or answered that it is overloaded or failing.
+    fn is_transient(&self) -> bool {
+        match self {
+            Self::Api(kube::Error::Api(status)) => status.code >= 429,
+            other => matches!(other, Self::Api(_) | Self::Timeout(_)),
+        }
+    }
+
     /// The error's label in metrics.
     pub(crate) fn kind(&self) -> &'static str {
         match self {
@@ -164,11 +174,11 @@ impl ClusterError {
 
 /// Observes a cluster, computes a plan, and executes the steps that are possible now.
 pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) -> Result<ActOutcome, ClusterError> {
-    let found = get(&context.client, namespace, name).await?;
-    if let Some(MaybeDecoded::Unreadable(object)) = &found {
-        act::report_undecodable(context, object).await;
-    }
-    let Some(cluster) = found.map(decoded).transpose()? else {
+    let key = (namespace.to_owned(), name.to_owned());
+    let Some(found) = get(&context.client, namespace, name).await? else {
+        context.nodes.forget(&key);
+        context.rings.forget(&key);
+        context.failures.forget(&key);
         context.clocks.forget(namespace, name);
         context.metrics.clusters.forget(namespace, name);
         disband(context, namespace, name, None).await?;
@@ -176,12 +186,13 @@ pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) ->
         backups::report_missing_cluster(context, namespace, name).await?;
         return Ok(ActOutcome::default());
     };
+    let (cluster, spec_refusal) = acceptance::usable(context, found).await?;
     let uid = cluster.metadata.uid.clone().unwrap_or_default();
     let is_deleting = cluster.metadata.deletion_timestamp.is_some();
     let (members, passwords, defaults) = (&context.members, &context.passwords, context.defaults.clone());
-    let recent = context.endpoints.get(&uid);
+    let known = observe::Known { endpoints: context.endpoints.get(&uid), spec_refusal };
     let (mut observed, handles) = match observe::observe_at(
-        recent,
+        known,
         &context.client,
         members,
         &context.nodes,
@@ -193,11 +204,15 @@ pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) ->
     {
         Ok(observed) => observed,
         Err(error) => {
-            act::report_standstill(context, &cluster, &error).await;
+            // An API server may fail for a moment, and the retry follows within seconds.
+            if !error.is_transient() || context.failures.count(&key) > 0 {
+                act::report_standstill(context, &cluster, &error).await;
+            }
             return Err(error);
         }
     };
-    observed.environment.invalid_settings = (context.validator)(&cluster);
+    observed.environment.invalid_settings = (context.validator)(&observed.cluster);
+    context.rings.watch(&key, (&observed, &handles.endpoints), members, context.wakeups.of(&key));
     context.endpoints.insert(&uid, handles.endpoints.clone(), ENDPOINTS_TTL);
     if let (Some(identity), Some(token)) = (&observed.identity, &handles.token) {
         context.tokens.remember(&cluster, identity, token);
@@ -215,13 +230,17 @@ pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) ->
         disband(context, namespace, name, None).await?;
     }
     if !is_deleting {
-        observed.environment.connection_secret = connection::reconcile(context, &observed).await;
+        observed.environment.connection_secret = connection::reconcile(context, &observed, &handles).await;
     }
     let backups = backups::observe(context, &mut observed).await;
     let now = Timestamp::now();
     context.clocks.translate(namespace, name, &mut observed, now);
     let plan = ringmaster_plan::plan(&observed, now);
+    if context.nodes.track(&key, plan.nodes.clone(), &observed.nodes) {
+        context.wakeups.wake(&key);
+    }
     let mut outcome = act::act(context, &observed, &handles, &plan, now).await?;
+    outcome.quiet &= observed.environment.connection_secret.is_some() || plan.desired.is_none();
     if outcome.namespace_terminating {
         // Kubernetes deletes the resource only after the namespace's pods are gone, but those pods would wait for
         // spares.

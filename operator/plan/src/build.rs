@@ -25,7 +25,7 @@ use kube::ResourceExt;
 use crate::crd::CacheCluster;
 use crate::{Spec, names};
 
-pub use addresses::addresses;
+pub use addresses::{addresses, repoint_patch};
 pub use arguments::{member_arguments, member_environment};
 pub use limit_ranges::fit_limit_ranges;
 pub(crate) use migration::{SOURCE_SECRET_DIR, source_volume};

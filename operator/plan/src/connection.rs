@@ -7,8 +7,11 @@ use k8s_openapi::api::core::v1::{LocalObjectReference, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::{Resource, ResourceExt};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
+use ringmaster_ring::Author;
 
+use crate::buckets::needs_no_password;
 use crate::crd::{CacheCluster, CacheClusterSpec, SecretKey, TlsMode};
+use crate::observed::Workload;
 use crate::{Observed, names};
 
 /// The entries that are absent if clients need no password.
@@ -31,18 +34,32 @@ pub(crate) fn binding(observed: &Observed) -> Option<LocalObjectReference> {
     }
 }
 
-/// The Secret key from which the connection Secret takes its password. Members mount their password, so a spec change
-/// takes effect only once a member has the new one, or no member requires the old one.
+/// The Secret keys from which the connection Secret may take its password, in order of preference: that of the spec,
+/// and then the others that members mount, the newest first. `None` stands for no password.
 #[must_use]
-pub fn password_source(observed: &Observed) -> Option<SecretKey> {
-    let recipes = observed.workloads.values().filter_map(|workload| workload.set.as_ref()?.recipe.as_ref());
-    let of_recipe = |recipe: &String| serde_json::from_str::<CacheClusterSpec>(recipe).ok()?.auth.password_secret;
-    let mut mounted: Vec<SecretKey> = recipes.filter_map(of_recipe).collect();
-    // A user in `auth.users` is applied to all members at once, through the ring.
-    let is_listed = observed.cluster.spec.auth.users.iter().any(|user| user.name == "default");
-    match observed.cluster.default_password() {
-        Some(wanted) if is_listed || mounted.contains(&wanted) => Some(wanted),
-        wanted => mounted.pop().or(wanted),
+pub fn password_sources(observed: &Observed) -> Vec<Option<SecretKey>> {
+    let mut sources = vec![observed.cluster.default_password()];
+    for mounted in observed.workloads.values().rev().map(mounted_password) {
+        if mounted.is_some() && !sources.contains(&mounted) {
+            sources.push(mounted);
+        }
+    }
+    sources
+}
+
+/// The Secret key that a member reads the passwords of `default` from.
+pub(crate) fn mounted_password(workload: &Workload) -> Option<SecretKey> {
+    serde_json::from_str::<CacheClusterSpec>(workload.set.as_ref()?.recipe.as_ref()?).ok()?.auth.password_secret
+}
+
+/// Whether a member should accept a password from `source`, going by the ring and by the Secret that it mounts. This is
+/// for members that cannot be asked. It misses that a kubelet takes a minute to deliver a changed Secret.
+#[must_use]
+pub fn should_accept(observed: &Observed, workload: &Workload, source: Option<&SecretKey>, digest: &str) -> bool {
+    let in_ring = observed.ring.as_ref().and_then(|ring| ring.users.users.get("default"));
+    match in_ring.filter(|user| user.author == Author::Resource) {
+        Some(user) => user.rules.0.contains(digest) || needs_no_password(&user.rules.0),
+        None => mounted_password(workload).is_none_or(|mounted| Some(&mounted) == source),
     }
 }
 

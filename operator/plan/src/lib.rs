@@ -6,6 +6,7 @@
 //! state carried between two plans is the last status, and even that may be lost, so the operator may be killed at any
 //! instruction.
 
+pub mod accepted;
 pub mod backups;
 pub mod buckets;
 pub mod build;
@@ -23,9 +24,10 @@ mod words;
 
 pub use observed::Observed;
 pub use plan::{
-    Blocker, CAUGHT_UP, IDLE_REASONS, KILL_GRACE_S, NewMember, OOM_KILLED, PERSISTENT, PdbTargets, Plan, PlannedStep,
-    RESTORED, ROLL_ABORTED, Recovery, RecoveryStep, SETTLED, StaleCopies, Step, URGENT_MAX, VolumeChange, VolumeStep,
-    blocked_status, is_same_loss, oom_report, plan, plan_refused, progress, recover,
+    Blocker, CAUGHT_UP, IDLE_REASONS, INVALID_SPEC, KILL_GRACE_S, NewMember, NodeInterest, OOM_KILLED, PERSISTENT,
+    PdbTargets, Plan, PlannedStep, RESTORED, ROLL_ABORTED, Recovery, RecoveryStep, SETTLED, StaleCopies, Step, UNKNOWN,
+    URGENT_MAX, VolumeChange, VolumeStep, blocked_status, is_same_loss, oom_report, plan, plan_refused, progress,
+    recover,
 };
 pub use quantity::{Bytes, QuantityError};
 pub use spec::{Spec, SpecProblem, parse_uid};

@@ -63,6 +63,8 @@ pub const ANNOTATION_TRAFFIC_DISTRIBUTION: &str = "ringmaster.dev/traffic-distri
 pub const SIDECAR_NOT_STARTED: &str = "SidecarNotStarted";
 /// The reason of a pod's problem if the member is ready and a sidecar is not.
 pub const SIDECAR_NOT_READY: &str = "SidecarNotReady";
+/// The reason of a pod's `Ready` condition while the operator keeps the pod out of the Services.
+pub const COPY_LOST: &str = "RingmasterCopyLost";
 /// The variable with a spare's lowest acceptable memory limit, in bytes.
 pub const MEMORY_LIMIT_MIN: &str = "RINGMASTER_MEMORY_LIMIT_MIN";
 /// The field manager of everything that the operator applies.

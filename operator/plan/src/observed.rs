@@ -7,6 +7,7 @@ mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::Arc;
 
 use ringmaster_ring::{
     AddressTarget, BridgeReport, ClusterUuid, Generation, MemberId, MemberStatus, Ring, ShardId, StableAddress, VoterId,
@@ -14,7 +15,7 @@ use ringmaster_ring::{
 use sha2::{Digest, Sha256};
 
 use crate::build::GRACE_S;
-use crate::crd::CacheCluster;
+use crate::crd::{CacheCluster, SecretKey};
 use crate::{Blocker, Bytes, NewMember, Spec, SpecProblem, Timestamp};
 pub use local_clock::LocalClock;
 pub use volumes::VolumeClaim;
@@ -33,7 +34,7 @@ pub struct Observed {
     pub workloads: BTreeMap<MemberId, Workload>,
     /// The volumes of each member that has some, listed after its other objects.
     pub volumes: BTreeMap<MemberId, Vec<VolumeClaim>>,
-    pub nodes: BTreeMap<String, Node>,
+    pub nodes: Nodes,
     /// The statuses of the members that responded.
     pub statuses: BTreeMap<MemberId, MemberStatus>,
     /// The newest ring of the newest generation that any member knows.
@@ -41,6 +42,14 @@ pub struct Observed {
     /// The Services that provide the stable addresses. Empty in the playground.
     pub addresses: BTreeMap<(ShardId, StableAddress), AddressService>,
     pub environment: Environment,
+}
+
+/// Every node, by name. All clusters share one summary, and its versions share the nodes that did not change.
+pub type Nodes = Arc<BTreeMap<String, Arc<Node>>>;
+
+#[must_use]
+pub fn summarize_nodes(nodes: impl IntoIterator<Item = (String, Node)>) -> Nodes {
+    Arc::new(nodes.into_iter().map(|(name, node)| (name, Arc::new(node))).collect())
 }
 
 /// A stable address, and the member that it currently points to.
@@ -63,6 +72,12 @@ pub struct Environment {
     /// The passwords from the Secrets that `auth.users` references, by username. `None` if the Secrets were not read,
     /// or if the ring was read without its users. The ring's users are then left unchanged.
     pub user_passwords: Option<BTreeMap<String, Result<PasswordDigests, PasswordProblem>>>,
+    /// While some members mount another Secret than `auth.passwordSecret`: the passwords in each of these Secrets,
+    /// unless the request for it failed.
+    pub default_passwords: BTreeMap<SecretKey, Result<PasswordDigests, PasswordProblem>>,
+    /// Why the resource's own spec is refused. [`Observed::cluster`] then has the last accepted one: see
+    /// [`accepted`](crate::accepted).
+    pub spec_refusal: Option<String>,
     /// The ACL rules and config settings in the resource that members would reject.
     pub invalid_settings: Vec<SpecProblem>,
     /// What is wrong with the Secret that `tls.secretName` names.
@@ -124,9 +139,13 @@ impl PasswordDigests {
     #[must_use]
     pub fn of(text: &[u8]) -> Option<Self> {
         let lines = text.split(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line));
-        let hex = |line: &[u8]| Sha256::digest(line).iter().map(|byte| format!("{byte:02x}")).collect();
-        let digests: Vec<String> = lines.filter(|line| !line.is_empty()).map(hex).collect();
+        let digests: Vec<String> = lines.filter(|line| !line.is_empty()).map(Self::digest).collect();
         (!digests.is_empty()).then_some(Self(digests))
+    }
+
+    #[must_use]
+    pub fn digest(password: &[u8]) -> String {
+        Sha256::digest(password).iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -240,6 +259,8 @@ pub struct Pod {
     pub restarts: u32,
     /// When the pod became ready. `None` while it is not ready.
     pub ready_since: Option<Timestamp>,
+    /// The operator has marked the pod as not ready, and its kubelet has not reported since.
+    pub is_withdrawn: bool,
     /// Since when the pod has been scheduled but without a container. `None` once the container is created.
     pub starting_since: Option<Timestamp>,
     /// The problem that keeps the pod from starting.
@@ -267,6 +288,7 @@ impl Pod {
             grace_s: 0,
             restarts: 0,
             ready_since: None,
+            is_withdrawn: false,
             starting_since: None,
             problem: None,
             never_ran: false,

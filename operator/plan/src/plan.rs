@@ -20,12 +20,14 @@ pub(crate) mod health;
 mod image;
 mod last_status;
 mod loss;
+mod node_interest;
 mod oom;
 mod ownership;
 mod placement;
 mod pods;
 mod preemption;
 mod reachability;
+mod readiness;
 mod reasons;
 mod recovery;
 mod replace;
@@ -44,6 +46,7 @@ use std::collections::BTreeSet;
 use ringmaster_ring::{Command, Formation, Generation, MemberId, Ring, ShardId};
 
 use crate::crd::CacheClusterStatus;
+use crate::spec::describe_problems;
 use crate::{Bytes, Observed, Spec, SpecProblem, Timestamp};
 
 use crate::observed::{BootstrapRecord, Identity};
@@ -55,11 +58,13 @@ use draft::Draft;
 pub(crate) use following::is_forwarding;
 pub use following::{CAUGHT_UP, progress};
 use last_status::LastStatus;
+pub use node_interest::NodeInterest;
 pub use oom::{OOM_KILLED, oom_report};
 pub use recovery::{Recovery, RecoveryStep, StaleCopies, recover};
 pub use replace::{KILL_GRACE_S, URGENT_MAX};
+pub use status::standstill::{UNKNOWN, blocked_status};
 pub(crate) use status::whole_seconds;
-pub use status::{IDLE_REASONS, ROLL_ABORTED, SETTLED, blocked_status, is_same_loss};
+pub use status::{IDLE_REASONS, INVALID_SPEC, ROLL_ABORTED, SETTLED, is_same_loss};
 use view::View;
 pub use volumes::{VolumeChange, VolumeStep};
 
@@ -73,10 +78,13 @@ pub struct Plan {
     /// The desired spec, and what the PDBs must protect. `None` if the resource is invalid or paused. All objects are
     /// built from this spec, because it has the effective image.
     pub desired: Option<(Spec, PdbTargets)>,
-    /// The desired Services for the stable addresses. `None` leaves the existing ones unchanged.
+    /// The desired Services for the stable addresses. `None` leaves the existing ones unchanged. During a pause, existing
+    /// Services are repointed, but none is created or deleted.
     pub addresses: Option<Addresses>,
     /// The operator creates no spares now, so the PDBs must allow no eviction.
     pub blocks_evictions: bool,
+    /// The changes of nodes that call for another plan.
+    pub nodes: NodeInterest,
     /// The desired spec while the cluster is paused.
     paused: Option<Spec>,
 }
@@ -120,6 +128,8 @@ pub enum Step {
     /// Delete a member's pod if it still has this UID: with a grace period of [`KILL_GRACE_S`], or by force if it is
     /// already terminating.
     KillPod { member: MemberId, uid: String },
+    /// Take a member's pod out of the Services for clients, or put it back, if it still has this UID.
+    SetReady { member: MemberId, uid: String, is_ready: bool },
     /// Create a trial pod that is like this member but has another PriorityClass.
     CheckRoom { like: NewMember, priority_class: String },
     /// Delete the trial pod of a member that is no longer wanted.
@@ -239,7 +249,7 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
     let observed = &*bootstrap::with_record(&resized);
     let last_status = LastStatus::new(&observed.cluster, observed.bootstrap.is_some(), now);
     let cluster = tls::effective_cluster(observed);
-    let spec = match Spec::of(&cluster, default_image(observed, last_status)) {
+    let spec = match Spec::of(&cluster, default_image(observed)) {
         // Do not create a cluster with invalid users, because it would require no password.
         Ok(_) if is_new_cluster(observed) && !observed.environment.invalid_settings.is_empty() => {
             return plan_invalid(observed, &observed.environment.invalid_settings, now);
@@ -284,14 +294,21 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
     users::report(&view, &mut draft);
     oom::report(&view, &mut draft);
     pods::report(&view, &mut draft);
-    if view.ring.is_some_and(|ring| !shards::with_slots(ring).all(|(shard, _)| view.is_serving(ring, shard))) {
+    let is_unavailable =
+        view.ring.is_some_and(|ring| !shards::with_slots(ring).all(|(shard, _)| view.is_serving(ring, shard)));
+    if is_unavailable {
         draft.activities.push("waiting for all shards to be available".to_owned());
     }
     draft.blockers.extend(refused);
+    if let Some(refusal) = &observed.environment.spec_refusal {
+        draft.block(INVALID_SPEC, format!("{refusal}. The operator continues with the last accepted spec"));
+    }
     if spec.paused {
         draft.pause();
         draft.steps.extend(cleanup::gone_steps(observed));
     }
+    // Clients are waiting for these steps, so they come first, and a pause does not apply to them.
+    draft.steps.splice(0..0, readiness::steps(&view));
     let status = status::report(&view, &draft);
     let targets = match view.ring {
         Some(ring) => PdbTargets::of_ring(&view, ring),
@@ -303,19 +320,21 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
         // No client depends on the members before there is a ring, so they must not block a node drain.
         None => PdbTargets::of_spec(&spec, 0, false),
     };
-    let busy = draft.is_busy();
+    let busy = draft.is_busy() || is_unavailable;
     let addresses = match view.ring {
         Some(ring) => Some(addresses::desired(&view, ring)),
         None => addresses::at_bootstrap(&view).filter(|_| is_new_cluster(observed)),
     };
     let blocks_evictions = spec.paused || view.ring.is_some_and(|ring| bootstrap::is_identity_missing(&view, ring));
+    let nodes = NodeInterest::of(&view);
     let (desired, paused) = if spec.paused { (None, Some(spec)) } else { (Some((spec, targets)), None) };
-    Plan { steps: draft.steps, status, busy, desired, addresses, blocks_evictions, paused }
+    Plan { steps: draft.steps, status, busy, desired, addresses, blocks_evictions, nodes, paused }
 }
 
 /// The members' image if the resource names none. It was recorded in the identity Secret at bootstrap. If that Secret
 /// is lost, it comes from the last status.
-fn default_image<'a>(observed: &'a Observed, last_status: LastStatus<'a>) -> &'a str {
+pub(crate) fn default_image(observed: &Observed) -> &str {
+    let last_status = LastStatus::new(&observed.cluster, false, Timestamp::UNIX_EPOCH);
     match (&observed.identity, &observed.ring) {
         (Some(identity), _) => &identity.image,
         (None, Some(_)) => last_status.image().unwrap_or(&observed.defaults.image),
@@ -332,9 +351,10 @@ fn is_new_cluster(observed: &Observed) -> bool {
     !has_begun && observed.ring.is_none()
 }
 
-/// The plan for an invalid resource: it only reports dead processes to the ring, and the problems in the status.
+/// The plan for an invalid resource that has no earlier spec to continue from. It only reports dead processes to the
+/// ring, and the problems in the status.
 fn plan_invalid(observed: &Observed, problems: &[SpecProblem], now: Timestamp) -> Plan {
-    let status = status::invalid_spec(&observed.cluster, problems, now);
+    let status = blocked_status(&observed.cluster, INVALID_SPEC, describe_problems(problems), now);
     let steps = cleanup::gone_steps(observed);
     Plan {
         busy: !steps.is_empty(),
@@ -343,6 +363,7 @@ fn plan_invalid(observed: &Observed, problems: &[SpecProblem], now: Timestamp) -
         desired: None,
         addresses: None,
         blocks_evictions: true,
+        nodes: NodeInterest::default(),
         paused: None,
     }
 }

@@ -88,6 +88,10 @@ pub struct SpecProblem {
     pub why: String,
 }
 
+pub(crate) fn describe_problems(problems: &[SpecProblem]) -> String {
+    problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
+}
+
 /// The greatest number of members that a cluster may ask for.
 pub const MEMBERS_MAX: i32 = 400;
 /// Names of pods and Services add a suffix to the cluster's, within 63 characters.

@@ -121,7 +121,7 @@ fn a_bad_setting_is_named_in_the_status_and_changes_nothing() {
     let deep = format!("{}1{}", "{a: ".repeat(40), "}".repeat(40));
     let pvc = format!("{{volumeClaimTemplate: {{metadata: {{managedFields: [{{fieldsV1: {deep}}}]}}}}}}");
     let mut world = new_pair("");
-    world.settle(100);
+    let accepted = world.settle(100).desired;
     for (fields, expected) in [
         (&*sidecar("resources: {limit: {}}"), "spec.pod.sidecars: unknown field resources.limit"),
         (&sidecar("args: x"), "args: invalid type"),
@@ -154,7 +154,7 @@ fn a_bad_setting_is_named_in_the_status_and_changes_nothing() {
             "{expected}: {}",
             plan.status.message
         );
-        assert!(plan.steps.is_empty() && plan.desired.is_none(), "{expected}");
+        assert!(plan.steps.is_empty() && plan.desired == accepted, "{expected}");
     }
 }
 

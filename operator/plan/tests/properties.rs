@@ -165,7 +165,7 @@ proptest! {
         if is_missing() { observed.cluster.metadata.name = Some(text); }
         observed.workloads.retain(|_, _| !is_missing());
         observed.statuses.retain(|_, _| !is_missing());
-        observed.nodes.retain(|_, _| !is_missing());
+        std::sync::Arc::make_mut(&mut observed.nodes).retain(|_, _| !is_missing());
         prop_assert_eq!(plan(&observed, world.now), plan(&observed, world.now));
     }
 

@@ -111,3 +111,31 @@ fn members_that_outgrow_their_grace_period_are_replaced_even_after_small_steps()
     }
     assert_eq!((allowed_gib(&world), world.fewest_copies), (8, 2));
 }
+
+#[test]
+fn a_lower_limit_waits_for_the_window_even_in_a_drain() {
+    let mut world = World::settled("{shards: 1, copies: 2, memory: {max: 2Gi}}");
+    let limit = |world: &World, id| world.workloads[&MemberId(id)].pod.as_ref().unwrap().memory_limit;
+    world.cluster.spec.maintenance.window = serde_yaml::from_str("{from: '02:00', hours: 1}").unwrap();
+    (world.cluster.spec.memory.max, world.cluster.spec.copies) = ("1Gi".into(), 3);
+    world.delete_pod(MemberId(1));
+    world.settle(100);
+    assert_eq!((members(&world), allowed_gib(&world)), (vec![2, 4, 5], 2));
+    assert_eq!([limit(&world, 4), limit(&world, 5)], [limit(&world, 2); 2]);
+    world.cluster.spec.maintenance.window = None;
+    world.settle(200);
+    assert_eq!(allowed_gib(&world), 1);
+}
+
+#[test]
+fn a_postponed_limit_holds_no_drain_whose_member_could_not_start_again() {
+    let mut world = World::settled("{shards: 1, copies: 2, image: 'node:1', memory: {max: 2Gi}}");
+    world.cluster.spec.maintenance =
+        serde_yaml::from_str("{canarySeconds: 0, window: {from: '02:00', hours: 1}}").unwrap();
+    (world.cluster.spec.memory.max, world.cluster.spec.image) = ("1Gi".into(), "node:2".to_owned());
+    world.missing_images.insert("node:1".to_owned());
+    let node = world.node_of(MemberId(1)).unwrap().to_owned();
+    world.cordon(&node, true);
+    world.run(200);
+    assert!(world.members_on(&node).is_empty() && allowed_gib(&world) == 2, "{}", world.log.join("\n"));
+}

@@ -46,11 +46,13 @@ fn no_retirement_counts_on_a_copy_that_is_gone() {
 
 #[test]
 fn a_deleted_pod_is_reported_to_the_ring_even_if_the_cluster_is_paused_or_its_spec_is_invalid() {
-    for spec in ["{shards: 3, copies: 1, maintenance: {paused: true}}", "{shards: 3, copies: 1, memory: {max: 1Ki}}"] {
+    for spec in ["{shards: 3, copies: 1, maintenance: {paused: true}}", "{shards: 0, copies: 1}"] {
         let mut world = World::new(serde_yaml::from_str("{shards: 3, copies: 1}").unwrap(), &NODES);
         world.settle(60);
         let primary = world.ring.as_ref().unwrap().shards.values().next().unwrap().primary;
         world.cluster.spec = serde_yaml::from_str(spec).unwrap();
+        // There is no earlier spec to continue from.
+        world.cluster.status.as_mut().unwrap().accepted_spec.clear();
         let planned = plan(&world.observed(), world.now);
         assert!(planned.desired.is_none() && planned.steps.is_empty(), "{spec}");
         world.kill_pod(primary.member);

@@ -297,3 +297,22 @@ fn invalid_users_are_rejected_by_name() {
         assert!(!refusal(&users).contains("secret "), "no password is repeated");
     }
 }
+
+#[test]
+fn all_members_accept_both_passwords_while_they_mount_different_secrets() {
+    let mut world = settled_world("auth: {passwordSecret: {name: old}}");
+    let with_secret = |name: &str| {
+        (serde_yaml::from_str(&format!("name: {name}")).unwrap(), Ok(PasswordDigests::of(name.as_bytes()).unwrap()))
+    };
+    world.environment.default_passwords = ["old", "new"].map(with_secret).into();
+    set_spec(&mut world, "auth: {passwordSecret: {name: new}}, maintenance: {window: {from: '02:00', hours: 1}}");
+    world.delete_pod(MemberId(1));
+    world.settle(60);
+    assert_eq!(users(&world), [("default", &*format!("on ~* &* +@all {NEW} {OLD}"))]);
+    world.environment.default_passwords.insert(with_secret("old").0, Err(PasswordProblem::SecretMissing));
+    world.settle(60);
+    assert_eq!(users(&world), [("default", &*format!("on ~* &* +@all {NEW}"))]);
+    world.cluster.spec.maintenance.window = None;
+    world.settle(200);
+    assert_eq!(users(&world), []);
+}

@@ -3,16 +3,15 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use clap::Args;
-use k8s_openapi::api::core::v1::Node;
 use kube::api::{Api, ListParams};
-use kube::runtime::reflector::Store;
 use kube::{Client, ResourceExt};
-use ringmaster_controller::reconcile;
+use ringmaster_controller::{NodeSummary, reconcile};
 use ringmaster_plan::crd::CacheCluster;
 use ringmaster_plan::observed::{Defaults, LocalClock};
-use ringmaster_plan::{Bytes, Observed, SETTLED, Timestamp, names};
+use ringmaster_plan::{Bytes, INVALID_SPEC, Observed, SETTLED, Timestamp, names};
 use ringmaster_ring::{Member, MemberId, Ring};
 
 use super::status::{describe_progress, mebibytes};
@@ -53,7 +52,7 @@ pub(crate) fn plan(options: &Plan) -> anyhow::Result<()> {
     })
 }
 
-async fn steps(client: &Client, nodes: &Store<Node>, options: &Plan) -> anyhow::Result<()> {
+async fn steps(client: &Client, nodes: &NodeSummary, options: &Plan) -> anyhow::Result<()> {
     let name = options.name.clone().unwrap_or_default();
     let mut cluster = read(client, &Target { name, namespace: options.namespace.clone() }).await?;
     if let Some(path) = &options.file {
@@ -70,8 +69,8 @@ async fn steps(client: &Client, nodes: &Store<Node>, options: &Plan) -> anyhow::
     Ok(())
 }
 
-async fn drain(client: &Client, nodes: &Store<Node>, options: &Plan, node: &str) -> anyhow::Result<()> {
-    let known: Vec<String> = nodes.state().iter().map(|node| node.name_any()).collect();
+async fn drain(client: &Client, nodes: &NodeSummary, options: &Plan, node: &str) -> anyhow::Result<()> {
+    let known: Vec<String> = nodes.current().keys().cloned().collect();
     anyhow::ensure!(
         known.iter().any(|name| name == node),
         "there is no node {node}; the nodes are {}",
@@ -100,7 +99,7 @@ async fn drain(client: &Client, nodes: &Store<Node>, options: &Plan, node: &str)
     Ok(())
 }
 
-async fn observe(client: &Client, nodes: &Store<Node>, cluster: CacheCluster) -> anyhow::Result<Observed> {
+async fn observe(client: &Client, nodes: &NodeSummary, cluster: CacheCluster) -> anyhow::Result<Observed> {
     let defaults = Defaults { image: OPERATORS_IMAGE.to_owned() };
     let passwords = reconcile::Passwords::default();
     let (mut observed, _) = reconcile::observe(client, &members(client), nodes, &passwords, cluster, defaults).await?;
@@ -118,7 +117,16 @@ fn describe_plan(plan: &ringmaster_plan::Plan) -> String {
     for planned in &plan.steps {
         text.push_str(&format!("{:<18} {}\n", reconcile::kind(&planned.step), planned.why));
     }
-    text + &obstacles(plan) + &describe_progress(&plan.status)
+    text + &with_problems(obstacles(plan), plan) + &describe_progress(&plan.status)
+}
+
+/// Adds what `Degraded` reports, unless `text` says it already.
+fn with_problems(text: String, plan: &ringmaster_plan::Plan) -> String {
+    let degraded = plan.status.conditions.iter().find(|found| found.type_ == "Degraded" && found.status == "True");
+    match degraded.filter(|degraded| !text.contains(&degraded.message)) {
+        Some(degraded) => format!("{text}{}: {}\n", degraded.reason, degraded.message),
+        None => text,
+    }
 }
 
 fn obstacles(plan: &ringmaster_plan::Plan) -> String {
@@ -142,8 +150,8 @@ fn describe_drain(mut observed: Observed, node: &str, now: Timestamp) -> String 
             }
         };
     };
-    if let Some(node) = observed.nodes.get_mut(node) {
-        node.unschedulable = true;
+    if let Some(node) = Arc::make_mut(&mut observed.nodes).get_mut(node) {
+        Arc::make_mut(node).unschedulable = true;
     }
     let on_node: Vec<(&MemberId, &Member)> =
         ring.members.iter().filter(|(id, member)| member.is_active() && runs_on(&observed, **id, node)).collect();
@@ -163,12 +171,11 @@ fn describe_drain(mut observed: Observed, node: &str, now: Timestamp) -> String 
 /// Lists what blocks a drain, and any other problem. Foreign PDBs do not block the operator, but they make the eviction
 /// fail.
 fn verdict(observed: &Observed, plan: &ringmaster_plan::Plan) -> String {
-    let mut text = obstacles(plan);
-    let is_blocked = !text.is_empty() || !observed.environment.foreign_pdbs.is_empty();
-    let degraded = plan.status.conditions.iter().find(|found| found.type_ == "Degraded" && found.status == "True");
-    if let Some(degraded) = degraded.filter(|degraded| !text.contains(&degraded.message)) {
-        text += &format!("{}: {}\n", degraded.reason, degraded.message);
-    }
+    let text = obstacles(plan);
+    // Drains continue from the last accepted spec.
+    let is_only_refused = observed.environment.spec_refusal.is_some() && text.starts_with(INVALID_SPEC);
+    let is_blocked = !text.is_empty() && !is_only_refused || !observed.environment.foreign_pdbs.is_empty();
+    let text = with_problems(text, plan);
     if is_blocked { text } else { text + "Nothing blocks the drain.\n" }
 }
 
@@ -266,7 +273,7 @@ mod tests {
 
     #[test]
     fn a_drain_is_described_for_each_member_on_the_node() {
-        use ringmaster_plan::observed::{Node, Pod, Workload};
+        use ringmaster_plan::observed::{Node, Pod, Workload, summarize_nodes};
         let mut observed = observed("{shards: 1, copies: 2}");
         observed.cluster.metadata.namespace = Some("shop".to_owned());
         // Member 3 is the primary of the only shard, and member 2 a replica.
@@ -276,9 +283,8 @@ mod tests {
             let pod = Pod { node: Some(node.to_owned()), ..Pod::created(id.to_string()) };
             observed.workloads.insert(MemberId(id), Workload { pod: Some(pod), ..Workload::default() });
         }
-        for id in 1..=4 {
-            observed.nodes.insert(format!("node{id}"), Node { ready: true, ..Node::default() });
-        }
+        observed.nodes =
+            summarize_nodes((1..=4).map(|id| (format!("node{id}"), Node { ready: true, ..Node::default() })));
         let now = Timestamp::UNIX_EPOCH;
         let text = describe_drain(observed.clone(), "node2", now);
         assert!(text.starts_with("shop/sessions-2 (shard 0, replica): spare on node1 or node4\n"), "{text}");

@@ -57,6 +57,8 @@ const MOVED_MODULES: [(&str, &str); 4] = [
 
 pub(crate) fn run(options: Run) -> anyhow::Result<()> {
     ringmaster_node::heap::begin_with_small_pages();
+    // The watch on each ring keeps two connections open.
+    ringmaster_node::raise_file_limit();
     let log = tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::try_new(with_moved_modules(&options.log))?)
         .with_target(false)

@@ -32,6 +32,7 @@ pub(super) enum Request {
     Uncordon(String),
     Scale(i32),
     Compress(bool),
+    TimeZone(String),
     PowerCut,
     Recover(Consent),
     /// Asks how to reach the members, for a process that is about to take a backup.
@@ -53,6 +54,7 @@ impl Request {
             Self::Uncordon(node) => format!("uncordon {node}\n"),
             Self::Scale(shards) => format!("scale {shards}\n"),
             Self::Compress(is_on) => format!("compress {is_on}\n"),
+            Self::TimeZone(name) => format!("time-zone {name}\n"),
             Self::Recover(Consent { yes, stale_copies }) => {
                 let yes = if *yes { " yes" } else { "" };
                 let stale = match stale_copies {
@@ -90,6 +92,7 @@ impl Request {
             ("uncordon", Some(node)) => Some(Self::Uncordon(node.to_owned())),
             ("scale", Some(shards)) => Some(Self::Scale(shards.parse().ok()?)),
             ("compress", Some(is_on)) => Some(Self::Compress(is_on.parse().ok()?)),
+            ("time-zone", Some(name)) => Some(Self::TimeZone(name.to_owned())),
             ("backup", Some(process)) => Some(Self::Backup { process: process.parse().ok()? }),
             ("power-cut", None) => Some(Self::PowerCut),
             ("resource", None) => Some(Self::Resource),

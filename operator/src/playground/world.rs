@@ -10,9 +10,9 @@ use ringmaster_client::recovery::{self, Consent, Site, Survey};
 use ringmaster_controller::certificate::{self, CERTIFICATE, KEY};
 use ringmaster_controller::reconcile::bridge_report;
 use ringmaster_node::{Certificate, CertificateFiles};
-use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, ClientAddresses, StorageType, Tls, TlsMode};
+use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, ClientAddresses, StorageType, Tls, TlsMode, Window};
 use ringmaster_plan::observed::{
-    BootstrapRecord, Defaults, Environment, Identity, Node, PasswordDigests, PasswordProblem,
+    BootstrapRecord, Defaults, Environment, Identity, Node, PasswordDigests, PasswordProblem, summarize_nodes,
 };
 use ringmaster_plan::{Observed, Spec, Step, Timestamp, names};
 use ringmaster_ring::{BridgeReport, MemberId, MemberStatus, Ring};
@@ -162,7 +162,7 @@ impl World {
             bootstrap: self.bootstrap,
             workloads: self.kubelet.workloads(),
             volumes: self.kubelet.volumes(),
-            nodes: self.nodes.clone(),
+            nodes: summarize_nodes(self.nodes.clone()),
             statuses: self.statuses.clone(),
             ring: self.ring.clone(),
             addresses: BTreeMap::new(),
@@ -194,6 +194,7 @@ impl World {
             Step::ResizePod { .. }
             | Step::RecordSize { .. }
             | Step::ResetReplicas { .. }
+            | Step::SetReady { .. }
             | Step::CheckRoom { .. }
             | Step::CancelRoomCheck { .. } => {
                 anyhow::bail!("the playground has no pods")
@@ -252,6 +253,12 @@ impl World {
 
     pub(super) fn set_compression(&mut self, compression: ringmaster_plan::crd::Compression) {
         self.cluster.spec.memory.compression = compression;
+        *self.cluster.metadata.generation.get_or_insert_default() += 1;
+    }
+
+    pub(super) fn set_time_zone(&mut self, name: &str) {
+        let window = Window { days: Vec::new(), from: "00:00".to_owned(), hours: 24, time_zone: name.to_owned() };
+        self.cluster.spec.maintenance.window = Some(window);
         *self.cluster.metadata.generation.get_or_insert_default() += 1;
     }
 

@@ -12,7 +12,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use ringmaster_plan::crd::{self, CacheCluster};
 use ringmaster_plan::observed::{
-    BootstrapRecord, Defaults, Environment, Identity, Node, Pod, PodProblem, StatefulSet, Workload,
+    BootstrapRecord, Defaults, Environment, Identity, Node, Pod, PodProblem, StatefulSet, Workload, summarize_nodes,
 };
 use ringmaster_plan::{NewMember, Observed, Spec, Timestamp};
 use ringmaster_ring::{Acks, FeatureLevel, Generation, MemberId, MemberStatus, OnDataLoss, Ring, ShardId};
@@ -121,7 +121,7 @@ impl Kubernetes {
             bootstrap: self.bootstrap,
             workloads: self.workloads.clone(),
             volumes: BTreeMap::new(),
-            nodes: self.nodes.clone(),
+            nodes: summarize_nodes(self.nodes.clone()),
             statuses,
             ring,
             addresses: BTreeMap::new(),

@@ -188,6 +188,8 @@ impl World {
             // Simulated members have no containers and report no capacity, so these steps are never planned.
             Step::ResizePod { .. } | Step::RecordSize { .. } | Step::Volume(_) => {}
             Step::ResetReplicas { .. } | Step::CheckRoom { .. } | Step::CancelRoomCheck { .. } => {}
+            // Simulated clients use no Service.
+            Step::SetReady { .. } => {}
             Step::KillPod { member, uid } => {
                 self.trace.log(format_args!("operator kills the pod of {member}"));
                 match self.kubernetes.pod_mut(member).filter(|pod| pod.uid == uid) {

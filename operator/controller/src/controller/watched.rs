@@ -25,6 +25,8 @@ pub(crate) enum MaybeDecoded<K> {
 pub(crate) struct UnreadableObject {
     pub(crate) metadata: ObjectMeta,
     pub(crate) status: Value,
+    /// Whether `spec.maintenance.paused` is set.
+    pub(crate) is_paused: bool,
     /// The field, and what is wrong with it.
     pub(crate) why: String,
 }
@@ -46,7 +48,8 @@ impl<'de, K: DeserializeOwned> Deserialize<'de> for MaybeDecoded<K> {
             let metadata = ObjectMeta::deserialize(metadata).map_err(de::Error::custom)?;
             tracing::warn!(%error, name = ?metadata.name, namespace = ?metadata.namespace, "failed to decode an object");
             let status = value.get("status").cloned().unwrap_or_default();
-            Ok(Self::Unreadable(Box::new(UnreadableObject { metadata, status, why: error.to_string() })))
+            let is_paused = value.pointer("/spec/maintenance/paused") == Some(&Value::Bool(true));
+            Ok(Self::Unreadable(Box::new(UnreadableObject { metadata, status, is_paused, why: error.to_string() })))
         })
     }
 }

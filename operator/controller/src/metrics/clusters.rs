@@ -15,7 +15,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::histogram::Histogram;
 use ringmaster_plan::backups::{RESOURCE_RESTORED, Schedule};
 use ringmaster_plan::crd::{BackupPhase, CacheBackup, CacheCluster, CacheClusterStatus, CanaryPhase, MemberRole};
-use ringmaster_plan::{Observed, Timestamp, names};
+use ringmaster_plan::{Observed, Timestamp, UNKNOWN, names};
 use ringmaster_ring::ReplaceReason;
 
 use crate::reconcile::new_loss;
@@ -33,7 +33,8 @@ pub struct Clusters(Mutex<BTreeMap<(String, String), ClusterMetrics>>);
 
 #[derive(Debug)]
 struct ClusterMetrics {
-    numbers: [i64; 8],
+    /// `None` while the operator cannot observe the cluster.
+    numbers: Option<[i64; 8]>,
     /// Each condition's type, reason, and whether its status is `True`.
     conditions: Vec<(String, String, bool)>,
     data_lost: Option<Timestamp>,
@@ -57,7 +58,7 @@ impl Default for ClusterMetrics {
         let reasons = [NodeCordoned, Terminating, Outdated, Lost, Misplaced, Differs].into_iter();
         let ends = reasons.flat_map(|reason| [DONE, GIVEN_UP].map(|outcome| ((reason.to_string(), outcome), 0)));
         Self {
-            numbers: [0; 8],
+            numbers: None,
             conditions: Vec::new(),
             data_lost: None,
             has_wrong_certificate: false,
@@ -123,7 +124,8 @@ impl Clusters {
         let CacheClusterStatus { shards, copies, replacing, conditions, .. } = status;
         let is_paused = conditions.iter().any(|condition| condition.reason == PAUSED);
         let is_aborted = status.canary.as_ref().map(|canary| canary.phase == CanaryPhase::Aborted);
-        entry.numbers = [
+        let (known, unknown): (Vec<_>, Vec<_>) = conditions.iter().partition(|it| it.status != UNKNOWN);
+        entry.numbers = unknown.is_empty().then_some([
             shards.serving.into(),
             shards.wanted.into(),
             copies.fewest.into(),
@@ -132,8 +134,8 @@ impl Clusters {
             is_paused.into(),
             (is_aborted == Some(false)).into(),
             (is_aborted == Some(true)).into(),
-        ];
-        let conditions = conditions.iter().map(|it| (it.type_.clone(), it.reason.clone(), it.status == "True"));
+        ]);
+        let conditions = known.iter().map(|it| (it.type_.clone(), it.reason.clone(), it.status == "True"));
         entry.conditions = conditions.collect();
         let loss = status.conditions.iter().find(|it| it.type_ == "DataLost" && it.status == "True");
         entry.data_lost = match new_loss(cluster.status.as_ref(), status) {
@@ -141,6 +143,15 @@ impl Clusters {
             // After an operator restart, use the time at which the condition became `True`.
             None => loss.map(|loss| entry.data_lost.unwrap_or(loss.last_transition_time.0)),
         };
+    }
+
+    /// Withdraws the numbers and conditions of a cluster that cannot be reconciled, since they may no longer be true.
+    pub(crate) fn withdraw(&self, namespace: &str, name: &str) {
+        let mut clusters = self.lock();
+        let entry = clusters.entry((namespace.to_owned(), name.to_owned())).or_default();
+        if entry.numbers.take().is_some() {
+            entry.conditions.clear();
+        }
     }
 
     /// Counts the replacements that are in the previous status but not in the new one.
@@ -200,10 +211,15 @@ impl Collector for Clusters {
         for (index, (name, help)) in NUMBERS.into_iter().enumerate() {
             let name = format!("cachecluster_{name}");
             let mut family = encoder.encode_descriptor(&name, help, None, MetricType::Gauge)?;
-            for (labels, entry) in labelled() {
-                let number = entry.numbers.get(index).copied().unwrap_or_default();
+            for (labels, number) in labelled().filter_map(|(labels, entry)| Some((labels, *entry.numbers?.get(index)?)))
+            {
                 family.encode_family(&labels)?.encode_gauge(&number)?;
             }
+        }
+        let help = "0 while the operator cannot observe the cluster, and so exports no counts of its shards and copies";
+        let mut family = encoder.encode_descriptor("cachecluster_observed", help, None, MetricType::Gauge)?;
+        for (labels, entry) in labelled() {
+            family.encode_family(&labels)?.encode_gauge(&i64::from(entry.numbers.is_some()))?;
         }
         for (index, (name, help)) in BACKUP_GAUGES.into_iter().enumerate() {
             let name = format!("cachecluster_{name}");
@@ -351,7 +367,7 @@ mod tests {
             bootstrap: None,
             workloads: BTreeMap::from([(MemberId(3), spare.clone())]),
             volumes: BTreeMap::new(),
-            nodes: BTreeMap::new(),
+            nodes: Default::default(),
             statuses: BTreeMap::new(),
             ring: Some(ring.clone()),
             addresses: Default::default(),

@@ -16,8 +16,8 @@ use kube::{Resource, ResourceExt};
 use ringmaster_client::members::{ProposeError, proposal_endpoint};
 use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, CanaryPhase, CanaryReport};
 use ringmaster_plan::{
-    IDLE_REASONS, OOM_KILLED, Observed, Plan, PlannedStep, ROLL_ABORTED, Spec, Step, Timestamp, VolumeChange,
-    blocked_status, is_same_loss, names, oom_report, plan_refused,
+    IDLE_REASONS, INVALID_SPEC, OOM_KILLED, Observed, Plan, PlannedStep, ROLL_ABORTED, Spec, Step, Timestamp,
+    VolumeChange, blocked_status, is_same_loss, names, oom_report, plan_refused,
 };
 use ringmaster_ring::{Command, Member, Ring};
 
@@ -26,7 +26,7 @@ use super::observe::Handles;
 use super::refusals::Refusals;
 use super::status::{apply_status, merge_status, write_status};
 use super::{ClusterError, Context, guards, reference, restore, volumes, with_timeout};
-use crate::controller::UnreadableObject;
+pub(super) use workloads::is_about_affinity;
 
 /// The event reason for restoring an object that someone else changed or deleted.
 pub(super) const RESTORED: &str = "ObjectRestored";
@@ -126,8 +126,8 @@ pub(super) async fn act(
         }
     }
     let is_blocked = |condition: &Condition| {
-        // An aborted rolling update resumes only when the resource changes, which triggers a reconciliation anyway.
-        let is_idle = IDLE_REASONS.contains(&condition.reason.as_str()) || condition.reason == ROLL_ABORTED;
+        // An aborted update and an invalid spec hold up no other work, and wait for a change of the resource.
+        let is_idle = IDLE_REASONS.iter().chain(&[ROLL_ABORTED, INVALID_SPEC]).any(|idle| condition.reason == *idle);
         condition.type_ == "Progressing" && condition.status == "False" && !is_idle
     };
     let is_problem = |condition: &Condition| condition.type_ == "Degraded" && condition.status == "True";
@@ -174,6 +174,7 @@ impl Executor<'_> {
             Step::DeleteMember { member, uid } => self.delete_member(spec, *member, uid).await,
             Step::ResetReplicas { member, uid } => self.reset_replicas(spec, *member, uid).await,
             Step::KillPod { member, uid } => self.kill_pod(spec, *member, uid).await,
+            Step::SetReady { member, uid, is_ready } => self.set_ready(spec, *member, uid, *is_ready).await,
             Step::CheckRoom { like, priority_class } => self.check_room(spec, like, priority_class).await,
             Step::CancelRoomCheck { member } => self.cancel_room_check(spec, *member).await,
             Step::ResizePod { member, uid, limit } => self.resize_pod(spec, *member, uid, *limit).await,
@@ -235,7 +236,9 @@ impl Executor<'_> {
             Step::CreateMember(new) if self.observed.workloads.contains_key(&new.member) => {
                 (EventType::Warning, RESTORED)
             }
-            step @ (Step::ResetReplicas { .. } | Step::KillPod { .. }) => (EventType::Warning, kind(step)),
+            step @ (Step::ResetReplicas { .. } | Step::KillPod { .. } | Step::SetReady { is_ready: false, .. }) => {
+                (EventType::Warning, kind(step))
+            }
             step => (EventType::Normal, reason(step, self.observed.ring.as_ref())),
         };
         publish(self.context, &reference(cluster), type_, reason, &note.why, action).await;
@@ -256,28 +259,12 @@ pub(crate) async fn report_failure(context: &Context, about: &ObjectReference, e
     publish(context, about, EventType::Warning, "LookFailed", &note, action).await;
 }
 
-/// Reports a failed reconciliation in the status too, which would otherwise keep showing a healthy cluster. Timeouts
-/// are not reported, since an API server may be slow for a moment.
+/// Reports a failed reconciliation in the status too, which would otherwise keep showing a healthy cluster.
 pub(super) async fn report_standstill(context: &Context, cluster: &CacheCluster, error: &ClusterError) {
-    if matches!(error, ClusterError::Timeout(_)) {
-        return;
-    }
-    let message = format!("reconciliation failed: {error}");
-    write_standstill(context, cluster, "LookFailed", message).await;
+    write_standstill(context, cluster, "LookFailed", format!("reconciliation failed: {error}")).await;
 }
 
-/// Reports in a resource's status which field cannot be decoded. The rest of the status is kept.
-pub(super) async fn report_undecodable(context: &Context, object: &UnreadableObject) {
-    // Only the metadata and the status are used, so any spec will do.
-    let Ok(spec) = serde_json::from_value(serde_json::json!({"shards": 1, "copies": 1})) else { return };
-    let status = serde_json::from_value(object.status.clone()).ok();
-    let cluster = CacheCluster { metadata: object.metadata.clone(), spec, status };
-    let message =
-        format!("the operator cannot decode this resource and changes nothing until it is fixed: {}", object.why);
-    write_standstill(context, &cluster, "InvalidSpec", message).await;
-}
-
-async fn write_standstill(context: &Context, cluster: &CacheCluster, reason: &str, message: String) {
+pub(super) async fn write_standstill(context: &Context, cluster: &CacheCluster, reason: &str, message: String) {
     let now = Timestamp::now();
     let status = blocked_status(cluster, reason, message, now);
     context.metrics.clusters.record_status(cluster, &status, now);
@@ -294,7 +281,8 @@ pub(super) async fn publish(
     note: &str,
     action: String,
 ) {
-    let event = Event { type_, reason: reason.to_owned(), note: Some(note.to_owned()), action, secondary: None };
+    let note = note.get(..note.floor_char_boundary(NOTE_BYTES_MAX)).map(str::to_owned);
+    let event = Event { type_, reason: reason.to_owned(), note, action, secondary: None };
     let publish = context.recorder.publish(&event, about);
     if let Ok(Err(error)) = tokio::time::timeout(super::REQUEST_TIMEOUT, publish).await {
         tracing::warn!(%error, "failed to record an event");
@@ -327,9 +315,8 @@ async fn report_canary(context: &Context, cluster: &CacheCluster, status: &Cache
     let former = cluster.status.as_ref().and_then(|status| status.canary.as_ref());
     let Some(canary) = &status.canary else { return };
     let Some((type_, reason)) = canary_event(former, canary) else { return };
-    let mut note = format!("{}: {}", canary.image, canary.message);
+    let note = format!("{}: {}", canary.image, canary.message);
     tracing::info!(cluster = %cluster.name_any(), namespace = ?cluster.namespace(), %reason, "{note}");
-    note.truncate(note.floor_char_boundary(NOTE_BYTES_MAX));
     let action = format!("{}Dropouts{}Doubts{}", canary.member, canary.dropouts, canary.doubts);
     publish(context, &reference(cluster), type_, reason, &note, action).await;
 }
@@ -394,6 +381,8 @@ pub fn kind(step: &Step) -> &'static str {
         Step::DeleteMember { .. } => "MemberDeleted",
         Step::ResetReplicas { .. } => RESTORED,
         Step::KillPod { .. } => "MemberStopped",
+        Step::SetReady { is_ready: false, .. } => "PodMarkedNotReady",
+        Step::SetReady { is_ready: true, .. } => "PodMarkedReady",
         Step::CheckRoom { .. } => "RoomCheckBegun",
         Step::CancelRoomCheck { .. } => "RoomCheckCancelled",
         Step::ResizePod { .. } => "ResizeBegun",
@@ -442,6 +431,7 @@ fn event_action(step: &Step) -> String {
         Step::ResetReplicas { member, .. } => format!("Member{member}Replicas"),
         Step::DeleteMember { member, .. }
         | Step::KillPod { member, .. }
+        | Step::SetReady { member, .. }
         | Step::CancelRoomCheck { member }
         | Step::ResizePod { member, .. }
         | Step::RecordSize { member, .. } => {

@@ -1,18 +1,19 @@
-//! Reads, recreates and deletes the Services that provide the shards' stable addresses. `guards` reconciles their
-//! contents.
+//! Reads, repoints, recreates and deletes the Services that provide the shards' stable addresses. `guards` reconciles
+//! the rest of their contents.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use kube::api::{Api, DeleteParams, ObjectList, Preconditions};
+use kube::api::{Api, ObjectList, Patch};
 use kube::{Client, ResourceExt};
 use ringmaster_plan::observed::AddressService;
-use ringmaster_plan::{Observed, Timestamp, names};
+use ringmaster_plan::{Observed, Plan, Timestamp, build, names};
 use ringmaster_ring::{AddressTarget, ShardId, StableAddress};
 
+use super::act::patch_params;
 use super::refusals::Refusals;
-use super::{ClusterError, guards, with_timeout};
+use super::{guards, with_timeout};
 
 pub(super) fn observed(services: &ObjectList<Service>) -> BTreeMap<(ShardId, StableAddress), AddressService> {
     services.iter().filter_map(address).collect()
@@ -35,6 +36,37 @@ fn address(service: &Service) -> Option<((ShardId, StableAddress), AddressServic
 fn stable_address_of(service: &Service) -> Option<(ShardId, StableAddress)> {
     let number = |label| service.labels().get(label)?.parse().ok();
     number(names::LABEL_SHARD).map(ShardId).zip(number(names::LABEL_ADDRESS).map(StableAddress))
+}
+
+/// Points the `present` Services to their members, updates them in that list, and returns their kinds and names. It
+/// changes nothing else in them, so that neither a pause nor a refused annotation keeps an address from following a
+/// failover.
+pub(super) async fn repoint(
+    client: &Client,
+    (observed, plan): (&Observed, &Plan),
+    present: &mut [Service],
+    refusals: &mut Refusals,
+) -> Vec<String> {
+    let Some((spec, addresses)) = plan.spec().zip(plan.addresses.as_ref()) else { return Vec::new() };
+    let api: Api<Service> = Api::namespaced(client.clone(), &spec.namespace);
+    let mut changed = Vec::new();
+    for service in present.iter_mut().filter(|service| guards::belongs_to(&**service, &spec.uid)) {
+        let Some((key, target)) = stable_address_of(service).and_then(|key| addresses.get_key_value(&key)) else {
+            continue;
+        };
+        if observed.addresses.get(key).is_none_or(|address| address.target == Some(*target)) {
+            continue;
+        }
+        let (name, patch) = (service.name_any(), Patch::Strategic(build::repoint_patch(*target)));
+        match with_timeout("patch service", api.patch(&name, &patch_params(), &patch)).await {
+            Ok(patched) => {
+                *service = patched;
+                changed.push(format!("Service {name}"));
+            }
+            Err(error) => refusals.record(&format!("Repointing Service {name}."), error),
+        }
+    }
+    changed
 }
 
 /// Recreates deleted Services with the IP that was advertised to clients, and returns their kinds and names. If that IP
@@ -61,27 +93,11 @@ pub(super) async fn delete_unwanted(
 ) -> bool {
     let wanted: BTreeSet<String> = wanted.iter().map(ResourceExt::name_any).collect();
     let is_unwanted = |service: &&Service| {
-        let is_stable_address = service.labels().contains_key(names::LABEL_ADDRESS);
-        is_stable_address && !wanted.contains(&service.name_any()) && guards::belongs_to(*service, owner_uid)
+        service.labels().contains_key(names::LABEL_ADDRESS) && !wanted.contains(&service.name_any())
     };
     let mut changed = false;
     for service in present.iter().filter(is_unwanted) {
-        match delete(client, service).await {
-            Ok(()) => changed = true,
-            Err(error) => refusals.record(&format!("Deleting Service {}.", service.name_any()), error),
-        }
+        changed |= guards::remove(client, owner_uid, &service.name_any(), present, refusals).await;
     }
     changed
-}
-
-async fn delete(client: &Client, service: &Service) -> Result<(), ClusterError> {
-    let api: Api<Service> = Api::namespaced(client.clone(), &service.namespace().unwrap_or_default());
-    let preconditions = Some(Preconditions { uid: service.uid(), resource_version: None });
-    let params = DeleteParams { preconditions, ..DeleteParams::default() };
-    match with_timeout("delete service", api.delete(&service.name_any(), &params)).await {
-        Ok(_) => Ok(()),
-        // The Service was deleted, or was replaced by another with the same name.
-        Err(ClusterError::Api(kube::Error::Api(status))) if [404, 409].contains(&status.code) => Ok(()),
-        Err(error) => Err(error),
-    }
 }

@@ -10,7 +10,6 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, DeleteParams, ListParams, PostParams, Preconditions};
 use kube::runtime::events::EventType;
-use kube::runtime::reflector::ObjectRef;
 use kube::{Resource, ResourceExt};
 use ringmaster_plan::backups::{
     self, BackupPlan, ClusterContext, JobState, Schedule, job_name, needs_restore_job, phase_of, plan_backup,
@@ -173,8 +172,7 @@ pub(super) async fn state_of(context: &Context, job: &Job) -> Result<JobState, C
 fn lost_node(context: &Context, pod: &Pod) -> Option<String> {
     let pod = objects::job_pod(pod);
     let name = pod.node.filter(|_| pod.killed_at.is_some_and(|at| at < Timestamp::now()))?;
-    let node = context.nodes.get(&ObjectRef::new(&name))?;
-    (!objects::node(&node).ready).then_some(name)
+    (!context.nodes.current().get(&name)?.ready).then_some(name)
 }
 
 /// The backups of a cluster, except those that are being deleted.

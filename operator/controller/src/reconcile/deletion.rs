@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use k8s_openapi::api::core::v1::{Pod, Secret};
-use kube::ResourceExt;
 use kube::api::{Api, ListParams};
+use kube::{Resource, ResourceExt};
 use ringmaster_plan::crd::CacheCluster;
 use ringmaster_plan::observed::Identity;
 use ringmaster_plan::{build, names};
@@ -76,9 +76,9 @@ pub(crate) async fn disband(
     let pods = with_timeout("list pods", pods.list(&ListParams::default().labels(&selector))).await?;
     // The cluster is read after the pods, so if the list includes pods of a new cluster with this name, this read finds
     // that cluster.
-    let cluster = super::read(&context.client, namespace, name).await?;
-    let cluster = cluster.filter(|cluster| cluster.metadata.deletion_timestamp.is_none());
-    let live_uid = cluster.and_then(|cluster| cluster.metadata.uid);
+    let cluster = super::get(&context.client, namespace, name).await?;
+    let live_uid =
+        cluster.filter(|cluster| cluster.meta().deletion_timestamp.is_none()).and_then(|cluster| cluster.uid());
     let live_uid = live_uid.as_deref().filter(|uid| doomed != Some(uid));
     let is_alive = |uid: &str| {
         live_uid == Some(uid)

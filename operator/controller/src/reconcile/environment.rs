@@ -10,9 +10,10 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::api::{Api, ListParams, ObjectList};
 use kube::core::{Selector, SelectorExt};
 use kube::{Client, ResourceExt};
+use ringmaster_plan::connection::password_sources;
 use ringmaster_plan::crd::{CacheCluster, ClientAddresses, SecretKey};
-use ringmaster_plan::observed::{CertificateProblem, Environment, PasswordProblem, Workload};
-use ringmaster_plan::{Timestamp, build, names};
+use ringmaster_plan::observed::{CertificateProblem, Environment, PasswordDigests, PasswordProblem, Workload};
+use ringmaster_plan::{Observed, Timestamp, build, names};
 use ringmaster_ring::MemberId;
 
 use super::{passwords, with_timeout};
@@ -21,20 +22,24 @@ use crate::certificate;
 /// The most members whose events are read in one reconciliation. Members that cannot start usually share one cause.
 pub(super) const EVENT_QUERIES_MAX: usize = 8;
 
-pub(super) async fn observe_environment(
-    client: &Client,
-    cluster: &CacheCluster,
-    pods: &ObjectList<Pod>,
-    workloads: &BTreeMap<MemberId, Workload>,
-) -> Environment {
-    let namespace = cluster.namespace().unwrap_or_default();
-    let (foreign_pdbs, password, certificate, (pod_rejections, pending_scale_ups)) = tokio::join!(
+pub(super) async fn observe_environment(client: &Client, observed: &Observed, pods: &ObjectList<Pod>) -> Environment {
+    let (cluster, namespace) = (&observed.cluster, observed.cluster.namespace().unwrap_or_default());
+    let (foreign_pdbs, password, default_passwords, certificate, (pod_rejections, pending_scale_ups)) = tokio::join!(
         foreign_pdbs(client, &namespace, pods),
         password_problem(client, &namespace, cluster),
+        default_passwords(client, &namespace, observed),
         certificate_problem(client, &namespace, cluster),
-        read_events(client, &namespace, workloads),
+        read_events(client, &namespace, &observed.workloads),
     );
-    Environment { foreign_pdbs, password, certificate, pod_rejections, pending_scale_ups, ..Environment::default() }
+    Environment {
+        foreign_pdbs,
+        password,
+        default_passwords,
+        certificate,
+        pod_rejections,
+        pending_scale_ups,
+        ..Environment::default()
+    }
 }
 
 pub(super) async fn limit_ranges(client: &Client, namespace: &str) -> Vec<LimitRange> {
@@ -69,6 +74,21 @@ async fn password_problem(client: &Client, namespace: &str, cluster: &CacheClust
     let secret = with_timeout("get secret", api.get_opt(name)).await.ok()?;
     // A missing generated password is about to be created.
     passwords(secret.as_ref(), key).err().filter(|_| secret.is_some() || generated.is_none())
+}
+
+async fn default_passwords(
+    client: &Client,
+    namespace: &str,
+    observed: &Observed,
+) -> BTreeMap<SecretKey, Result<PasswordDigests, PasswordProblem>> {
+    let sources: Vec<SecretKey> = password_sources(observed).into_iter().flatten().collect();
+    let (api, mut found) = (Api::<Secret>::namespaced(client.clone(), namespace), BTreeMap::new());
+    for source in sources.iter().filter(|_| sources.len() > 1) {
+        if let Ok(secret) = with_timeout("get secret", api.get_opt(&source.name)).await {
+            found.insert(source.clone(), passwords(secret.as_ref(), &source.key));
+        }
+    }
+    found
 }
 
 async fn certificate_problem(client: &Client, namespace: &str, cluster: &CacheCluster) -> Option<CertificateProblem> {

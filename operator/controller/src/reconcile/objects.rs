@@ -74,6 +74,7 @@ fn summarize_pod(own_names: &[&str], pod: &Pod) -> observed::Pod {
         grace_s: pod.metadata.deletion_grace_period_seconds.unwrap_or(0),
         restarts: own.and_then(|own| u32::try_from(own.restart_count).ok()).unwrap_or(0),
         ready_since: ready.and_then(|ready| ready.last_transition_time.as_ref()).map(|time| time.0),
+        is_withdrawn: conditions.iter().any(|condition| condition.reason.as_deref() == Some(names::COPY_LOST)),
         starting_since: scheduled
             .filter(|_| !is_created)
             .and_then(|scheduled| scheduled.last_transition_time.as_ref())

@@ -8,22 +8,22 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::api::{Api, ListParams, ObjectList};
-use kube::runtime::reflector::{self, Store};
-use kube::runtime::watcher::Event;
 use kube::{Client, ResourceExt};
 use ringmaster_client::members::{Endpoint, Members};
 use ringmaster_plan::crd::CacheCluster;
 use ringmaster_plan::names;
-use ringmaster_plan::observed::{Defaults, Environment, Workload};
-use ringmaster_plan::{Observed, parse_uid};
+use ringmaster_plan::observed::{Defaults, Environment, Nodes, Workload, summarize_nodes};
+use ringmaster_plan::{Observed, accepted};
 use ringmaster_ring::{MemberId, MemberStatus};
 
 use super::environment::observe_environment;
 use super::exclusion::{PendingExclusions, unlabelled};
+use super::statuses::statuses_of;
 use super::{
-    ClusterError, Passwords, REQUEST_TIMEOUT, addresses, bridge_report, identity, objects, room_checks, volumes,
-    with_timeout,
+    ClusterError, Passwords, REQUEST_TIMEOUT, acceptance, addresses, bridge_report, identity, objects, room_checks,
+    volumes, with_timeout,
 };
+use crate::controller::NodeSummary;
 
 pub(super) type Endpoints = BTreeMap<MemberId, Endpoint>;
 
@@ -40,20 +40,28 @@ pub struct Handles {
 pub async fn observe(
     client: &Client,
     members: &Members,
-    nodes: &Store<Node>,
+    nodes: &NodeSummary,
     passwords: &Passwords,
     cluster: CacheCluster,
     defaults: Defaults,
 ) -> Result<(Observed, Handles), ClusterError> {
-    observe_at(None, client, members, nodes, passwords, cluster, defaults).await
+    observe_at(Known::default(), client, members, nodes, passwords, cluster, defaults).await
 }
 
-/// Lists the pods only once if the members are still at their `recent` endpoints.
+/// What the caller knows before an observation.
+#[derive(Debug, Default)]
+pub(super) struct Known {
+    /// The members' endpoints a moment ago. If they are unchanged, the pods are listed only once.
+    pub(super) endpoints: Option<Endpoints>,
+    /// Why the given cluster already has the last accepted spec.
+    pub(super) spec_refusal: Option<String>,
+}
+
 pub(super) async fn observe_at(
-    recent: Option<Endpoints>,
+    Known { endpoints: recent, spec_refusal }: Known,
     client: &Client,
     members: &Members,
-    nodes: &Store<Node>,
+    nodes: &NodeSummary,
     passwords: &Passwords,
     cluster: CacheCluster,
     defaults: Defaults,
@@ -104,25 +112,28 @@ pub(super) async fn observe_at(
         }
         _ => None,
     };
-    let workloads = workloads(&pods, &sets);
-    let passwords = passwords.of_users(client, &cluster);
-    let (environment, passwords) = tokio::join!(observe_environment(client, &cluster, &pods, &workloads), passwords);
-    // A ring that was read without the token omits its users.
-    let user_passwords = (members.can_send_tokens() && token.is_some()).then_some(passwords);
-    let environment = Environment { user_passwords, retained_volumes: volumes.retained, ..environment };
     let mut observed = Observed {
         cluster,
         defaults,
         identity,
         bootstrap,
-        workloads,
+        workloads: workloads(&pods, &sets),
         volumes: volumes.own,
-        nodes: nodes.iter().map(|node| (node.name_any(), objects::node(node))).collect(),
+        nodes,
         statuses,
         ring,
         addresses: addresses::observed(&services),
-        environment,
+        environment: Environment::default(),
     };
+    // From here on, the Secrets that are read are those of the spec in effect.
+    let refusal = if spec_refusal.is_some() { spec_refusal } else { acceptance::refusal(client, &observed).await };
+    accepted::fall_back(&mut observed, refusal);
+    let passwords = passwords.of_users(client, &observed.cluster);
+    let (environment, passwords) = tokio::join!(observe_environment(client, &observed, &pods), passwords);
+    // A ring that was read without the token omits its users.
+    let user_passwords = (members.can_send_tokens() && token.is_some()).then_some(passwords);
+    let (retained_volumes, spec_refusal) = (volumes.retained, observed.environment.spec_refusal.take());
+    observed.environment = Environment { user_passwords, retained_volumes, spec_refusal, ..environment };
     if let Some(token) = token.as_ref().filter(|_| members.can_send_tokens()) {
         observed.environment.bridge = bridge_report(members, &endpoints, token, &observed).await;
     }
@@ -144,18 +155,6 @@ pub async fn query_members(
     Ok((endpoints, statuses))
 }
 
-async fn statuses_of(
-    members: &Members,
-    endpoints: &Endpoints,
-    cluster: &CacheCluster,
-) -> BTreeMap<MemberId, MemberStatus> {
-    let mut statuses = members.statuses(endpoints).await;
-    // A member of another cluster may have reused the IP of a pod on a lost node.
-    let uuid = parse_uid(cluster.ring_uid());
-    statuses.retain(|_, status| Some(status.cluster) == uuid);
-    statuses
-}
-
 /// Selects the objects of a cluster.
 pub fn cluster_selector(uid: &str) -> ListParams {
     let selector: Vec<String> = names::selector(uid).iter().map(|(key, value)| format!("{key}={value}")).collect();
@@ -164,38 +163,28 @@ pub fn cluster_selector(uid: &str) -> ListParams {
 
 /// All nodes. The watch may lag behind the pod list, so any node that a pod refers to but the watch lacks is fetched
 /// directly. A node that is missing from the result does not exist.
-async fn every_node(
-    client: &Client,
-    watched: &Store<Node>,
-    pods: &ObjectList<Pod>,
-) -> Result<Vec<Arc<Node>>, ClusterError> {
-    // The store is empty until the watch has synced, which does not mean that there are no nodes.
-    let Ok(Ok(())) = tokio::time::timeout(REQUEST_TIMEOUT, watched.wait_until_ready()).await else {
+async fn every_node(client: &Client, watched: &NodeSummary, pods: &ObjectList<Pod>) -> Result<Nodes, ClusterError> {
+    let Ok(mut nodes) = tokio::time::timeout(REQUEST_TIMEOUT, watched.listed()).await else {
         return Err(ClusterError::NodesUnknown);
     };
-    let mut nodes = watched.state();
-    let known: BTreeSet<String> = nodes.iter().map(|node| node.name_any()).collect();
     let named = pods.iter().filter_map(|pod| pod.spec.as_ref()?.node_name.as_deref());
-    let unknown: BTreeSet<&str> = named.filter(|name| !known.contains(*name)).collect();
+    let unknown: BTreeSet<&str> = named.filter(|name| !nodes.contains_key(*name)).collect();
     let api: Api<Node> = Api::all(client.clone());
     for name in unknown {
         let of_this_name = ListParams::default().fields(&format!("metadata.name={name}"));
         let found = with_timeout("list nodes", api.list(&of_this_name)).await?;
-        nodes.extend(found.into_iter().filter(|node| node.name_any() == name).map(Arc::new));
+        if let Some(node) = found.iter().find(|node| node.name_any() == name) {
+            Arc::make_mut(&mut nodes).insert(name.to_owned(), Arc::new(objects::node(node)));
+        }
     }
     Ok(nodes)
 }
 
 /// Lists the nodes once, for a command that plans once.
-pub async fn list_nodes(client: &Client) -> Result<Store<Node>, ClusterError> {
+pub async fn list_nodes(client: &Client) -> Result<NodeSummary, ClusterError> {
     let nodes: Api<Node> = Api::all(client.clone());
     let listed = with_timeout("list nodes", nodes.list(&ListParams::default())).await?;
-    let (store, mut writer) = reflector::store();
-    let events = listed.into_iter().map(Event::InitApply);
-    for event in std::iter::once(Event::Init).chain(events).chain([Event::InitDone]) {
-        writer.apply_watcher_event(&event);
-    }
-    Ok(store)
+    Ok(NodeSummary::of(summarize_nodes(listed.iter().map(|node| (node.name_any(), objects::node(node))))))
 }
 
 fn endpoints_of(members: &Members, pods: &ObjectList<Pod>) -> BTreeMap<MemberId, Endpoint> {

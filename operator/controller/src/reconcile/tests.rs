@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
 
+mod acceptance;
 mod addresses;
 mod api;
 mod backups;
@@ -53,6 +54,9 @@ async fn fixture() -> (FakeApi, Context) {
     let context = Context {
         client: client.clone(),
         nodes: list_nodes(&client).await.unwrap(),
+        rings: Default::default(),
+        wakeups: Default::default(),
+        failures: Default::default(),
         members: Members::default(),
         recorder: Recorder::new(client, Reporter { controller: "ringmaster".to_owned(), instance: None }),
         metrics: Arc::new(Metrics::default()),
@@ -129,7 +133,8 @@ async fn pods_are_listed_once_unless_an_address_has_changed() {
     let observe_at = async |recent| {
         let cluster = read(&context.client, "shop", "sessions").await.unwrap().unwrap();
         let Context { client, members, nodes, passwords, defaults, .. } = &context;
-        let observed = super::observe::observe_at(recent, client, members, nodes, passwords, cluster, defaults.clone());
+        let known = super::observe::Known { endpoints: recent, spec_refusal: None };
+        let observed = super::observe::observe_at(known, client, members, nodes, passwords, cluster, defaults.clone());
         let (_, handles) = observed.await.unwrap();
         (
             [pods, &format!("{pods}/sessions-1-0:8379/proxy/v1/status")].map(|path| api.take_reads(path)),
@@ -427,19 +432,21 @@ async fn a_cluster_that_cannot_be_decoded_names_the_field_in_its_status() {
         let (api, context) = fixture().await;
         reconcile_once(&context).await;
         api.change(CLUSTER, |cluster| cluster["spec"][field] = value);
-        // Any other error is retried every two seconds.
-        let backs_off = async || match reconcile(&context, "shop", "sessions").await {
-            Ok(outcome) => !outcome.busy && outcome.failed.is_none(),
-            Err(error) => error.kind() == "undecodable",
-        };
-        assert!(backs_off().await, "{field}");
-        let (status, reason, message) = condition(&api, "Progressing");
-        assert_eq!((&*status, &*reason), ("False", "InvalidSpec"));
+        reconcile_once(&context).await;
+        let (status, reason, message) = condition(&api, "Stalled");
+        assert_eq!((&*status, &*reason), ("True", "InvalidSpec"));
         assert!(message.contains(named), "{message}");
-        assert_eq!(condition(&api, "Ready").1, "NotFormed", "the rest of the status stays");
-        api.take_writes();
-        assert!(backs_off().await, "{field}");
-        assert_eq!(api.take_writes(), Vec::<String>::new());
+        assert!(api.object(&format!("{SETS}/sessions-3")).is_object(), "the last accepted spec is still in effect");
+
+        api.change(CLUSTER, |cluster| {
+            (cluster["spec"]["copies"], cluster["status"]["acceptedSpec"]) = (json!(""), json!(""))
+        });
+        for writes in [1, 0] {
+            api.take_writes();
+            assert_eq!(reconcile(&context, "shop", "sessions").await.unwrap_err().kind(), "undecodable");
+            assert_eq!(api.take_writes().len(), writes);
+        }
+        assert!(condition(&api, "Stalled").2.contains("spec.copies") && condition(&api, "Degraded").0 == "Unknown");
     }
 }
 

@@ -49,7 +49,7 @@ pub struct CacheClusterStatus {
     /// formed again; the condition `DataLost` says whether data was lost.
     #[schemars(with = "i64", range(min = 0))]
     pub ring_generation: u32,
-    /// The newest ring version that the operator has seen in this generation. After a loss of quorum, it shows whether
+    /// Internal. The newest ring version that the operator has seen in this generation. After a loss of quorum, it shows whether
     /// the surviving members missed a change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ring_epoch: Option<i64>,
@@ -68,7 +68,7 @@ pub struct CacheClusterStatus {
     /// The slot migrations that are in progress after a change of `shards`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub moves: Vec<MoveReport>,
-    /// The slot migrations that are stalled or were abandoned because the target shard is full.
+    /// Internal. The slot migrations that are stalled or were abandoned because the target shard is full.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stalls: Vec<StallReport>,
     /// The first member that runs a new image. Present while it is being tested, and after a rollback.
@@ -80,6 +80,9 @@ pub struct CacheClusterStatus {
     /// What did not carry over from the RDB files or the server in `spec.restoreFrom`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub import_warnings: Vec<String>,
+    /// Internal. The last spec that was accepted, as JSON. Repairs and drains continue from it while `spec` is refused.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub accepted_spec: String,
 }
 
 impl CacheClusterStatus {
@@ -201,34 +204,37 @@ pub struct MemberReport {
     /// When the member became out of sync and unreachable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub absent_since: Option<Time>,
-    /// When the member stopped responding to the operator although its pod is running.
+    /// Internal. When the member stopped responding to the operator although its pod is running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub silent_since: Option<Time>,
-    /// A sync progress counter that grows with each write and each MiB received. For a witness, the ring version that
+    /// Internal. A sync progress counter that grows with each write and each MiB received. For a witness, the ring version that
     /// it knows. -1 means that the member responds but knows no ring. -2 means that it is loading from disk or writing
     /// all of its data to disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub received: Option<i64>,
-    /// When `received` stopped growing although the member is still syncing.
+    /// Internal. When `received` stopped growing although the member is still syncing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stalled_since: Option<Time>,
     /// What is wrong with the member's placement, for example that another copy of its shard runs on the same node.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub misplaced: String,
-    /// When the operator last looked for a better node and found none. It tries again after ten minutes.
+    /// Internal. When the operator last looked for a better node and found none. It tries again after ten minutes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement_tried: Option<Time>,
-    /// A hash of the spec with which the member's last spare failed to start. The next spare is created from a
+    /// Internal. A hash of the spec with which the member's last spare failed to start. The next spare is created from a
     /// different spec.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub failed_template: String,
-    /// The node on which the member's last spare was lost or failed to start. The next spare prefers other nodes.
+    /// Internal. The node on which the member's last spare was lost or failed to start. The next spare prefers other nodes.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub spare_lost_on: String,
-    /// When an in-place resize of the member's memory or volumes was requested. If it has not taken effect after 30
+    /// Internal. When an in-place resize of the member's memory or volumes was requested. If it has not taken effect after 30
     /// seconds, the member is replaced. A volume that has started to expand gets ten minutes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resizing_since: Option<Time>,
+    /// Internal. When the operator first tried to create the member's StatefulSet, while it does not exist.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub creating_since: Option<Time>,
 }
 
 /// What a member is there for.

@@ -67,9 +67,10 @@ pub(super) fn desired(view: &View<'_>, ring: &Ring) -> Addresses {
     let keys: BTreeSet<(ShardId, StableAddress)> = keys.chain(still_known).collect();
     let known = keys.into_iter().filter_map(|(shard, number)| Some(((shard, number), target(ring, shard, number)?)));
     // The observed ring may be stale. Shard numbers are never reused, so a shard beyond the ring's last is a new one
-    // and not a dissolved one.
-    let later = view.observed.addresses.iter().filter(|((shard, _), _)| *shard >= ring.next_shard());
-    known.chain(later.filter_map(|(key, address)| Some((*key, address.target?)))).collect()
+    // and not a dissolved one. A ring that is known to be stale repoints nothing: it may name a primary that is cut off.
+    let is_stale = view.is_stale(ring);
+    let kept = view.observed.addresses.iter().filter(|((shard, _), _)| is_stale || *shard >= ring.next_shard());
+    known.chain(kept.filter_map(|(key, address)| Some((*key, address.target?)))).collect()
 }
 
 /// Proposes the addresses to the ring once all of them are known.

@@ -58,8 +58,8 @@ fn update_placement(view: &View<'_>, id: MemberId, member: &Member, draft: &mut 
 /// make sure.
 const KUBELET_TIMEOUT_S: i64 = 60;
 
-/// The steps that declare processes gone while nothing else is done, because the cluster is paused or its spec is
-/// invalid. The ring admits a new pod's process only after that, so without them a shard could stay down.
+/// The steps that declare processes gone while nothing else is done, because the cluster is paused or has no
+/// usable spec. The ring admits a new pod's process only after that, so without them a shard could stay down.
 pub(super) fn gone_steps(observed: &Observed) -> Vec<PlannedStep> {
     let cluster = &observed.cluster.metadata;
     let is_own = |ring: &&Ring| {
@@ -74,6 +74,11 @@ pub(super) fn gone_steps(observed: &Observed) -> Vec<PlannedStep> {
         Fate::Unreachable(_) => None,
     });
     gone.collect()
+}
+
+/// Whether the pod of a member's process no longer exists, and the ring does not know that yet.
+pub(super) fn has_lost_pod(observed: &Observed, ring: &Ring, id: MemberId) -> bool {
+    matches!(ring.members.get(&id).and_then(|member| fate(observed, ring, id, member)), Some(Fate::Gone(..)))
 }
 
 /// What became of a process that the ring lists and that does not respond.

@@ -114,6 +114,10 @@ impl Draft {
         self.steps.push(PlannedStep { step, why: why.into() });
     }
 
+    pub(super) fn creates(&self, id: MemberId) -> bool {
+        self.steps.iter().any(|planned| matches!(&planned.step, Step::CreateMember(new) if new.member == id))
+    }
+
     /// Proposes a change of a shard or of one of its members, unless another change of the shard is proposed already.
     pub(super) fn propose_on(&mut self, shard: Option<ShardId>, command: Command, why: impl Into<String>) {
         if self.touched.insert(shard) {

@@ -5,7 +5,7 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
 use super::loss::EVERY_COPY_LOST;
-use super::{Blocker, IDLE_REASONS, ROLL_ABORTED, SETTLED, whole_seconds};
+use super::{Blocker, IDLE_REASONS, INVALID_SPEC, ROLL_ABORTED, SETTLED, whole_seconds};
 use crate::Timestamp;
 use crate::crd::CacheCluster;
 
@@ -16,7 +16,7 @@ pub(crate) const STALLED: &str = "Stalled";
 /// listed.
 const PERMANENT: [&str; 8] = [
     "VolumesMissing",
-    "InvalidSpec",
+    INVALID_SPEC,
     ROLL_ABORTED,
     "ImageTooOld",
     "BucketsNeedPassword",

@@ -65,6 +65,12 @@ impl<'a> LastStatus<'a> {
         self.past(self.report(id)?.resizing_since.as_ref())
     }
 
+    /// When the operator first tried to create a member's StatefulSet. If the status is lost, a refused spare gets another
+    /// two minutes.
+    pub(super) fn creating_since(&self, id: MemberId) -> Option<Timestamp> {
+        self.past(self.report(id)?.creating_since.as_ref())
+    }
+
     /// The canary's progress, or why it was aborted. If the status is lost, its trial restarts, and a rejected image
     /// gets one more canary.
     pub(super) fn canary(&self) -> Option<&'a CanaryReport> {

@@ -83,7 +83,7 @@ pub(super) fn must_spread_votes(view: &View<'_>, ring: &Ring, id: MemberId) -> b
 
 /// Whether the ring would lose its majority without the voters on this node. A spare's vote is counted on the node of
 /// the member that it replaces, because the vote moves before that member is removed.
-fn holds_majority(view: &View<'_>, ring: &Ring, node: &str) -> bool {
+pub(super) fn holds_majority(view: &View<'_>, ring: &Ring, node: &str) -> bool {
     let is_there = |voter: &&VoterId| {
         let found = ring.member_of_voter(**voter);
         found.is_some_and(|(id, member)| view.node_name(replaced_by(ring, member).unwrap_or(id)) == Some(node))

@@ -67,7 +67,7 @@ pub fn recover(
     let resized = super::resize::with_current_templates(observed);
     let observed = &*super::bootstrap::with_record(&resized);
     let last_status = LastStatus::new(&observed.cluster, observed.bootstrap.is_some(), now);
-    let spec = Spec::of(&observed.cluster, default_image(observed, last_status)).map_err(|problems| {
+    let spec = Spec::of(&observed.cluster, default_image(observed)).map_err(|problems| {
         let list: Vec<String> = problems.iter().map(ToString::to_string).collect();
         format!("the spec is invalid: {}", list.join("; "))
     })?;

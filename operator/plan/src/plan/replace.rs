@@ -22,8 +22,7 @@ use super::draft::{Draft, Replacement};
 use super::image::{self, Trust};
 use super::reasons::{self, Urgency};
 use super::view::{View, replaced_by};
-use super::{NewMember, copies, disks, placement, pods, preemption, tls, volumes};
-use crate::observed::Node;
+use super::{NewMember, copies, disks, placement, pods, preemption, resize, tls, volumes};
 use budget::Budget;
 pub use budget::URGENT_MAX;
 pub(super) use canary::report as report_canary;
@@ -84,7 +83,7 @@ fn create_members(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
                 None => continue,
             },
             (true, _) if is_needed => volumes::fitting_spec(view, *id),
-            (true, Some(replaced)) if is_urgent(member) => match view.member_spec(replaced, &member.template) {
+            (true, Some(_)) if is_urgent(member) => match view.spec_of(&member.template) {
                 Some(spec) => Some(Box::new(spec)),
                 None => continue,
             },
@@ -138,8 +137,8 @@ pub(super) fn new_member(
 ) -> NewMember {
     NewMember {
         own_node_required: shard.is_some() && view.has_nodes_to_spare(),
-        may_share_node: view.observed.nodes.values().any(Node::is_karpenter),
-        on_openshift: view.observed.nodes.values().any(Node::is_openshift),
+        may_share_node: view.observed.nodes.values().any(|node| node.is_karpenter()),
+        on_openshift: view.observed.nodes.values().any(|node| node.is_openshift()),
         hard_avoid: placement::to_avoid(view),
         ordinary_taints: placement::ordinary_taints(view),
         guards_memory: pods::guards_memory(view),
@@ -155,7 +154,7 @@ fn is_urgent(spare: &Member) -> bool {
 
 /// The template hash for a member's next spare, normally that of the current spec. If the last spare failed to start
 /// with it and the replacement is urgent, the member's own template is used instead, so that a broken spec cannot block
-/// a node drain.
+/// a node drain. While a lower `memory.max` is postponed, the member's own template is tried first.
 ///
 /// While the current image is unproven, the default is reversed. The current spec is used only for the canary, and for
 /// a member whose own template no longer starts. A spec whose canary was aborted is never used.
@@ -172,10 +171,15 @@ fn template_for(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, rea
         };
         return if starts || view.trust == Trust::Refused { former } else { present.clone() };
     }
-    let has_failed =
-        reasons::urgency(reason) == Urgency::Urgent && view.last_status.failed_template(id) == Some(present);
-    let is_known = || view.member_spec(id, &member.template).is_some();
-    if has_failed && is_known() { member.template.clone() } else { present.clone() }
+    let needs_former = match view.last_status.failed_template(id) {
+        Some(failed) if failed == present || failed == member.template => failed == present,
+        _ => resize::postponed_limit(view, ring).is_some(),
+    };
+    let is_known = || view.spec_of(&member.template).is_some();
+    match reasons::urgency(reason) == Urgency::Urgent && needs_former && is_known() {
+        true => member.template.clone(),
+        false => present.clone(),
+    }
 }
 
 /// Begins the replacements that are due, by reserving a serial for each spare.
@@ -209,10 +213,10 @@ pub(super) fn begin(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
         }
         let is_outdated = reason == ReplaceReason::Outdated;
         let needs_canary = view.trust == Trust::Untried && reasons::urgency(reason) == Urgency::Routine;
-        let begins = if is_outdated && memory::is_exceeded(view, member.shard, draft) {
-            Err("its shard's data to fit into memory.max".to_owned())
-        } else if reasons::urgency(reason) == Urgency::Routine && tls::is_unusable(view) {
+        let begins = if reasons::urgency(reason) == Urgency::Routine && tls::is_unusable(view) {
             Err("a certificate that clients accept".to_owned())
+        } else if is_outdated && memory::is_exceeded(view, member.shard, draft) {
+            Err("its shard's data to fit into memory.max".to_owned())
         } else if needs_canary && let Some(waiting_for) = canary::rollout_blocker(view, ring, member.shard, has_canary)
         {
             Err(waiting_for)
@@ -226,6 +230,9 @@ pub(super) fn begin(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
                 let like_it = match view.is_outdated(member) && template == member.template {
                     true if view.trust != Trust::Proven => {
                         ", using its previous spec because no canary of the new image has passed"
+                    }
+                    true if resize::postponed_limit(view, ring).is_some() => {
+                        ", using its previous spec because memory.max is not lowered yet"
                     }
                     true => ", using its previous spec because the current spec did not start",
                     false if needs_canary => ", as a canary",

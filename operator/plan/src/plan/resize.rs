@@ -10,8 +10,9 @@ use std::borrow::Cow;
 use ringmaster_ring::{Member, MemberId, ReplaceReason, Ring};
 
 use super::draft::Draft;
+use super::image::Trust;
 use super::view::{View, replaced_by};
-use super::{Step, reasons, volumes};
+use super::{Step, reasons, tls, volumes};
 use crate::build::{MemberMemory, has_grace_for};
 use crate::{Bytes, Observed};
 
@@ -74,13 +75,21 @@ pub(super) fn reconcile(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
 /// The `memory.max` that the ring should have. It is not raised while any member is sized for less, because a replica
 /// must hold everything that its primary holds.
 pub(super) fn allowed_memory(view: &View<'_>, ring: &Ring) -> u64 {
-    let wanted = view.spec.memory_max;
+    let wanted = postponed_limit(view, ring).unwrap_or(view.spec.memory_max);
     let is_smaller = |(id, member): (&MemberId, &Member)| {
         let may_be = member.is_active() && member.shard.is_some() && view.is_outdated(member);
         may_be && view.member_spec(*id, &member.template).is_some_and(|spec| spec.memory_max < wanted)
     };
     let present = ring.settings.memory_bytes_max;
     present.filter(|present| *present < wanted.0 && ring.members.iter().any(is_smaller)).unwrap_or(wanted.0)
+}
+
+/// The ring's limit, while the spec has a lower one but its rolling update may not start. Lowering the limit evicts
+/// keys, and frees nothing until the members are replaced.
+pub(super) fn postponed_limit(view: &View<'_>, ring: &Ring) -> Option<Bytes> {
+    let present = ring.settings.memory_bytes_max.map(Bytes).filter(|present| *present > view.spec.memory_max)?;
+    let is_closed = view.spec.window.as_ref().is_some_and(|window| window.opens(view.now).is_some());
+    (is_closed || tls::is_unusable(view) || view.trust == Trust::Refused).then_some(present)
 }
 
 /// The old `memory.max` of a member that can be resized in place: it is outdated only in its memory or volume sizes,

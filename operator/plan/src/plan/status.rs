@@ -1,6 +1,7 @@
 //! Builds the status of a cluster: counts, members, replacements, and conditions that the user can act on.
 
 pub(super) mod migrations;
+pub(super) mod standstill;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,11 +16,10 @@ use super::view::{NO_RING, NOT_FORMED, NOT_SERVING, View, replaced_by};
 use super::{backups, differences, disks, following, health, loss, placement, reasons, recovery, shards};
 use crate::counted;
 use crate::crd::{
-    CacheCluster, CacheClusterStatus, CopyCount, MemberCondition, MemberReport, MemberRole, ReplacementReport,
-    ShardCount,
+    CacheClusterStatus, CopyCount, MemberCondition, MemberReport, MemberRole, ReplacementReport, ShardCount,
 };
 use crate::names::{self, PEER_PORT};
-use crate::{Bytes, SpecProblem, Timestamp};
+use crate::{Bytes, Timestamp};
 
 /// Messages in conditions are cut at this many characters.
 const MESSAGE_LENGTH_MAX: usize = 1_000;
@@ -72,6 +72,7 @@ pub(super) fn report(view: &View<'_>, draft: &Draft) -> CacheClusterStatus {
         import_warnings: backups::import_warnings(view),
         canary: draft.canary.clone(),
         replacing: draft.replacing.iter().chain(&draft.postponed).map(|due| of_replacement(view, due)).collect(),
+        accepted_spec: serde_json::to_string(&view.observed.cluster.spec).unwrap_or_default(),
     }
 }
 
@@ -132,31 +133,6 @@ fn compression_ratio(view: &View<'_>, ring: &Ring) -> String {
     compressed.ratio(primaries().map(|status| status.used_bytes).fold(0, u64::saturating_add))
 }
 
-/// The status of a resource with an invalid spec.
-pub(super) fn invalid_spec(cluster: &CacheCluster, problems: &[SpecProblem], now: Timestamp) -> CacheClusterStatus {
-    let message: Vec<String> = problems.iter().map(ToString::to_string).collect();
-    blocked_status(cluster, "InvalidSpec", message.join("; "), now)
-}
-
-/// The status of a cluster that the operator cannot act on. `reason` is one CamelCase word. The rest of the previous
-/// status is kept.
-#[must_use]
-pub fn blocked_status(cluster: &CacheCluster, reason: &str, message: String, now: Timestamp) -> CacheClusterStatus {
-    let mut status = cluster.status.clone().unwrap_or_default();
-    let generation = cluster.metadata.generation.unwrap_or_default();
-    status.observed_generation = generation;
-    let verdict = ConditionDraft { is_true: false, reason: reason.to_owned(), message };
-    let last_status = LastStatus::new(cluster, false, now);
-    let progressing = verdict.condition("Progressing", generation, last_status, now);
-    (status.state, status.message) = (progressing.reason.clone(), progressing.message.clone());
-    status
-        .conditions
-        .retain(|condition| !["Progressing", health::RECONCILING, health::STALLED].contains(&&*condition.type_));
-    status.conditions.push(progressing);
-    status.conditions.extend(health::of_cluster(cluster, &status.conditions, std::iter::empty(), now));
-    status
-}
-
 fn of_replacement(view: &View<'_>, replacing: &super::draft::Replacement) -> ReplacementReport {
     ReplacementReport {
         member: view.name(replacing.member),
@@ -203,6 +179,9 @@ fn of_member(view: &View<'_>, draft: &Draft, ring: &Ring, id: MemberId, member: 
         failed_template: failed_template(view, draft, id, member),
         spare_lost_on: spare_lost_on(view, draft, id, member),
         resizing_since: draft.resizing_since.get(&id).copied().map(whole_seconds),
+        creating_since: draft
+            .creates(id)
+            .then(|| whole_seconds(view.last_status.creating_since(id).unwrap_or(view.now))),
     }
 }
 
@@ -261,6 +240,7 @@ fn of_founder(view: &View<'_>, id: MemberId, shard: Option<ringmaster_ring::Shar
         failed_template: String::new(),
         spare_lost_on: String::new(),
         resizing_since: None,
+        creating_since: None,
     }
 }
 
@@ -269,13 +249,13 @@ fn of_founder(view: &View<'_>, id: MemberId, shard: Option<ringmaster_ring::Shar
 fn misplaced(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member) -> String {
     let separation = placement::separation_from_older(view, ring, id, member).filter(|_| member.is_active());
     let nodes = view.observed.nodes.iter().filter(|(name, node)| node.admits(name, &view.spec.placement));
-    let zones: BTreeSet<&str> = nodes.map(|(_, node)| node.zone(&view.spec.placement)).collect();
+    let zones = || nodes.clone().map(|(_, node)| node.zone(&view.spec.placement)).collect::<BTreeSet<_>>().len();
     match separation {
         _ if member.is_active() && placement::must_spread_votes(view, ring, id) => {
             "runs on a node whose loss would cost the ring its majority"
         }
         Some(Separation::SharesNode) => "shares its node with another copy of its shard",
-        Some(Separation::SharesZone) if zones.len() >= usize::from(view.spec.copies) => {
+        Some(Separation::SharesZone) if zones() >= usize::from(view.spec.copies) => {
             "shares its zone with another copy of its shard"
         }
         Some(Separation::SharesZone | Separation::Apart) | None => "",
@@ -456,6 +436,8 @@ const ALL_IS_WELL: &str = "the cluster matches its spec";
 pub const SETTLED: &str = "Settled";
 /// The reason reported when a rolling update has stopped because its canary failed.
 pub const ROLL_ABORTED: &str = "RollAborted";
+/// The reason reported when all or part of the spec is not applied.
+pub const INVALID_SPEC: &str = "InvalidSpec";
 const PAUSED: &str = "Paused";
 const POSTPONED: &str = "WaitingForWindow";
 /// The `Progressing` reasons that do not indicate a problem.

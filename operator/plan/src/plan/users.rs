@@ -3,12 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ringmaster_ring::{Author, Command, Feature, Member, MemberId, Ring, RingUser, UserRules, UsersChange};
+use ringmaster_ring::{Author, Command, Feature, MemberId, Ring, RingUser, UserRules, UsersChange};
 
 use super::draft::Draft;
 use super::view::View;
 use crate::Spec;
 use crate::buckets::needs_no_password;
+use crate::connection::mounted_password;
 use crate::crd::{CacheClusterSpec, PASSWORDS_MAX, SecretKey, User};
 use crate::observed::{Observed, PasswordDigests, PasswordProblem};
 
@@ -157,16 +158,36 @@ fn desired_users(view: &View<'_>, ring: &Ring, passwords: &Passwords) -> BTreeMa
     // A member that was created without the `auth.passwordSecret` file would require no password at all, so the ring
     // keeps `default` until such members are gone. Retired members count, because they still accept clients.
     let may_run = |id: MemberId| view.status(id).is_some() || view.pod(id).is_some() && !view.is_on_lost_node(id);
-    let lacks_file =
-        |(id, member): (&MemberId, &Member)| view.is_outdated(member) && (member.is_active() || may_run(*id));
+    let running = ring.members.iter().filter(|(id, member)| member.is_active() || may_run(**id));
+    let outdated = running.filter(|(_, member)| view.is_outdated(member));
+    let mut mounted: BTreeSet<Option<SecretKey>> =
+        outdated.map(|(id, _)| view.workload(*id).and_then(mounted_password)).collect();
+    mounted.insert(view.spec.password.clone());
     let former = of_resource(ring, DEFAULT).map(|user| (DEFAULT.to_owned(), user.rules.clone()));
     if is_kept_for_buckets(view, ring) {
         wanted.remove(DEFAULT);
         wanted.extend(former);
-    } else if view.spec.password.is_some() && ring.members.iter().any(lacks_file) {
-        wanted.extend(former);
+    } else if view.spec.password.is_some() && mounted.len() > 1 {
+        wanted.extend(with_all_passwords(view, ring, &mounted).map(|rules| (DEFAULT.to_owned(), rules)).or(former));
     }
     wanted
+}
+
+/// Rules for `default` with the passwords of all the `mounted` Secrets. While members mount different ones, no password
+/// would otherwise work at every member. A former Secret that was deleted or emptied adds none, which revokes its
+/// passwords. `None` if the spec's Secret is unusable, if one is unknown, or if that would undo a client's own rules.
+fn with_all_passwords(view: &View<'_>, ring: &Ring, mounted: &BTreeSet<Option<SecretKey>>) -> Option<UserRules> {
+    let mut digests = BTreeSet::new();
+    for secret in mounted {
+        match view.observed.environment.default_passwords.get(secret.as_ref()?)? {
+            Ok(passwords) => digests.extend(passwords.iter()),
+            Err(_) if *secret == view.spec.password => return None,
+            Err(_) => {}
+        }
+    }
+    let is_of_client = ring.users.users.get(DEFAULT).is_some_and(|user| user.author == Author::Client);
+    let digests: String = digests.into_iter().map(|digest| format!(" #{digest}")).collect();
+    (!is_of_client).then(|| UserRules(format!("on ~* &* +@all{digests}")))
 }
 
 /// Describes the problem with a password Secret, and how to fix it. `field` is the spec field that references the

@@ -1,12 +1,14 @@
 //! [`View`]: the queries on an [`Observed`] that all parts of the planner share.
 
+use std::sync::Arc;
+
 use ringmaster_ring::{
     BootId, FeatureLevel, Holder, Member, MemberId, MemberStatus, Ring, Role, Shard, ShardId, VoterId,
 };
 
 use super::image::{self, Trust};
 use super::last_status::LastStatus;
-use super::{disks, shards};
+use super::{cleanup, disks, shards};
 use crate::crd::OnNoRoom;
 use crate::observed::{BootstrapRecord, CertificateProblem, Node, Pod, StatefulSet, Workload};
 use crate::{Observed, Spec, Timestamp, names};
@@ -75,7 +77,7 @@ impl<'a> View<'a> {
     }
 
     pub(super) fn node(&self, member: MemberId) -> Option<&'a Node> {
-        self.observed.nodes.get(self.node_name(member)?)
+        self.observed.nodes.get(self.node_name(member)?).map(Arc::as_ref)
     }
 
     /// Whether the member's pod is ready, so that Services route to it.
@@ -143,13 +145,13 @@ impl<'a> View<'a> {
 
     /// The copies of a shard that are in sync, as far as the operator can tell. The ring may not know of a loss, for
     /// example when it has no quorum. A copy therefore does not count if its process is proven gone, if another process
-    /// responds in its place, or if it is unreachable on a lost node.
+    /// responds in its place, or if it is unreachable and has lost its pod or its node.
     pub(super) fn copies_left(&self, ring: &Ring, shard: &Shard) -> impl Iterator<Item = MemberId> {
         let is_gone = move |id: MemberId, boot: BootId| {
             ring.is_superseded(Holder { member: id, boot })
                 || match self.status(id) {
                     Some(status) => status.presence.boot != boot,
-                    None => self.is_on_lost_node(id),
+                    None => self.is_on_lost_node(id) || cleanup::has_lost_pod(self.observed, ring, id),
                 }
         };
         shard.in_sync.iter().filter(move |(id, boot)| !is_gone(**id, **boot)).map(|(id, _)| *id)
@@ -169,6 +171,11 @@ impl<'a> View<'a> {
     /// a shard is serving, either its lease has not expired yet, or only the operator is cut off from the voters.
     pub(super) fn lacks_quorum(&self, ring: &Ring) -> bool {
         self.is_majority_silent(ring) && !ring.shards.keys().any(|shard| self.is_serving(ring, *shard))
+    }
+
+    /// Whether an earlier plan has seen a newer ring, so that only members that lag behind respond now.
+    pub(super) fn is_stale(&self, ring: &Ring) -> bool {
+        self.last_status.newest_ring(ring.generation) > Some(ring.epoch)
     }
 
     pub(super) fn is_majority_silent(&self, ring: &Ring) -> bool {

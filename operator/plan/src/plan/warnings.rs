@@ -1,10 +1,11 @@
 //! Warns about problems that block nothing now, but will later disrupt a drain or keep a spare from starting.
 
 use super::draft::Draft;
-use super::replace;
 use super::view::View;
+use super::{INVALID_SPEC, replace};
 use crate::buckets::adopted_buckets;
-use crate::observed::{self, CertificateProblem, Node};
+use crate::observed::{self, CertificateProblem};
+use crate::spec::describe_problems;
 
 pub(super) fn report(view: &View<'_>, draft: &mut Draft) {
     let pdbs = &view.observed.environment.foreign_pdbs;
@@ -21,7 +22,7 @@ pub(super) fn report(view: &View<'_>, draft: &mut Draft) {
     draft.notes.extend(adopted.map(|(name, _)| {
         format!("the adopted volumes hold the bucket {name}: create that CacheBucket to use it, or to delete it")
     }));
-    let has_karpenter = view.observed.nodes.values().any(Node::is_karpenter);
+    let has_karpenter = view.observed.nodes.values().any(|node| node.is_karpenter());
     if has_karpenter && observed::is_ignored_by_karpenter(&view.spec.placement) {
         draft.warn(
             "DrainsDoNotWait",
@@ -31,10 +32,9 @@ pub(super) fn report(view: &View<'_>, draft: &mut Draft) {
     if let Some(CertificateProblem { reason, message, is_tolerable: _ }) = view.certificate_problem() {
         draft.warn(reason, message.clone());
     }
-    let problems: Vec<String> = view.observed.environment.invalid_settings.iter().map(ToString::to_string).collect();
+    let problems = describe_problems(&view.observed.environment.invalid_settings);
     if !problems.is_empty() {
-        let why = format!("users or settings are not updated because members would reject {}", problems.join("; "));
-        draft.warn("InvalidSpec", why);
+        draft.warn(INVALID_SPEC, format!("users or settings are not updated because members would reject {problems}"));
     }
     if let Some(Err(problem)) = &view.observed.environment.connection_secret {
         draft.warnings.push(problem.clone());

@@ -62,7 +62,7 @@ pub(super) fn check_annotations(service: &ServiceSettings, reject: &mut impl FnM
     }
 }
 
-fn is_qualified_name(key: &str) -> bool {
+pub(super) fn is_qualified_name(key: &str) -> bool {
     let is_word = |word: &str, inner: &[char]| {
         !word.is_empty()
             && word.trim_matches(inner) == word

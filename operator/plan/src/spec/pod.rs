@@ -8,6 +8,7 @@ use std::path::Path;
 use k8s_openapi::api::core::v1::{Container, ContainerPort, EnvVar, PodSecurityContext, Volume, VolumeMount};
 
 use super::embedded::decode;
+use super::network::is_qualified_name;
 use crate::build::CONTAINER;
 use crate::crd::{OWN_LABELS, PodSettings};
 use crate::names;
@@ -50,6 +51,11 @@ pub(super) fn read(pod: &PodSettings, reject: &mut impl FnMut(&'static str, &str
         let why =
             "must not begin with ringmaster.dev/ or app.kubernetes.io/, which the operator uses to select members";
         reject("spec.pod.labels", why);
+    }
+    for (field, all) in [("spec.pod.labels", &pod.labels), ("spec.pod.annotations", &pod.annotations)] {
+        if let Some(key) = all.keys().find(|key| !is_qualified_name(key)) {
+            reject(field, &format!("{key:?} is not a valid key, such as example.com/cost-center"));
+        }
     }
     let mut taken = BTreeSet::new();
     let volumes = decode("spec.pod.volumes", &pod.volumes, reject, |volume: &Volume| {

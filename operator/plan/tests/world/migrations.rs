@@ -39,7 +39,7 @@ impl World {
 
     /// Whether a shard stops accepting migrated data, because it would have to reject its clients' writes.
     fn is_full(&self, shard: ShardId) -> bool {
-        let spec = Spec::of(&self.cluster, &self.operator_image).unwrap();
+        let spec = Spec::of(&self.cluster_in_effect(), &self.operator_image).unwrap();
         let tier = spec.persistence.as_ref().and_then(|persistence| persistence.tier).unwrap_or_default();
         let tier = if self.storage.values_stay_in_memory { Default::default() } else { tier };
         let capacity = tier.0 + spec.memory_max.0 - spec.memory_max.0 / 16;
@@ -68,7 +68,7 @@ impl World {
         let arrived: u64 =
             arriving.map(|(migration, turns)| self.bytes_in(&[migration.slots]) * turns / MIGRATION_TURNS).sum();
         let eviction_limit =
-            self.keys_expire.then(|| Spec::of(&self.cluster, &self.operator_image).unwrap().memory_max.0);
+            self.keys_expire.then(|| Spec::of(&self.cluster_in_effect(), &self.operator_image).unwrap().memory_max.0);
         // Migrated data is not evicted.
         (owned_bytes + arrived).min(eviction_limit.unwrap_or(u64::MAX).max(arrived))
     }

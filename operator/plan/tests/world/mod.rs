@@ -28,10 +28,11 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use ringmaster_plan::crd::{CacheCluster, CacheClusterSpec};
 use ringmaster_plan::observed::{
     AddressService, BootstrapRecord, Defaults, Environment, Identity, LocalClock, Node, Pod, PodProblem, StatefulSet,
-    Workload,
+    Workload, summarize_nodes,
 };
 use ringmaster_plan::{
-    KILL_GRACE_S, Observed, Plan, Recovery, RecoveryStep, Spec, StaleCopies, Step, Timestamp, build, plan, recover,
+    KILL_GRACE_S, Observed, Plan, Recovery, RecoveryStep, Spec, StaleCopies, Step, Timestamp, accepted, build, plan,
+    recover,
 };
 use ringmaster_ring::{
     Address, AddressTarget, BootId, Command, FeatureLevel, Generation, Holder, MemberId, MemberStatus, Position,
@@ -63,6 +64,8 @@ pub struct World {
     pub clients_over_tls: u64,
     /// Nodes whose members respond neither to the operator nor to other members.
     pub unreachable_nodes: BTreeSet<String>,
+    /// Nodes on which nothing updates the readiness of pods, as before Kubernetes notices that a node is lost.
+    pub silent_kubelets: BTreeSet<String>,
     pub pods_per_node: usize,
     /// Nodes without room for another pod. Only the scheduler sees this.
     pub full_nodes: BTreeSet<String>,
@@ -70,6 +73,8 @@ pub struct World {
     pub templates: BTreeMap<MemberId, PodTemplateSpec>,
     /// The API server rejects all new pods, as under an exhausted quota.
     pub refuses_pods: bool,
+    /// The API server rejects StatefulSets that have one of these labels.
+    pub forbidden_labels: BTreeSet<String>,
     /// How many pods a quota admits. Terminating pods count.
     pub quota: usize,
     /// How many members the scheduler has preempted.
@@ -177,10 +182,12 @@ impl World {
             environment: Environment::default(),
             clients_over_tls: 0,
             unreachable_nodes: BTreeSet::new(),
+            silent_kubelets: BTreeSet::new(),
             pods_per_node: usize::MAX,
             full_nodes: BTreeSet::new(),
             templates: BTreeMap::new(),
             refuses_pods: false,
+            forbidden_labels: BTreeSet::new(),
             quota: usize::MAX,
             preempted: 0,
             trial_pods: BTreeMap::new(),
@@ -224,19 +231,35 @@ impl World {
         let statuses = self.processes.keys().filter(|id| is_observable(**id)).map(|id| (*id, self.status(*id)));
         let known =
             self.processes.iter().filter(|(id, _)| is_observable(**id)).filter_map(|(_, process)| process.known_epoch);
-        Observed {
+        let mut observed = Observed {
             cluster: self.cluster.clone(),
             defaults: Defaults { image: self.operator_image.clone() },
             identity: self.identity.clone().filter(|_| !self.hides_identity),
             bootstrap: self.bootstrap,
             workloads: self.skewed_workloads(),
             volumes: self.storage.pvcs.clone(),
-            nodes: self.nodes.clone(),
+            nodes: summarize_nodes(self.nodes.clone()),
             statuses: statuses.collect(),
             ring: known.max().and_then(|epoch| self.ring_at(epoch)).cloned(),
             addresses: self.addresses.clone(),
             environment: self.environment.clone(),
-        }
+        };
+        // The operator's dry run.
+        let is_refused = |[new, former]: &[Spec; 2]| self.refuses(new) && !self.refuses(former);
+        let refusal = accepted::member_change(&observed).filter(is_refused).map(|_| "forbidden label".to_owned());
+        accepted::fall_back(&mut observed, refusal);
+        observed
+    }
+
+    /// The resource with the spec that the operator last accepted.
+    fn cluster_in_effect(&self) -> CacheCluster {
+        let is_valid = Spec::of(&self.cluster, "any").is_ok();
+        let spec = accepted::recorded(&self.cluster).filter(|_| !is_valid);
+        CacheCluster { spec: spec.unwrap_or_else(|| self.cluster.spec.clone()), ..self.cluster.clone() }
+    }
+
+    fn refuses(&self, spec: &Spec) -> bool {
+        spec.pod.labels.keys().any(|label| self.forbidden_labels.contains(label))
     }
 
     /// Returns the ring as seen by members whose newest ring has this epoch.
@@ -292,7 +315,11 @@ impl World {
 
     /// Creates, updates and deletes the Services of stable addresses, as the operator does.
     fn reconcile_addresses(&mut self, plan: &Plan) {
-        let Some(desired) = plan.addresses.as_ref().filter(|_| plan.desired.is_some()) else { return };
+        let Some(desired) = &plan.addresses else { return };
+        if plan.desired.is_none() {
+            let present = self.addresses.iter_mut();
+            return present.for_each(|(key, address)| address.target = desired.get(key).copied().or(address.target));
+        }
         let address = |(&(shard, index), backend): (&(ShardId, StableAddress), &AddressTarget)| {
             let host = format!("10.96.{shard}.{index}");
             let created_at = self.addresses.get(&(shard, index)).map_or(self.now, |address| address.created_at);
@@ -305,6 +332,24 @@ impl World {
     pub fn is_routed_to(&self, ring: &Ring, member: MemberId) -> bool {
         let index = ring.stable_address_of(member).map(|(shard, index, _)| (shard, index));
         index.is_none_or(|index| self.addresses[&index].target == Some(AddressTarget { member, is_fallback: false }))
+    }
+
+    pub fn settled(spec: &str) -> Self {
+        let nodes = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
+        let mut world = Self::new(serde_yaml::from_str(spec).unwrap(), &nodes);
+        world.settle(100);
+        world.run(12);
+        world
+    }
+
+    pub fn run(&mut self, turns: u32) {
+        (0..turns).for_each(|_| drop(self.turn(|| true)));
+    }
+
+    /// Formats a condition's status, reason and message.
+    pub fn condition(&self, kind: &str) -> String {
+        let found = self.cluster.status.as_ref().unwrap().conditions.iter().find(|it| it.type_ == kind);
+        found.map(|found| format!("{} {}: {}", found.status, found.reason, found.message)).unwrap_or_default()
     }
 
     /// Runs turns until no work is in progress. Panics after `turns_max` turns.
@@ -359,6 +404,9 @@ impl World {
                 let random = self.random();
                 let resource_spec = || Spec::of(&self.cluster, &self.identity.as_ref().unwrap().image).unwrap();
                 let spec = self.desired_spec.clone().unwrap_or_else(resource_spec);
+                if self.refuses(new.spec(&spec)) {
+                    return Err("forbidden label".to_owned());
+                }
                 let workload = self.workloads.entry(new.member).or_default();
                 if workload.set.is_none() {
                     workload.generation = new.generation;
@@ -377,6 +425,11 @@ impl World {
                     Some(pod) if pod.is_deleting() => self.kill_pod(*member),
                     Some(pod) => pod.delete_within(KILL_GRACE_S, self.now),
                     None => {}
+                }
+            }
+            Step::SetReady { member, is_ready, .. } => {
+                if let Some(pod) = self.workloads.get_mut(member).and_then(|workload| workload.pod.as_mut()) {
+                    (pod.ready_since, pod.is_withdrawn) = (is_ready.then_some(self.now), !is_ready);
                 }
             }
             Step::CheckRoom { like, priority_class } => self.check_room(like, priority_class),
@@ -534,7 +587,9 @@ impl World {
         self.workloads.retain(|_, workload| workload.set.is_some() || workload.pod.is_some());
         let ready: Vec<MemberId> = self.workloads.keys().copied().filter(|id| self.is_ready(*id)).collect();
         for (id, workload) in &mut self.workloads {
-            let Some(pod) = &mut workload.pod else { continue };
+            let is_silent = |pod: &&mut Pod| pod.node.as_ref().is_some_and(|node| self.silent_kubelets.contains(node));
+            let Some(pod) = workload.pod.as_mut().filter(|pod| !is_silent(pod)) else { continue };
+            pod.is_withdrawn = false;
             pod.ready_since = ready.contains(id).then(|| pod.ready_since.unwrap_or(self.now));
         }
     }

@@ -1,15 +1,16 @@
-//! Creates, resizes and deletes members' StatefulSets and pods.
+//! Creates, changes and deletes members' StatefulSets and pods.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{EnvVar, LimitRange, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{Api, DeleteParams, Patch, Preconditions};
 use kube::runtime::events::EventType;
-use ringmaster_plan::{Bytes, KILL_GRACE_S, NewMember, Spec, build, names};
+use ringmaster_plan::{Bytes, KILL_GRACE_S, NewMember, Spec, Timestamp, build, names};
 use ringmaster_ring::{Feature, MemberId};
 use serde_json::json;
 
-use super::{Executor, NOTE_BYTES_MAX, StepOutcome, patch_params, publish};
+use super::{Executor, StepOutcome, patch_params, publish};
 use crate::reconcile::environment::{fit_job, limit_ranges};
 use crate::reconcile::{ClusterError, reference, with_timeout};
 
@@ -19,14 +20,13 @@ impl Executor<'_> {
         let ranges = limit_ranges(&self.context.client, &spec.namespace).await;
         let mut result = self.create(spec, self.customize(build::stateful_set(spec, new), &ranges)).await;
         let Some(rejection) = rejected_affinity(&result) else { return result };
-        let mut note = format!("Created {} with fewer placement rules: {rejection}", spec.member_name(new.member));
+        let note = format!("Created {} with fewer placement rules: {rejection}", spec.member_name(new.member));
         for set in Vec::from(build::with_less_affinity(spec, new)) {
             if rejected_affinity(&result).is_some() {
                 result = self.create(spec, self.customize(set, &ranges)).await;
             }
         }
         if matches!(result, Ok(StepOutcome::Done)) {
-            note.truncate(note.floor_char_boundary(NOTE_BYTES_MAX));
             let (cluster, action) = (reference(&self.observed.cluster), format!("Member{}", new.member));
             publish(self.context, &cluster, EventType::Warning, "AffinityRejected", &note, action).await;
         }
@@ -65,6 +65,25 @@ impl Executor<'_> {
         let grace_s = if pod.is_some_and(|pod| pod.is_deleting()) { 0 } else { KILL_GRACE_S as u32 };
         let params = DeleteParams::default().grace_period(grace_s).preconditions(with_uid(uid));
         ignore_gone(with_timeout("delete pod", api.delete(&names::pod(&spec.name, member), &params)).await)
+    }
+
+    pub(super) async fn set_ready(
+        &self,
+        spec: &Spec,
+        member: MemberId,
+        uid: &str,
+        is_ready: bool,
+    ) -> Result<StepOutcome, ClusterError> {
+        let api: Api<Pod> = Api::namespaced(self.context.client.clone(), &spec.namespace);
+        let (status, reason, message) = match is_ready {
+            true => ("True", None, None),
+            false => ("False", Some(names::COPY_LOST), Some("the member is out of sync and unreachable")),
+        };
+        let since = Time(Timestamp::now());
+        let ready = json!({"type": "Ready", "status": status, "reason": reason, "message": message, "lastTransitionTime": since});
+        let patch = Patch::Strategic(json!({"metadata": {"uid": uid}, "status": {"conditions": [ready]}}));
+        let name = names::pod(&spec.name, member);
+        ignore_gone(with_timeout("patch pod status", api.patch_status(&name, &patch_params(), &patch)).await)
     }
 
     pub(super) async fn check_room(
@@ -161,6 +180,10 @@ fn ignore_gone<T>(result: Result<T, ClusterError>) -> Result<StepOutcome, Cluste
 /// The message with which an admission webhook or policy denied an object for its affinity.
 fn rejected_affinity(result: &Result<StepOutcome, ClusterError>) -> Option<&str> {
     let Err(ClusterError::Api(kube::Error::Api(status))) = result else { return None };
-    let message = status.message.to_lowercase();
-    (message.contains("denied") && message.contains("affinity")).then_some(&status.message)
+    is_about_affinity(&status.message).then_some(&status.message)
+}
+
+pub(in crate::reconcile) fn is_about_affinity(refusal: &str) -> bool {
+    let refusal = refusal.to_lowercase();
+    refusal.contains("denied") && refusal.contains("affinity")
 }

@@ -23,13 +23,17 @@ struct Storage {
     objects: BTreeMap<String, Value>,
     /// The methods and path fragments of requests to reject.
     refused: Vec<(Method, String)>,
+    /// The API server rejects objects whose JSON contains one of these texts.
+    forbidden: Vec<String>,
+    /// If set, every request except those for the Lease gets a 429 with this `Retry-After`.
+    overload: Option<u32>,
     /// The method and path of each write since the last `take_writes`.
     writes: Vec<String>,
     /// How often each path was read.
     reads: BTreeMap<String, usize>,
     /// Whether Services are assigned a cluster IP, as by a real API server.
     assigns_ips: bool,
-    /// How many requests were answered.
+    /// How many requests have arrived, not counting watches and the Lease.
     requests: u64,
     version: u64,
     /// Every change, for watches.
@@ -106,6 +110,15 @@ impl FakeApi {
         self.storage().assigns_ips = true;
     }
 
+    pub(super) fn forbid(&self, text: &str) {
+        self.storage().forbidden.push(text.to_owned());
+    }
+
+    #[allow(dead_code, reason = "the test of many clusters uses it")]
+    pub(super) fn set_overload(&self, retry_after_s: Option<u32>) {
+        self.storage().overload = retry_after_s;
+    }
+
     pub(super) fn refuse_nothing(&self) {
         self.storage().refused.clear();
     }
@@ -131,6 +144,15 @@ async fn answer(State(api): State<FakeApi>, request: Request<Body>) -> Response 
     let (path, query) = (parts.uri.path().to_owned(), parts.uri.query().unwrap_or_default().to_owned());
     if query.split('&').any(|part| part == "watch=true") {
         return watch_stream(api, path, query).into_response();
+    }
+    if !path.contains("/leases") {
+        let mut storage = api.storage();
+        storage.requests += 1;
+        if let Some(seconds) = storage.overload {
+            let headers = [("retry-after", seconds.to_string())];
+            return (StatusCode::TOO_MANY_REQUESTS, headers, "Too many requests, please try again later.")
+                .into_response();
+        }
     }
     let (status, answer) = api.storage().answer(&parts.method, &path, &query, body);
     if parts.method != Method::GET {
@@ -160,7 +182,17 @@ impl Storage {
         if self.refused.iter().any(|(refused, part)| refused == method && path.contains(part)) {
             return failure(StatusCode::FORBIDDEN, "Forbidden", "exceeded quota: small");
         }
-        self.requests += 1;
+        if let Some(text) =
+            self.forbidden.iter().find(|text| !path.ends_with("/status") && body.to_string().contains(*text))
+        {
+            return failure(StatusCode::UNPROCESSABLE_ENTITY, "Invalid", &format!("a policy forbids {text}"));
+        }
+        if query.contains("dryRun") && body.to_string().contains(UNCHECKABLE) {
+            return failure(StatusCode::INTERNAL_SERVER_ERROR, "InternalError", "failed calling a webhook");
+        }
+        if query.contains("dryRun") {
+            return (StatusCode::CREATED, body);
+        }
         if method == Method::GET {
             *self.reads.entry(path.to_owned()).or_default() += 1;
         } else {
@@ -240,9 +272,9 @@ impl Storage {
         let before = self.objects.get(path).cloned().unwrap_or_else(new);
         let mut after = before.clone();
         match is_status {
-            // The status has no other manager, so it is replaced whole.
-            true => after["status"] = wanted["status"].clone(),
-            false => merge(&mut after, wanted),
+            // The status of our resources has no other manager, so it is replaced whole.
+            true if !path.contains("/pods/") => after["status"] = wanted["status"].clone(),
+            _ => merge(&mut after, wanted),
         }
         (StatusCode::OK, if after == before { after } else { self.store(path, after) })
     }
@@ -250,12 +282,16 @@ impl Storage {
 
 /// The keys that identify list entries. Lists without such keys are replaced as a whole.
 const KEYS: [&str; 3] = ["port", "uid", "type"];
+/// A dry run of an object that contains this text fails as if a webhook were down.
+pub(super) const UNCHECKABLE: &str = "uncheckable";
 
 fn merge(into: &mut Value, from: &Value) {
     match (into, from) {
         (Value::Object(into), Value::Object(from)) => from.iter().for_each(|(key, from)| match key.as_str() {
-            // Selectors are replaced as a whole.
-            "selector" => drop(into.insert(key.clone(), from.clone())),
+            // An apply replaces a selector as a whole. Only a strategic merge patch lacks the cluster's label.
+            "selector" if from.as_object().is_none_or(|selector| selector.len() > 1) => {
+                drop(into.insert(key.clone(), from.clone()))
+            }
             _ => merge(into.entry(key.clone()).or_insert(Value::Null), from),
         }),
         (Value::Array(into), Value::Array(from)) if from.iter().all(|entry| entry_key(entry).is_some()) => {

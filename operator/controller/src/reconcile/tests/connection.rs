@@ -2,6 +2,7 @@
 
 use axum::http::Method;
 use k8s_openapi::ByteString;
+use ringmaster_client::members::Members;
 use serde_json::{Value, json};
 
 use super::{CLUSTER, Context, FakeApi, SETS, condition, fixture, reconcile_once};
@@ -65,9 +66,11 @@ async fn the_secret_follows_the_password_and_tls_and_keeps_what_others_added() {
 async fn a_removed_password_stays_while_members_require_it() {
     let (api, context) = fixture().await;
     set_auth(&api, &context, json!({"generatePassword": true})).await;
+    api.change(CLUSTER, |cluster| cluster["spec"]["maintenance"] = json!({"paused": true}));
     set_auth(&api, &context, json!({})).await;
     assert!(entry(&api, CONNECTION, "password").is_some());
     // Members that never started are replaced at once.
+    api.change(CLUSTER, |cluster| cluster["spec"]["maintenance"] = json!({}));
     set_auth(&api, &context, json!({})).await;
     assert_eq!(entry(&api, CONNECTION, "password"), None);
 }
@@ -81,6 +84,43 @@ async fn another_password_is_not_published_before_a_member_has_it() {
     set_auth(&api, &context, json!({"generatePassword": true})).await;
     assert!(entry(&api, PASSWORD, "password").is_some());
     assert_eq!(entry(&api, CONNECTION, "password").unwrap(), "old");
+}
+
+fn add_refusing_member(api: &FakeApi, context: &mut Context) {
+    let labels = api.object(&format!("{SETS}/sessions-1"))["metadata"]["labels"].clone();
+    let ready = json!([{"type": "Ready", "status": "True", "lastTransitionTime": "2027-01-15T08:00:00Z"}]);
+    let pod = "/api/v1/namespaces/shop/pods/sessions-1-0";
+    let metadata = json!({"name": "sessions-1-0", "namespace": "shop", "labels": labels});
+    api.put(pod, json!({"metadata": metadata, "status": {"podIP": "127.0.0.1", "conditions": ready}}));
+    context.members = Members::through_api_server(context.client.clone());
+    api.refuse(Method::POST, "/v1/accepts");
+}
+
+/// Its kubelet has not delivered the changed Secret to the member yet.
+#[tokio::test]
+async fn a_changed_password_is_not_published_while_a_ready_member_refuses_it() {
+    let (api, mut context) = fixture().await;
+    put_foreign(&api, PASSWORD, "old");
+    let auth = json!({"passwordSecret": {"name": "sessions-password"}});
+    set_auth(&api, &context, auth.clone()).await;
+    add_refusing_member(&api, &mut context);
+    put_foreign(&api, PASSWORD, "new\nold");
+    set_auth(&api, &context, auth).await;
+    assert_eq!(entry(&api, CONNECTION, "password").unwrap(), "old");
+    api.refuse_nothing();
+    reconcile_once(&context).await;
+    assert_eq!(entry(&api, CONNECTION, "password").unwrap(), "new");
+}
+
+#[tokio::test]
+async fn the_secret_exists_although_members_refuse_the_default_user() {
+    let (api, mut context) = fixture().await;
+    let auth = json!({"users": [{"name": "default", "rules": "off"}]});
+    set_auth(&api, &context, auth.clone()).await;
+    add_refusing_member(&api, &mut context);
+    api.remove(CONNECTION);
+    set_auth(&api, &context, auth).await;
+    assert_eq!(entry(&api, CONNECTION, "uri").unwrap(), "redis://sessions.shop.svc:6379");
 }
 
 #[tokio::test]

@@ -56,7 +56,7 @@ impl Cancellation {
         }
         let of_placement = || no_better_placement(swap).or_else(|| has_no_own_node(swap).then_some(Self::NoOwnNode));
         let of_start = || {
-            let does_not_start = cannot_start(swap).then_some(Self::DoesNotStart);
+            let does_not_start = (cannot_start(swap) || is_refused(swap)).then_some(Self::DoesNotStart);
             does_not_start.or_else(|| node_to_leave(swap).map(|node| Self::DoesNotStartOn(node.to_owned())))
         };
         let of_spare = || reason_if_unusable(swap).or_else(|| has_broken_disk(swap).then_some(Self::DiskIsBroken));
@@ -160,7 +160,7 @@ fn has_no_own_node(swap: &Swap<'_>) -> bool {
 
 /// Whether the spare of an urgent replacement fails to start, and a spare with a different spec might succeed.
 fn cannot_start(swap: &Swap<'_>) -> bool {
-    let Swap { view, member_id, member, spare_id, spare, .. } = *swap;
+    let Swap { view, member, spare_id, spare, .. } = *swap;
     let Some(set) = view.stateful_set(spare_id) else { return false };
     let Some(problem) = problem(view, spare_id) else { return false };
     // This is a placement problem: see `has_no_own_node`.
@@ -179,7 +179,18 @@ fn cannot_start(swap: &Swap<'_>) -> bool {
         && view.seconds_since(set.created_at) >= START_TIMEOUT_S
         && (problem.reason != UNSCHEDULABLE || is_placement_overdue(swap))
         && view.is_outdated(member)
-        && (view.is_outdated(spare) || view.member_spec(member_id, &member.template).is_some())
+        && (view.is_outdated(spare) || view.spec_of(&member.template).is_some())
+}
+
+/// Whether the API server keeps refusing the StatefulSet of an urgent replacement's spare, and there is another spec to
+/// try.
+fn is_refused(swap: &Swap<'_>) -> bool {
+    let Swap { view, member, spare_id, .. } = *swap;
+    let since = view.last_status.creating_since(spare_id).filter(|_| view.workload(spare_id).is_none());
+    since.is_some_and(|since| view.seconds_since(since) >= START_TIMEOUT_S)
+        && is_urgent(swap)
+        && view.is_outdated(member)
+        && view.spec_of(&member.template).is_some()
 }
 
 /// The spare's node, if the replacement is urgent, the spare does not start there, and the node may be at fault. Only
@@ -257,9 +268,10 @@ fn has_broken_disk(swap: &Swap<'_>) -> bool {
 /// Whether the outdated spare of an urgent replacement may still come up. One that has its member's spec is given time
 /// to start.
 fn may_start(swap: &Swap<'_>, spare: &Member) -> bool {
-    let Swap { view, member_id, spare_id, .. } = *swap;
-    let is_like_its_member =
-        || view.is_template_in_use(spare) || view.member_spec(member_id, &spare.template).is_some();
+    let Swap { view, member, spare_id, .. } = *swap;
+    let is_like_its_member = || {
+        view.is_template_in_use(spare) || spare.template == member.template && view.spec_of(&spare.template).is_some()
+    };
     spare.present.is_some()
         || is_like_its_member()
         || view.has_stateful_set(spare_id) && problem(view, spare_id).is_none()

@@ -4,17 +4,18 @@
 use ringmaster_ring::ShardId;
 
 use crate::Bytes;
-use crate::plan::disks;
 use crate::plan::draft::Draft;
 use crate::plan::view::View;
+use crate::plan::{disks, resize};
 
 /// The data size that a new member needs if `memory.max` is too small for its shard: the current data plus an eighth.
-/// Otherwise 0. The member keeps this size even if the data shrinks.
+/// Otherwise the former limit while a lower one is postponed, or 0. The member keeps this size even if the data shrinks.
 pub(super) fn required_data_size(view: &View<'_>, shard: Option<ShardId>) -> Bytes {
     let used = used_bytes(view, shard);
-    match exceeds(view, used) {
+    let postponed = shard.and(view.ring).and_then(|ring| resize::postponed_limit(view, ring));
+    match exceeds(used, postponed.unwrap_or(view.spec.memory_max)) {
         true => Bytes(used.0.saturating_add(used.0 / 8)).round_up_to_mebibytes(),
-        false => Bytes(0),
+        false => postponed.unwrap_or_default(),
     }
 }
 
@@ -35,10 +36,9 @@ fn used_bytes(view: &View<'_>, shard: Option<ShardId>) -> Bytes {
     Bytes(of_shard.map(for_memory).max().unwrap_or(0))
 }
 
-/// Whether `used` is too much for a member with the current spec. There is a margin, because a replica may briefly hold
+/// Whether `used` is too much for a member with this `memory.max`. There is a margin, because a replica may briefly hold
 /// more than its primary.
-fn exceeds(view: &View<'_>, used: Bytes) -> bool {
-    let max = view.spec.memory_max;
+fn exceeds(used: Bytes, max: Bytes) -> bool {
     used.0 > max.0.saturating_add(max.0 / 8)
 }
 
@@ -47,7 +47,7 @@ fn exceeds(view: &View<'_>, used: Bytes) -> bool {
 pub(super) fn is_exceeded(view: &View<'_>, shard: Option<ShardId>, draft: &mut Draft) -> bool {
     let Some(shard) = shard else { return false };
     let used = used_bytes(view, Some(shard));
-    let exceeds = exceeds(view, used);
+    let exceeds = exceeds(used, view.spec.memory_max);
     let (used, max) = (used.round_up_to_mebibytes(), view.spec.memory_max);
     let has_tier =
         view.observed.statuses.values().any(|status| status.shard == Some(shard) && disks::tier(status).is_some());
