@@ -17,41 +17,24 @@ const PAIR: &str = "{shards: 1, copies: 2, maintenance: {canarySeconds: 3}}";
 fn settled_on(nodes: &[(&str, &str)], spec: &str) -> World {
     let mut world = World::new(serde_yaml::from_str(spec).unwrap(), nodes);
     world.settle(100);
-    run_turns(&mut world, 12);
+    world.run(12);
     world
-}
-
-fn settled_world(spec: &str) -> World {
-    settled_on(&NODES, spec)
-}
-
-fn run_turns(world: &mut World, turns: u32) {
-    (0..turns).for_each(|_| drop(world.turn(|| true)));
 }
 
 fn members(world: &World) -> Vec<MemberId> {
     world.workloads.keys().copied().collect()
 }
 
-/// Formats a condition's status, reason and message.
-fn condition(world: &World, kind: &str) -> String {
-    let found = world.cluster.status.as_ref().unwrap().conditions.iter().find(|it| it.type_ == kind).unwrap();
-    format!("{} {}: {}", found.status, found.reason, found.message)
-}
-
 fn assert_intact(world: &World) {
     let log = world.log.join("\n");
-    assert!(condition(world, "DataLost").starts_with("False"), "{}\n{log}", condition(world, "DataLost"));
-    assert!(
-        condition(world, "Redundant").starts_with("True") && condition(world, "Ready").starts_with("True"),
-        "{log}"
-    );
+    assert!(world.condition("DataLost").starts_with("False"), "{}\n{log}", world.condition("DataLost"));
+    assert!(world.condition("Redundant").starts_with("True") && world.condition("Ready").starts_with("True"), "{log}");
     assert_eq!(world.rings_formed, 1, "{log}");
 }
 
 #[test]
 fn a_scaled_and_an_orphaned_stateful_set_are_repaired_without_a_replacement() {
-    let mut world = settled_world(PAIR);
+    let mut world = World::settled(PAIR);
     world.scale_stateful_set(MemberId(1), 2);
     world.orphan(MemberId(2));
     world.settle(5);
@@ -63,15 +46,11 @@ fn a_scaled_and_an_orphaned_stateful_set_are_repaired_without_a_replacement() {
 #[test]
 fn all_pods_deleted_under_a_full_quota_keep_the_data() {
     for (shards, copies) in [(1, 2), (1, 3), (3, 2), (2, 2)] {
-        let mut world = settled_world(&format!("{{shards: {shards}, copies: {copies}}}"));
+        let mut world = World::settled(&format!("{{shards: {shards}, copies: {copies}}}"));
         world.fill_quota();
         members(&world).into_iter().for_each(|id| world.delete_pod(id));
-        run_turns(&mut world, 20);
-        assert!(
-            condition(&world, "Progressing").contains("is killed at 2027-"),
-            "{}",
-            condition(&world, "Progressing")
-        );
+        world.run(20);
+        assert!(world.condition("Progressing").contains("is killed at 2027-"), "{}", world.condition("Progressing"));
         assert_eq!(world.fewest_copies, copies, "a copy was given up before the quota had its time");
         world.settle(900);
         assert_intact(&world);
@@ -80,13 +59,13 @@ fn all_pods_deleted_under_a_full_quota_keep_the_data() {
 
 #[test]
 fn the_copy_with_the_longest_remaining_grace_period_is_not_stopped() {
-    let mut world = settled_world(PAIR);
+    let mut world = World::settled(PAIR);
     world.fill_quota();
     world.delete_pod(MemberId(2));
-    run_turns(&mut world, 320);
+    world.run(320);
     let now = world.now;
     world.workloads.get_mut(&MemberId(1)).unwrap().pod.as_mut().unwrap().delete_within(30, now);
-    run_turns(&mut world, 5);
+    world.run(5);
     assert!(!world.log.iter().any(|line| line.contains("Stopping sessions-2")), "{}", world.log.join("\n"));
     world.settle(900);
     assert_intact(&world);
@@ -94,10 +73,10 @@ fn the_copy_with_the_longest_remaining_grace_period_is_not_stopped() {
 
 #[test]
 fn one_deleted_pod_waits_for_its_spare_as_long_as_it_can() {
-    let mut world = settled_world(PAIR);
+    let mut world = World::settled(PAIR);
     world.fill_quota();
     world.delete_pod(MemberId(2));
-    run_turns(&mut world, 500);
+    world.run(500);
     world.quota = usize::MAX;
     world.settle(60);
     assert_eq!(world.fewest_copies, 2);
@@ -110,12 +89,12 @@ fn a_rolling_update_without_room_waits_and_suggests_the_field_that_lets_it_finis
         "{shards: 3, copies: 2, maintenance: {canarySeconds: 3}}",
         "{shards: 1, copies: 2, storage: {type: Volume}, maintenance: {canarySeconds: 3}}",
     ] {
-        let mut world = settled_world(spec);
+        let mut world = World::settled(spec);
         let before = members(&world);
         world.fill_quota();
         world.cluster.spec.image = "ringmaster-node:2".to_owned();
-        run_turns(&mut world, 100);
-        assert!(condition(&world, "Progressing").contains("maintenance.onNoRoom: ReplaceInPlace"), "{spec}");
+        world.run(100);
+        assert!(world.condition("Progressing").contains("maintenance.onNoRoom: ReplaceInPlace"), "{spec}");
         assert_eq!(world.fewest_copies, 2);
         world.cluster.spec.maintenance.on_no_room = Some(OnNoRoom::ReplaceInPlace);
         world.settle(1_500);
@@ -127,7 +106,7 @@ fn a_rolling_update_without_room_waits_and_suggests_the_field_that_lets_it_finis
 
 #[test]
 fn a_primary_that_cannot_sync_its_spare_hands_over_first() {
-    let mut world = settled_world(PAIR);
+    let mut world = World::settled(PAIR);
     let primary = world.ring.as_ref().unwrap().shards[&ShardId(0)].primary.member;
     world.blocks_syncs = Some(primary);
     world.delete_pod(primary);
@@ -138,12 +117,12 @@ fn a_primary_that_cannot_sync_its_spare_hands_over_first() {
 
 #[test]
 fn a_bad_image_is_rolled_back_in_place() {
-    let mut world = settled_world("{shards: 1, copies: 2, maintenance: {onNoRoom: ReplaceInPlace}}");
+    let mut world = World::settled("{shards: 1, copies: 2, maintenance: {onNoRoom: ReplaceInPlace}}");
     world.fill_quota();
     world.cluster.spec.image = "bad".to_owned();
-    run_turns(&mut world, 500);
+    world.run(500);
     assert_intact(&world);
-    assert!(condition(&world, "Progressing").starts_with("False RollAborted"));
+    assert!(world.condition("Progressing").starts_with("False RollAborted"));
 }
 
 #[test]
@@ -160,9 +139,9 @@ fn full_nodes_are_drained_one_after_another_with_replacement_in_place() {
 
 #[test]
 fn a_spec_that_no_node_satisfies_costs_no_copy() {
-    let mut world = settled_world("{shards: 1, copies: 2, maintenance: {onNoRoom: ReplaceInPlace}}");
+    let mut world = World::settled("{shards: 1, copies: 2, maintenance: {onNoRoom: ReplaceInPlace}}");
     world.cluster.spec.placement.node_selector.insert("pool".to_owned(), "mistyped".to_owned());
-    run_turns(&mut world, 400);
+    world.run(400);
     assert_eq!(world.fewest_copies, 2);
 }
 
@@ -173,8 +152,8 @@ fn a_new_priority_class_preempts_no_member() {
         let mut world = settled_on(&NODES[..1], &spec);
         world.pods_per_node = 1;
         after.clone_into(&mut world.cluster.spec.pod.priority_class_name);
-        run_turns(&mut world, 700);
-        assert!(condition(&world, "Progressing").contains("make room for one more pod"), "{before} to {after}");
+        world.run(700);
+        assert!(world.condition("Progressing").contains("make room for one more pod"), "{before} to {after}");
         world.pods_per_node = 2;
         world.settle(100);
         assert_intact(&world);
@@ -184,42 +163,42 @@ fn a_new_priority_class_preempts_no_member() {
 
 #[test]
 fn a_pair_that_lost_both_copies_starts_empty_although_its_witness_survives() {
-    let mut world = settled_world(PAIR);
+    let mut world = World::settled(PAIR);
     [1, 2].into_iter().for_each(|id| world.kill_pod(MemberId(id)));
-    run_turns(&mut world, 3);
-    assert!(condition(&world, "DataLost").starts_with("True"));
-    assert!(!condition(&world, "Degraded").contains("--force"));
-    run_turns(&mut world, 5);
+    world.run(3);
+    assert!(world.condition("DataLost").starts_with("True"));
+    assert!(!world.condition("Degraded").contains("--force"));
+    world.run(5);
     // A witness that was the ring's leader still reports itself as the leader.
     let mut observed = world.observed();
     observed.statuses.values_mut().for_each(|status| status.ring_leader = Some(MemberId(3)));
     let later = plan(&observed, world.now + SignedDuration::from_secs(10));
     assert!(later.steps.iter().any(|planned| matches!(planned.step, Step::CreateIdentity(_))), "{:?}", later.steps);
     world.settle(150);
-    assert!(condition(&world, "Ready").starts_with("True") && condition(&world, "DataLost").starts_with("True"));
+    assert!(world.condition("Ready").starts_with("True") && world.condition("DataLost").starts_with("True"));
     assert_eq!((world.rings_formed, world.workloads.len()), (2, 3));
 }
 
 #[test]
 fn no_ring_starts_empty_while_a_copy_may_be_left_or_the_user_wants_to_wait() {
-    let mut world = settled_world(PAIR);
+    let mut world = World::settled(PAIR);
     world.kill_pod(MemberId(1));
     let node = world.node_of(MemberId(2)).unwrap().to_owned();
     world.lose_node(&node);
-    run_turns(&mut world, 400);
+    world.run(400);
     assert_eq!(world.rings_formed, 1);
-    assert!(condition(&world, "DataLost").starts_with("False") && !condition(&world, "Degraded").contains("--force"));
+    assert!(world.condition("DataLost").starts_with("False") && !world.condition("Degraded").contains("--force"));
 
-    let mut world = settled_world("{shards: 1, copies: 2, consistency: {onDataLoss: Wait}}");
+    let mut world = World::settled("{shards: 1, copies: 2, consistency: {onDataLoss: Wait}}");
     [1, 2].into_iter().for_each(|id| world.kill_pod(MemberId(id)));
-    run_turns(&mut world, 400);
+    world.run(400);
     assert_eq!(world.rings_formed, 1);
-    assert!(condition(&world, "Progressing").starts_with("False EveryCopyLost"));
+    assert!(world.condition("Progressing").starts_with("False EveryCopyLost"));
 }
 
 #[test]
 fn a_new_cluster_adopts_the_volumes_of_a_deleted_one_and_so_does_the_next() {
-    let mut world = settled_world("{shards: 2, copies: 2, storage: {type: Volume, sync: always}}");
+    let mut world = World::settled("{shards: 2, copies: 2, storage: {type: Volume, sync: always}}");
     let before = members(&world);
     for _ in 0..2 {
         world.delete_and_adopt();
@@ -232,11 +211,11 @@ fn a_new_cluster_adopts_the_volumes_of_a_deleted_one_and_so_does_the_next() {
 
 #[test]
 fn a_cluster_with_fewer_shards_than_its_volumes_does_not_adopt_them() {
-    let mut world = settled_world("{shards: 2, copies: 1, storage: {type: Volume}}");
+    let mut world = World::settled("{shards: 2, copies: 1, storage: {type: Volume}}");
     world.delete_and_adopt();
     world.cluster.spec.shards = 1;
-    run_turns(&mut world, 5);
-    assert!(world.identity.is_none() && condition(&world, "Progressing").contains("shards: 2"));
+    world.run(5);
+    assert!(world.identity.is_none() && world.condition("Progressing").contains("shards: 2"));
 }
 
 #[test]
@@ -244,13 +223,13 @@ fn a_cluster_that_finds_no_volumes_to_adopt_does_not_start_empty() {
     let spec = "{shards: 1, copies: 2, storage: {type: Volume}, adoptVolumesOf: 00000000-0000-4000-8000-000000000009}";
     let mut world = World::new(serde_yaml::from_str(spec).unwrap(), &NODES);
     world.environment.retained_volumes.insert("the-right-uid".to_owned(), 3);
-    run_turns(&mut world, 10);
-    assert!(world.identity.is_none() && condition(&world, "Stalled").contains("`adoptVolumesOf: the-right-uid`"));
+    world.run(10);
+    assert!(world.identity.is_none() && world.condition("Stalled").contains("`adoptVolumesOf: the-right-uid`"));
 }
 
 #[test]
 fn a_deleted_bootstrap_record_does_not_lose_the_volumes() {
-    let mut world = settled_world("{shards: 1, copies: 2, storage: {type: Volume, sync: always}}");
+    let mut world = World::settled("{shards: 1, copies: 2, storage: {type: Volume, sync: always}}");
     members(&world).into_iter().for_each(|id| world.kill_pod(id));
     world.workloads.clear();
     world.bootstrap = None;
@@ -261,7 +240,7 @@ fn a_deleted_bootstrap_record_does_not_lose_the_volumes() {
 
 #[test]
 fn pdbs_block_evictions_while_the_operator_creates_no_spares() {
-    let mut world = settled_world("{shards: 1, copies: 2, maintenance: {onCordon: Ignore}}");
+    let mut world = World::settled("{shards: 1, copies: 2, maintenance: {onCordon: Ignore}}");
     let open = plan(&world.observed(), world.now);
     let (spec, targets) = open.desired.as_ref().unwrap();
     let closed = build::pdbs(spec, targets)
@@ -271,8 +250,10 @@ fn pdbs_block_evictions_while_the_operator_creates_no_spares() {
     world.cluster.spec.maintenance.paused = true;
     let paused = plan(&world.observed(), world.now);
     (world.cluster.spec.maintenance.paused, world.cluster.spec.copies) = (false, 0);
-    let invalid = plan(&world.observed(), world.now);
-    assert_eq!([open, paused, invalid].map(|plan| plan.blocks_evictions), [false, true, true]);
+    let refused = plan(&world.observed(), world.now);
+    world.cluster.status = None;
+    let unusable = plan(&world.observed(), world.now);
+    assert_eq!([open, paused, refused, unusable].map(|plan| plan.blocks_evictions), [false, true, false, true]);
 }
 
 /// An action of a careless administrator.
@@ -288,6 +269,13 @@ enum Mistake {
     Image(u8),
     AllowInPlace,
     WipeStatus,
+    /// An edit that the operator refuses, or its correction.
+    Typo(bool),
+    /// A label that the API server refuses: at once, or only once the spec was accepted.
+    ForbiddenLabel {
+        is_late: bool,
+    },
+    Pause(bool),
     Wait(u8),
 }
 
@@ -299,10 +287,22 @@ fn mistake() -> impl Strategy<Value = Mistake> {
         (0..2_u16).prop_map(Mistake::DeleteShard),
         Just(Mistake::DeleteAllPods),
         Just(Mistake::FillQuota),
+        Just(Mistake::AllowInPlace),
+        (1..60_u8).prop_map(Mistake::Wait),
+    ]
+    .boxed()
+    .prop_union(spec_mistake().boxed())
+}
+
+/// The mistakes that leave the members and their room alone.
+fn spec_mistake() -> impl Strategy<Value = Mistake> {
+    prop_oneof![
         prop::sample::select(&["", "low", "high"][..]).prop_map(Mistake::PriorityClass),
         (1..3_u8).prop_map(Mistake::Image),
-        Just(Mistake::AllowInPlace),
         Just(Mistake::WipeStatus),
+        prop::bool::weighted(0.8).prop_map(Mistake::Typo),
+        any::<bool>().prop_map(|is_late| Mistake::ForbiddenLabel { is_late }),
+        any::<bool>().prop_map(Mistake::Pause),
         (1..60_u8).prop_map(Mistake::Wait),
     ]
 }
@@ -326,8 +326,33 @@ fn apply_mistake(world: &mut World, mistake: &Mistake) {
         Mistake::Image(version) => world.cluster.spec.image = format!("ringmaster-node:{version}"),
         Mistake::AllowInPlace => world.cluster.spec.maintenance.on_no_room = Some(OnNoRoom::ReplaceInPlace),
         Mistake::WipeStatus => world.cluster.status = None,
-        Mistake::Wait(turns) => run_turns(world, (*turns).into()),
+        Mistake::Typo(is_made) => {
+            let window = "{from: '02:00', hours: 1, timeZone: CEST}";
+            world.cluster.spec.maintenance.window = is_made.then(|| serde_yaml::from_str(window).unwrap());
+        }
+        Mistake::ForbiddenLabel { is_late } => {
+            world.cluster.spec.pod.labels.insert("team".to_owned(), "shop".to_owned());
+            world.run((*is_late).into());
+            world.forbidden_labels.insert("team".to_owned());
+        }
+        Mistake::Pause(is_paused) => world.cluster.spec.maintenance.paused = *is_paused,
+        Mistake::Wait(turns) => world.run((*turns).into()),
     }
+}
+
+/// Runs a turn, and checks that its status claims no more than the members have reported.
+fn truthful_turn(world: &mut World) -> bool {
+    let observed = world.observed();
+    let planned = world.turn(|| true);
+    let shards = || observed.ring.iter().flat_map(|ring| ring.shards.values());
+    let has_pod = |id: &&MemberId| observed.workloads.get(id).is_some_and(|workload| workload.pod.is_some());
+    let fewest = shards().map(|shard| shard.in_sync.keys().filter(has_pod).count()).min().unwrap_or(0);
+    let serving = observed.statuses.values().filter(|status| status.serves).count();
+    let (copies, status) = (&planned.status.copies, &planned.status);
+    assert!(copies.fewest as usize <= fewest && status.shards.serving as usize <= serving, "{status:#?}");
+    assert!(!world.condition("Redundant").starts_with("True") || fewest >= copies.wanted as usize, "{status:#?}");
+    assert!(!world.condition("Ready").starts_with("True") || serving >= shards().count().max(1), "{status:#?}");
+    planned.busy
 }
 
 proptest! {
@@ -339,12 +364,38 @@ proptest! {
         (shards, copies) in prop::sample::select(&[(1, 2), (1, 3), (2, 2)][..]),
         mistakes in prop::collection::vec(mistake(), 1..9),
     ) {
-        let mut world = settled_world(&format!("{{shards: {shards}, copies: {copies}, maintenance: {{canarySeconds: 3}}}}"));
+        let mut world = World::settled(&format!("{{shards: {shards}, copies: {copies}, maintenance: {{canarySeconds: 3}}}}"));
         mistakes.iter().for_each(|mistake| apply_mistake(&mut world, mistake));
-        (0..650).take_while(|_| world.turn(|| true).busy).count();
+        world.cluster.spec.maintenance.paused = false;
+        (0..650).take_while(|_| truthful_turn(&mut world)).count();
         world.quota = usize::MAX;
+        world.forbidden_labels.clear();
         world.settle(1_500);
         assert_intact(&world);
         prop_assert!(world.workloads.values().all(|workload| workload.set.as_ref().is_some_and(|set| !set.is_scaled)));
+    }
+
+    #[test]
+    fn a_lost_copy_is_replaced_and_a_drain_ends_whatever_the_spec_says(
+        (shards, copies) in prop::sample::select(&[(1, 2), (1, 3), (2, 2)][..]),
+        mistakes in prop::collection::vec(spec_mistake(), 1..6),
+        is_lost in any::<bool>(),
+        nth in 0..12_usize,
+    ) {
+        let mut world = World::settled(&format!("{{shards: {shards}, copies: {copies}, maintenance: {{canarySeconds: 3}}}}"));
+        mistakes.iter().for_each(|mistake| apply_mistake(&mut world, mistake));
+        let node = NODES[nth % NODES.len()].0;
+        // The ring must keep its majority.
+        let holds_one = world.members_on(node).len() == 1 && world.cluster.status.as_ref().is_some_and(|it| it.replacing.is_empty());
+        if is_lost && holds_one { world.lose_node(node) } else { world.cordon(node, true) }
+        let is_done = (0..700).any(|_| {
+            truthful_turn(&mut world);
+            let ring = world.ring.as_ref().unwrap();
+            let has_left = world.members_on(node).iter().all(|id| ring.members.get(id).is_none_or(|it| !it.is_active()));
+            has_left && world.condition("Redundant").starts_with("True") || world.cluster.spec.maintenance.paused
+        });
+        prop_assert!(is_done, "{:#?}\n{}", world.cluster.status, world.log.join("\n"));
+        prop_assert_eq!(world.cluster.spec.maintenance.paused, world.condition("Progressing").starts_with("False Paused"));
+        prop_assert!(world.condition("DataLost").starts_with("False"));
     }
 }
