@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex};
 
-use axum::extract::State;
+use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
@@ -13,22 +13,36 @@ use axum::{Json, Router};
 use ringmaster_plan::{names, parse_uid};
 use ringmaster_ring::{
     Address, BootId, ClusterUuid, Command, FeatureLevel, Formation, Generation, Holder, MemberId, MemberStatus,
-    Position, Presence, ProposalFailure, ProposalSuccess, Rejection, Ring, Role, ShardChange, ShardId, VoteMove,
-    VoterId, next_vote_move,
+    Position, Presence, ProposalFailure, ProposalSuccess, Rejection, Ring, Role, STATUS_WAIT, ShardChange, ShardId,
+    VoteMove, VoterId, next_vote_move,
 };
 use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::api::FakeApi;
 
 /// Creates pods, and tracks their clusters by UID.
-#[derive(Default)]
-pub(super) struct Kubelet(BTreeMap<String, Arc<Mutex<Cluster>>>);
+#[derive(Clone)]
+pub(super) struct Kubelet {
+    clusters: Arc<Mutex<BTreeMap<String, Arc<Mutex<Cluster>>>>>,
+    /// The number of its first cluster. It determines the members' addresses, which no two tests may share.
+    first: u16,
+    are_old: bool,
+}
 
 struct Cluster {
     uuid: ClusterUuid,
     number: u16,
     ring: Option<Ring>,
     members: BTreeMap<MemberId, (Presence, Option<ShardId>)>,
+    /// Its members respond to a long poll at once.
+    are_old: bool,
+    changes: watch::Sender<()>,
+    /// A member that has stopped responding.
+    lost: Option<MemberId>,
+    /// A long poll has reported a newer ring since that member was lost.
+    has_reported_change: bool,
 }
 
 /// One member of a cluster.
@@ -36,7 +50,26 @@ struct Cluster {
 struct Member(Arc<Mutex<Cluster>>, MemberId);
 
 impl Kubelet {
-    pub(super) async fn run(mut self, api: FakeApi) {
+    pub(super) fn new(first: u16, are_old: bool) -> Self {
+        Self { clusters: Arc::default(), first, are_old }
+    }
+
+    /// Fails the first cluster over from member 1 to member 2.
+    pub(super) fn lose_primary(&self) {
+        let clusters = self.clusters.lock().unwrap();
+        let mut cluster = clusters.values().next().unwrap().lock().unwrap();
+        let to = Holder { member: MemberId(2), boot: cluster.members[&MemberId(2)].0.boot };
+        let ring = cluster.ring.as_ref().unwrap();
+        let failover = Command::on_shard(ring, ShardId(0), ShardChange::Failover { to, drop_former: true }).unwrap();
+        (cluster.ring, cluster.lost) = (Some(ring.apply(&failover).unwrap()), Some(MemberId(1)));
+        cluster.changes.send_replace(());
+    }
+
+    pub(super) fn has_reported_change(&self) -> bool {
+        self.clusters.lock().unwrap().values().any(|cluster| cluster.lock().unwrap().has_reported_change)
+    }
+
+    pub(super) async fn run(self, api: FakeApi) {
         let mut seen = 0;
         loop {
             for change in api.changes(&mut seen).await {
@@ -47,16 +80,29 @@ impl Kubelet {
         }
     }
 
-    async fn start(&mut self, api: &FakeApi, set: &Value) {
+    fn cluster(&self, uid: &str) -> Arc<Mutex<Cluster>> {
+        let mut clusters = self.clusters.lock().unwrap();
+        let new = Cluster {
+            uuid: parse_uid(uid).unwrap(),
+            number: self.first + u16::try_from(clusters.len()).unwrap(),
+            ring: None,
+            members: BTreeMap::new(),
+            are_old: self.are_old,
+            changes: watch::Sender::default(),
+            lost: None,
+            has_reported_change: false,
+        };
+        Arc::clone(clusters.entry(uid.to_owned()).or_insert_with(|| Arc::new(Mutex::new(new))))
+    }
+
+    async fn start(&self, api: &FakeApi, set: &Value) {
         let (metadata, labels) = (&set["metadata"], &set["spec"]["template"]["metadata"]["labels"]);
         let label = |key: &str| labels[key].as_str().unwrap_or_default();
         let uid = label(names::LABEL_CLUSTER);
-        let number = u16::try_from(self.0.len()).unwrap();
-        let new = || Cluster { uuid: parse_uid(uid).unwrap(), number, ring: None, members: BTreeMap::new() };
-        let cluster = self.0.entry(uid.to_owned()).or_insert_with(|| Arc::new(Mutex::new(new())));
+        let cluster = self.cluster(uid);
         let id: MemberId = label(names::LABEL_MEMBER).parse().unwrap();
         let host = cluster.lock().unwrap().join(id, label(names::LABEL_SHARD).parse().ok());
-        let member = Member(Arc::clone(cluster), id);
+        let member = Member(cluster, id);
         let router = Router::new()
             .route("/v1/status", get(status))
             .route("/v1/ring", get(ring))
@@ -75,7 +121,7 @@ impl Kubelet {
         api.put(
             &path,
             json!({
-                "metadata": {"name": name, "namespace": namespace, "uid": format!("pod-{uid}-{id}"), "labels": labels},
+                "metadata": {"name": name, "namespace": namespace, "uid": format!("pod-{id}"), "labels": labels},
                 "spec": {"nodeName": node, "containers": []},
                 "status": {"phase": "Running", "podIP": host, "conditions": conditions, "containerStatuses": [container]},
             }),
@@ -138,6 +184,7 @@ impl Cluster {
             ring = ring.with_voters(voters);
         }
         self.ring = Some(ring);
+        self.changes.send_replace(());
     }
 
     fn answer(&mut self, changed: Result<Ring, Rejection>) -> Response {
@@ -179,8 +226,18 @@ async fn propose(State(Member(cluster, _)): State<Member>, Json(command): Json<C
     cluster.answer(changed)
 }
 
-async fn status(State(Member(cluster, id)): State<Member>) -> Response {
-    let cluster = cluster.lock().unwrap();
+async fn status(State(Member(cluster, id)): State<Member>, Query(query): Query<BTreeMap<String, u64>>) -> Response {
+    let after = query.get("after").copied();
+    let is_newer =
+        |cluster: &Cluster| cluster.ring.as_ref().zip(after).is_some_and(|(ring, after)| ring.epoch.0 > after);
+    let mut changes = cluster.lock().unwrap().changes.subscribe();
+    let must_wait = |cluster: &Cluster| after.is_some() && !cluster.are_old && !is_newer(cluster);
+    while must_wait(&cluster.lock().unwrap()) && timeout(STATUS_WAIT, changes.changed()).await.is_ok() {}
+    if cluster.lock().unwrap().lost == Some(id) {
+        std::future::pending::<()>().await;
+    }
+    let mut cluster = cluster.lock().unwrap();
+    cluster.has_reported_change |= cluster.lost.is_some() && is_newer(&cluster);
     let (presence, shard) = &cluster.members[&id];
     let holder = Holder { member: id, boot: presence.boot };
     let ring = cluster.ring.as_ref();
