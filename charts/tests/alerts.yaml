@@ -236,7 +236,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: No Ringmaster operator is running. Caches keep serving, but lost members are not replaced, and drains wait.
+              summary: No Ringmaster operator leads. Caches keep serving, but lost members are not replaced, and drains wait.
               runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/OperatorMissing.md
 
   - name: NamespaceUnwatched names the namespace that the leader cannot watch
@@ -268,6 +268,30 @@ tests:
             exp_annotations:
               summary: Clients of shop/sessions keep failing the TLS handshake, perhaps because a CA was renewed.
               runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/TlsHandshakesFail.md
+
+  - name: ClusterStalled fires after a quarter of an hour with a refused spec, or without an observation
+    interval: 1m
+    input_series:
+      - {series: 'ringmaster_cachecluster_observed{namespace="shop", cachecluster="sessions"}', values: 1x40}
+      - {series: 'ringmaster_cachecluster_condition{namespace="shop", cachecluster="sessions", type="Stalled", reason="InvalidSpec"}', values: 1x17 stale}
+      - {series: 'ringmaster_cachecluster_observed{namespace="shop", cachecluster="jobs"}', values: 1x19 0x20}
+      - {series: 'ringmaster_cachecluster_condition{namespace="shop", cachecluster="pages", type="Stalled", reason="RollAborted"}', values: 1x40}
+    alert_rule_test:
+      - {eval_time: 14m, alertname: ClusterStalled}
+      - eval_time: 16m
+        alertname: ClusterStalled
+        exp_alerts:
+          - exp_labels: {namespace: shop, cachecluster: sessions, severity: warning}
+            exp_annotations:
+              summary: The operator cannot apply the spec of shop/sessions, or cannot observe the cluster.
+              runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/ClusterStalled.md
+      - eval_time: 36m
+        alertname: ClusterStalled
+        exp_alerts:
+          - exp_labels: {namespace: shop, cachecluster: jobs, severity: warning}
+            exp_annotations:
+              summary: The operator cannot apply the spec of shop/jobs, or cannot observe the cluster.
+              runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/ClusterStalled.md
 
   - name: RollAborted fires at once, and ends when the specification is changed
     interval: 1m

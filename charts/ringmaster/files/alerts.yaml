@@ -62,6 +62,19 @@ groups:
           summary: '{{ $value }} members of {{ $labels.namespace }}/{{ $labels.cachecluster }} are waiting for replacement, but their spares cannot start.'
           runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/ReplacementStuck.md
 
+      - alert: ClusterStalled
+        # An aborted update has an alert of its own.
+        expr: |
+          max by (cluster, namespace, cachecluster) (
+            ringmaster_cachecluster_condition{type="Stalled", reason!="RollAborted"} == 1
+              or 1 - ringmaster_cachecluster_observed
+          ) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The operator cannot apply the spec of {{ $labels.namespace }}/{{ $labels.cachecluster }}, or cannot observe the cluster.
+          runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/ClusterStalled.md
+
       - alert: RollAborted
         expr: |
           max by (cluster, namespace, cachecluster) (ringmaster_cachecluster_roll_aborted) == 1
@@ -225,7 +238,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: No Ringmaster operator is running. Caches keep serving, but lost members are not replaced, and drains wait.
+          summary: No Ringmaster operator leads. Caches keep serving, but lost members are not replaced, and drains wait.
           runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/OperatorMissing.md
 
       - alert: NamespaceUnwatched
