@@ -40,6 +40,10 @@ pub enum Event {
     Compression {
         is_on: bool,
     },
+    /// Makes the spec invalid, or corrects it.
+    Typo {
+        is_on: bool,
+    },
 }
 
 pub struct EventRunner<'a> {
@@ -90,6 +94,7 @@ impl<'a> EventRunner<'a> {
                 cut_off(victim.pid.as_raw_nonzero().get(), duration)?;
             }
             Event::Compression { is_on } => self.run(if is_on { "compression Zstd" } else { "compression None" })?,
+            Event::Typo { is_on } => self.run(if is_on { "time-zone CEST" } else { "time-zone UTC" })?,
             Event::PowerCut => self.cluster.playground.processes().iter().for_each(|process| self.kill(process)),
         }
         Ok(())

@@ -127,6 +127,14 @@ impl Scenario {
             scenario.events.insert(at + 1, (Duration::ZERO, Event::Compression { is_on: true }));
             scenario.events.insert(at, (Duration::ZERO, Event::Compression { is_on: false }));
         }
+        if rng.r#gen() {
+            // The playground refuses to scale an invalid spec, so the typo follows the last such event.
+            let scaled = scenario.events.iter().rposition(|(_, event)| matches!(event, Event::Scale { .. }));
+            scenario
+                .events
+                .insert(scaled.map_or(0, |at| at + 1), (Duration::from_millis(500), Event::Typo { is_on: true }));
+            scenario.events.push((Duration::from_secs(2), Event::Typo { is_on: false }));
+        }
         scenario
     }
 
