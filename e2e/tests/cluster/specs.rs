@@ -77,7 +77,7 @@ fn a_wrong_spec_is_refused_with_a_message_that_explains_the_fix() {
             ("w", with("placement", json!({ "nodeSelector": { "a b": "x" } })), "the keys of placement.nodeSelector"),
             ("w", with("pod", json!({ "priorityClassName": "No_Such" })), "pod.priorityClassName must be the name"),
             ("w", with("auth", json!({ "passwordSecret": { "name": "Bad Name" } })), "passwordSecret.name must be"),
-            ("w", with("config", json!({ "timeoutt": "5" })), "config lists a setting that is unknown"),
+            ("w", with("config", json!({ "timeoutt": "5" })), "timeoutt: config lists a setting that is unknown"),
             ("w", with("config", json!({ "maxmemory-policy": "noeviction" })), "memory.policy for maxmemory-policy"),
             ("w", with("maintenance", window("CEST")), "timeZone must be an IANA name"),
             ("w", with("maintenance", window("Berlin")), "timeZone must be an IANA name"),

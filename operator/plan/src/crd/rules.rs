@@ -41,15 +41,15 @@ pub(super) fn setting_names() -> Value {
     of_new_keys(&format!("key.lowerAscii() in {}", json!(Vec::from_iter(SETTING_NAMES.lines()))), message)
 }
 
+/// With `optionalOldSelf`, the rule also applies to a new resource or field.
 fn of_new_value(rule: &str, message: &str) -> Value {
-    with_old_self(&format!("oldSelf.hasValue() && oldSelf.value() == self || {rule}"), message)
+    let rule = format!("oldSelf.hasValue() && oldSelf.value() == self || {rule}");
+    json!({"rule": rule, "message": message, "optionalOldSelf": true})
 }
 
 fn of_new_keys(rule: &str, message: &str) -> Value {
-    with_old_self(&format!("self.all(key, oldSelf.hasValue() && key in oldSelf.value() || {rule})"), message)
-}
-
-/// With `optionalOldSelf`, the rule also applies to a new resource or field.
-fn with_old_self(rule: &str, message: &str) -> Value {
-    json!({"rule": rule, "message": message, "optionalOldSelf": true})
+    let of_all = format!("self.all(key, oldSelf.hasValue() && key in oldSelf.value() || {rule})");
+    // A message expression cannot read an optional `oldSelf`, so it may name a key that was stored already.
+    let with_key = format!("self.filter(key, !({rule}))[0] + {}", json!(format!(": {message}")));
+    json!({"rule": of_all, "message": message, "messageExpression": with_key, "optionalOldSelf": true})
 }
