@@ -35,13 +35,19 @@ pub(crate) fn binding(observed: &Observed) -> Option<LocalObjectReference> {
 }
 
 /// The Secret keys from which the connection Secret may take its password, in order of preference: that of the spec,
-/// and then the others that members mount, the newest first. `None` stands for no password.
+/// and the others that members mount, the newest first. `None` stands for no password.
 #[must_use]
 pub fn password_sources(observed: &Observed) -> Vec<Option<SecretKey>> {
-    let mut sources = vec![observed.cluster.default_password()];
-    for mounted in observed.workloads.values().rev().map(mounted_password) {
-        if mounted.is_some() && !sources.contains(&mounted) {
-            sources.push(mounted);
+    let wanted = observed.cluster.default_password();
+    let mounted = observed.workloads.values().rev().map(mounted_password).filter(Option::is_some);
+    // Until a member mounts the spec's Secret, the next edit would revoke its password at once, so it comes last. A
+    // user in `auth.users` is not mounted, but applied through the ring.
+    let is_listed = observed.cluster.spec.auth.users.iter().any(|user| user.name == "default");
+    let is_first = wanted.is_none() || is_listed || mounted.clone().any(|source| source == wanted);
+    let mut sources = Vec::new();
+    for source in is_first.then(|| wanted.clone()).into_iter().chain(mounted).chain([wanted]) {
+        if !sources.contains(&source) {
+            sources.push(source);
         }
     }
     sources

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::world::World;
+use ringmaster_plan::connection::password_sources;
 use ringmaster_plan::crd::{CacheCluster, CacheClusterSpec};
 use ringmaster_plan::observed::{PasswordDigests, PasswordProblem};
 use ringmaster_plan::{Spec, SpecProblem, plan};
@@ -306,8 +307,11 @@ fn all_members_accept_both_passwords_while_they_mount_different_secrets() {
     };
     world.environment.default_passwords = ["old", "new"].map(with_secret).into();
     set_spec(&mut world, "auth: {passwordSecret: {name: new}}, maintenance: {window: {from: '02:00', hours: 1}}");
+    let published = |world: &World| password_sources(&world.observed()).remove(0).unwrap().name;
+    assert_eq!(published(&world), "old");
     world.delete_pod(MemberId(1));
     world.settle(60);
+    assert_eq!(published(&world), "new");
     assert_eq!(users(&world), [("default", &*format!("on ~* &* +@all {NEW} {OLD}"))]);
     world.environment.default_passwords.insert(with_secret("old").0, Err(PasswordProblem::SecretMissing));
     world.settle(60);

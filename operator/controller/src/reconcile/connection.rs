@@ -67,7 +67,7 @@ async fn update(context: &Context, observed: &Observed, handles: &Handles) -> Re
     let sources = password_sources(observed);
     // With `default` turned off, members accept nothing, and the Secret still has to give the address.
     let has_no_password = sources == [None];
-    for (rank, source) in sources.iter().enumerate() {
+    for source in &sources {
         let secret = match source {
             Some(source) => with_timeout("get secret", api.get_opt(&source.name)).await?.unwrap_or_default(),
             None => Secret::default(),
@@ -80,7 +80,7 @@ async fn update(context: &Context, observed: &Observed, handles: &Handles) -> Re
         if is_published || has_no_password || is_accepted(context, (observed, handles), source.as_ref(), password).await
         {
             write(api, cluster, present, cluster_secret(cluster, password)).await?;
-            return Ok(rank == 0);
+            return Ok(*source == cluster.default_password());
         }
     }
     Ok(false)
