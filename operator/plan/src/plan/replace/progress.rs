@@ -154,6 +154,7 @@ pub(in crate::plan) fn waiting_for(view: &View<'_>, id: MemberId, member: &Membe
             _ if view.is_on_lost_node(id) => format!("the node of {name} to be ready again"),
             None => format!("{name} to be created"),
             Some(pod) if pod.node.is_none() => format!("{name} to be scheduled"),
+            Some(pod) if pod.is_withdrawn => format!("{name} to respond again"),
             Some(_) => format!("{name} to start"),
         };
     };
