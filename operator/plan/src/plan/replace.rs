@@ -172,7 +172,8 @@ fn template_for(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, rea
         return if starts || view.trust == Trust::Refused { former } else { present.clone() };
     }
     let needs_former = match view.last_status.failed_template(id) {
-        Some(failed) if failed == present || failed == member.template => failed == present,
+        Some(failed) if failed == present => true,
+        Some(failed) if failed == member.template => false,
         _ => resize::postponed_limit(view, ring).is_some(),
     };
     let is_known = || view.spec_of(&member.template).is_some();
