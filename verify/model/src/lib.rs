@@ -7,6 +7,7 @@ pub mod moves;
 mod mutation;
 mod options;
 pub mod reads;
+pub mod resume;
 mod search;
 pub mod shard;
 mod violation;
@@ -16,8 +17,8 @@ use options::Options;
 pub use search::Outcome;
 pub use violation::Violation;
 
-/// Searches all states of the model `shard`, `grants`, `reads`, `moves` or `cut-over`. `options` are `key=value`
-/// pairs, separated by spaces.
+/// Searches all states of the model `shard`, `grants`, `reads`, `moves`, `resume` or `cut-over`. `options` are
+/// `key=value` pairs, separated by spaces.
 ///
 /// # Errors
 /// A message for the user if the model or an option is invalid.
@@ -29,7 +30,8 @@ pub fn check(model: &str, options: &str) -> Result<Outcome, String> {
         "grants" => Ok(search::search(&grants::GrantsModel::new(options)?, progress_interval)),
         "reads" => Ok(search::search(&reads::ReadsModel::new(options)?, progress_interval)),
         "moves" => Ok(search::search(&moves::MovesModel::new(options)?, progress_interval)),
+        "resume" => Ok(search::search(&resume::ResumeModel::new(options)?, progress_interval)),
         "cut-over" => Ok(search::search(&cut_over::CutOverModel::new(options)?, progress_interval)),
-        _ => Err(format!("unknown model {model}: use shard, grants, reads, moves or cut-over")),
+        _ => Err(format!("unknown model {model}: use shard, grants, reads, moves, resume or cut-over")),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use ringmaster_model::{Outcome, check, cut_over, grants, moves, reads, shard};
+use ringmaster_model::{Outcome, check, cut_over, grants, moves, reads, resume, shard};
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -29,13 +29,14 @@ fn main() -> ExitCode {
 
 fn print_usage() {
     println!(
-        "Usage: ringmaster-model shard|grants|reads|moves|cut-over [KEY=VALUE]...\n\nmodel/README.md lists the options."
+        "Usage: ringmaster-model shard|grants|reads|moves|resume|cut-over [KEY=VALUE]...\n\nmodel/README.md lists the options."
     );
     for (model, mutations) in [
         ("shard", shard::Mutation::ALL),
         ("grants", grants::Mutation::ALL),
         ("reads", reads::Mutation::ALL),
         ("moves", moves::Mutation::ALL),
+        ("resume", resume::Mutation::ALL),
         ("cut-over", cut_over::Mutation::ALL),
     ] {
         println!("\nMutations of the model {model}, with options that expose them:");

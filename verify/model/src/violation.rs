@@ -16,6 +16,8 @@ pub enum Violation {
     DeletedKeyReturned,
     ReplicaShowsPartialImport,
     ReplicaShowsEmptiedSlot,
+    StaleCopyBeatsNewer,
+    IncompleteCopyServes,
 }
 
 impl fmt::Display for Violation {
@@ -33,6 +35,8 @@ impl fmt::Display for Violation {
             Self::DeletedKeyReturned => "a deleted key came back",
             Self::ReplicaShowsPartialImport => "a replica serves reads from an incomplete import",
             Self::ReplicaShowsEmptiedSlot => "a replica serves reads from a slot that it has emptied",
+            Self::StaleCopyBeatsNewer => "a shard resumed without an acknowledged write that a running copy has",
+            Self::IncompleteCopyServes => "a shard resumed from a part of a full sync",
         })
     }
 }

@@ -1,6 +1,6 @@
 //! Small searches: the protocols hold, and every mutation is caught. `ci/full model` runs the large ones.
 
-use ringmaster_model::{MutationInfo, Outcome, check, cut_over, grants, moves, reads, shard};
+use ringmaster_model::{MutationInfo, Outcome, check, cut_over, grants, moves, reads, resume, shard};
 
 /// The expected numbers of states show that a change to a model has not silently made some states unreachable.
 #[test]
@@ -10,6 +10,7 @@ fn small_configurations_hold_in_all_of_their_states() {
         ("grants", "commits=1 false-deaths=2 withdrawals=1", 10_898, 58_554, 14),
         ("reads", "writes=1 moves=1 commits=1 acks-changes=1", 132_321, 793_442, 25),
         ("moves", "source=2 writes=1 failovers=1", 36_418, 195_523, 28),
+        ("resume", "writes=3 failovers=2 removals=2 additions=2", 998_356, 1_458_254, 27),
         ("cut-over", "writes=1 failovers=1 crashes=1 aborts=1", 99_927, 405_137, 59),
     ] {
         assert_eq!(check(model, options), Ok(Outcome::Holds { states, transitions, depth }), "{model} {options}");
@@ -37,6 +38,11 @@ fn every_broken_rule_of_slot_migration_is_caught() {
 }
 
 #[test]
+fn every_broken_rule_of_resuming_from_a_stale_copy_is_caught() {
+    resume::Mutation::ALL.iter().for_each(|mutation| assert_caught("resume", mutation));
+}
+
+#[test]
 fn every_broken_rule_of_the_cut_over_is_caught() {
     cut_over::Mutation::ALL.iter().for_each(|mutation| assert_caught("cut-over", mutation));
 }
@@ -51,7 +57,7 @@ fn assert_caught(model: &str, mutation: &MutationInfo) {
 #[test]
 fn invalid_options_are_rejected() {
     for (model, options, message) in [
-        ("ring", "", "unknown model ring: use shard, grants, reads, moves or cut-over"),
+        ("ring", "", "unknown model ring: use shard, grants, reads, moves, resume or cut-over"),
         ("shard", "write=1", "unknown option write"),
         ("shard", "writes", "writes is not KEY=VALUE"),
         ("moves", "writes=4", "writes must be between 0 and 3"),
