@@ -281,12 +281,14 @@ spec:
                       rule: self >= 1 && self <= 5
                   onDataLoss:
                     description: |-
-                      What a shard does after losing its last in-sync copy. `StartEmpty`: it resumes without its data. `Wait`: it
-                      stays unavailable until you change this field to `StartEmpty`. Default: `Wait` with `storage.type: Volume`,
-                      otherwise `StartEmpty`.
+                      What a shard does after losing its last in-sync copy. `StartEmpty`: it resumes without its data.
+                      `ResumeStale`: it resumes from the most advanced copy that is left, which may lack the latest writes and
+                      deletions, or empty if there is none. `Wait`: it stays unavailable until you choose one of these. Default: `Wait`
+                      with `storage.type: Volume`, otherwise `StartEmpty`.
                     enum:
                     - Wait
                     - StartEmpty
+                    - ResumeStale
                     - null
                     nullable: true
                     type: string

@@ -83,7 +83,7 @@ fn responses() -> Vec<Response> {
         Response::Proposed(ProposalOutcome::Unknown),
         Response::Lease { granted: true, prev_over: false },
         Response::Identified(presence()),
-        Response::Probed(ProbeReport::Alive { boot: HOLDER.boot, shard_epoch: ShardEpoch(2), position }),
+        Response::Probed(ProbeReport::Alive { boot: HOLDER.boot, shard_epoch: ShardEpoch(2), position, stale: None }),
         Response::Probed(ProbeReport::Refused),
         Response::Probed(ProbeReport::Silent),
         Response::NotLeader,
@@ -94,7 +94,7 @@ fn responses() -> Vec<Response> {
 fn voter_requests() -> Vec<VoterRequest> {
     let log_id = |index| LogId::new(CommittedLeaderId::new(3, 7), index);
     let entry = |index, payload| Entry { log_id: log_id(index), payload };
-    let proposal = Proposal { command: Command::Form(Box::new(formation())), if_term: Some(3) };
+    let proposal = Proposal { command: Command::Form(Box::new(formation())), if_term: Some(3), proposed_ms: None };
     let append = AppendRequest {
         vote: Vote::new_committed(3, 7),
         prev_log_id: Some(log_id(1)),

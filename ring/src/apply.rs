@@ -79,6 +79,14 @@ impl Ring {
     /// # Errors
     /// The rule that the command would break. `self` remains the current ring.
     pub fn apply(&self, command: &Command) -> Result<Self, Rejection> {
+        self.apply_at(command, None)
+    }
+
+    /// Like [`Self::apply`], with the time at which the leader proposed the command, in milliseconds since 1970.
+    ///
+    /// # Errors
+    /// As [`Self::apply`].
+    pub fn apply_at(&self, command: &Command, proposed_ms: Option<u64>) -> Result<Self, Rejection> {
         let needed = command.level();
         if needed > self.feature_level {
             return Err(Rejection::FeatureUnsupported { level: needed });
@@ -116,6 +124,7 @@ impl Ring {
             Command::RaiseFeatureLevel { to } => next.raise_feature_level(to)?,
             Command::Shard { shard, if_epoch, if_version, change } => {
                 next.change_shard(shard, if_epoch, if_version, &change)?;
+                next.record_departures(self, shard, proposed_ms);
             }
             Command::FoundShard { shard, on } => next.found_shard(shard, on)?,
             Command::MoveSlots { slots, from, to } => next.move_slots(slots, from, to)?,
@@ -337,7 +346,7 @@ impl Ring {
         change: &ShardChange,
     ) -> Result<(), Rejection> {
         let disks: Vec<EligibleDisk> = self.eligible_disks(id).collect();
-        let members = &self.members;
+        let (members, has_stale_copies) = (&self.members, self.has(Feature::StaleCopies));
         let shard = self.shards.get_mut(&id).ok_or(Rejection::UnknownShard { shard: id })?;
         if Rule::ChangesAreConditional.holds() {
             shard.check_condition(if_epoch, if_version)?;
@@ -401,7 +410,7 @@ impl Ring {
                 shard.begin_after_loss(members, id, *on)?;
                 shard.recovered_at = Some(Position::default());
                 shard.disks.recovery = None;
-                if members.values().any(|member| member.shard == Some(id) && member.has_disk()) {
+                if has_stale_copies || members.values().any(|member| member.shard == Some(id) && member.has_disk()) {
                     shard.disks.empty_since = shard.epoch;
                 }
             }
@@ -411,6 +420,10 @@ impl Ring {
                     None => shard.begin_after_loss(members, id, *on)?,
                 }
                 shard.recovered_at = Some(*position);
+            }
+            ShardChange::Resume { on } => {
+                shard.begin_after_loss(members, id, *on)?;
+                shard.record_resume(*on);
             }
         }
         shard.version = shard.version.next();

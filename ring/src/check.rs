@@ -90,6 +90,7 @@ impl Ring {
             recovered_at: _,
             disks: _,
             leases: _,
+            stale: _,
         } = shard;
         if !shard.has_in_sync(*primary) {
             return Err(BrokenInvariant::PrimaryNotInSync { shard: id });

@@ -99,6 +99,8 @@ pub enum ShardChange {
     /// `on` starts the next epoch with the data from its disk. All leases on the shard have expired, and either no
     /// in-sync copy is left or that disk has every acknowledged write.
     Recover { on: Holder, position: Position },
+    /// No in-sync copy is left, so `on` starts the next epoch with its stale copy.
+    Resume { on: Holder },
 }
 
 /// A request to allocate a member number (a *serial*).
@@ -188,6 +190,9 @@ impl Command {
             | Self::Forget { .. }
             | Self::Gone(_)
             | Self::RaiseFeatureLevel { .. } => FeatureLevel::FIRST,
+            Self::Configure { settings: Settings { on_data_loss: OnDataLoss::ResumeStale, .. }, .. } => {
+                Feature::StaleCopies.level()
+            }
             Self::Succeed(_) => Feature::Succession.level(),
             Self::Config(ConfigChange { author: Author::Resource | Author::Client, .. }) => {
                 Feature::SharedConfig.level()
@@ -276,10 +281,11 @@ impl ShardChange {
             | Self::Failover { .. }
             | Self::StartEmpty { .. }
             | Self::Recover { .. } => FeatureLevel::FIRST,
+            Self::Resume { .. } => Feature::StaleCopies.level(),
         }
     }
 
-    /// Like [`Command::at_level`]. So far, every field belongs to level 1.
+    /// Like [`Command::at_level`]. So far, every field is as old as its variant.
     const fn at_level(self, _level: FeatureLevel) -> Self {
         match self {
             Self::Add(Holder { member: _, boot: _ })
@@ -288,6 +294,7 @@ impl ShardChange {
             | Self::HandoverDone { start: Position { epoch: _, seq: _ } }
             | Self::Failover { to: Holder { member: _, boot: _ }, drop_former: _ }
             | Self::StartEmpty { on: Holder { member: _, boot: _ } }
+            | Self::Resume { on: Holder { member: _, boot: _ } }
             | Self::Recover { on: Holder { member: _, boot: _ }, position: Position { epoch: _, seq: _ } } => self,
         }
     }

@@ -70,7 +70,8 @@ pub struct ShardDisks {
     /// How often the shard recovered from a disk that may have lacked the last acknowledged writes. [`Shard::losses`]
     /// does not count these.
     pub tails_lost: u32,
-    /// The last epoch in which the shard restarted without data. Older data on its disks is invalid (rule D6).
+    /// The last epoch in which the shard restarted without data. Older data on its disks, and in its stale copies, is
+    /// invalid (rule D6).
     pub empty_since: ShardEpoch,
 }
 
@@ -114,7 +115,7 @@ pub enum RecoveryOutlook {
     AwaitsDisks { members: Vec<MemberId>, best: Option<EligibleDisk> },
     /// The leader recovers the shard from this disk.
     Recovers(EligibleDisk),
-    /// No copy is left, in memory or on a disk: [`Settings::on_data_loss`] decides.
+    /// No in-sync copy is left, in memory or on a disk: [`Settings::on_data_loss`] decides.
     Lost,
 }
 
@@ -143,7 +144,7 @@ impl EligibleDisk {
 }
 
 impl Settings {
-    /// How long a shard waits for the disks of its in-sync members, once all their processes are gone.
+    /// How long a shard waits for disks and stale copies, once all its in-sync processes are gone.
     #[must_use]
     pub fn disk_wait(&self) -> Duration {
         Duration::from_secs(self.disk_wait_s.unwrap_or(DISK_WAIT_S).into())
@@ -151,7 +152,9 @@ impl Settings {
 }
 
 impl Member {
-    fn is_loading_disk(&self) -> bool {
+    /// Whether the member's newest process is loading its disk, and is not known to be gone.
+    #[must_use]
+    pub fn is_loading_disk(&self) -> bool {
         let present = self.present.as_ref().filter(|present| self.gone != Some(present.boot));
         present.and_then(|present| present.disk.as_ref()).is_some_and(|claim| claim.is_loading)
     }
@@ -214,7 +217,7 @@ impl Ring {
     #[must_use]
     pub fn recovery_outlook(&self, id: ShardId) -> Option<RecoveryOutlook> {
         let shard = self.shards.get(&id)?;
-        if crate::apply::live_members(&self.members, shard).next().is_some() {
+        if self.has_live_copy(shard) {
             return Some(RecoveryOutlook::MayLive);
         }
         let members: Vec<MemberId> = shard.in_sync.keys().copied().filter(|id| self.awaits_disk(*id, shard)).collect();

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     BootId, ClusterUuid, Config, CopyCheck, DiskClaim, Feature, FeatureLevel, Generation, MemberId, Position,
-    RingEpoch, ShardDisks, ShardEpoch, ShardId, ShardLeases, Slot, SlotRange, StableAddress, StableAddresses, Users,
-    Version, VoterId,
+    RingEpoch, ShardDisks, ShardEpoch, ShardId, ShardLeases, Slot, SlotRange, StableAddress, StableAddresses,
+    StaleCopies, Users, Version, VoterId,
 };
 
 /// The cluster's topology: which member serves which slots. Only [`Ring::apply`] changes it, by returning a new value.
@@ -77,7 +77,7 @@ pub struct Settings {
     /// Whether clients use TLS. Requires [`Feature::Tls`].
     #[serde(default, skip_serializing_if = "TlsUse::is_off")]
     pub tls: TlsUse,
-    /// How long a shard waits for disks: see [`Settings::disk_wait`]. Requires [`Feature::Storage`].
+    /// How long a shard waits for disks and stale copies: see [`Settings::disk_wait`]. Requires [`Feature::Storage`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_wait_s: Option<u32>,
     /// Set while the cluster waits for a backup to be restored, and serves no data. Primaries accept restored data only
@@ -137,7 +137,7 @@ impl Settings {
             copies: _,
             min_in_sync: _,
             acks: _,
-            on_data_loss: _,
+            on_data_loss,
             lease_ms: _,
             failover_after_ms: _,
             copy_lag_ms_max: _,
@@ -156,6 +156,10 @@ impl Settings {
         let restoring = restoring.filter(|_| level.has(Feature::Backups));
         let disk_wait_s = disk_wait_s.filter(|_| level.has(Feature::Storage));
         Self {
+            on_data_loss: match on_data_loss {
+                OnDataLoss::ResumeStale if !level.has(Feature::StaleCopies) => OnDataLoss::StartEmpty,
+                supported => supported,
+            },
             tls: if level.has(Feature::Tls) { tls } else { TlsUse::Off },
             disk_wait_s,
             restoring,
@@ -211,6 +215,9 @@ pub enum Acks {
 pub enum OnDataLoss {
     Wait,
     StartEmpty,
+    /// Resume from the most advanced stale copy, or start empty if there is none. Requires [`Feature::StaleCopies`],
+    /// and means `StartEmpty` below its level.
+    ResumeStale,
 }
 
 /// A process that holds a copy of one shard, or a witness that holds none.
@@ -364,6 +371,9 @@ pub struct Shard {
     /// Has its default value below the level of [`Feature::ReplicaLeases`].
     #[serde(default, skip_serializing_if = "ShardLeases::is_untouched")]
     pub leases: ShardLeases,
+    /// Has its default value below the level of [`Feature::StaleCopies`].
+    #[serde(default, skip_serializing_if = "StaleCopies::is_untouched")]
+    pub stale: StaleCopies,
 }
 
 /// A slot migration in progress.
@@ -514,6 +524,7 @@ impl Shard {
             recovered_at: None,
             disks: ShardDisks::default(),
             leases: ShardLeases::default(),
+            stale: StaleCopies::default(),
         }
     }
 

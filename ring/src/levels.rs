@@ -137,6 +137,9 @@ pub enum Feature {
     ReplicaReads,
     /// Strings may be compressed: new record operations, and `compresses` in the settings and in a bucket.
     Compression,
+    /// A shard can resume from a copy that was not in sync: [`OnDataLoss::ResumeStale`](crate::OnDataLoss::ResumeStale),
+    /// [`ShardChange::Resume`](crate::ShardChange::Resume) and [`Shard::stale`](crate::Shard::stale).
+    StaleCopies,
 }
 
 impl Feature {
@@ -171,6 +174,7 @@ impl Feature {
             | Self::CompactSizes
             | Self::ReplicaReads
             | Self::Compression => FeatureLevel(14),
+            Self::StaleCopies => FeatureLevel(15),
         }
     }
 }
@@ -179,7 +183,7 @@ impl FeatureLevel {
     /// The level of the first release.
     pub const FIRST: Self = Self(1);
     /// The highest level that this version supports.
-    pub const SUPPORTED: Self = Self(14);
+    pub const SUPPORTED: Self = Self(15);
 
     /// Whether `feature` may be used at this level.
     #[must_use]

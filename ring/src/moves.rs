@@ -113,6 +113,8 @@ impl Ring {
                 shard.slots = SlotRange::difference(&shard.slots, &[slots]);
             } else if *id == to.shard {
                 shard.slots = SlotRange::union(&shard.slots, &[slots]);
+                // A stale copy may lack the keys of these slots, however old they are.
+                shard.stale.left.clear();
             }
         }
         self.raise_versions(from.shard, to.shard, true)

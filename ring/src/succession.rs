@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     BootId, EligibleDisk, Feature, FeatureLevel, Generation, Holder, LONG_LEASE, Member, MemberId, Position, Presence,
-    Rejection, Ring, RingEpoch, Shard, ShardEpoch, ShardId, ShardLeases, Version,
+    Rejection, Ring, RingEpoch, Shard, ShardEpoch, ShardId, ShardLeases, StaleCopies, Version,
 };
 
 /// The input from which the surviving members form a new ring.
@@ -291,9 +291,10 @@ impl Ring {
             if primary.boot == NO_BOOT && level.has(Feature::ReplicaLeases) && !succession.may_still_serve(*id, shard) {
                 leases.withdrawn.insert(primary);
             }
-            let shard =
-                Shard { epoch, version, losses, disks, leases, ..Shard::new(shard.slots.clone(), primary, in_sync) };
-            next.shards.insert(*id, shard);
+            // Every survivor has a new boot ID.
+            let stale = StaleCopies { left: BTreeMap::new(), ..shard.stale };
+            let new = Shard::new(shard.slots.clone(), primary, in_sync);
+            next.shards.insert(*id, Shard { epoch, version, losses, disks, leases, stale, ..new });
         }
         next.assign_addresses();
         Ok(next)

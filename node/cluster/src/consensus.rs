@@ -23,6 +23,10 @@ pub struct Proposal {
     /// The term in which the leader made this decision, based on the leases that it had granted. The command is
     /// rejected in any other term, whose leader may have granted other leases.
     pub if_term: Option<u64>,
+    /// When the leader proposed a change of a shard, in milliseconds since 1970. The ring ignores it below the level of
+    /// `Feature::StaleCopies`, since older voters drop it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proposed_ms: Option<u64>,
 }
 
 /// The result of applying a command.

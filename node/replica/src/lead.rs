@@ -17,7 +17,7 @@ use ringmaster_ring::{
 };
 
 use self::grants::{Grants, LeaseRequest, LeaseRequests};
-use self::recover::{RecoveryPlan, plan_recovery};
+use self::recover::{RecoveryPlan, plan_recovery, plan_resume};
 use self::watch::{FailureDetector, Timeouts};
 use crate::proposals::Proposals;
 use crate::time::millis;
@@ -69,8 +69,7 @@ impl Leadership {
     /// has stopped renewing leases. After the rise, a shard that has lost all its processes would therefore wait for a
     /// [`LONG_LEASE`] to expire, although none was ever granted (rule L12).
     fn can_raise_level(&self, to: FeatureLevel, ring: &Ring, now: Mono) -> bool {
-        let is_down =
-            |shard: &Shard| shard.in_sync.iter().all(|(&member, &boot)| ring.is_superseded(Holder { member, boot }));
+        let is_down = |shard: &Shard| !ring.has_live_copy(shard);
         let begins_long_leases = to.has(Feature::ReplicaLeases) && !ring.has(Feature::ReplicaLeases);
         !begins_long_leases || !ring.shards.values().any(is_down) || now.since(self.since) >= self.long_lease
     }
@@ -91,9 +90,10 @@ impl Failover {
         let is_announced =
             |holder: &Holder| ring.members.get(&holder.member).is_some_and(|m| m.boot() == Some(holder.boot));
         let refused = match &self.command {
-            Command::Shard { change: ShardChange::StartEmpty { on } | ShardChange::Recover { on, .. }, .. } => {
-                !is_announced(on)
-            }
+            Command::Shard {
+                change: ShardChange::StartEmpty { on } | ShardChange::Recover { on, .. } | ShardChange::Resume { on },
+                ..
+            } => !is_announced(on),
             Command::Shard { change: ShardChange::Failover { to, .. }, .. } => ring.is_superseded(*to),
             _ => false,
         };
@@ -318,13 +318,18 @@ fn choose_successor(
         shard.in_sync.iter().map(|(member, boot)| Holder { member: *member, boot: *boot }).collect();
     let without_replica = || {
         let is_alive = |disk: &EligibleDisk| watch.position(disk.holder, now, timeouts).is_some();
-        match (plan_recovery(ring, id, is_alive, watch.wait_times(id, now)), ring.on_data_loss(id)) {
-            (RecoveryPlan::Recover(change), _) => Some(change),
-            (RecoveryPlan::Lost, OnDataLoss::StartEmpty) => start_empty_on(ring, id, shard, watch, now, timeouts),
-            (RecoveryPlan::Lost, OnDataLoss::Wait) | (RecoveryPlan::Wait, _) => None,
+        let (waited, policy) = (watch.wait_times(id, now), ring.on_data_loss(id));
+        let mut plan = plan_recovery(ring, id, is_alive, waited);
+        if matches!(plan, RecoveryPlan::Lost) && policy == OnDataLoss::ResumeStale {
+            plan = plan_resume(ring, id, shard, |holder| watch.stale_position(holder, now, timeouts), waited);
+        }
+        match plan {
+            RecoveryPlan::Recover(change) => Some(change),
+            RecoveryPlan::Lost if policy != OnDataLoss::Wait => start_empty_on(ring, id, shard, watch, now, timeouts),
+            RecoveryPlan::Lost | RecoveryPlan::Wait => None,
         }
     };
-    if in_sync.iter().all(|holder| ring.is_superseded(*holder)) {
+    if !ring.has_live_copy(shard) {
         return without_replica();
     }
     let others = || in_sync.iter().copied().filter(|holder| *holder != shard.primary && !ring.is_superseded(*holder));

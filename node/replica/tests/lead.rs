@@ -76,7 +76,7 @@ impl Leader {
 
 fn alive(holder: Holder, seq: u64) -> Probe {
     let position = Position { epoch: ShardEpoch(1), seq: Seq(seq) };
-    Probe::Alive { boot: holder.boot, shard_epoch: ShardEpoch(1), position }
+    Probe::Alive { boot: holder.boot, shard_epoch: ShardEpoch(1), position, stale: None }
 }
 
 fn change_of(proposed: Option<(u64, Command)>) -> (u64, ShardChange) {
@@ -255,14 +255,51 @@ fn a_shard_whose_only_copy_restarted_starts_empty_unless_its_owner_wants_to_wait
         leader.lease(first(0), 2_000);
         leader.handle(LeadInput::Ring(announced(&before, process(0, 2), 1)), 2_010);
         let proposed = leader.run(2_020, 3_000, |_| alive(process(0, 2), 0));
-        match on_data_loss {
-            OnDataLoss::StartEmpty => {
-                let (ms, change) = change_of(proposed);
-                assert_eq!((ms, change), (2_400, ShardChange::StartEmpty { on: process(0, 2) }));
-            }
-            OnDataLoss::Wait => assert_eq!(proposed, None),
+        if on_data_loss == OnDataLoss::Wait {
+            assert_eq!(proposed, None);
+        } else {
+            assert_eq!(change_of(proposed), (2_400, ShardChange::StartEmpty { on: process(0, 2) }));
         }
     }
+}
+
+/// Members 1 and 2 have left the in-sync set, and member 0 has restarted. Returns the leader's decision and its time,
+/// if the two report these epochs and sequence numbers.
+fn decision_after_loss(reports: [Option<(u64, u64)>; 2], empty_since: u64) -> (u64, ShardChange) {
+    let mut lost = ring(3, quick());
+    for member in [1, 2] {
+        lost = changed(&lost, ShardChange::Remove(first(member)));
+    }
+    let ring = Arc::make_mut(&mut lost);
+    ring.feature_level = Feature::StaleCopies.level();
+    (ring.settings.on_data_loss, ring.settings.disk_wait_s) = (OnDataLoss::ResumeStale, Some(5));
+    ring.shards.values_mut().for_each(|shard| shard.disks.empty_since = ShardEpoch(empty_since));
+    let mut leader = Leader::of(announced(&lost, process(0, 2), Feature::StaleCopies.level().0));
+    change_of(leader.run(1_010, 8_000, |MemberId(member)| {
+        let (holder, report) = match member {
+            0 => (process(0, 2), Some((0, 0))),
+            _ => (first(member), reports[member as usize - 1]),
+        };
+        let stale = report.map(|(epoch, seq)| Position { epoch: ShardEpoch(epoch), seq: Seq(seq) });
+        Probe::Alive { boot: holder.boot, shard_epoch: ShardEpoch(1), position: stale.unwrap_or_default(), stale }
+    }))
+}
+
+#[test]
+fn a_lost_shard_resumes_from_the_newest_writes_and_not_from_the_longest_log() {
+    let (ms, change) = decision_after_loss([Some((1, 900)), Some((2, 500))], 0);
+    assert_eq!((ms, change), (1_400, ShardChange::Resume { on: first(2) }));
+}
+
+#[test]
+fn a_lost_shard_waits_a_limited_time_for_a_member_that_has_not_reported_its_copy() {
+    assert_eq!(decision_after_loss([Some((1, 900)), None], 0), (6_000, ShardChange::Resume { on: first(1) }));
+}
+
+#[test]
+fn a_lost_shard_starts_empty_if_its_stale_copies_are_incomplete_or_predate_an_empty_start() {
+    let (_, change) = decision_after_loss([Some((0, 0)), Some((2, 500))], 3);
+    assert_eq!(change, ShardChange::StartEmpty { on: process(0, 2) });
 }
 
 #[test]
@@ -379,6 +416,7 @@ fn a_complete_disk_waits_a_limited_time_for_another_that_may_go_further() {
     let ring = after(&ring, &Command::RaiseFeatureLevel { to: level });
     let loading = restarted_with_disk(&restarted_with_disk(&ring, 0, Some(101)), 1, None);
     let probe = |member: MemberId| Probe::Alive {
+        stale: None,
         boot: process(member.0, 2).boot,
         shard_epoch: ShardEpoch(1),
         position: Position::default(),

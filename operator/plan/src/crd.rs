@@ -399,9 +399,10 @@ pub struct Consistency {
     /// that, the replica is marked out of sync and writes are acknowledged without it. Default: `1000`.
     #[schemars(extend("x-kubernetes-validations" = cel("self >= 250 && self <= 60000", "consistency.copyLagMs must be between 250 and 60000")))]
     pub copy_lag_ms: i32,
-    /// What a shard does after losing its last in-sync copy. `StartEmpty`: it resumes without its data. `Wait`: it
-    /// stays unavailable until you change this field to `StartEmpty`. Default: `Wait` with `storage.type: Volume`,
-    /// otherwise `StartEmpty`.
+    /// What a shard does after losing its last in-sync copy. `StartEmpty`: it resumes without its data.
+    /// `ResumeStale`: it resumes from the most advanced copy that is left, which may lack the latest writes and
+    /// deletions, or empty if there is none. `Wait`: it stays unavailable until you choose one of these. Default: `Wait`
+    /// with `storage.type: Volume`, otherwise `StartEmpty`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_data_loss: Option<OnDataLoss>,
 }
@@ -423,6 +424,7 @@ pub enum Acks {
 pub enum OnDataLoss {
     Wait,
     StartEmpty,
+    ResumeStale,
 }
 
 /// Which nodes the members may run on.

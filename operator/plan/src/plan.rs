@@ -34,6 +34,7 @@ mod replace;
 mod resize;
 mod settings;
 mod shards;
+mod stale;
 mod status;
 mod tls;
 mod users;

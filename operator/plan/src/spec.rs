@@ -155,6 +155,7 @@ impl Spec {
             on_data_loss: match on_data_loss {
                 crd::OnDataLoss::Wait => OnDataLoss::Wait,
                 crd::OnDataLoss::StartEmpty => OnDataLoss::StartEmpty,
+                crd::OnDataLoss::ResumeStale => OnDataLoss::ResumeStale,
             },
             copy_lag_ms_max: u32::try_from(consistency.copy_lag_ms).unwrap_or(1_000).max(1),
             persistence,
@@ -321,7 +322,8 @@ impl Spec {
             quick_linger: self.source.maintenance.linger_s().is_none() && self.source.expose.is_none(),
             memory_bytes_max: Some(self.memory_max.0),
             compresses: !self.source.memory.compression.is_none(),
-            disk_wait_s: self.volumes().map(|_| self.repair_after_s),
+            disk_wait_s: (self.volumes().is_some() || self.on_data_loss == OnDataLoss::ResumeStale)
+                .then_some(self.repair_after_s),
             tls: match self.tls.as_ref().map(|tls| tls.mode) {
                 None => TlsUse::Off,
                 Some(crd::TlsMode::Optional) => TlsUse::Optional,

@@ -28,8 +28,10 @@ impl World {
             advises("--force") || self.recovery_refusal.iter().any(|why| why.contains("discards all data"));
         let waits = self.kubernetes.cluster.spec.consistency.on_data_loss == Some(crd::OnDataLoss::Wait);
         if advises_start_empty && waits {
-            self.trace.log(format_args!("the owner gives up the lost data"));
-            self.kubernetes.change_spec(|spec| spec.consistency.on_data_loss = Some(crd::OnDataLoss::StartEmpty));
+            let choice =
+                if advises("or to ResumeStale") { crd::OnDataLoss::ResumeStale } else { crd::OnDataLoss::StartEmpty };
+            self.trace.log(format_args!("the owner gives up the lost data, and chooses {choice:?}"));
+            self.kubernetes.change_spec(|spec| spec.consistency.on_data_loss = Some(choice));
         } else if is_ready && !waits && self.scenario.on_data_loss == OnDataLoss::Wait {
             self.trace.log(format_args!("the owner wants to be asked again"));
             self.kubernetes.change_spec(|spec| spec.consistency.on_data_loss = Some(crd::OnDataLoss::Wait));

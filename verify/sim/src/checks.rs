@@ -83,6 +83,10 @@ pub(crate) struct Checks {
     spares: BTreeSet<MemberId>,
     /// How many times a slot range changed its shard.
     moved: usize,
+    /// When each process was first seen outside the in-sync set, after it had been in it.
+    left_ms: BTreeMap<Holder, u64>,
+    /// How many times a shard resumed from a stale copy.
+    resumes: usize,
     /// How many times a shard recovered from a disk.
     recoveries: usize,
     violations: Vec<Violation>,
@@ -122,6 +126,11 @@ impl Checks {
     #[must_use]
     pub(crate) fn recoveries(&self) -> usize {
         self.recoveries
+    }
+
+    #[must_use]
+    pub(crate) fn resumes(&self) -> usize {
+        self.resumes
     }
 
     /// The violations found so far.
@@ -246,14 +255,20 @@ impl Checks {
             if before.generation == ring.generation && ring.feature_level < before.feature_level {
                 self.report(Invariant::ConsistentRing, format!("the feature level fell to {}", ring.feature_level));
             }
+            let in_sync_before = former.in_sync.iter().map(|(&member, &boot)| Holder { member, boot });
+            self.left_ms
+                .extend(in_sync_before.filter(|copy| !shard.has_in_sync(*copy)).map(|copy| (copy, ledger.now_ms())));
             let has_failed_over = former.epoch != shard.epoch && !is_handover(former, shard);
             if before.generation != ring.generation || former.losses != shard.losses {
                 self.check_loss(*id, former, machines);
+                if former.stale.resumes != shard.stale.resumes {
+                    self.check_resume(former, shard, machines, ledger);
+                }
                 if let Some(before_ms) = machines.required_writes(former).map(|required| required.before_ms).max() {
                     ledger.check_survived(&former.slots, before_ms, |_| 0);
                 }
                 if before.generation == ring.generation && before.settings.on_data_loss == OnDataLoss::Wait {
-                    let message = format!("shard {id} started empty although its owner wants it to wait");
+                    let message = format!("shard {id} lost data although its owner wants it to wait");
                     self.report(Invariant::NoDataLoss, message);
                 }
                 ledger.record_slots_lost(*id, &SlotRange::union(&former.slots, &shard.slots));
@@ -292,6 +307,18 @@ impl Checks {
         if self.forbids_loss {
             let message = format!("shard {id} was lost although only one thing went wrong at a time");
             self.report(Invariant::NoDataLoss, message);
+        }
+    }
+
+    /// Checks that a stale copy has every write that is older than the time which the ring reports.
+    fn check_resume(&mut self, former: &Shard, shard: &Shard, machines: Machines<'_>, ledger: &mut Ledger) {
+        self.resumes += 1;
+        let has_time = shard.stale.last_resume.is_some_and(|resume| resume.complete_until_ms.is_some());
+        if let (Some(process), Some(left_ms)) = (machines.process(shard.primary), self.left_ms.get(&shard.primary))
+            && has_time
+        {
+            // The primary may have seen the removal up to a millisecond before these checks.
+            ledger.check_survived(&former.slots, left_ms - 1, |key| process.value_of(key));
         }
     }
 

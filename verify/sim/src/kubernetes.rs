@@ -83,6 +83,7 @@ impl Kubernetes {
         consistency.on_data_loss = Some(match scenario.on_data_loss {
             OnDataLoss::Wait => crd::OnDataLoss::Wait,
             OnDataLoss::StartEmpty => crd::OnDataLoss::StartEmpty,
+            OnDataLoss::ResumeStale => crd::OnDataLoss::ResumeStale,
         });
         cluster.spec.image = if scenario.starts_old { OLD_IMAGE } else { "sim:1" }.to_owned();
         let node = |number: u16| {

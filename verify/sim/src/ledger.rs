@@ -349,9 +349,14 @@ impl Ledger {
             };
             if value < least || value > key.ceiling {
                 let most = key.ceiling;
-                self.violations.push(format!("{name} is {value} after a loss: a disk had to keep {least} to {most}"));
+                self.violations
+                    .push(format!("{name} is {value} after a loss: the shard had to keep {least} to {most}"));
             }
         }
+    }
+
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.now_ms
     }
 
     /// Forgets the history of these slots, after the shard had a data loss that is allowed.

@@ -124,6 +124,7 @@ fn main() -> anyhow::Result<ExitCode> {
         unknown,
         losses,
         recoveries,
+        resumes,
         moved,
         flushed,
         refills,
@@ -132,7 +133,8 @@ fn main() -> anyhow::Result<ExitCode> {
     } = totals;
     println!(
         "{runs} runs, {failed} failed, in {:.1} s: {} s simulated, {faults} faults and planned changes, {writes} writes and {reads} reads \
-         acknowledged, {unknown} writes of unknown outcome, {losses} declared losses, {recoveries} recoveries from disks, {moved} parts of the slots moved, \
+         acknowledged, {unknown} writes of unknown outcome, {losses} declared losses, {recoveries} recoveries from disks, \
+         {resumes} from stale copies, {moved} parts of the slots moved, \
          {flushed} keys flushed by tags, {refills} void refills refused",
         began.elapsed().as_secs_f32(),
         simulated_ms / 1_000,
@@ -149,6 +151,7 @@ struct Totals {
     unknown: u64,
     losses: u64,
     recoveries: usize,
+    resumes: usize,
     moved: usize,
     flushed: u64,
     refills: u64,
@@ -165,6 +168,7 @@ impl Totals {
         self.unknown += report.counts.unknown;
         self.losses += u64::from(report.losses);
         self.recoveries += report.recoveries;
+        self.resumes += report.resumes;
         self.moved += report.moved;
         self.flushed += report.cache.flushed;
         self.refills += report.cache.refills_void;

@@ -261,7 +261,11 @@ impl Scenario {
             copies,
             acks: if !moves_slots && random.gen_bool(0.2) { Acks::Primary } else { Acks::InSync },
             min_in_sync: if random.gen_bool(0.3) { 2 } else { 1 },
-            on_data_loss: if random.gen_bool(0.3) { OnDataLoss::Wait } else { OnDataLoss::StartEmpty },
+            on_data_loss: match random.r#gen::<f64>() {
+                ..0.3 => OnDataLoss::Wait,
+                ..0.7 => OnDataLoss::ResumeStale,
+                _ => OnDataLoss::StartEmpty,
+            },
             sync: None,
             starts_old,
             moves_slots,

@@ -8,7 +8,7 @@ mod outages;
 
 use rand::Rng;
 use rand::rngs::StdRng;
-use ringmaster_ring::Acks;
+use ringmaster_ring::{Acks, OnDataLoss};
 
 use crate::scenario::{Fault, FaultProfile, ROUNDS, Scenario, Target};
 
@@ -33,6 +33,8 @@ pub enum ScriptedScenario {
     ReplicasRestart,
     /// Packets from a primary to its replica are delayed, while either member restarts, is replaced or hands over.
     SlowReplicas,
+    /// One copy is stopped until it has left the in-sync set, and the other dies about when it continues.
+    LastCopiesDie,
     /// Slots migrate back and forth on a slow network.
     SlotsMove,
     /// Slots migrate while the primaries of both shards hand over, restart, and are cut off.
@@ -63,7 +65,7 @@ pub enum ScriptedScenario {
 }
 
 impl ScriptedScenario {
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 23] = [
         Self::PrimariesCutOff,
         Self::ClocksApart,
         Self::Naps,
@@ -73,6 +75,7 @@ impl ScriptedScenario {
         Self::HandoversInTheDark,
         Self::ReplicasRestart,
         Self::SlowReplicas,
+        Self::LastCopiesDie,
         Self::SlotsMove,
         Self::SlotsMoveInStorm,
         Self::RingsComeLate,
@@ -110,6 +113,10 @@ impl ScriptedScenario {
             // Without replicas, the primary waits for no acknowledgements, so migrating slots are paused only briefly.
             scenario.copies = if self == Self::TailsComeLate { 1 } else { 2 };
             scenario.min_in_sync = 1;
+        }
+        if self == Self::LastCopiesDie {
+            (scenario.on_data_loss, scenario.starts_old) = (OnDataLoss::ResumeStale, false);
+            (scenario.copies, scenario.min_in_sync) = (2, 1);
         }
         if self == Self::ReplicasAreRead {
             (scenario.clients, scenario.replica_rounds) = (8, ROUNDS - 1);
@@ -179,6 +186,12 @@ impl ScriptedScenario {
                     _ => Fault::Handover { from: primary },
                 };
                 (vec![(0, delay), (random.gen_range(1..300), then)], random.gen_range(300..1_200))
+            }
+            Self::LastCopiesDie => {
+                let (target, for_ms) =
+                    (if random.gen_bool(0.5) { primary } else { replica }, random.gen_range(1_300..1_800));
+                let kill = Fault::Kill { target: primary, back_after_ms: random.gen_range(1..60), loses_disk: false };
+                (vec![(0, Fault::Stop { target, for_ms }), (for_ms - 20 + random.gen_range(0..40), kill)], 4_000)
             }
             _ => self.random_move_round(random, shard),
         }

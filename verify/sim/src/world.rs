@@ -136,6 +136,8 @@ pub struct Report {
     pub losses: u32,
     /// How many times a shard recovered from a disk.
     pub recoveries: usize,
+    /// How many times a shard resumed from a stale copy.
+    pub resumes: usize,
     /// The ring's last epoch.
     pub ring_epoch: u64,
     /// Whether the ring was upgraded from the first feature level.
@@ -565,6 +567,7 @@ impl World {
             primaries_changed: ring.map_or(0, |ring| ring.shards.values().map(|s| s.epoch.0.saturating_sub(1)).sum()),
             spares: self.checks.spares(),
             recoveries: self.checks.recoveries(),
+            resumes: self.checks.resumes(),
             moved: self.checks.moved(),
             faults: self.faults,
             traffic: self.traffic,

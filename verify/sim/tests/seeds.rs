@@ -55,6 +55,11 @@ fn a_shard_that_is_cut_off_and_declared_gone_stops_before_its_successor_serves()
 }
 
 #[test]
+fn a_shard_that_resumes_from_a_stale_copy_has_every_older_write() {
+    assert!(assert_scripted_passes(ScriptedScenario::LastCopiesDie, 8).iter().any(|report| report.resumes > 0));
+}
+
+#[test]
 fn a_restart_of_all_pods_does_not_wait_for_the_long_lease() {
     assert!(assert_scripted_passes(ScriptedScenario::AllPodsRestart, 3).iter().any(|report| report.recoveries > 0));
 }

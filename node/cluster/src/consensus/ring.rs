@@ -298,7 +298,8 @@ impl<E: Env> Consensus<E> {
                 Leadership::NotLeading { .. } => Err(ConsensusError::NotLeader),
             };
         };
-        let writing = self.raft.client_write(Proposal { command, if_term });
+        let proposed_ms = matches!(command, Command::Shard { .. }).then(|| self.env.wall_ms());
+        let writing = self.raft.client_write(Proposal { command, if_term, proposed_ms });
         match ringmaster_runtime::env::within(&self.env, PROPOSAL_TIMEOUT, writing).await {
             None => Ok(ProposalOutcome::Unknown),
             Some(Ok(written)) => Ok(match written.data.0 {

@@ -86,7 +86,7 @@ impl StateMachine {
                         Ring::succeed(succession).map(|ring| self.with_voters(&ring))
                     }
                     (None, _) => Err(Rejection::NotFormed),
-                    (Some(ring), command) => ring.apply(command),
+                    (Some(ring), command) => ring.apply_at(command, proposal.proposed_ms),
                 };
                 if let Ok(ring) = &next {
                     ring.check_supported(self.supported)?;

@@ -64,9 +64,9 @@ impl<E: Env> Control<E> {
 
     fn own_report(&self) -> ProbeReport {
         self.driver.report_log_end();
-        let of_shard = self.driver.inspect(|replica| (replica.gate_state().epoch, replica.position()));
-        let (shard_epoch, position) = of_shard.unwrap_or_default();
-        ProbeReport::Alive { boot: self.identity.boot, shard_epoch, position }
+        let of_shard = self.driver.inspect(|core| (core.gate_state().epoch, core.position(), core.stale_position()));
+        let (shard_epoch, position, stale) = of_shard.unwrap_or_default();
+        ProbeReport::Alive { boot: self.identity.boot, shard_epoch, position, stale }
     }
 
     /// Checks whether a member is alive, and gets its log position.

@@ -163,7 +163,9 @@ impl<E: Env> Control<E> {
             }
         }
         match report {
-            ProbeReport::Alive { boot, shard_epoch, position } => Probe::Alive { boot, shard_epoch, position },
+            ProbeReport::Alive { boot, shard_epoch, position, stale } => {
+                Probe::Alive { boot, shard_epoch, position, stale }
+            }
             ProbeReport::Refused => Probe::Refused,
             ProbeReport::Silent => Probe::Silent,
         }

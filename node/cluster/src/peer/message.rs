@@ -114,6 +114,9 @@ pub enum ProbeReport {
         boot: BootId,
         shard_epoch: ShardEpoch,
         position: Position,
+        /// As [`MemberCore::stale_position`](ringmaster_replica::MemberCore::stale_position).
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        stale: Option<Position>,
     },
     /// The member's host refused the connection.
     Refused,

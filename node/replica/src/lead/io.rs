@@ -17,8 +17,9 @@ pub struct RoundId(pub u64);
 /// The result of probing a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Probe {
-    /// The member replied with its boot id and its log position.
-    Alive { boot: BootId, shard_epoch: ShardEpoch, position: Position },
+    /// The member replied with its boot id and its log position. For `stale`, see
+    /// [`MemberCore::stale_position`](crate::MemberCore::stale_position).
+    Alive { boot: BootId, shard_epoch: ShardEpoch, position: Position, stale: Option<Position> },
     /// The connection to the member's address was refused.
     Refused,
     /// The probe timed out, both directly and through other members.

@@ -1,8 +1,11 @@
-//! Chooses the disk from which a shard recovers when it has no replica to fail over to (rule D4).
+//! Chooses the disk or stale copy from which a shard recovers when it has no replica to fail over to (rules D4 and S3).
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
-use ringmaster_ring::{BootId, EligibleDisk, Holder, MemberId, RecoveryOutlook, Ring, Rule, ShardChange, ShardId};
+use ringmaster_ring::{
+    BootId, EligibleDisk, Holder, MemberId, Position, RecoveryOutlook, Ring, Rule, Shard, ShardChange, ShardId,
+};
 
 /// How long a shard that could already recover from one disk waits for another that is still loading. The wait is
 /// limited because the loading process may crash on every attempt.
@@ -22,7 +25,7 @@ pub(super) struct WaitTimes {
     pub(super) with_complete_disk: Duration,
 }
 
-/// Whether a shard can recover from its disks.
+/// Whether a shard can recover with data.
 #[derive(Debug)]
 pub(super) enum RecoveryPlan {
     Recover(ShardChange),
@@ -58,6 +61,33 @@ pub(super) fn plan_recovery(
         (Some(RecoveryOutlook::Lost), _) => RecoveryPlan::Lost,
         _ => RecoveryPlan::Wait,
     }
+}
+
+/// Chooses the stale copy from which a lost shard resumes. `reported` returns the position that a process has reported
+/// in a recent probe.
+pub(super) fn plan_resume(
+    ring: &Ring,
+    id: ShardId,
+    shard: &Shard,
+    reported: impl Fn(Holder) -> Option<Position>,
+    waited: WaitTimes,
+) -> RecoveryPlan {
+    let mut copies = Vec::new();
+    for (member_id, member) in ring.members_of(id) {
+        let Some(present) = &member.present else { continue };
+        let holder = Holder { member: member_id, boot: present.boot };
+        let runs = !ring.is_superseded(holder);
+        let may_report = runs || present.disk.as_ref().is_some_and(|disk| disk.lasts);
+        let wait = ring.settings.disk_wait().max(if member.is_loading_disk() { LOAD_WAIT } else { Duration::ZERO });
+        match reported(holder).filter(|_| runs) {
+            Some(position) if shard.may_resume_from(position) => copies.push((position, holder)),
+            None if may_report && waited.without_copy < wait => return RecoveryPlan::Wait,
+            Some(_) | None => {}
+        }
+    }
+    let best =
+        copies.into_iter().max_by_key(|(position, on)| (*position, !ring.differs(on.member), Reverse(on.member)));
+    best.map_or(RecoveryPlan::Lost, |(_, on)| RecoveryPlan::Recover(ShardChange::Resume { on }))
 }
 
 /// How long to wait for the disks of in-sync members that cannot be compared yet. Zero if there is no such disk.

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ringmaster_ring::{BootId, Holder, MemberId, Position, Ring, ShardEpoch, ShardId};
+use ringmaster_ring::{Holder, MemberId, Position, Ring, ShardEpoch, ShardId};
 
 use super::Probe;
 use super::recover::WaitTimes;
@@ -46,7 +46,7 @@ struct WatchedPrimary {
 #[derive(Clone, Copy, Debug)]
 struct LastProbe {
     at: Mono,
-    alive: Option<(BootId, Position)>,
+    result: Probe,
 }
 
 /// How long a member may stay silent, and how long a primary may go without a lease.
@@ -129,9 +129,7 @@ impl FailureDetector {
             watched.withdrawn = withdrawn.or_else(|| Some((shard.withdrawn_copy()?, now)));
             let is_complete = ring.eligible_disks(*id).any(|disk| disk.is_complete);
             watched.complete_disk_since = is_complete.then(|| watched.complete_disk_since.unwrap_or(now));
-            let is_gone =
-                |(member, boot): (&MemberId, &BootId)| ring.is_superseded(Holder { member: *member, boot: *boot });
-            if shard.in_sync.iter().all(is_gone) {
+            if !ring.has_live_copy(shard) {
                 let loads = ring.is_loading_disk(shard);
                 let before = watched.without_copy_since.filter(|(_, loaded)| *loaded == loads);
                 watched.without_copy_since = before.or(Some((now, loads)));
@@ -173,11 +171,7 @@ impl FailureDetector {
     }
 
     pub(super) fn on_probe(&mut self, member: MemberId, result: Probe, now: Mono) {
-        let alive = match result {
-            Probe::Alive { boot, shard_epoch: _, position } => Some((boot, position)),
-            Probe::Refused | Probe::Silent => None,
-        };
-        self.last_probes.insert(member, LastProbe { at: now, alive });
+        self.last_probes.insert(member, LastProbe { at: now, result });
         for watched in self.primaries.values_mut().filter(|watched| watched.holder.member == member) {
             match result {
                 Probe::Alive { boot, .. } if boot == watched.holder.boot => {
@@ -243,8 +237,19 @@ impl FailureDetector {
 
     /// The log position of `holder`, if a recent probe found it alive.
     pub(super) fn position(&self, holder: Holder, now: Mono, timeouts: Timeouts) -> Option<Position> {
-        let probe = self.last_probes.get(&holder.member).filter(|probe| now.since(probe.at) <= timeouts.silence)?;
-        probe.alive.filter(|(boot, _)| *boot == holder.boot).map(|(_, position)| position)
+        Some(self.recent_answer(holder, now, timeouts)?.0)
+    }
+
+    /// The position of the stale copy that `holder` keeps for its shard, if it reported one in a recent probe.
+    pub(super) fn stale_position(&self, holder: Holder, now: Mono, timeouts: Timeouts) -> Option<Position> {
+        self.recent_answer(holder, now, timeouts)?.1
+    }
+
+    fn recent_answer(&self, holder: Holder, now: Mono, timeouts: Timeouts) -> Option<(Position, Option<Position>)> {
+        match self.last_probes.get(&holder.member).filter(|probe| now.since(probe.at) <= timeouts.silence)?.result {
+            Probe::Alive { boot, position, stale, .. } if boot == holder.boot => Some((position, stale)),
+            Probe::Alive { .. } | Probe::Refused | Probe::Silent => None,
+        }
     }
 
     /// Whether a probe of `member` has completed since the shard's primary became suspect, or the wait for one has

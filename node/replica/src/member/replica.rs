@@ -49,8 +49,24 @@ impl MemberCore {
     fn upstream(&self, ring: &Ring, shard: &Shard) -> Option<Holder> {
         let announced = |holder: &Holder| ring.members.get(&holder.member).and_then(Member::boot) == Some(holder.boot);
         let source = if self.is_mine(shard) { shard.pending_from? } else { shard.primary };
-        (announced(&self.me) && announced(&source) && source.member != self.me.member && !self.is_disk_pinned())
-            .then_some(source)
+        let is_pinned = self.is_disk_pinned() || self.keeps_stale_copy(ring, shard);
+        (announced(&self.me) && announced(&source) && source.member != self.me.member && !is_pinned).then_some(source)
+    }
+
+    /// Whether the shard may resume from this member's data. A primary that was declared gone may still run, and must
+    /// not order a full sync (rule S1).
+    fn keeps_stale_copy(&self, ring: &Ring, shard: &Shard) -> bool {
+        !shard.has_in_sync(self.me) && !ring.has_live_copy(shard)
+    }
+
+    /// The position of the stale copy that this member keeps for its shard, or 0:0 if it has no complete copy (rule S2).
+    /// `None` until it knows that no in-sync copy is left, and what its own data is.
+    #[must_use]
+    pub fn stale_position(&self) -> Option<Position> {
+        let ring = self.view.as_ref()?;
+        let is_settled = !self.is_loading() && !self.executing && !self.draining && self.log.is_applied();
+        (is_settled && self.keeps_stale_copy(ring, ring.shards.get(&self.shard_id)?))
+            .then(|| if self.log.data == Data::Whole { self.log.position() } else { Position::default() })
     }
 
     /// Whether this replica may discard its data: it has seen itself outside the in-sync set in this epoch, or has no

@@ -55,7 +55,7 @@ pub(super) fn surplus<'r>(view: &View<'_>, ring: &'r Ring, group: Option<ShardId
     if too_many == 0 || !is_settled {
         return Vec::new();
     }
-    members.retain(|(id, _)| !ring.is_primary(*id));
+    members.retain(|(id, _)| !ring.is_primary(*id) && !super::stale::is_kept(view, ring, *id));
     members.sort_by_key(|(id, member)| {
         let is_unwanted = reasons::reason(view, ring, *id, member).is_some();
         (

@@ -8,7 +8,7 @@ use ringmaster_ring::{
 
 use super::draft::{Blocker, Draft};
 use super::view::View;
-use super::{image, reasons, shards, volumes};
+use super::{image, reasons, shards, stale, volumes};
 use crate::counted;
 use crate::persistence::VolumePart;
 use crate::{Bytes, Timestamp};
@@ -152,7 +152,8 @@ fn report_awaited_volumes(view: &View<'_>, ring: &Ring, shard: ShardId, draft: &
     let waits_for_ever = !is_read && best.is_none() && ring.on_data_loss(shard) == OnDataLoss::Wait;
     if waits_for_ever && view.last_status.is_unavailable_for(POD_RETURN_TIMEOUT_S) {
         let message = format!(
-            "the only data of shard {shard} is on the volumes of {names}, and the shard is waiting for them because consistency.onDataLoss is Wait. If they are permanently lost, set it to StartEmpty to restart the shard empty"
+            "the only data of shard {shard} is on the volumes of {names}, and the shard is waiting for them because consistency.onDataLoss is Wait. If they are permanently lost, {}",
+            stale::choices(view, ring, shard)
         );
         draft.block(WAITING_FOR_VOLUMES, message);
     } else {

@@ -8,7 +8,7 @@ use ringmaster_ring::{
 
 use super::draft::Draft;
 use super::view::View;
-use super::{disks, recovery, shards};
+use super::{disks, recovery, shards, stale};
 use crate::names::PEER_PORT;
 
 /// The reason reported while a cluster waits after a total loss, because `onDataLoss` is `Wait`.
@@ -69,7 +69,7 @@ pub(super) fn could_win_election(view: &View<'_>, electorates: &[BTreeSet<VoterI
 }
 
 pub(super) fn report(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
-    report_lost(ring, draft);
+    report_lost(view, ring, draft);
     report_long_leases(ring, draft);
     report_lost_nodes(view, ring, draft);
     report_partitioned(view, ring, draft);
@@ -79,7 +79,7 @@ pub(super) fn report(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
 fn report_long_leases(ring: &Ring, draft: &mut Draft) {
     for (id, shard) in shards::with_slots(ring) {
         let would_resume = match ring.recovery_outlook(id) {
-            Some(RecoveryOutlook::Lost) => ring.settings.on_data_loss == OnDataLoss::StartEmpty,
+            Some(RecoveryOutlook::Lost) => ring.settings.on_data_loss != OnDataLoss::Wait,
             outlook => matches!(outlook, Some(RecoveryOutlook::Recovers(_))),
         };
         if would_resume && ring.may_have_long_lease(shard) && shard.withdrawn_copy().is_none() {
@@ -139,14 +139,27 @@ fn report_lost_nodes(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     }
 }
 
-/// Reports lost shards that wait for the user's decision, because no member can bring back their data.
-fn report_lost(ring: &Ring, draft: &mut Draft) {
-    for shard in lost_shards(ring).filter(|_| ring.settings.on_data_loss == OnDataLoss::Wait) {
-        draft.block(
-            EVERY_COPY_LOST,
-            format!(
-                "all copies of shard {shard} were lost, and the shard is waiting because consistency.onDataLoss is Wait: set it to StartEmpty to restart the shard empty"
-            ),
-        );
+/// Reports lost shards that wait for the user's decision, or for a member that may have a stale copy.
+fn report_lost(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
+    for shard in lost_shards(ring) {
+        if ring.settings.on_data_loss == OnDataLoss::Wait {
+            let choices = stale::choices(view, ring, shard);
+            let lost = if stale::best(view, ring, shard).is_some() { "in-sync copies" } else { "copies" };
+            draft.block(
+                EVERY_COPY_LOST,
+                format!(
+                    "all {lost} of shard {shard} were lost, and the shard is waiting because consistency.onDataLoss is Wait: {choices}"
+                ),
+            );
+            continue;
+        }
+        for (id, _) in
+            ring.members_of(shard).filter(|(id, _)| view.status(*id).is_none() && stale::is_kept(view, ring, *id))
+        {
+            let (seconds, name) = (ring.settings.disk_wait().as_secs(), view.name(id));
+            draft
+                .activities
+                .push(format!("waiting up to {seconds} s for {name}, which may have a stale copy of shard {shard}"));
+        }
     }
 }

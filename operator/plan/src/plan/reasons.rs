@@ -4,7 +4,7 @@ use ringmaster_ring::{Member, MemberId, MemberStatus, ReplaceReason, Ring};
 
 use super::placement::is_misplaced;
 use super::view::{View, replaced_by};
-use super::{differences, disks};
+use super::{differences, disks, stale};
 use crate::crd::OnCordon;
 use crate::observed::{Node, Pod};
 
@@ -31,7 +31,7 @@ pub(super) fn urgency(reason: ReplaceReason) -> Urgency {
 ///
 /// A node that is not ready is not a reason by itself: its members may still be in sync, which the ring tracks.
 pub(super) fn reason(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member) -> Option<ReplaceReason> {
-    if disks::is_awaited(ring, id) {
+    if disks::is_awaited(ring, id) || stale::is_kept(view, ring, id) {
         None
     } else if is_leaving(view, id, member) {
         Some(ReplaceReason::Terminating)

@@ -395,6 +395,7 @@ fn lost(ring: &Ring, shard: ShardId) -> String {
     let state = if has_no_slots { "has no slots" } else { "has lost its data" };
     let then = match ring.on_data_loss(shard) {
         OnDataLoss::StartEmpty => "starts empty",
+        OnDataLoss::ResumeStale => "resumes from a stale copy, or starts empty",
         OnDataLoss::Wait => "waits because consistency.onDataLoss is Wait",
     };
     format!("{state} and {then}")

@@ -22,7 +22,7 @@ use super::draft::{Draft, Replacement};
 use super::image::{self, Trust};
 use super::reasons::{self, Urgency};
 use super::view::{View, replaced_by};
-use super::{NewMember, copies, disks, placement, pods, preemption, resize, tls, volumes};
+use super::{NewMember, copies, disks, placement, pods, preemption, resize, stale, tls, volumes};
 use budget::Budget;
 pub use budget::URGENT_MAX;
 pub(super) use canary::report as report_canary;
@@ -40,7 +40,13 @@ pub(super) fn advance(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let canary = image::canary(view, ring);
     for swap in Swap::all(view, ring) {
         let Swap { member_id, spare_id, spare, .. } = swap;
-        let waiting_for = if canary == Some(spare_id) { canary::step(&swap, draft) } else { swap.step(draft) };
+        let waiting_for = if stale::is_kept(view, ring, spare_id) || stale::is_kept(view, ring, member_id) {
+            "its shard to resume".to_owned()
+        } else if canary == Some(spare_id) {
+            canary::step(&swap, draft)
+        } else {
+            swap.step(draft)
+        };
         draft.replacing.push(Replacement {
             member: member_id,
             spare: Some(spare_id),

@@ -6,14 +6,14 @@ pub(super) mod standstill;
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
-use ringmaster_ring::{CompressionUse, Generation, Member, MemberId, Ring, ShardId, VoterId};
+use ringmaster_ring::{CompressionUse, Generation, Member, MemberId, OnDataLoss, Ring, Shard, ShardId, VoterId};
 
 use super::draft::{Blocker, Draft};
 use super::last_status::LastStatus;
 use super::placement::Separation;
 use super::replace::rounded;
 use super::view::{NO_RING, NOT_FORMED, NOT_SERVING, View, replaced_by};
-use super::{backups, differences, disks, following, health, loss, placement, reasons, recovery, shards};
+use super::{backups, differences, disks, following, health, loss, placement, reasons, recovery, shards, stale};
 use crate::counted;
 use crate::crd::{
     CacheClusterStatus, CopyCount, MemberCondition, MemberReport, MemberRole, ReplacementReport, ShardCount,
@@ -578,16 +578,20 @@ fn data_lost(view: &View<'_>, draft: &Draft) -> ConditionDraft {
         return ConditionDraft::new(true, RING_LOST, message);
     }
     let unrecorded = shards::with_slots(ring).map(|(id, _)| id).filter(|id| loss::has_no_copy(view, ring, *id));
-    let now: BTreeSet<ShardId> =
+    let mut now: BTreeSet<ShardId> =
         loss::lost_shards(ring).chain(unrecorded.filter(|_| view.lacks_quorum(ring))).collect();
-    let times = ring.shards.iter().map(|(id, shard)| (id, shard.losses + u32::from(now.contains(id))));
+    // A shard that is about to resume from a stale copy reports that loss afterwards.
+    now.retain(|id| ring.settings.on_data_loss != OnDataLoss::ResumeStale || stale::best(view, ring, *id).is_none());
+    let empty_starts = |shard: &Shard| shard.losses.saturating_sub(shard.stale.resumes);
+    let times = ring.shards.iter().map(|(id, shard)| (id, empty_starts(shard) + u32::from(now.contains(id))));
     let lost: Vec<String> = times
         .filter(|(_, times)| *times > 0)
         .map(|(id, times)| format!("shard {id} ({})", counted(times, "time")))
         .collect();
     let whole = (!lost.is_empty()).then(|| format!("all copies were lost: {}", lost.join(", ")));
     let reason = if whole.is_some() { "NoCopyLeft" } else { "LastWritesLost" };
-    let losses: Vec<String> = whole.into_iter().chain(disks::lost_tails(view, ring)).collect();
+    let losses: Vec<String> =
+        whole.into_iter().chain(disks::lost_tails(view, ring)).chain(stale::resumes(view, ring)).collect();
     match losses.is_empty() {
         true => ConditionDraft::new(false, "NothingLost", "no loss of acknowledged writes is known"),
         false => ConditionDraft::new(true, reason, losses.join("; ")),

@@ -87,10 +87,19 @@ impl World {
             if let Some(recovered) = self.recover_from_disk(&ring, id) {
                 return recovered;
             }
-            let survivor = ring.members_of(id).map(|(member, _)| member).find(|member| self.is_participating(*member));
-            if let Some(on) = survivor.filter(|_| ring.settings.on_data_loss == OnDataLoss::StartEmpty) {
-                let on = Holder { member: on, boot: self.processes[&on].boot };
-                ring = self.change_shard(&ring, id, ShardChange::StartEmpty { on }).unwrap_or(ring);
+            let survivors =
+                ring.members_of(id).map(|(member, _)| member).filter(|member| self.is_participating(*member));
+            let mut survivors = survivors.map(|member| Holder { member, boot: self.processes[&member].boot });
+            let change = match ring.settings.on_data_loss {
+                OnDataLoss::Wait => None,
+                OnDataLoss::StartEmpty => survivors.next().map(|on| ShardChange::StartEmpty { on }),
+                OnDataLoss::ResumeStale => {
+                    survivors.find(|on| self.processes[&on.member].holds_data).map(|on| ShardChange::Resume { on })
+                }
+            };
+            drop(survivors);
+            if let Some(change) = change {
+                ring = self.change_shard(&ring, id, change).unwrap_or(ring);
             }
             return ring;
         }
@@ -131,7 +140,7 @@ impl World {
     }
 
     pub(super) fn change_shard(&mut self, ring: &Ring, id: ShardId, change: ShardChange) -> Result<Ring, Rejection> {
-        let ring = ring.apply(&Command::on_shard(ring, id, change).unwrap())?;
+        let ring = ring.apply_at(&Command::on_shard(ring, id, change).unwrap(), Some(1_800_000_000_000))?;
         self.count_copies(&ring);
         Ok(ring)
     }

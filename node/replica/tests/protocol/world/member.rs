@@ -114,7 +114,8 @@ impl World {
             Packet::Probe => {
                 let node = &self.nodes[to];
                 let shard_epoch = node.replica.gate_state().epoch;
-                let result = Probe::Alive { boot: node.boot, shard_epoch, position: node.replica.position() };
+                let (position, stale) = (node.replica.position(), node.replica.stale_position());
+                let result = Probe::Alive { boot: node.boot, shard_epoch, position, stale };
                 self.send(to, from, Packet::Probed { member: MemberId(to as u32), result });
             }
             Packet::Probed { member, result } => self.lead_input(to, LeadInput::Probed { member, result }),

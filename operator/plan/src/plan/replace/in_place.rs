@@ -14,7 +14,7 @@ use crate::observed::Pod;
 use crate::plan::draft::Draft;
 use crate::plan::preemption::WOULD_PREEMPT;
 use crate::plan::view::View;
-use crate::plan::{Step, reasons, volumes};
+use crate::plan::{Step, reasons, stale, volumes};
 
 /// The termination grace period for a running pod that is deleted without waiting for a spare. A member that is not
 /// retired keeps running until this period ends.
@@ -35,6 +35,7 @@ enum Shortage {
 pub(in crate::plan) fn make_room(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let mut swaps: Vec<Swap<'_>> = Swap::all(view, ring).collect();
     swaps.iter().filter(|swap| !view.has_stateful_set(swap.member_id)).for_each(|swap| finish(swap, draft));
+    swaps.retain(|swap| !stale::is_kept(view, ring, swap.member_id));
     swaps.retain(|swap| !draft.dismissed.contains(&swap.spare_id) && shortage_in_place(swap).is_some());
     swaps.iter().for_each(|swap| report(swap, draft));
     // Data members go before witnesses, and replicas before primaries, which must hand over first.

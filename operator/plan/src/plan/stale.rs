@@ -1,0 +1,55 @@
+//! Protects and reports stale copies: complete copies outside the in-sync set, from which a lost shard can resume.
+
+use ringmaster_ring::{Feature, Holder, MemberId, OnDataLoss, Position, Ring, ShardId};
+
+use super::view::{View, holder};
+use crate::{Timestamp, counted};
+
+/// Whether a member must stay as it is, because its shard has no in-sync copy left and may resume from this member.
+pub(super) fn is_kept(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
+    let (Some((shard_id, shard)), Some(member)) = (ring.shard_of_member(id), ring.members.get(&id)) else {
+        return false;
+    };
+    let may_have_copy = match view.status(id) {
+        Some(status) => shard.may_resume_from(status.position),
+        None => member.boot().is_some_and(|boot| !member.is_superseded(boot)),
+    };
+    may_have_copy
+        && ring.has(Feature::StaleCopies)
+        && !ring.has_live_copy(shard)
+        && ring.on_data_loss(shard_id) != OnDataLoss::StartEmpty
+}
+
+/// The most advanced stale copy of a shard that has no in-sync copy left, among the members that respond.
+pub(super) fn best(view: &View<'_>, ring: &Ring, shard: ShardId) -> Option<Holder> {
+    let kept = ring.members_of(shard).filter(|(id, _)| is_kept(view, ring, *id));
+    let copies = kept.filter_map(|(id, member)| Some((view.status(id)?.position, holder(id, member)?)));
+    copies.max_by_key(|(position, _): &(Position, Holder)| *position).map(|(_, copy)| copy)
+}
+
+/// The values of `consistency.onDataLoss` that let a waiting shard continue, as the end of a sentence.
+pub(super) fn choices(view: &View<'_>, ring: &Ring, id: ShardId) -> String {
+    let offer = best(view, ring, id).map(|copy| {
+        let missing = missing_writes(ring.shards.get(&id).and_then(|shard| shard.complete_until_ms(copy)));
+        format!(", or to ResumeStale to resume from {}, which may lack {missing}", view.name(copy.member))
+    });
+    format!("set it to StartEmpty to restart the shard empty{}", offer.unwrap_or_default())
+}
+
+/// One message for each shard that has resumed from a stale copy.
+pub(super) fn resumes(view: &View<'_>, ring: &Ring) -> Vec<String> {
+    let messages = ring.shards.iter().filter_map(|(id, shard)| {
+        let last = shard.stale.last_resume?;
+        let (times, name) = (counted(shard.stale.resumes, "time"), view.name(last.member));
+        let missing = missing_writes(last.complete_until_ms);
+        Some(format!("shard {id} resumed {times} from a stale copy, most recently from {name}, and may lack {missing}"))
+    });
+    messages.collect()
+}
+
+fn missing_writes(complete_until_ms: Option<u64>) -> String {
+    match complete_until_ms.and_then(|ms| Timestamp::from_millisecond(i64::try_from(ms).ok()?).ok()) {
+        Some(at) => format!("writes after {at}"),
+        None => "writes of any age".to_owned(),
+    }
+}
