@@ -13,6 +13,10 @@ spec:
     max: 512Mi
     # The default, `allkeys-lru`, would silently drop jobs when memory is full. With this, enqueueing fails instead.
     policy: noeviction
+  consistency:
+    # If the last in-sync copy is lost, continue from one that had fallen behind. The newest jobs may be missing, and
+    # finished ones may run again. The default with volumes, `Wait`, stops the queue until you decide.
+    onDataLoss: ResumeStale
   storage:
     # Jobs survive the loss of both pods, apart from the last two seconds. Volumes use the default StorageClass.
     type: Volume

@@ -15,3 +15,7 @@ spec:
     max: 256Mi
     # Evicting a session would log its user out, so reject writes when memory is full. Give every session a TTL.
     policy: noeviction
+  consistency:
+    # If a shard's last in-sync copy is lost, continue from one that had fallen behind. A session that ended in those
+    # last moments may come back. If that is worse than logging everybody out, keep the default, `StartEmpty`.
+    onDataLoss: ResumeStale
