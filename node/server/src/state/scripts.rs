@@ -435,8 +435,9 @@ impl<'a, 's> Supervisor<'a, 's> {
         }
         txn.suspend();
         match self.slices.suspend() {
-            ResumeAction::Continue => Tick::Continue,
-            ResumeAction::Abort => Tick::Abort(ROLE_LOST),
+            ResumeAction::Abort if !self.wrote && !txn.has_written() => Tick::Abort(ROLE_LOST),
+            // The process is stopping. Either the script ends in time and is stored whole, or none of it is.
+            ResumeAction::Abort | ResumeAction::Continue => Tick::Continue,
         }
     }
 
