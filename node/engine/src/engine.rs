@@ -87,7 +87,7 @@ pub use lane_locks::LaneLocks;
 use lanes::Lanes;
 pub use maintenance::ExpiryCycle;
 pub use memory_limits::MemoryLimits;
-pub use observe::{Cause, ChangeNotifier, KeyChange};
+pub use observe::{Cause, ChangeNotifier, KeyChange, KeyChanges};
 pub use prefetch::PREFETCH_MAX;
 pub(crate) use refills::Token;
 pub use refills::{RefillCounts, Refills};

@@ -44,9 +44,9 @@ pub use commands::{
 };
 pub use engine::{
     AwaitedKeys, BadPiece, BlockingOutcome, BucketLimits, CallOutcome, Cause, Ctx, Engine, EngineConfig, ExecOutcome,
-    GarbageBatch, KeyChange, KeyLocation, LaneBusy, PREFETCH_MAX, PieceBuilder, QueuedScript, QueuedScriptFn,
-    RefillCounts, ScriptCall, ScriptFn, ScriptTxn, SessionFn, SuspendFn, TransactionHooks, TxnCommand, Waiter,
-    WaiterReply, Watch,
+    GarbageBatch, KeyChange, KeyChanges, KeyLocation, LaneBusy, PREFETCH_MAX, PieceBuilder, QueuedScript,
+    QueuedScriptFn, RefillCounts, ScriptCall, ScriptFn, ScriptTxn, SessionFn, SuspendFn, TransactionHooks, TxnCommand,
+    Waiter, WaiterReply, Watch,
 };
 pub use engine::{
     BucketStates, ChangeNotifier, DiskTier, ExpiryCycle, HitCurves, Imports, LaneLocks, MemoryLimits, MemoryUse,

@@ -118,7 +118,7 @@ fn consumer_groups_long_strings_and_emptied_collections_roll_back() {
 fn observers_are_not_notified_of_rolled_back_changes() {
     let (engine, notified) = (with_buckets(1 << 30), Arc::new(AtomicUsize::new(0)));
     let counter = Arc::clone(&notified);
-    engine.notifier.on_change(move |_| _ = counter.fetch_add(1, Ordering::Relaxed));
+    engine.notifier.on_changes(move |changes, _| _ = counter.fetch_add(changes.count(), Ordering::Relaxed));
     engine.set_observing(true);
     script(&engine, &ctx(SPREAD), |txn| {
         ["SET a 1", "RENAME a b", "COPY b c", "FLUSHDB"].iter().for_each(|line| _ = call(txn, line));

@@ -19,6 +19,7 @@ pub(crate) mod mail;
 pub(crate) mod monitors;
 pub(crate) mod notifications;
 pub(crate) mod options;
+pub(crate) mod outbox;
 pub(crate) mod pause;
 pub(crate) mod process;
 pub(crate) mod pubsub;
@@ -52,6 +53,7 @@ use latency::LatencyMonitor;
 use limits::{ClientLimits, Limits};
 use monitors::Monitors;
 use notifications::Notifications;
+use outbox::Outbox;
 use parking_lot::Mutex;
 use pause::Pause;
 use pubsub::PubSub;
@@ -102,6 +104,7 @@ pub struct Shared {
     pub(crate) scripts: Scripts,
     pub(crate) tracking: Tracking,
     pub(crate) notifications: Notifications,
+    pub(crate) outbox: Arc<Outbox>,
     /// Held while the engine's change reports are turned on or off.
     observing: Mutex<()>,
     pub(crate) pause: Pause,
@@ -136,6 +139,7 @@ impl Shared {
         let shared = Arc::new(Self {
             holder,
             engine,
+            outbox: Arc::new(Outbox::new(Arc::clone(&gate))),
             gate,
             rings: OnceLock::new(),
             storage,
@@ -171,9 +175,9 @@ impl Shared {
             following: following::Following::new(source_secret_dir),
         });
         let observer = Arc::downgrade(&shared);
-        shared.engine.notifier.on_change(move |changed| {
+        shared.engine.notifier.on_changes(move |changes, after| {
             if let Some(shared) = observer.upgrade() {
-                shared.on_key_change(changed);
+                shared.on_key_changes(changes, after);
             }
         });
         shared
@@ -224,6 +228,7 @@ impl Shared {
     /// slots are reassigned.
     pub fn wake(&self) {
         self.hub.wake();
+        self.outbox.wake();
         let (role, ring) = (self.gate.role(), self.engine.slots().ring().0);
         let has_other_slots = self.assignment.update_slots(ring);
         if self.assignment.update_role(role) || has_other_slots {

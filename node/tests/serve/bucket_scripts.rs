@@ -1,7 +1,6 @@
 //! Tests the scripts of buckets: their limits, their rollback, and their isolation from other buckets.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use ringmaster_engine::UnixMs;
 use ringmaster_node::serve::maintain_buckets;
@@ -123,18 +122,6 @@ fn the_scripts_of_a_transaction_share_one_limit_and_roll_back_alone() {
         assert_eq!(client.ask("EXEC"), format!("[OK nil {TOO_LONG} {TOO_LONG} 3]"));
         assert_eq!(client.ask("GET k"), "abc");
     }
-}
-
-#[test]
-fn time_in_which_the_thread_does_not_run_is_not_counted() {
-    let node = node(200);
-    node.engine.notifier.on_change(|_| std::thread::sleep(Duration::from_millis(250)));
-    node.engine.set_observing(true);
-    let mut shop = log_in(node.port(), "shop");
-    shop.ask("MULTI");
-    eval(&mut shop, "return redis.call('INCR', 'n')", &[]);
-    eval(&mut shop, "for i = 1, 1000 do end return 2", &[]);
-    assert_eq!(shop.ask("EXEC"), "[1 2]");
 }
 
 #[test]

@@ -46,7 +46,7 @@ impl Txn<'_> {
         if self.engine.notifier.is_on() {
             [a, b]
                 .iter()
-                .for_each(|db| self.notify_or_buffer(&KeyChange::all_keys(Some(*db), Cause::Command("swapdb"))));
+                .for_each(|db| self.unreported.push(&KeyChange::all_keys(Some(*db), Cause::Command("swapdb"))));
         }
         Ok(())
     }

@@ -14,7 +14,7 @@ impl Txn<'_> {
     pub(crate) fn flush(&mut self, db: Option<Database>) {
         let (engine, now, bucket) = (self.engine, self.now, Some(self.db).filter(|own| is_bucket(*own)));
         if engine.notifier.is_on() {
-            self.notify_or_buffer(&KeyChange::all_keys(db.or(bucket), Cause::Command(self.command)));
+            self.unreported.push(&KeyChange::all_keys(db.or(bucket), Cause::Command(self.command)));
         }
         let flushed = match (db, bucket) {
             (None, Some(own)) => own.siblings().filter(|db| engine.has_database(*db)).map(Some).collect(),
@@ -61,7 +61,7 @@ impl Txn<'_> {
     /// Like `flush`, but only in the given slots, whose lanes must be held.
     pub(super) fn flush_slots(&mut self, db: Option<Database>, ranges: &[SlotRange]) {
         if self.engine.notifier.is_on() {
-            self.notify_or_buffer(&KeyChange::all_keys(db, Cause::Command(self.command)));
+            self.unreported.push(&KeyChange::all_keys(db, Cause::Command(self.command)));
         }
         self.engine.hit_curves.record_flush(db);
         self.engine.compression.record_flush(db);

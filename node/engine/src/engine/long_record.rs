@@ -31,7 +31,8 @@ impl Txn<'_> {
     /// anything.
     pub(crate) fn reserve_record(&mut self, bytes: usize) -> Result<(), CommandError> {
         let Some(first) = &mut self.first else { return Ok(()) };
-        let record_bytes = first.record.len().saturating_add(bytes);
+        // The changes for observers take memory for about as long as the record does.
+        let record_bytes = first.record.len().saturating_add(bytes).saturating_add(self.unreported.bytes());
         if record_bytes > self.record_bytes_max {
             self.engine.admit_record(record_bytes, self.can_defer)?;
             first.record.reserve(bytes);

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use ringmaster_ring::{Feature, Position, Seq};
 
+use super::observe::Unreported;
 use super::{Cause, Engine, GarbageBatch, KeyChange, LaneGuard, Txn};
 use crate::dictionary::Dictionaries;
 use crate::keyspace::{Garbage, Key, KeyEvent, KeyNames, LANE_COUNT, Sizing};
@@ -158,11 +159,11 @@ impl Engine {
         // Reuse the lane's record buffer, unless it holds an execution's uncommitted changes.
         let mut record =
             if lane.record.is_empty() { std::mem::take(&mut lane.record) } else { RecordWriter::default() };
+        let mut unreported = Unreported::default();
         for key @ Key { db, bytes, .. } in keys {
             counter.fetch_add(1, Ordering::Relaxed);
             if self.notifier.is_on() {
-                let change = KeyChange { db, key: Some(bytes), cause, event: KeyEvent::Del, is_deleted: true };
-                self.notifier.notify(&change);
+                unreported.push(&KeyChange { db, key: Some(bytes), cause, event: KeyEvent::Del, is_deleted: true });
             }
             if lane.apply(&key, &Change::Del, now).is_ok() {
                 record.push(&Effect::Keyed { db, key: bytes, change: Change::Del });
@@ -171,6 +172,7 @@ impl Engine {
         if !record.is_empty() {
             lane.last_seq = record.finish(|framed| self.log.append(permit, framed));
         }
+        unreported.report(&self.notifier, lane.last_seq);
         if lane.record.is_empty() {
             lane.record = record;
         }
@@ -200,12 +202,13 @@ impl Engine {
                     record.push(&Effect::Keyed { db: *db, key: name, change });
                 }
             }
-            if self.notifier.is_on() && !fields.is_empty() {
-                let (event, is_deleted) = (KeyEvent::Remove { at_start: false }, lane.entry(&key).is_none());
-                self.notifier.notify(&KeyChange { db: *db, key: Some(name), cause: Cause::Expired, event, is_deleted });
-            }
             if !record.is_empty() {
                 lane.last_seq = record.finish(|framed| self.log.append(permit, framed));
+            }
+            if self.notifier.is_on() && !fields.is_empty() {
+                let (event, is_deleted) = (KeyEvent::Remove { at_start: false }, lane.entry(&key).is_none());
+                let change = KeyChange { db: *db, key: Some(name), cause: Cause::Expired, event, is_deleted };
+                self.notifier.notify(&std::iter::once(change), Some(lane.last_seq));
             }
             lane.reschedule_expiry(&key);
         }

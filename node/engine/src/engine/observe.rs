@@ -1,18 +1,23 @@
-//! Notifies observers of key changes as they happen, for client tracking and keyspace notifications.
+//! Notifies observers of key changes, for client tracking and keyspace notifications.
 //!
-//! Usually there is no observer, and a change costs only one check of a flag.
+//! An execution collects its changes, and reports them once its record is in the log. Usually there is no observer, and
+//! a change costs only one check of a flag.
 
+use std::cell::{OnceCell, RefCell};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use ringmaster_ring::Database;
+use ringmaster_ring::{Database, Seq};
 
 use super::Engine;
-use super::savepoint::Savepoint;
 use crate::keyspace::{Key, KeyEvent};
 use crate::listeners::Listeners;
 
-/// A change of a key that has just been made.
+/// A script's or transaction's misses are dropped once its changes take this many bytes: no other limit bounds a script
+/// that only reads.
+const MISS_BYTES_MAX: usize = 4 << 20;
+
+/// A change of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyChange<'a> {
     /// [`Database::ALL`] if all databases were flushed.
@@ -43,7 +48,88 @@ pub enum Cause {
     Primary,
 }
 
-type Observer = dyn Fn(&KeyChange<'_>) + Send + Sync;
+/// A list of changes that owns their keys.
+#[derive(Debug, Default)]
+pub struct KeyChanges {
+    /// Each change without its key, and where its key ends in `keys`. A change of all keys has an empty key here.
+    changes: Vec<(KeyChange<'static>, usize)>,
+    keys: Vec<u8>,
+}
+
+impl KeyChanges {
+    pub fn push(&mut self, change: &KeyChange<'_>) {
+        self.keys.extend_from_slice(change.key.unwrap_or_default());
+        self.changes.push((KeyChange { key: change.key.map(|_| &[][..]), ..*change }, self.keys.len()));
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = KeyChange<'_>> + Clone {
+        self.changes.iter().scan(0, |start, (change, end)| {
+            let range = std::mem::replace(start, *end)..*end;
+            Some(KeyChange { key: change.key.and_then(|_| self.keys.get(range)), ..*change })
+        })
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.changes.is_empty()
+    }
+
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        size_of_val(self.changes.as_slice()) + self.keys.len()
+    }
+}
+
+/// The changes that an execution has not reported yet. Takes one word while there are none.
+#[derive(Debug, Default)]
+pub(super) struct Unreported(OnceCell<Box<RefCell<KeyChanges>>>);
+
+impl Unreported {
+    #[cold]
+    pub(super) fn push(&self, change: &KeyChange<'_>) {
+        self.0.get_or_init(Box::default).borrow_mut().push(change);
+    }
+
+    #[cold]
+    pub(super) fn push_miss(&self, key: &Key<'_>, command: &'static str, is_standalone: bool) {
+        if is_standalone || self.bytes() < MISS_BYTES_MAX {
+            let (cause, event) = (Cause::Command(command), KeyEvent::Miss);
+            self.push(&KeyChange { db: key.db, key: Some(key.bytes), cause, event, is_deleted: true });
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.0.get().map_or(0, |list| list.borrow().changes.len())
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.0.get().map_or(0, |list| list.borrow().bytes())
+    }
+
+    pub(super) fn truncate(&mut self, len: usize) {
+        if let Some(KeyChanges { changes, keys }) = self.0.get_mut().map(|list| list.get_mut()) {
+            changes.truncate(len);
+            keys.truncate(changes.last().map_or(0, |(_, end)| *end));
+        }
+    }
+
+    /// Passes the changes to the observers. `after` is the last record that the execution wrote or saw.
+    #[inline]
+    pub(super) fn report(&mut self, notifier: &ChangeNotifier, after: Seq) {
+        if self.0.get().is_some() {
+            self.report_some(notifier, after);
+        }
+    }
+
+    #[cold]
+    fn report_some(&mut self, notifier: &ChangeNotifier, after: Seq) {
+        if let Some(list) = self.0.take().map(|list| list.into_inner()).filter(|list| !list.is_empty()) {
+            notifier.notify(&list.iter(), Some(after));
+        }
+    }
+}
+
+type Observer = dyn Fn(&mut dyn Iterator<Item = KeyChange<'_>>, Option<Seq>) + Send + Sync;
 
 /// The registered observers, and whether notifications are enabled.
 #[derive(Default)]
@@ -59,10 +145,15 @@ impl fmt::Debug for ChangeNotifier {
 }
 
 impl ChangeNotifier {
-    /// Adds an observer, in addition to any earlier ones. It is called for every change while
-    /// [`set_observing`](Engine::set_observing) has enabled notifications. It runs on the writing thread while the
-    /// key's lane is held, so it must neither block nor call the engine.
-    pub fn on_change(&self, observer: impl Fn(&KeyChange<'_>) + Send + Sync + 'static) {
+    /// Adds an observer, in addition to any earlier ones. While [`set_observing`](Engine::set_observing) has enabled
+    /// notifications, it gets the changes of each execution, and the record that must be committed before a client may
+    /// hear of them. A replica's changes come one by one, without a record.
+    ///
+    /// It runs on the writing thread while the keys' lanes are held, so it must neither block nor call the engine.
+    pub fn on_changes(
+        &self,
+        observer: impl Fn(&mut dyn Iterator<Item = KeyChange<'_>>, Option<Seq>) + Send + Sync + 'static,
+    ) {
         self.observers.add(Box::new(observer));
     }
 
@@ -70,21 +161,14 @@ impl ChangeNotifier {
         self.is_on.load(Ordering::Relaxed)
     }
 
-    #[inline]
-    pub(super) fn notify_miss(&self, key: &Key<'_>, command: &'static str, savepoint: Option<&Savepoint>) {
-        if self.is_on() {
-            let cause = Cause::Command(command);
-            let miss = KeyChange { db: key.db, key: Some(key.bytes), cause, event: KeyEvent::Miss, is_deleted: true };
-            match savepoint {
-                Some(savepoint) => savepoint.buffer_event(&miss),
-                None => self.notify(&miss),
-            }
-        }
+    #[cold]
+    pub(super) fn notify<'a>(&self, changes: &(impl Iterator<Item = KeyChange<'a>> + Clone), after: Option<Seq>) {
+        self.observers.iter().for_each(|observer| observer(&mut changes.clone(), after));
     }
 
-    #[cold]
-    pub(crate) fn notify(&self, change: &KeyChange<'_>) {
-        self.observers.iter().for_each(|observer| observer(change));
+    /// Reports a change that a replica has applied.
+    pub(super) fn notify_replicated(&self, change: KeyChange<'_>) {
+        self.notify(&std::iter::once(change), None);
     }
 }
 

@@ -140,15 +140,16 @@ impl Engine {
                     lanes.iter_mut().for_each(|lane| lane.begin_flush(db, LaneSlots::ALL, now));
                     has_deferred = true;
                     if notifies {
-                        self.notifier.notify(&KeyChange::all_keys(db, Cause::Primary));
+                        self.notifier.notify_replicated(KeyChange::all_keys(db, Cause::Primary));
                     }
                 }
                 Effect::Swap(pair) => {
                     lanes.iter_mut().for_each(|lane| lane.begin_swap(pair, now));
                     has_deferred = true;
                     if notifies {
-                        pair.iter()
-                            .for_each(|db| self.notifier.notify(&KeyChange::all_keys(Some(*db), Cause::Primary)));
+                        pair.iter().for_each(|db| {
+                            self.notifier.notify_replicated(KeyChange::all_keys(Some(*db), Cause::Primary))
+                        });
                     }
                 }
                 Effect::Transfer(transfer) => self.apply_transfer(transfer, lanes, notifies)?,
@@ -157,11 +158,13 @@ impl Engine {
                     self.compression.record_flush(db);
                     lanes_in_range(slots, lanes).for_each(|(lane, selected)| lane.flush(db, selected, now));
                     if notifies {
-                        self.notifier.notify(&KeyChange::all_keys(db, Cause::Primary));
+                        self.notifier.notify_replicated(KeyChange::all_keys(db, Cause::Primary));
                     }
                 }
                 Effect::FlushTag { db, tag, slots } => {
-                    self.invalidate_tag(lanes.iter_mut(), (db, tag, slots), notifies.then_some(Cause::Primary));
+                    if self.invalidate_tag(lanes.iter_mut(), (db, tag, slots)) && notifies {
+                        self.notifier.notify_replicated(KeyChange::all_keys(Some(db), Cause::Primary));
+                    }
                 }
                 Effect::EmptySlots { slots } => {
                     lanes_in_range(slots, lanes).for_each(|(lane, selected)| lane.clear_slots(selected));
@@ -211,7 +214,13 @@ impl Engine {
                     if notifies && change.is_observable() {
                         let is_deleted = lane.entry(&key).is_none();
                         let (db, key, event) = (key.db, Some(key.bytes), KeyEvent::of(&change));
-                        self.notifier.notify(&KeyChange { db, key, cause: Cause::Primary, event, is_deleted });
+                        self.notifier.notify_replicated(KeyChange {
+                            db,
+                            key,
+                            cause: Cause::Primary,
+                            event,
+                            is_deleted,
+                        });
                     }
                 }
             }

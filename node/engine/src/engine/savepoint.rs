@@ -1,62 +1,42 @@
 //! A savepoint: the state to which an execution can roll back (docs/internals/adr/0024).
 //!
 //! No client sees an execution's changes before it ends: it holds their lanes, its record is not in the log, and
-//! blocked requests are served afterwards. Observers would be notified immediately, so their events are buffered here.
+//! blocked requests and observers learn of them afterwards.
 
-use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use ringmaster_ring::{Database, SlotRange};
 
-use super::{KeyChange, Txn};
-use crate::keyspace::{Key, KeyEvent, Lane, LockedLanes, UndoLog};
+use super::Txn;
+use crate::keyspace::{Key, Lane, LockedLanes, UndoLog};
 use crate::record::Change;
-
-/// Miss events are dropped once the buffered events take this many bytes: no other limit bounds a script that only
-/// reads.
-const MISS_BYTES_MAX: usize = 4 << 20;
-
-/// A buffered event, and its key.
-type BufferedEvent = (KeyChange<'static>, Option<Box<[u8]>>);
 
 #[derive(Debug, Default)]
 pub(super) struct Savepoint {
     pub(super) undo: UndoLog,
-    events: RefCell<Vec<BufferedEvent>>,
-    event_bytes: Cell<usize>,
     flushes: BTreeMap<Option<Database>, Vec<SlotRange>>,
     record_len: usize,
-    /// The size of the held lanes' data and of the record.
+    unreported_len: usize,
+    /// The size of the held lanes' data, the record and the unreported changes.
     footprint_bytes: usize,
     /// The size of the held lanes' data alone.
     data_bytes: usize,
-}
-
-impl Savepoint {
-    pub(super) fn buffer_event(&self, change: &KeyChange<'_>) {
-        let bytes = self.event_bytes.get() + size_of::<BufferedEvent>() + change.key.map_or(0, <[u8]>::len);
-        if change.event != KeyEvent::Miss || bytes <= MISS_BYTES_MAX {
-            self.event_bytes.set(bytes);
-            self.events.borrow_mut().push((KeyChange { key: None, ..*change }, change.key.map(Box::from)));
-        }
-    }
 }
 
 impl Txn<'_> {
     pub(super) fn set_savepoint(&mut self) {
         let record_len = self.first.as_ref().map_or(0, |lane| lane.record.len());
         let (footprint_bytes, data_bytes) = (self.footprint_bytes(), self.held_data_bytes());
-        self.savepoint = Some(Box::new(Savepoint { record_len, footprint_bytes, data_bytes, ..Savepoint::default() }));
+        let unreported_len = self.unreported.len();
+        let savepoint = Savepoint { record_len, unreported_len, footprint_bytes, data_bytes, ..Savepoint::default() };
+        self.savepoint = Some(Box::new(savepoint));
     }
 
-    /// Keeps the changes since the savepoint, if there is one, and notifies observers of them.
+    /// Keeps the changes since the savepoint, if there is one.
     pub(super) fn release_savepoint(&mut self) {
         let Some(savepoint) = self.savepoint.take() else { return };
         savepoint.undo.discard(self);
         savepoint.flushes.iter().for_each(|(db, slots)| self.remember_flush(*db, slots));
-        for (change, key) in savepoint.events.into_inner() {
-            self.engine.notifier.notify(&KeyChange { key: key.as_deref(), ..change });
-        }
     }
 
     /// Undoes the changes since the savepoint, if there is one. Watches that they triggered stay triggered, and refill
@@ -64,6 +44,7 @@ impl Txn<'_> {
     pub(super) fn roll_back(&mut self) {
         let (Some(savepoint), now) = (self.savepoint.take(), self.now) else { return };
         savepoint.undo.roll_back(self, now);
+        self.unreported.truncate(savepoint.unreported_len);
         if let Some(first) = &mut self.first {
             first.record.truncate(savepoint.record_len);
         }
@@ -72,17 +53,7 @@ impl Txn<'_> {
     /// How much more memory is in use than at the savepoint. Data that only moved to the undo log adds nothing.
     pub(super) fn bytes_since_savepoint(&self) -> usize {
         let Some(savepoint) = &self.savepoint else { return 0 };
-        let held_bytes = savepoint.undo.bytes() + savepoint.event_bytes.get();
-        (self.footprint_bytes() + held_bytes).saturating_sub(savepoint.footprint_bytes)
-    }
-
-    /// Notifies observers of a change. With a savepoint, the event is buffered until the change can no longer be rolled
-    /// back.
-    pub(super) fn notify_or_buffer(&self, change: &KeyChange<'_>) {
-        match &self.savepoint {
-            Some(savepoint) => savepoint.buffer_event(change),
-            None => self.engine.notifier.notify(change),
-        }
+        (self.footprint_bytes() + savepoint.undo.bytes()).saturating_sub(savepoint.footprint_bytes)
     }
 
     /// Records that a client has flushed these slots, once that can no longer be rolled back.
@@ -124,7 +95,8 @@ impl Txn<'_> {
     }
 
     fn footprint_bytes(&self) -> usize {
-        self.held().map(|lane| lane.used_bytes() + lane.record.len() + lane.garbage.bytes()).sum()
+        let in_lanes = self.held().map(|lane| lane.used_bytes() + lane.record.len() + lane.garbage.bytes());
+        in_lanes.sum::<usize>() + self.unreported.bytes()
     }
 }
 

@@ -43,8 +43,10 @@ impl Engine {
         let Some(mut txn) = self.begin_write_in(slots, ctx) else { return ExecOutcome::NotPermitted };
         let db = ctx.db;
         for &slots in slots {
-            let cause = self.notifier.is_on().then_some(Cause::Command("flushtag"));
-            self.invalidate_tag(txn.all_held_mut(), (db, tag, slots), cause);
+            if self.invalidate_tag(txn.all_held_mut(), (db, tag, slots)) && self.notifier.is_on() {
+                // The affected keys are not known, so report all keys of the database.
+                txn.unreported.push(&KeyChange::all_keys(Some(db), Cause::Command("flushtag")));
+            }
             txn.log_effect(&Effect::FlushTag { db, tag, slots });
         }
         self.finish(&mut txn)
@@ -90,23 +92,19 @@ impl Engine {
         self.tag_sweep.try_lock().is_ok_and(|sweep| sweep.done >= self.shared.flushed_tags.newest())
     }
 
-    /// Records the flush of a tag, while the lanes of its slots are held. Notifies observers if a `cause` is given.
+    /// Records the flush of a tag, while the lanes of its slots are held. Returns whether any key there has tags.
     pub(super) fn invalidate_tag<'a, 'e: 'a>(
         &self,
         lanes: impl Iterator<Item = &'a mut LaneGuard<'e>>,
         (db, tag, slots): (Database, Tag, SlotRange),
-        cause: Option<Cause>,
-    ) {
+    ) -> bool {
         let mut has_tags = false;
         for lane in lanes.filter(|lane| lane.tagged() != LaneSlots::NONE) {
             lane.signal_flush(db, tag, slots);
             has_tags = true;
         }
         self.shared.flushed_tags.record(db, tag, slots);
-        if let Some(cause) = cause.filter(|_| has_tags) {
-            // The affected keys are not known, so report all keys of the database.
-            self.notifier.notify(&KeyChange::all_keys(Some(db), cause));
-        }
+        has_tags
     }
 }
 

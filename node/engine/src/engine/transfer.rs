@@ -121,7 +121,13 @@ impl Engine {
             let deleted = (!is_copy).then_some((from, Change::Del));
             for (Key { db, bytes, .. }, change) in deleted.into_iter().chain([(to, REPLACED)]) {
                 let (event, is_deleted) = (KeyEvent::of(&change), change == Change::Del);
-                self.notifier.notify(&KeyChange { db, key: Some(bytes), cause: Cause::Primary, event, is_deleted });
+                self.notifier.notify_replicated(KeyChange {
+                    db,
+                    key: Some(bytes),
+                    cause: Cause::Primary,
+                    event,
+                    is_deleted,
+                });
             }
         }
         Ok(())

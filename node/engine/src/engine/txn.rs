@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use ringmaster_ring::{Database, Seq, Slot};
 
 use super::lookups::LookupCounter;
+use super::observe::Unreported;
 use super::savepoint::Savepoint;
 use super::{Cause, Ctx, Engine, Fetches, KeyChange, KeyLocation, LaneBusy, LaneGuard, WaitSpec};
 use crate::commands::CommandError;
@@ -49,6 +50,7 @@ pub(crate) struct Txn<'e> {
     /// are not reported.
     pub(super) command: &'static str,
     last_event: Option<(Box<[u8]>, KeyEvent)>,
+    pub(super) unreported: Unreported,
     pub(super) lookups: LookupCounter,
     pub(super) savepoint: Option<Box<Savepoint>>,
     /// What the last command would block on, if it found no data.
@@ -102,6 +104,7 @@ impl<'e> Txn<'e> {
             appended: false,
             command: "",
             last_event: None,
+            unreported: Unreported::default(),
             lookups: LookupCounter::default(),
             savepoint: None,
             wait: None,
@@ -144,7 +147,10 @@ impl<'e> Txn<'e> {
     pub(crate) fn touch(&mut self, key: &Key<'_>) -> Option<&Entry> {
         let entry = lane_of_key(&mut self.first, &mut self.others, key).read(key, self.now);
         if self.lookups.record(entry.is_some()) {
-            self.engine.report_lookup(key, entry, self.now, self.command, self.savepoint.as_deref());
+            self.engine.hit_curves.record_lookup(key, entry, self.now);
+            if entry.is_none() && self.engine.notifier.is_on() {
+                self.unreported.push_miss(key, self.command, self.can_defer);
+            }
         }
         entry
     }
@@ -153,7 +159,10 @@ impl<'e> Txn<'e> {
     pub(crate) fn peek(&self, key: &Key<'_>) -> Option<&Entry> {
         let entry = self.lane(key).live(key, self.now);
         if self.lookups.record(entry.is_some()) {
-            self.engine.report_lookup(key, entry, self.now, self.command, self.savepoint.as_deref());
+            self.engine.hit_curves.record_lookup(key, entry, self.now);
+            if entry.is_none() && self.engine.notifier.is_on() {
+                self.unreported.push_miss(key, self.command, self.can_defer);
+            }
         }
         entry
     }
@@ -228,7 +237,7 @@ impl<'e> Txn<'e> {
             self.engine.removals.expired.fetch_add(1, Ordering::Relaxed);
             if self.engine.notifier.is_on() {
                 let (db, cause, event) = (key.db, Cause::Expired, KeyEvent::Del);
-                self.notify_or_buffer(&KeyChange { db, key: Some(key.bytes), cause, event, is_deleted: true });
+                self.unreported.push(&KeyChange { db, key: Some(key.bytes), cause, event, is_deleted: true });
             }
             if !change.is_put() {
                 self.write(key, &Change::Del);
@@ -418,10 +427,18 @@ impl<'e> Txn<'e> {
         find_lane(&mut self.first, &mut self.others, number)
     }
 
-    /// Appends the record, if anything changed. Returns the highest sequence number of the lanes accessed, and whether
-    /// anything was appended. The lanes stay locked, and later changes go into a new record.
+    /// Appends the record, if anything changed, and notifies observers. Returns the highest sequence number of the lanes
+    /// accessed, and whether anything was appended. The lanes stay locked, and later changes go into a new record.
     pub(super) fn commit(&mut self) -> (Seq, bool) {
-        let Some(first) = &mut self.first else { return (self.visited_seq, self.appended) };
+        let after = self.append_record().max(self.visited_seq);
+        self.unreported.report(&self.engine.notifier, after);
+        (after, self.appended)
+    }
+
+    /// Returns the highest sequence number of the held lanes.
+    #[inline]
+    fn append_record(&mut self) -> Seq {
+        let Some(first) = &mut self.first else { return Seq(0) };
         if !first.record.is_empty() {
             #[allow(clippy::expect_used, reason = "otherwise this copy has diverged, and must not serve any longer")]
             let permit = self.write_permit.expect("only an execution with a write permit changes data");
@@ -438,8 +455,7 @@ impl<'e> Txn<'e> {
             self.others.iter_mut().for_each(|lane| lane.last_seq = seq);
             self.appended = true;
         }
-        let last = self.others.iter().fold(first.last_seq, |last, lane| last.max(lane.last_seq));
-        (last.max(self.visited_seq), self.appended)
+        self.others.iter().fold(first.last_seq, |last, lane| last.max(lane.last_seq))
     }
 
     /// Unlocks the lanes. Changes that were not committed get no record.
@@ -547,7 +563,7 @@ impl<'e> Txn<'e> {
         };
         self.last_event = Some((key.bytes.into(), event));
         let cause = Cause::Command(self.command);
-        self.notify_or_buffer(&KeyChange { db: key.db, key: Some(key.bytes), cause, event, is_deleted });
+        self.unreported.push(&KeyChange { db: key.db, key: Some(key.bytes), cause, event, is_deleted });
     }
 
     #[inline]
@@ -585,24 +601,6 @@ fn find_lane<'t, 'e>(
         _ => {
             let at = others.binary_search_by_key(&number, |lane| lane.number).ok()?;
             others.get_mut(at)
-        }
-    }
-}
-
-impl Engine {
-    /// Passes a lookup that counts as a hit or a miss to the hit curves, and a miss to the observer.
-    #[inline]
-    fn report_lookup(
-        &self,
-        key: &Key<'_>,
-        found: Option<&Entry>,
-        now: UnixMs,
-        command: &'static str,
-        savepoint: Option<&Savepoint>,
-    ) {
-        self.hit_curves.record_lookup(key, found, now);
-        if found.is_none() {
-            self.notifier.notify_miss(key, command, savepoint);
         }
     }
 }

@@ -243,6 +243,7 @@ impl ThreadArgs {
                 spawn_local(ring_updates::follow(Rc::clone(&thread)));
                 spawn_local(source::follow(Rc::clone(&thread)));
                 spawn_local(invalidate_moved_keys(Rc::clone(&thread)));
+                spawn_local(Arc::clone(&thread.shared.outbox).run());
                 spawn_local(ring_config::follow(Rc::clone(&thread)));
                 spawn_local(ring_config::propose_pending_settings(Rc::clone(&thread)));
                 spawn_local(ring_config::propose_local_users(Rc::clone(&thread)));

@@ -1,14 +1,16 @@
 //! Passes key changes and published messages to their listeners, at this member and at other members.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use ringmaster_engine::{Cause, KeyChange, KeyEvent};
-use ringmaster_ring::{BUCKET_DATABASES, Database, Feature};
+use ringmaster_engine::{Cause, KeyChange, KeyChanges, KeyEvent};
+use ringmaster_ring::{BUCKET_DATABASES, Database, Feature, Seq};
 use ringmaster_runtime::bus::{Message, Scope};
 use ringmaster_runtime::feed::{Announcer, Event, Followers, Listeners, Namespace, Topic};
 use ringmaster_source::{BARRIER_CHANNEL, EVENTS_LOST};
 
 use super::Shared;
+use super::outbox::{Due, Outcome};
 use super::pubsub::PubSub;
 use super::pubsub::mirror::Update;
 use super::registry::Client;
@@ -25,23 +27,43 @@ impl Shared {
         self.pubsub.mirror.update(|| Update::Tracking);
     }
 
-    /// Called while the key's lane is held.
-    pub(super) fn on_key_change(&self, changed: &KeyChange<'_>) {
-        let namespace = changed.db.bucket();
-        if self.tracking.is_active() && !matches!(changed.event, KeyEvent::New | KeyEvent::Miss) {
-            self.invalidate_everywhere(namespace, changed);
-            if changed.db == Database::ALL {
-                BUCKET_DATABASES.for_each(|bucket| self.invalidate_everywhere(Some(bucket), changed));
+    /// Called while the keys' lanes are held. Clients hear of the changes once the record `after` is committed.
+    pub(super) fn on_key_changes(
+        self: Arc<Self>,
+        changes: &mut dyn Iterator<Item = KeyChange<'_>>,
+        after: Option<Seq>,
+    ) {
+        let due = after.map(|after| self.outbox.due(after));
+        let (mut notified, mut for_followers) = (KeyChanges::default(), Vec::new());
+        tracking::delay_until(due, || {
+            for changed in changes {
+                if self.tracking.is_active() && !matches!(changed.event, KeyEvent::New | KeyEvent::Miss) {
+                    let buckets = BUCKET_DATABASES.filter(|_| changed.db == Database::ALL).map(Some);
+                    for namespace in std::iter::once(changed.db.bucket()).chain(buckets) {
+                        for_followers.extend(self.invalidate(namespace, &changed).map(|event| (namespace, event)));
+                    }
+                }
+                if due.is_some() && self.notifications.reports(&changed) {
+                    notified.push(&changed);
+                }
             }
+        });
+        // Until the cut-over, subscribers get the notifications of the source.
+        if !notified.is_empty() && self.is_following() {
+            notified = KeyChanges::default();
         }
-        self.notifications.notify(changed, |channel, payload| {
-            // Until the cut-over, subscribers get the notifications of the source.
-            if self.is_following() {
-                return;
+        let Some(due) = due.filter(|_| !notified.is_empty() || !for_followers.is_empty()) else { return };
+        let shared = Arc::downgrade(&self);
+        self.outbox.hold(due, notified.bytes() + size_of_val(for_followers.as_slice()), move |outcome| {
+            let Some(shared) = shared.upgrade() else { return };
+            for (namespace, event) in for_followers {
+                shared.pubsub.followers.send(namespace, Topic::Invalidations, || event.clone());
             }
-            self.pubsub.send(namespace, Scope::Ring, channel, payload, |_| true);
-            let event = || Event::Notification { channel: channel.to_vec(), payload: payload.to_vec() };
-            self.pubsub.followers.send(namespace, Topic::Notifications, event);
+            for changed in notified.iter().filter(|_| outcome == Outcome::Committed) {
+                let publish =
+                    |channel: &[u8], payload: &[u8]| shared.pubsub.notify(changed.db.bucket(), channel, payload);
+                shared.notifications.notify(&changed, publish);
+            }
         });
     }
 
@@ -51,7 +73,8 @@ impl Shared {
         self.ring().is_some_and(|ring| ring.has(Feature::Followed))
     }
 
-    fn invalidate_everywhere(&self, namespace: Namespace, changed: &KeyChange<'_>) {
+    /// Invalidates a key for this member's clients. Returns the event for other members, if any of them wants it.
+    fn invalidate(&self, namespace: Namespace, changed: &KeyChange<'_>) -> Option<Event> {
         let writer = match changed.cause {
             // A blocked command runs within the request that wakes it, but belongs to another client.
             Cause::Command(
@@ -62,11 +85,12 @@ impl Shared {
         };
         self.tracking.invalidate(Audience { namespace, is_proxied: false }, changed.key, writer);
         // Clients of the proxy port get the invalidation for a replicated change from the primary.
-        if changed.cause != Cause::Primary {
-            self.tracking.invalidate(Audience { namespace, is_proxied: true }, changed.key, writer);
-            let event = || Event::Invalidation { key: changed.key.map(<[u8]>::to_vec), writer };
-            self.pubsub.followers.send(namespace, Topic::Invalidations, event);
+        if changed.cause == Cause::Primary {
+            return None;
         }
+        self.tracking.invalidate(Audience { namespace, is_proxied: true }, changed.key, writer);
+        let event = || Event::Invalidation { key: changed.key.map(<[u8]>::to_vec), writer };
+        self.pubsub.followers.want(namespace, Topic::Invalidations).then(event)
     }
 
     /// Delivers a message that was published at another member.
@@ -82,16 +106,35 @@ impl Shared {
         }
         reached
     }
-}
 
-impl PubSub {
+    /// Like [`Self::publish`], once `due` is committed.
+    pub(crate) fn publish_after(self: &Arc<Self>, due: Due, message: Message) {
+        let shared = Arc::downgrade(self);
+        self.outbox.hold(due, message.channel.len() + message.payload.len(), move |outcome| {
+            if let Some(shared) = shared.upgrade().filter(|_| outcome == Outcome::Committed) {
+                shared.publish(message);
+            }
+        });
+    }
+
     /// Publishes `token`, so that a cluster migrating from this one receives it after all earlier keyspace
     /// notifications of this member.
     pub(crate) fn send_barrier(&self, token: &[u8]) {
-        let channel = BARRIER_CHANNEL.as_bytes();
-        self.send(None, Scope::Ring, channel, token, |_| true);
-        let event = || Event::Notification { channel: channel.to_vec(), payload: token.to_vec() };
-        self.followers.send(None, Topic::Notifications, event);
+        let (pubsub, token) = (Arc::clone(&self.pubsub), token.to_vec());
+        self.outbox.hold(self.outbox.due(self.engine.log().end().seq), token.len(), move |outcome| {
+            if outcome == Outcome::Committed {
+                pubsub.notify(None, BARRIER_CHANNEL.as_bytes(), &token);
+            }
+        });
+    }
+}
+
+impl PubSub {
+    /// Sends a keyspace notification to this member's subscribers, and to those at the proxy ports of other members.
+    fn notify(&self, namespace: Namespace, channel: &[u8], payload: &[u8]) {
+        self.send(namespace, Scope::Ring, channel, payload, |_| true);
+        let event = || Event::Notification { channel: channel.to_vec(), payload: payload.to_vec() };
+        self.followers.send(namespace, Topic::Notifications, event);
     }
 }
 

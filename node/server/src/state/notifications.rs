@@ -82,6 +82,12 @@ impl Notifications {
         Classes(own.unwrap_or_else(|| self.cluster.load(Ordering::Relaxed)))
     }
 
+    /// Whether a change causes a notification.
+    pub(crate) fn reports(&self, changed: &KeyChange<'_>) -> bool {
+        let classes = self.classes(changed.db.bucket());
+        changed.key.is_some() && classes.has_channel() && events(changed).iter().any(|(class, _)| classes.has(*class))
+    }
+
     /// Calls `publish` with the channel and payload of each notification of a change.
     pub(crate) fn notify(&self, changed: &KeyChange<'_>, publish: impl Fn(&[u8], &[u8])) {
         let (classes, db) = (self.classes(changed.db.bucket()), changed.db.number());

@@ -10,11 +10,12 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-pub(crate) use delivery::{Batch, resume, suspend, writer};
+pub(crate) use delivery::{Batch, delay_until, resume, suspend, writer};
 use parking_lot::Mutex;
 use ringmaster_engine::{ServedSlots, SlotStates};
 use ringmaster_runtime::feed::Namespace;
 
+use super::outbox::Outbox;
 use super::registry::{Client, Registry};
 
 /// Once a key has this many readers, those that no longer use tracking are removed.
@@ -44,6 +45,7 @@ pub(crate) struct Audience {
 pub(crate) struct Tracker {
     pub(crate) client: Arc<Client>,
     pub(crate) registry: Arc<Registry>,
+    pub(crate) outbox: Arc<Outbox>,
     pub(crate) audience: Audience,
     pub(crate) options: Options,
     /// The id that marks this connection's own changes, for NOLOOP.

@@ -128,7 +128,7 @@ fn follow(call: &Call<'_>, lines: &mut Lines) {
     lines.0.push_str("# Follow\r\n");
     lines.add("primaries", 1);
     lines.add("buckets", ring.buckets.buckets.keys().map(|name| format!("{name} ")).collect::<String>());
-    call.args_from(2).iter().take(1).for_each(|token| shared.pubsub.send_barrier(token));
+    call.args_from(2).iter().take(1).for_each(|token| shared.send_barrier(token));
 }
 
 fn server(call: &Call<'_>, lines: &mut Lines) {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use ringmaster_engine::{Protocol, ReplyBuf, SubcommandError};
 use ringmaster_replica::Access;
 use ringmaster_ring::{Feature, Slot};
-use ringmaster_runtime::bus::Scope;
+use ringmaster_runtime::bus::{Message, Scope};
 use ringmaster_runtime::feed::Barrier;
 
 use super::{Call, RequestOutcome, Session, subcommand};
@@ -15,6 +15,7 @@ use crate::commands::diversion::Diversion;
 use crate::proxy::connection_state::ReplyMode;
 use crate::routing;
 use crate::state::last_call;
+use crate::state::outbox::{Due, Outbox};
 use crate::state::pubsub::{Kind, PubSub, Subscriptions, View, is_keyspace_channel};
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
@@ -96,6 +97,36 @@ impl Session {
         self.subscriptions = None;
     }
 
+    /// Publishes the messages of a script or transaction, once everything that it wrote or read is committed.
+    pub(super) fn publish_all(&mut self, thread: &Thread, messages: Vec<Message>, outcome: &RequestOutcome) {
+        if messages.is_empty() {
+            return;
+        }
+        let own = if let RequestOutcome::Gated { ticket, after, .. } = *outcome {
+            Some(Due::of((ticket, after)))
+        } else {
+            None
+        };
+        self.last_message = own.max(self.next_message_due(&thread.shared.outbox));
+        for message in messages {
+            match self.last_message {
+                Some(due) => thread.shared.publish_after(due, message),
+                None => drop(thread.shared.publish(message)),
+            }
+        }
+    }
+
+    /// What a new message has to wait for, so that it follows this connection's earlier writes and messages.
+    fn next_message_due(&self, outbox: &Outbox) -> Option<Due> {
+        let write = self.last_write.filter(|_| self.request.follows_gated_reply).map(Due::of);
+        write.filter(|due| !outbox.is_abandoned(*due)).max(self.last_message.filter(|due| outbox.holds_until(*due)))
+    }
+
+    /// Whether a change of subscriptions has to wait, because it would overtake what earlier requests have announced.
+    fn awaits_announcements(&self, outbox: &Outbox) -> bool {
+        self.request.follows_gated_reply && !self.request.in_transaction && !outbox.is_empty()
+    }
+
     /// Whether queued messages may be written along with the current reply. If the reply is suppressed or is part of
     /// EXEC's reply, they are delivered the next time that the connection is scheduled.
     fn can_deliver_messages(&self) -> bool {
@@ -105,6 +136,9 @@ impl Session {
 
 /// `SUBSCRIBE name…`, `PSUBSCRIBE`, `SSUBSCRIBE`.
 pub(super) fn subscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -> RequestOutcome {
+    if call.session.awaits_announcements(&call.shared().outbox) {
+        return RequestOutcome::Parked;
+    }
     if kind == Kind::ShardChannel && call.session.peer.at_proxy_port && !has_feed(call.thread) {
         reply.error(NEEDS_UPGRADE);
         return RequestOutcome::Replied;
@@ -168,6 +202,9 @@ fn confirmation_outcome(call: &Call<'_>) -> RequestOutcome {
 
 /// `UNSUBSCRIBE [name…]`, `PUNSUBSCRIBE`, `SUNSUBSCRIBE`. Without names, ends all subscriptions of that kind.
 pub(super) fn unsubscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -> RequestOutcome {
+    if call.session.awaits_announcements(&call.shared().outbox) {
+        return RequestOutcome::Parked;
+    }
     remove(call, kind, reply);
     confirmation_outcome(call)
 }
@@ -203,8 +240,8 @@ fn remove(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) {
 
 /// `PUBLISH channel message`: sends the message to all members of the ring. A cluster client's reply counts only the
 /// receivers at this member.
-pub(super) fn publish(call: &mut Call<'_>, reply: &mut ReplyBuf) {
-    send(call, Scope::Ring, reply);
+pub(super) fn publish(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
+    send(call, Scope::Ring, reply)
 }
 
 /// `SPUBLISH channel message`: to the members of the shard that the channel's slot is in.
@@ -212,26 +249,34 @@ pub(super) fn publish_in_shard(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Req
     if let Some(refused) = check_shard_channels(call, reply) {
         return refused;
     }
-    send(call, Scope::Shard, reply);
-    RequestOutcome::Replied
+    send(call, Scope::Shard, reply)
 }
 
 /// Publishes the request's message.
-fn send(call: &mut Call<'_>, scope: Scope, reply: &mut ReplyBuf) {
+fn send(call: &mut Call<'_>, scope: Scope, reply: &mut ReplyBuf) -> RequestOutcome {
+    let (shared, session) = (&call.thread.shared, &*call.session);
+    if shared.outbox.is_full() && session.awaits_announcements(&shared.outbox) {
+        return RequestOutcome::Parked;
+    }
     // Publishing counts as use of this member, since some clients do nothing else.
-    call.shared().clock.record_use(call.now);
-    let (pubsub, view) = (&call.shared().pubsub, call.session.pubsub_view());
+    shared.clock.record_use(call.now);
+    let (pubsub, view) = (&shared.pubsub, session.pubsub_view());
     let message = pubsub.message(view.namespace, scope, call.arg(1), call.arg(2));
-    if call.session.request.in_transaction {
+    if session.request.in_transaction {
         // The message is published once the transaction has been executed.
         reply.count(pubsub.receivers(view, &message));
         call.session.pending_messages.push(message);
-        return;
+    } else if let Some(due) = session.next_message_due(&shared.outbox) {
+        reply.count(pubsub.receivers(view, &message));
+        shared.publish_after(due, message);
+        call.session.last_message = Some(due);
+    } else {
+        reply.count(pubsub.remote_receivers(view, &message) + shared.publish(message));
+        if session.can_deliver_messages() {
+            session.client.take_mail(reply);
+        }
     }
-    reply.count(pubsub.remote_receivers(view, &message) + call.shared().publish(message));
-    if call.session.can_deliver_messages() {
-        call.session.client.take_mail(reply);
-    }
+    RequestOutcome::Replied
 }
 
 /// `PUBSUB CHANNELS|NUMSUB|NUMPAT|SHARDCHANNELS|SHARDNUMSUB`. Scripts can call it too.

@@ -526,9 +526,7 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     });
     if first_time && matches!(outcome, RequestOutcome::Gated { .. } | RequestOutcome::Replied) {
         call.session.request.flushed = effects.flushed;
-        for message in effects.messages {
-            thread.shared.publish(message);
-        }
+        call.session.publish_all(thread, effects.messages, &outcome);
     }
     outcome
 }

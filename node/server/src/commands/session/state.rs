@@ -21,6 +21,7 @@ use crate::state::acl::{Acl, AclFileRequest};
 use crate::state::buckets::RateTurn;
 use crate::state::flush::{Flush, PendingFlush};
 use crate::state::monitors::MonitorGuard;
+use crate::state::outbox::Due;
 use crate::state::pubsub::{Kind, Subscriptions};
 use crate::state::registry::{Client, Names};
 use crate::state::retirement::moving::Notifications;
@@ -50,6 +51,8 @@ pub(crate) struct Session {
     pub(crate) reply_mode: ReplyMode,
     /// The gate's ticket and the log sequence number of this connection's last write.
     pub(crate) last_write: Option<(Ticket, Seq)>,
+    /// What the last message of this connection that went through the outbox waited for.
+    pub(super) last_message: Option<Due>,
     pub(super) subscriptions: Option<Box<Subscriptions>>,
     pub(super) tracked: Option<Box<tracking::TrackingState>>,
     /// The ID that marks this client's writes for CLIENT TRACKING NOLOOP. 0 until the client asks for NOLOOP.
@@ -166,6 +169,7 @@ impl Session {
             monitoring: None,
             reply_mode: ReplyMode::On,
             last_write: None,
+            last_message: None,
             subscriptions: None,
             tracked: None,
             writer: 0,

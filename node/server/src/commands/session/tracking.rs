@@ -152,7 +152,8 @@ fn set_tracking(call: &mut Call<'_>, on: bool, interest: Option<Interest>, reply
     }
     *client.mail.tracking.lock() = Some(options);
     let (client, registry, writer) = (Arc::clone(client), Arc::clone(&shared.registry), call.session.writer);
-    let tracker = Arc::new(Tracker { client, registry, audience, options, writer, prefixes: all });
+    let outbox = Arc::clone(&shared.outbox);
+    let tracker = Arc::new(Tracker { client, registry, outbox, audience, options, writer, prefixes: all });
     shared.tracking.begin(&tracker);
     shared.observe();
     let tracked = call.session.tracked.get_or_insert_with(|| {

@@ -554,9 +554,7 @@ pub(crate) fn execute(
     let replied = reply.as_bytes().get(mark..).unwrap_or_default();
     if first_time && replied.starts_with(b"*") && !replied.starts_with(b"*-1") {
         session.request.flushed = flushed;
-        for message in messages {
-            thread.shared.publish(message);
-        }
+        session.publish_all(thread, messages, &outcome);
     }
     if session.is_tracked() && !matches!(outcome, RequestOutcome::Parked) {
         for TxnCommand { spec, args } in &queued {

@@ -26,6 +26,7 @@ impl Connection {
         loop {
             let Thread { shared, counters, .. } = &*self.thread;
             let status = self.replies.release_ready(&shared.gate, moment.now, &counters.longest_writes);
+            shared.outbox.release();
             match status {
                 HoldStatus::NoneHeld | HoldStatus::Waiting(..) | HoldStatus::Remote => {
                     return ControlFlow::Continue(status);

@@ -63,6 +63,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn time_in_which_the_thread_does_not_run_is_not_counted() {
+        let (scripts, budget) = (Scripts::default(), Budget::new(16));
+        scripts.bucket_time_limit_ms.store(200, Ordering::Relaxed);
+        std::thread::sleep(Duration::from_millis(250));
+        budget.charge(&scripts, &Clock::start());
+        assert!(!budget.is_spent(&scripts, || 0));
+    }
+
+    #[test]
     fn freed_data_earns_more_time_up_to_the_highest_limit() {
         let (scripts, budget) = (Scripts::default(), Budget::new(16));
         for (used_ms, freed_kib, is_spent) in [

@@ -1,7 +1,8 @@
 //! Sends invalidations to clients.
 //!
 //! The invalidations caused by one request are sent together when it finishes. A BCAST client then gets one message for
-//! each prefix, and a blocked client that the request has served gets its reply first.
+//! each prefix, and a blocked client that the request has served gets its reply first. The table forgets a key's
+//! readers when the key changes, but their invalidations wait in the outbox until that change is committed.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -12,6 +13,7 @@ use ringmaster_engine::ReplyBuf;
 
 use super::Tracker;
 use crate::state::mail::{Message, encode};
+use crate::state::outbox::Due;
 use crate::state::registry::Client;
 
 /// The channel on which RESP2 connections get redirected invalidations.
@@ -26,11 +28,15 @@ struct Pending {
     /// By client id and the index of the BCAST prefix.
     keys: BTreeMap<(u64, Option<usize>), (Arc<Tracker>, Keys)>,
     bytes: usize,
+    /// The last write among the causes.
+    due: Option<Due>,
 }
 
 thread_local! {
     /// The ID of the client whose changes the open batch collects, if a batch is open.
     static WRITER: Cell<Option<u64>> = const { Cell::new(None) };
+    /// The write that causes the invalidations which are being made.
+    static DUE: Cell<Option<Due>> = const { Cell::new(None) };
     static PENDING: RefCell<Pending> = RefCell::default();
 }
 
@@ -65,23 +71,43 @@ pub(crate) fn resume(writer: Option<u64>) {
     WRITER.set(writer);
 }
 
+/// Holds back the invalidations that `invalidate` makes until `due` is decided.
+pub(crate) fn delay_until(due: Option<Due>, invalidate: impl FnOnce()) {
+    DUE.set(due);
+    invalidate();
+    DUE.set(None);
+}
+
 fn send_pending() {
-    for (tracker, mut keys) in PENDING.take().keys.into_values() {
-        if tracker.options.broadcast {
-            keys.sort_unstable();
-            keys.dedup();
-            tracker.send(Some(&keys));
-        } else {
-            keys.chunks(1).for_each(|key| tracker.send(Some(key)));
+    let Pending { keys, bytes, due } = PENDING.take();
+    let Some(first) = keys.values().next().map(|(tracker, _)| Arc::clone(tracker)) else { return };
+    first.send_when(due, bytes, move || {
+        for (tracker, mut keys) in keys.into_values() {
+            if tracker.options.broadcast {
+                keys.sort_unstable();
+                keys.dedup();
+                tracker.send(Some(&keys));
+            } else {
+                keys.chunks(1).for_each(|key| tracker.send(Some(key)));
+            }
         }
-    }
+    });
 }
 
 impl Tracker {
     /// Tells the client to drop its whole cache.
-    pub(crate) fn flush(&self) {
+    pub(crate) fn flush(self: &Arc<Self>) {
         send_pending();
-        self.send(None);
+        let tracker = Arc::clone(self);
+        self.send_when(DUE.get(), 0, move || tracker.send(None));
+    }
+
+    /// Calls `send` even if the write may have been lost: a needless invalidation does no harm.
+    fn send_when(&self, due: Option<Due>, bytes: usize, send: impl FnOnce() + Send + 'static) {
+        match due {
+            Some(due) => self.outbox.hold(due, bytes, |_| send()),
+            None => send(),
+        }
     }
 
     pub(super) fn invalidate(self: &Arc<Self>, key: &[u8], prefix: Option<usize>) {
@@ -89,6 +115,7 @@ impl Tracker {
             let (_, keys) = pending.keys.entry((self.client.id, prefix)).or_insert((Arc::clone(self), Vec::new()));
             keys.push(key.into());
             pending.bytes += key.len() + size_of::<Box<[u8]>>();
+            pending.due = pending.due.max(DUE.get());
             pending.bytes > BATCH_BYTES_MAX
         });
         if is_full || WRITER.get().is_none() {
