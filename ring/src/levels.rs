@@ -140,6 +140,11 @@ pub enum Feature {
     /// A shard can resume from a copy that was not in sync: [`OnDataLoss::ResumeStale`](crate::OnDataLoss::ResumeStale),
     /// [`ShardChange::Resume`](crate::ShardChange::Resume) and [`Shard::stale`](crate::Shard::stale).
     StaleCopies,
+    /// Members hide more of their forwarding from clients: the mark `TOOLARGE`, `CLIENT FORWARDED LOSTWATCH`, and the
+    /// request `AwaitRing`.
+    HiddenForwarding,
+    /// A replica that is busy with a slow record says so, in the frame `Busy`.
+    BusyReplicas,
 }
 
 impl Feature {
@@ -174,7 +179,7 @@ impl Feature {
             | Self::CompactSizes
             | Self::ReplicaReads
             | Self::Compression => FeatureLevel(14),
-            Self::StaleCopies => FeatureLevel(15),
+            Self::StaleCopies | Self::HiddenForwarding | Self::BusyReplicas => FeatureLevel(15),
         }
     }
 }

@@ -5,6 +5,7 @@
 //! the leader.
 
 mod broadcast;
+mod client_changes;
 mod driver;
 mod flushes;
 mod handle;

@@ -6,6 +6,7 @@ pub(crate) mod handshake;
 pub(crate) mod http_api;
 pub(crate) mod listener;
 pub(crate) mod memcached;
+mod over_limit;
 pub(crate) mod ports;
 pub(crate) mod ring_updates;
 pub(crate) mod sentinel;

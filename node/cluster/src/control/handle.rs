@@ -48,7 +48,7 @@ impl ControlPlane for ControlHandle {
 
     fn propose(&self, command: Command, answer: OnProposed) {
         if let Some(control) = self.control.upgrade() {
-            self.runtime.spawn(async move { answer(control.propose(command).await) });
+            self.runtime.spawn(async move { answer(control.propose_for_client(command).await) });
         }
     }
 

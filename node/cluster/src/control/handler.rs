@@ -28,6 +28,10 @@ impl<E: Env> Handler<Request, Response> for Control<E> {
             Request::Delta(delta) => self.apply_delta(from.member, *delta),
             Request::FindLeader if self.is_leader() => Response::Done,
             Request::FindLeader => Response::NotLeader,
+            Request::AwaitRing { generation, epoch } => {
+                self.await_ring((generation, epoch)).await;
+                Response::Done
+            }
             Request::Suspect(suspicion) => self.handle_suspicion(suspicion),
             Request::Pull { known } => Response::Update(self.update_since(known)),
             Request::Propose(command) => match self.consensus.propose(command).await {

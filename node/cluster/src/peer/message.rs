@@ -44,6 +44,8 @@ pub enum Request {
     Delta(Box<RingDelta>),
     /// Only the ring's leader answers `Done`. Requires the feature `LargeRings`.
     FindLeader,
+    /// Answered with `Done` once the receiver has this ring or a newer one. Requires the feature `HiddenForwarding`.
+    AwaitRing { generation: Generation, epoch: RingEpoch },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -74,7 +74,7 @@ impl CommandSpec {
 
 /// The rules for commands without keys, and for commands whose keys alone do not determine the routing.
 fn command_rule(name: &str) -> Option<Routing> {
-    use Routing::{AllShards, AnyShard, Connection, Cursor, History, Keys, OnlyShard, Refused};
+    use Routing::{AllShards, AnyShard, Connection, Cursor, History, Keys, Refused};
     Some(match name {
         "mget" => Keys(Merge::ByKey),
         "del" | "exists" | "touch" | "unlink" => Keys(Merge::Sum),
@@ -88,7 +88,8 @@ fn command_rule(name: &str) -> Option<Routing> {
         "info" => AllShards(Merge::Info),
         // Some clients write only to a server whose role is master.
         "lolwut" | "role" => AnyShard,
-        "swapdb" => OnlyShard,
+        // Every primary refuses it in cluster mode.
+        "swapdb" => AnyShard,
         "exec" | "wait" | "watch" => History,
         "asking" | "auth" | "discard" | "echo" | "hello" | "multi" | "ping" | "quit" | "readonly" | "readwrite"
         | "reset" | "select" | "time" | "unwatch" => Connection,

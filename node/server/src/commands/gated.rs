@@ -13,7 +13,6 @@ use ringmaster_ring::{Seq, Slot};
 use super::diversion::Diversion;
 use super::moment::Moment;
 use super::session::{RequestOutcome, RerunKind, Session};
-use crate::proxy::pool::Sharing;
 use crate::routing::admission;
 use crate::state::gate_access;
 use crate::state::scripts::BUSY;
@@ -99,7 +98,7 @@ pub(crate) fn run_gated_with_session(
         GatedOutcome::Replied { .. } if verdict.get().is_none() => RequestOutcome::Replied,
         GatedOutcome::Waiting => RequestOutcome::Blocked(None),
         GatedOutcome::Replied { wrote: false, .. }
-            if is_shared(session) && is_too_large_to_share(thread, reply.bytes_from(mark)) =>
+            if session.peer.is_shared() && is_too_large_to_share(thread, reply.bytes_from(mark)) =>
         {
             reply.truncate(mark);
             Diversion::Stalled.apply(thread, reply)
@@ -125,17 +124,12 @@ pub(crate) fn run_gated_with_session(
                 // The command was permitted but not executed: a suspended script holds its lanes, or its log record has
                 // to wait for replicas.
                 Some(Admission::Yes) | None if thread.shared.scripts.are_busy() => Diversion::Refuse(BUSY),
-                None if is_shared(session) => wait_briefly(thread, session, moment.now),
+                None if session.peer.is_shared() => wait_briefly(thread, session, moment.now),
                 Some(Admission::Park | Admission::Yes) | None => Diversion::Park,
             };
             diversion.apply(thread, reply)
         }
     }
-}
-
-#[inline]
-fn is_shared(session: &Session) -> bool {
-    session.peer.pooled == Some(Sharing::Shared)
 }
 
 /// Whether a reply would hold up the other clients of a shared connection, or might get it closed.

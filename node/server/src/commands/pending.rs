@@ -328,6 +328,12 @@ impl Replies {
         })
     }
 
+    /// Drops the released replies as if they were written.
+    pub(crate) fn discard_writable(&mut self) {
+        let count = self.buf.parts(self.written..self.ready).map(<[u8]>::len).sum();
+        self.advance(count);
+    }
+
     fn advance(&mut self, count: usize) {
         self.written = self.buf.advance(self.written, count);
         if self.written == self.buf.len() {

@@ -46,6 +46,7 @@ use crate::state::flush::{Flush, PendingFlush};
 use crate::state::limits::OutputLimit;
 use crate::state::registry::{Client, MemoryUsage, Registration};
 use crate::state::retirement::{closes_with_reply, closes_with_reset, pause_left, time_until_close};
+use crate::state::ring_config;
 use crate::state::thread::Thread;
 use crate::state::wake::Waiter;
 
@@ -89,7 +90,8 @@ pub(crate) struct Connection {
     /// The client subscribes or tracks keys here, but another member is now the primary, so the connection must be
     /// forwarded.
     follows_primary: bool,
-    /// How many more bytes the client has sent than it has received. See [`Connection::is_full`].
+    /// How many more bytes the client has sent than it has received, since it last had all its replies. See
+    /// [`Connection::is_full`].
     surplus_bytes: usize,
     /// More requests may be read although the reply backlog is full.
     reads_ahead: bool,
@@ -185,6 +187,11 @@ impl Connection {
             turns: 0,
             is_cut_short: false,
         }
+    }
+
+    /// Continues with input that was already read.
+    pub(crate) fn with_input(self, input: Input) -> Self {
+        Self { input, ..self }
     }
 
     /// Serves the client until either side closes the connection.
@@ -292,7 +299,7 @@ impl Connection {
             // If the forwarded request blocks, the messages that were held back may be delivered.
             session.client.poke();
         }
-        let mut transfer = session.export_state(replies.buf().protocol())?;
+        let mut transfer = session.export_state(replies.buf().protocol(), pinned::can_lose_watch(&thread))?;
         let watches = input.args().next().is_some_and(|name| name.eq_ignore_ascii_case(b"watch"));
         let temporary = slot.map(|slot| session.begin_forwarding(&thread, slot, watches));
         if temporary.is_none() {
@@ -414,6 +421,7 @@ impl Connection {
                 }
                 self.replies.resend_proxied(&self.thread);
             }
+            ring_config::apply_if_new(&self.thread);
             let moment = Moment::read();
             self.settle(moment)?;
             self.execute(moment);
@@ -560,9 +568,10 @@ impl Connection {
     ///
     /// Many clients send a whole pipeline before they read the first reply, so the reply backlog may grow to
     /// `surplus_bytes`. As that is bounded by what the client has sent, short requests cannot make this member buffer
-    /// long replies, however long the pipeline is.
+    /// long replies, however long the pipeline is. A pooled connection needs no such room, since its peer always reads.
     fn is_full(&self) -> bool {
-        let bytes_max = self.thread.config.reply_backlog_bytes_max.max(self.surplus_bytes);
+        let surplus_bytes = if self.session.peer.pooled.is_some() { 0 } else { self.surplus_bytes };
+        let bytes_max = self.thread.config.reply_backlog_bytes_max.max(surplus_bytes);
         let proxy = &self.session.proxy;
         let bytes = self.replies.bytes().saturating_add(proxy.held_bytes());
         let awaits_replies =
@@ -609,6 +618,11 @@ impl Connection {
 
     fn output_limit(&self) -> OutputLimit {
         let limits = self.thread.limits();
+        if self.session.peer.is_shared() {
+            // The limit applies to each reply, and the member at the other end applies it to each client.
+            let hard_bytes = limits.replies.hard_bytes().saturating_add(self.thread.config.reply_backlog_bytes_max);
+            return OutputLimit { hard_bytes, soft_bytes: 0, soft_s: 0 };
+        }
         if self.session.is_listener() { limits.messages } else { limits.replies }
     }
 

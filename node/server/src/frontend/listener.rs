@@ -24,7 +24,7 @@ use tokio::task::{spawn_local, yield_now};
 
 use super::connection::Connection;
 use super::ports::ProtocolPorts;
-use super::{handshake, ring_updates};
+use super::{handshake, over_limit, ring_updates};
 use crate::net::stream::ClientStream;
 use crate::proxy::source;
 use crate::state::command_log::Stopwatch;
@@ -392,10 +392,7 @@ pub(crate) fn admit(thread: &Thread, stream: &TcpStream, peer: SocketAddr) -> Op
     }
     let shared = &thread.shared;
     let registration = shared.registry.admit(peer, local, shared.clock.now_ms(), thread.limits().connections_max);
-    match registration {
-        Some(_) => thread.counters.connections_accepted().add(1),
-        None => thread.counters.connections_refused().add(1),
-    }
+    thread.counters.connections_accepted().add(registration.is_some().into());
     registration
 }
 
@@ -416,14 +413,7 @@ fn spawn_connection(thread: &Rc<Thread>, stream: TcpStream, peer: SocketAddr, at
             let connection = Connection::new(thread, ClientStream::Plain(stream), registration);
             spawn_local(Box::new(connection).run());
         }
-        None => {
-            spawn_local(async move {
-                // The peer may have gone already. One small write into an empty socket buffer does not wait.
-                if stream.writable().await.is_ok() {
-                    let _ = stream.try_write(b"-ERR max number of clients reached\r\n");
-                }
-            });
-        }
+        None => drop(spawn_local(over_limit::serve(Rc::clone(thread), stream, peer))),
     }
 }
 

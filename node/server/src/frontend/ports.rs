@@ -175,6 +175,7 @@ async fn serve_client(thread: Rc<Thread>, socket: TcpStream, peer: SocketAddr, k
         PortKind::Sentinel => (sentinel::TOO_MANY, None),
     };
     let Some(registration) = admit(&thread, &socket, peer) else {
+        thread.counters.connections_refused().add(1);
         // One small write into an empty socket buffer does not block. Close the socket right after it, since there are
         // too many connections.
         if socket.writable().await.is_ok() {

@@ -27,6 +27,7 @@ enum Setting {
     RejectWhenThrottled,
     Proxied,
     Writer,
+    LostWatch,
 }
 
 /// Which replies a client wants (CLIENT REPLY).
@@ -158,6 +159,18 @@ impl ConnectionState {
         }
     }
 
+    /// Tells the primary whether the client has watched keys elsewhere, so that its next EXEC must return null.
+    pub(crate) fn set_lost_watch(&mut self, is_lost: bool) {
+        match is_lost {
+            true => self.set(Setting::LostWatch, &[b"CLIENT", b"FORWARDED", b"LOSTWATCH"]),
+            false => drop(self.settings.remove(&Setting::LostWatch)),
+        }
+    }
+
+    pub(crate) fn has_lost_watch(&self) -> bool {
+        self.settings.contains_key(&Setting::LostWatch)
+    }
+
     pub(crate) fn user(&self) -> Option<&[u8]> {
         self.user.as_deref()
     }
@@ -243,6 +256,7 @@ impl ConnectionState {
         let is_introduced = introduction.is_some();
         if let Some([user, addr, proof]) = introduction {
             requests.add(&[b"CLIENT", b"FORWARDED", b"MARKED", &user, &addr, &proof]);
+            requests.add(&[b"CLIENT", b"FORWARDED", b"REPLAY", &user, &addr, &proof]);
         }
         let version: &[u8] = if self.protocol() == Protocol::Resp3 { b"3" } else { b"2" };
         for (setting, request) in &self.settings {
@@ -254,7 +268,9 @@ impl ConnectionState {
             }
         }
         requests.append(self.tracking.clone());
-        if marks && !is_introduced {
+        if is_introduced {
+            requests.add(&[b"CLIENT", b"FORWARDED", b"LIVE"]);
+        } else if marks {
             requests.add(&[b"CLIENT", b"FORWARDED", b"MARKED"]);
         }
         for (kind, name) in &self.subscriptions {

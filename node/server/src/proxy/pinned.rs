@@ -101,6 +101,7 @@ pub(crate) async fn run(parts: Parts) -> Option<ResumedConnection> {
     let Parts { thread, stream, registration, input, limits, transfer, waits_until, mut temporary } = parts;
     let SessionTransfer { state, mode, begun, subscriptions } = transfer;
     let in_transaction = begun.replies() > 0;
+    let watches = state.has_lost_watch() || temporary.as_ref().is_some_and(|temporary| temporary.watches);
     let overlap = subscriptions.map(|here| Overlap::with(None, Some(here)));
     if temporary.as_ref().is_none_or(|temporary| temporary.is_first) {
         thread.counters.forwarded().add(1);
@@ -125,7 +126,7 @@ pub(crate) async fn run(parts: Parts) -> Option<ResumedConnection> {
         unsent: 0,
         in_transaction,
         is_queueing: in_transaction,
-        watches: temporary.as_ref().is_some_and(|temporary| temporary.watches),
+        watches,
         opaque: false,
         ending: false,
         is_input_closed: false,
@@ -174,7 +175,7 @@ pub(crate) async fn run(parts: Parts) -> Option<ResumedConnection> {
         };
         if flow.is_break() {
             // Before closing, write as many pending replies as the client's socket accepts without blocking.
-            let _ = forward.write();
+            forward.write();
             return None;
         }
     }
@@ -271,7 +272,7 @@ impl PinnedConnection {
             self.stream.cork();
             self.ending = true;
         }
-        self.write()?;
+        self.write();
         if self.should_resume(primary.as_ref().map(|(holder, ..)| *holder), is_quiet) {
             return ControlFlow::Break(());
         }
@@ -347,6 +348,8 @@ impl PinnedConnection {
     }
 
     fn dial(&mut self, primary: Option<(Holder, String, u16)>, marks: bool) {
+        // The keys were watched on an earlier connection.
+        self.state.set_lost_watch(self.watches && self.temporary.is_none());
         let Self { state, begun, answered, .. } = &*self;
         let pause = RETRY.saturating_mul(self.attempts);
         let pause = if self.sent.is_empty() { pause.min(RETRY_MAX) } else { pause.min(RETRY) };
@@ -379,7 +382,7 @@ impl PinnedConnection {
         }
         let former = self.upstream.take();
         let is_greeted = former.as_ref().is_some_and(Upstream::is_greeted);
-        if self.watches || is_greeted && (self.opaque || self.state.is_bound()) {
+        if self.watches && !can_lose_watch(&self.thread) || is_greeted && (self.opaque || self.state.is_bound()) {
             return ControlFlow::Break(());
         }
         if is_connected && is_greeted && self.state.is_subscribed() {
@@ -437,13 +440,12 @@ impl PinnedConnection {
 
     fn read(&mut self) -> ControlFlow<()> {
         match self.stream.try_read_buf(self.input.read_buffer()) {
-            Ok(0) => self.is_input_closed = true,
-            Ok(count) => {
+            Ok(count @ 1..) => {
                 self.input.record_read(count);
                 self.thread.counters.bytes_read().add(count as u64);
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            Err(_) => return ControlFlow::Break(()),
+            Ok(0) | Err(_) => self.is_input_closed = true,
         }
         if self.input.bytes() > self.thread.limits().query_bytes_max {
             return ControlFlow::Break(());
@@ -452,7 +454,7 @@ impl PinnedConnection {
     }
 
     /// Writes to the client until its socket is full.
-    fn write(&mut self) -> ControlFlow<()> {
+    fn write(&mut self) {
         while !self.to_client.is_empty() {
             match self.stream.try_write(&self.to_client) {
                 Ok(count) => {
@@ -460,11 +462,11 @@ impl PinnedConnection {
                     self.thread.counters.bytes_written().add(count as u64);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                Err(_) => return ControlFlow::Break(()),
+                // A client may close its connection without reading the replies. Its requests are still executed.
+                Err(_) => self.to_client.clear(),
             }
         }
         free_if_empty(&mut self.to_client);
-        ControlFlow::Continue(())
     }
 
     /// Passes on the requests that this primary has not been sent yet.
@@ -552,7 +554,7 @@ impl PinnedConnection {
                     self.leave_primary(true)?;
                 }
                 Ok(Some(Reply::Ended)) if self.temporary.is_some() && self.sent.is_empty() => self.upstream = None,
-                Ok(Some(Reply::Ended)) => self.end_with_replies(),
+                Ok(Some(Reply::Ended | Reply::TooLarge)) => self.end_with_replies(),
                 Err(error) => {
                     tracing::warn!(%error, "the primary of what this member forwards");
                     if matches!(error, UpstreamError::Greeting(_)) && self.fail_temporary(Failure::Refused) {
@@ -570,6 +572,12 @@ impl PinnedConnection {
         let marks = self.upstream.as_ref().is_none_or(|upstream| upstream.marks);
         if marks { self.state.protocol() } else { Protocol::Resp3 }
     }
+}
+
+/// Whether a client that watches keys can move to another primary, where its EXEC returns null.
+pub(crate) fn can_lose_watch(thread: &Thread) -> bool {
+    !thread.config.cluster_mode
+        && thread.rings.newest().is_some_and(|topology| topology.ring.has(Feature::HiddenForwarding))
 }
 
 /// Whether every primary of this ring marks the replies and messages of forwarded connections.

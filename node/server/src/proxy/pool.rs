@@ -408,7 +408,7 @@ async fn transfer(pool: &Pool, connection: &PooledConnection, upstream: Upstream
         while let Some(primary) = &mut upstream {
             match primary.reply(&mut reply, options) {
                 Ok(None) => break,
-                Ok(Some(Reply::Answered { .. })) => {
+                Ok(Some(answer @ (Reply::Answered { .. } | Reply::TooLarge))) => {
                     if !std::mem::replace(&mut is_proven, true) {
                         pool.forget_failures(connection.to);
                     }
@@ -420,8 +420,10 @@ async fn transfer(pool: &Pool, connection: &PooledConnection, upstream: Upstream
                     (replies, reply_timeout) = (0, None);
                     connection.sent.set(connection.sent.get().saturating_sub(1));
                     let answered = connection.queue.borrow_mut().pop_front();
-                    if let Some((proxied, number)) = answered {
-                        proxied.set_reply(number, std::mem::take(&mut reply));
+                    match answered {
+                        Some((proxied, _)) if matches!(answer, Reply::TooLarge) => proxied.give_up(),
+                        Some((proxied, number)) => proxied.set_reply(number, std::mem::take(&mut reply)),
+                        None => {}
                     }
                 }
                 // Pooled connections have no subscriptions and no tracking.

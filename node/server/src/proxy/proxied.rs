@@ -227,7 +227,7 @@ pub(crate) struct ProxiedRequest {
 pub(crate) enum Progress {
     InFlight,
     Answered,
-    /// The outcome is unknown, so the request can never be answered.
+    /// The outcome is unknown or the reply is too large, so the request can never be answered.
     Lost,
 }
 
@@ -312,6 +312,11 @@ impl ProxiedRequest {
         if !precedes_write && self.part(number).is_some_and(|part| part.is_read && !part.was_lost.replace(true)) {
             return self.requeue(number);
         }
+        self.give_up();
+    }
+
+    /// Has the client disconnected once it has the replies to its earlier requests.
+    pub(crate) fn give_up(&self) {
         self.is_lost.set(true);
         self.caller.make_exclusive();
         self.caller.client.poke();

@@ -75,6 +75,12 @@ impl ClientLimits {
         }
     }
 
+    /// How many connections of other members are exempt from `maxclients`. They may use only half of the spare file
+    /// descriptors, since the member needs some itself.
+    pub(crate) fn forwarded_max(&self) -> usize {
+        ringmaster_runtime::env::open_files_limit().saturating_sub(self.connections_max) / 2
+    }
+
     /// Whether to keep reading from a client that is not reading its replies, and has `requests` queued requests of
     /// `bytes` in total. A client that writes a whole pipeline reads nothing until it has sent all of it. Its queue may
     /// use part of the per-client memory limit, as long as the total of all clients (`together_bytes`) leaves memory to

@@ -64,14 +64,27 @@ impl Registry {
         now_ms: u64,
         connections_max: usize,
     ) -> Option<Registration> {
-        let admitted = self.count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
-            (count < connections_max).then(|| count.saturating_add(1))
-        });
-        admitted.ok()?;
+        take_one(&self.count, connections_max).then(|| self.register(addr, laddr, now_ms))
+    }
+
+    /// Registers a connection that is exempt from `maxclients`, unless there are already `forwarded_max`.
+    pub(crate) fn admit_as_forwarded(
+        self: &Arc<Self>,
+        addr: SocketAddr,
+        laddr: SocketAddr,
+        now_ms: u64,
+        forwarded_max: usize,
+    ) -> Option<Registration> {
+        let registration = take_one(&self.forwarded, forwarded_max).then(|| self.register(addr, laddr, now_ms))?;
+        registration.client.is_limit_exempt.store(true, Ordering::Relaxed);
+        Some(registration)
+    }
+
+    fn register(self: &Arc<Self>, addr: SocketAddr, laddr: SocketAddr, now_ms: u64) -> Registration {
         let id = self.last_id.fetch_add(1, Ordering::Relaxed).saturating_add(1);
         let client = Arc::new(Client::new(id, addr, laddr, now_ms, Arc::clone(&self.memory)));
         self.clients.lock().insert(id, Arc::clone(&client));
-        Some(Registration { registry: Arc::clone(self), client })
+        Registration { registry: Arc::clone(self), client }
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -175,6 +188,11 @@ impl Registry {
     pub(crate) fn blocked(&self) -> usize {
         self.clients.lock().values().filter(|client| client.blocked.load(Ordering::Relaxed)).count()
     }
+}
+
+/// Increments a count, unless it has reached `max`. Returns whether it did.
+fn take_one(count: &AtomicUsize, max: usize) -> bool {
+    count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| (count < max).then(|| count + 1)).is_ok()
 }
 
 /// A connection's entry in the registry. Dropping it unregisters the connection.

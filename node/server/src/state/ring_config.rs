@@ -233,6 +233,14 @@ pub(crate) async fn follow(thread: Rc<Thread>) {
     }
 }
 
+/// Call this before executing requests. Their client may know of a change whose ring has only just arrived.
+#[inline]
+pub(crate) fn apply_if_new(thread: &Thread) {
+    if thread.rings.take_change() {
+        apply_newest(thread);
+    }
+}
+
 /// Applies the newest ring. Called before the first client is served, and after each change.
 pub(crate) fn apply_newest(thread: &Thread) {
     if let Some(topology) = thread.rings.newest() {

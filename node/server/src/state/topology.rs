@@ -253,6 +253,8 @@ pub(crate) struct Rings {
 struct RingCache {
     rings: watch::Receiver<Option<Arc<Ring>>>,
     is_current: bool,
+    /// `newest` has changed since [`Rings::take_change`] was last called.
+    has_changed: bool,
     newest: Option<Rc<Topology>>,
 }
 
@@ -261,7 +263,7 @@ impl Rings {
         rings.mark_changed();
         Self {
             me,
-            cache: RefCell::new(RingCache { rings, is_current: false, newest: None }),
+            cache: RefCell::new(RingCache { rings, is_current: false, has_changed: false, newest: None }),
             restoring: Cell::new(None),
         }
     }
@@ -269,6 +271,14 @@ impl Rings {
     /// The latest published ring. `None` until a ring names this process.
     pub(crate) fn newest(&self) -> Option<Rc<Topology>> {
         self.cache.borrow_mut().newest(self.me).cloned()
+    }
+
+    /// Whether another ring has arrived since the last call.
+    #[inline]
+    pub(crate) fn take_change(&self) -> bool {
+        let mut cache = self.cache.borrow_mut();
+        cache.newest(self.me);
+        std::mem::take(&mut cache.has_changed)
     }
 
     /// Whether this member holds a copy of a slot's shard, according to the newest ring.
@@ -304,11 +314,12 @@ impl Rings {
 
 impl RingCache {
     fn newest(&mut self, me: Holder) -> Option<&Rc<Topology>> {
-        let Self { rings, is_current, newest } = self;
+        let Self { rings, is_current, has_changed, newest } = self;
         // An error means that the publisher is gone, so its last ring stays valid.
         if rings.has_changed().unwrap_or(newest.is_none()) {
             let ring = rings.borrow_and_update().clone();
             let names_me = |ring: &Arc<Ring>| ring.members.get(&me.member).and_then(Member::boot) == Some(me.boot);
+            *has_changed = true;
             *is_current |= ring.as_ref().is_some_and(names_me);
             *newest = ring.filter(|_| *is_current).map(|ring| Rc::new(Topology::new(ring, me.member)));
         }

@@ -110,22 +110,26 @@ const HELP: &[&str] = &[
 /// - `CLIENT FORWARDED ID id`: the client is pinned, and has this id at the sender.
 /// - `CLIENT FORWARDED PROXIED`: the client sees the cluster as one server.
 /// - `CLIENT FORWARDED SHARED`, `PRIVATE` or `ADMIN`: the connection is pooled. See [`Sharing`].
+/// - `CLIENT FORWARDED REPLAY user address proof`: the requests up to `CLIENT FORWARDED LIVE` repeat the client's
+///   settings. They need no permission, since the client may have made them as another user.
+/// - `CLIENT FORWARDED LOSTWATCH`: the client has watched keys at a former primary.
 fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let shared = call.shared();
     // Read the version first, so that a concurrent change of users causes another lookup.
     let version = shared.acl.version();
     let secrets = shared.secrets.as_ref();
-    match secrets.and_then(|secrets| Introduction::read(call.args_from(3), shared.holder, secrets)) {
+    let introduction = secrets.and_then(|secrets| Introduction::read(call.args_from(3), shared.holder, secrets));
+    if call.arg(2).eq_ignore_ascii_case(b"live") {
+        call.session.peer.is_replaying = false;
+    }
+    call.session.peer.is_replaying |= introduction.is_some() && call.arg(2).eq_ignore_ascii_case(b"replay");
+    match introduction {
         Some(Introduction { user, addr }) => {
             if let Some(name) = user {
                 let Some(user) = shared.acl.user_by_full_name(&name) else { return refuse_forwarded(call, reply) };
                 call.session.log_in((user, version), None);
             }
-            // Forwarded connections may use only half of the spare file descriptors, since the member needs some
-            // itself.
-            let spare_files =
-                ringmaster_runtime::env::open_files_limit().saturating_sub(call.thread.limits().connections_max) / 2;
-            shared.registry.mark_forwarded(&call.session.client, addr, spare_files);
+            shared.registry.mark_forwarded(&call.session.client, addr, call.thread.limits().forwarded_max());
         }
         None if !call.session.identity.is_authenticated(&shared.acl) => return refuse_forwarded(call, reply),
         None => {}
@@ -142,9 +146,14 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
         if let Some(sharing) = Sharing::parse(call.arg(2)) {
             call.session.peer.pooled = Some(sharing);
             call.session.client.is_unlisted.store(true, Ordering::Relaxed);
+            // Closing it would disconnect other clients than the one that has used the memory.
+            call.session.client.set_no_evict(sharing == Sharing::Shared);
         } else if let Some(id) = parse(call.arg(3)).filter(|_| call.arg(2).eq_ignore_ascii_case(b"id")) {
             shared.registry.keep_id(&call.session.client, id);
         }
+    }
+    if call.arg(2).eq_ignore_ascii_case(b"lostwatch") {
+        call.session.lose_watch();
     }
     if call.arg(2).eq_ignore_ascii_case(b"marked") {
         call.session.peer.marks_replies = true;

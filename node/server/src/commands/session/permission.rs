@@ -187,7 +187,9 @@ impl Session {
     pub(crate) fn denial(&mut self, shared: &Shared, spec: &'static CommandSpec, args: &[&[u8]]) -> Option<String> {
         self.identity.refresh(&shared.acl);
         let was_permitted = std::mem::take(&mut self.identity.awaits_own_change) && spec.name == "acl";
-        if was_permitted || self.identity.is_unrestricted(&shared.acl) || is_internal(spec, args) {
+        // Libraries send it whenever they connect, and no rule written for Valkey permits it.
+        let is_exempt = is_client_subcommand(spec, args, b"maint_notifications") || is_internal(spec, args);
+        if was_permitted || is_exempt || self.peer.is_replaying || self.identity.is_unrestricted(&shared.acl) {
             return None;
         }
         self.client.set_last_command(CommandId::of_request(spec, args));
@@ -270,7 +272,11 @@ impl Session {
 /// Whether the request is CLIENT FORWARDED, which a member sends on behalf of a client. The client's user needs no
 /// permission for it.
 pub(crate) fn is_internal(spec: &CommandSpec, args: &[&[u8]]) -> bool {
-    spec.name == "client" && args.get(1).is_some_and(|subcommand| subcommand.eq_ignore_ascii_case(b"forwarded"))
+    is_client_subcommand(spec, args, b"forwarded")
+}
+
+fn is_client_subcommand(spec: &CommandSpec, args: &[&[u8]], name: &[u8]) -> bool {
+    spec.name == "client" && args.get(1).is_some_and(|subcommand| subcommand.eq_ignore_ascii_case(name))
 }
 
 /// The error for the client. It reveals no more than necessary.

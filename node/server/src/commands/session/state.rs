@@ -81,6 +81,8 @@ pub(crate) struct Peer {
     pub(crate) is_proxied: bool,
     /// Pushes are marked, so that the forwarding member can tell them from replies and count one reply per request.
     pub(crate) marks_replies: bool,
+    /// The forwarding member is setting up state that its client was permitted to set earlier.
+    pub(crate) is_replaying: bool,
     /// Whether a request over the rate limit is refused instead of delayed.
     pub(crate) rejects_when_throttled: bool,
 }
@@ -90,6 +92,12 @@ impl Peer {
     #[inline]
     pub(crate) fn needs_proxy(self) -> bool {
         self.at_proxy_port || self.is_at_replica
+    }
+
+    /// Whether the connection carries the requests of many clients of another member.
+    #[inline]
+    pub(crate) fn is_shared(self) -> bool {
+        self.pooled == Some(Sharing::Shared)
     }
 }
 
@@ -233,14 +241,15 @@ impl Session {
     }
 
     /// The state that another member needs to execute this client's requests from now on. `None` if the state cannot be
-    /// transferred: keys watched here were not watched there, and the target of redirected invalidations is connected
-    /// to this member.
-    pub(crate) fn export_state(&mut self, protocol: Protocol) -> Option<SessionTransfer> {
+    /// transferred: the target of redirected invalidations is connected to this member, or the other member cannot be
+    /// told that the client's watched keys may have changed.
+    pub(crate) fn export_state(&mut self, protocol: Protocol, can_lose_watch: bool) -> Option<SessionTransfer> {
         // A monitor sees the commands of this member, so it cannot be transferred either.
-        if self.is_watching() || self.monitoring.is_some() {
+        if self.is_watching() && !can_lose_watch || self.monitoring.is_some() {
             return None;
         }
         let mut state = ConnectionState::default();
+        state.set_lost_watch(self.is_watching());
         if self.peer.at_proxy_port {
             state.set_proxied(self.writer);
         }

@@ -78,6 +78,8 @@ pub(super) struct WatchedKeys {
     epoch: ShardEpoch,
     /// Keys were watched at the migration source. The cluster may have cut over since.
     is_at_source: bool,
+    /// Keys were watched at a former primary.
+    is_lost: bool,
 }
 
 impl WatchedKeys {
@@ -123,7 +125,12 @@ impl Session {
     }
 
     pub(super) fn is_watching(&self) -> bool {
-        !self.watched.keys.is_empty() || self.watched.is_at_source
+        !self.watched.keys.is_empty() || self.watched.is_at_source || self.watched.is_lost
+    }
+
+    /// Makes the next EXEC return null, unless UNWATCH comes first.
+    pub(super) fn lose_watch(&mut self) {
+        self.watched.is_lost = true;
     }
 
     /// Ends the transaction and every watch.
@@ -398,7 +405,8 @@ pub(super) fn exec(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         drop(call.session.discard());
         return RequestOutcome::Replied;
     }
-    if call.session.watched.is_at_source || watches_epoch.is_some_and(|watched| watched != epoch) {
+    let WatchedKeys { is_at_source, is_lost, .. } = call.session.watched;
+    if is_at_source || is_lost || watches_epoch.is_some_and(|watched| watched != epoch) {
         // The member lost its role, or the cluster has cut over. It is unknown whether a watched key changed meanwhile.
         reply.null_array();
         drop(call.session.discard());

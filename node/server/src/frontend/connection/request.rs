@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use ringmaster_engine::{Flags, lookup};
+use ringmaster_engine::{Flags, ReplyBuf, lookup};
 use ringmaster_replica::TicketKind;
+use ringmaster_ring::Feature;
 
 use super::waits::alarm_at;
 use super::{ALARM_SLACK, Connection, Front, WaitCommand};
@@ -12,7 +13,9 @@ use crate::commands::moment::Moment;
 use crate::commands::pending::RerunSource;
 use crate::commands::session::{RequestOutcome, RerunKind};
 use crate::proxy::connection_state::ReplyMode;
+use crate::proxy::upstream::TOO_LARGE;
 use crate::state::flush::PendingFlush;
+use crate::state::thread::Thread;
 
 /// A request of up to this many arguments is executed without an allocation.
 const ARGS_INLINE: usize = 16;
@@ -42,6 +45,9 @@ impl Connection {
             input.consume(len);
             return true;
         };
+        if session.peer.is_shared() {
+            replace_if_too_large(thread, replies.buf(), mark);
+        }
         let waits = matches!(
             outcome,
             RequestOutcome::Parked | RequestOutcome::WaitReplicas { .. } | RequestOutcome::Blocked(_)
@@ -152,6 +158,18 @@ impl Connection {
         self.surplus_bytes = self.surplus_bytes.saturating_add(len);
         self.input.consume(len);
         true
+    }
+}
+
+/// Replaces a reply that exceeds the output limit by a mark, so that only its own client is disconnected.
+#[inline]
+fn replace_if_too_large(thread: &Thread, replies: &mut ReplyBuf, mark: usize) {
+    if replies.bytes_from(mark) > thread.limits().replies.hard_bytes()
+        && thread.rings.newest().is_some_and(|topology| topology.ring.has(Feature::HiddenForwarding))
+    {
+        thread.counters.slow_readers().add(1);
+        replies.truncate(mark);
+        replies.raw(TOO_LARGE);
     }
 }
 

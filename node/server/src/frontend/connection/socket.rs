@@ -18,10 +18,17 @@ impl Connection {
         if self.client().should_close() {
             return Poll::Ready(Event::Closed);
         }
-        match self.poll_write(cx) {
-            Err(_) => return Poll::Ready(Event::Closed),
-            Ok(wrote) if wrote && self.waits_for_room() => return Poll::Ready(Event::Ready),
-            Ok(_) => {}
+        let has_room = match self.poll_write(cx) {
+            Ok(wrote) => wrote,
+            Err(_) if self.session.peer.is_forwarded => return Poll::Ready(Event::Closed),
+            // A client may close its connection without reading the replies. Its requests are still executed.
+            Err(_) => {
+                self.replies.discard_writable();
+                true
+            }
+        };
+        if has_room && self.waits_for_room() {
+            return Poll::Ready(Event::Ready);
         }
         let is_cut_short = std::mem::take(&mut self.is_cut_short);
         if is_cut_short || self.client().is_poked() || self.waits && !self.waiter.is_waiting() {
@@ -36,7 +43,7 @@ impl Connection {
         if may_read {
             self.input.presize();
             match self.stream.poll_read_buf(cx, self.input.read_buffer()) {
-                Poll::Ready(Ok(0)) if self.has_pending_replies() => {
+                Poll::Ready(Ok(0) | Err(_)) if self.has_pending_replies() => {
                     self.is_input_closed = true;
                     return Poll::Ready(Event::Ready);
                 }
@@ -115,6 +122,9 @@ impl Connection {
                     break;
                 }
             }
+        }
+        if wrote && self.replies.bytes() == 0 {
+            self.surplus_bytes = 0;
         }
         Ok(wrote)
     }

@@ -105,12 +105,13 @@ pub(super) const FIXED: &[(&str, &str)] = &[
     (
         "it is chosen when a member starts",
         "aclfile= always-show-logo=no aof-rewrite-cpulist= appenddirname= appendfilename= bgsave-cpulist= bio-cpulist= \
-         cluster-config-file= cluster-config-save-behavior=sync cluster-databases=16 cluster-port=0 daemonize=no databases=16 \
+         cluster-config-file= cluster-config-save-behavior=sync cluster-port=0 daemonize=no \
          disable-thp=no enable-debug-command=no enable-module-command=no enable-protected-configs=no hash-seed= logfile= mptcp=no \
          pidfile= rdbchecksum=no rdma-completion-vector=-1 rdma-rx-size=1048576 repl-mptcp=no server-cpulist= set-proc-title=no \
          socket-mark-id=0 supervised=no syslog-enabled=no syslog-facility=local0 syslog-ident= tcp-backlog=1024 unixsocket= \
          unixsocketgroup= unixsocketperm=0",
     ),
+    ("there are always 16 databases", "cluster-databases=16 databases=16"),
     (
         "whether members keep data on disks is set by 'storage' of the CacheCluster, or --dir of a standalone server",
         "appendonly=no dbfilename= dir= save=",

@@ -30,7 +30,8 @@ impl Session {
 /// Whether EXEC would execute anything. If not, EXEC fails locally, as in any other cluster.
 pub(in crate::commands::session) fn is_executable(call: &Call<'_>) -> bool {
     let Session { transaction, watched, peer, .. } = &*call.session;
-    let has_lost_watch = watched.is_at_source && watched.epoch != call.shared().gate.ticket(Access::Read).epoch;
+    let has_lost_watch =
+        watched.is_lost || watched.is_at_source && watched.epoch != call.shared().gate.ticket(Access::Read).epoch;
     !peer.at_proxy_port && !has_lost_watch && transaction.as_ref().is_some_and(|it| !it.refused && !it.crosses_slots)
 }
 
