@@ -161,6 +161,9 @@ pub enum ScanError {
     /// The next lane is locked: retry shortly. Log records can be sent meanwhile.
     #[error("a command runs in the lane that is next")]
     Busy,
+    /// A file would grow without end.
+    #[error("clients rename or copy values faster than the scan can read them again")]
+    Outrun,
     #[error(transparent)]
     Trimmed(#[from] Trimmed),
     #[error(transparent)]
@@ -183,7 +186,7 @@ impl Engine {
         bytes_max: usize,
         out: &mut Vec<u8>,
     ) -> Result<ChunkInfo, ScanError> {
-        self.begin_chunk(None, cursor, sent, bytes_max)?.finish(out)
+        self.begin_chunk(ScanScope::FullSync, cursor, sent, bytes_max)?.finish(out)
     }
 
     /// Like [`scan_chunk`](Self::scan_chunk), for a range of slots that migrates to another shard. The scan starts at
@@ -197,33 +200,33 @@ impl Engine {
         bytes_max: usize,
         out: &mut Vec<u8>,
     ) -> Result<ChunkInfo, ScanError> {
-        self.begin_chunk(Some(slots), cursor, sent, bytes_max)?.finish(out)
+        self.begin_chunk(ScanScope::Slots { slots: *slots, slots_done: 0 }, cursor, sent, bytes_max)?.finish(out)
     }
 
-    /// The first half of [`scan_chunk`](Self::scan_chunk), or of [`scan_slots`](Self::scan_slots) with `only`:
-    /// everything except the wait for the disk tier.
+    /// The first half of [`scan_chunk`](Self::scan_chunk), for any scope: everything except the wait for the disk tier.
     pub fn begin_chunk(
         &self,
-        only: Option<&SlotRange>,
+        scope: ScanScope,
         cursor: &Cursor,
         mut sent: Seq,
         bytes_max: usize,
     ) -> Result<PendingChunk, ScanError> {
-        let start = only.map_or(Cursor::start(), |slots| Cursor::after_slots(0, slots));
+        let only = scope.slots();
+        let start = only.map_or(Cursor::start(), |slots| Cursor::after_slots(0, &slots));
         let mut cursor = cursor.clone().max(start.clone());
         if cursor.is_end() {
             let info = ChunkInfo { next: Cursor::end(), at: self.log().end(), entries: 0 };
             return Ok(PendingChunk::new(self, info, RecordWriter::default(), Vec::new()));
         }
         // Read most of the records before locking the lane, so that few remain to be read under the lock.
-        self.adjust(only, &mut cursor, &mut sent, self.log().end().seq)?;
+        self.adjust(scope, &mut cursor, &mut sent, self.log().end().seq)?;
         if cursor.is_past_all_keys() || cursor.resend.is_due() {
-            return self.begin_resent_chunk(only, cursor, sent, bytes_max);
+            return self.begin_resent_chunk(scope, cursor, sent, bytes_max);
         }
         let lane = self.lanes.try_lock(lane_of(cursor.slot)).ok_or(ScanError::Busy)?;
         // While the lane is locked, its data reflects all of its records up to the log's end.
         let at = self.log().end();
-        self.adjust(only, &mut cursor, &mut sent, at.seq)?;
+        self.adjust(scope, &mut cursor, &mut sent, at.seq)?;
         let mut chunk = Chunk::new(self, bytes_max);
         // Dictionaries, scripts and libraries belong to no slot, and are sent first. They change before their record is
         // appended, so each change is in this chunk or in a later record.
@@ -252,7 +255,7 @@ impl Engine {
     /// Begins a chunk of the keys that must be sent again, as far as their lanes are free.
     fn begin_resent_chunk(
         &self,
-        only: Option<&SlotRange>,
+        scope: ScanScope,
         mut cursor: Cursor,
         mut sent: Seq,
         bytes_max: usize,
@@ -264,8 +267,15 @@ impl Engine {
             return Err(ScanError::Busy);
         }
         let at = self.log().end();
-        self.adjust(only, &mut cursor, &mut sent, at.seq)?;
+        self.adjust(scope, &mut cursor, &mut sent, at.seq)?;
+        let is_last_round = cursor.is_past_all_keys();
         let resend = &mut cursor.resend;
+        if is_last_round {
+            resend.check_progress();
+        }
+        if scope.is_stored() && resend.is_outrun() {
+            return Err(ScanError::Outrun);
+        }
         let mut chunk = Chunk::new(self, resend.chunk_bytes(bytes_max).min(self.buffer_bytes_max()));
         resend.keys.retain(|&(slot, hash), resent| {
             let Some(lane) = lanes.get(&lane_of(slot)).filter(|_| !chunk.is_full()) else { return true };
@@ -274,7 +284,7 @@ impl Engine {
             rest.map(|in_value| resent.in_value = in_value).is_some()
         });
         drop(lanes);
-        resend.had_turn = true;
+        (resend.had_turn, resend.left_waiting) = (true, resend.keys.len());
         if resend.keys.is_empty() {
             *resend = Resend { name_at_cursor: resend.name_at_cursor.take(), ..Resend::default() };
         }
@@ -302,15 +312,9 @@ impl Engine {
     }
 
     /// Adjusts the cursor as filtering the records after `sent` would.
-    fn adjust(
-        &self,
-        only: Option<&SlotRange>,
-        cursor: &mut Cursor,
-        sent: &mut Seq,
-        through: Seq,
-    ) -> Result<(), ScanError> {
+    fn adjust(&self, scope: ScanScope, cursor: &mut Cursor, sent: &mut Seq, through: Seq) -> Result<(), ScanError> {
         while let Some(batch) = self.log().read_through(*sent, through, ADJUST_BYTES_MAX)? {
-            Filter { seed: self.seed, only, cursor }.adjust(&batch)?;
+            Filter { seed: self.seed, scope, cursor }.adjust(&batch)?;
             *sent = batch.last;
         }
         Ok(())
@@ -320,12 +324,12 @@ impl Engine {
     /// numbers are unchanged: a record without remaining changes stays as an empty record. The records adjust the
     /// cursor, so each batch must be filtered exactly once, in order.
     pub fn filter(&self, batch: &Batch, cursor: &mut Cursor) -> Result<Batch, BadRecord> {
-        Filter { seed: self.seed, only: None, cursor }.batch(batch)
+        Filter { seed: self.seed, scope: ScanScope::FullSync, cursor }.batch(batch)
     }
 
     /// Like [`filter`](Self::filter), and also drops all changes outside `slots`.
     pub fn filter_slots(&self, slots: &SlotRange, batch: &Batch, cursor: &mut Cursor) -> Result<Batch, BadRecord> {
-        Filter { seed: self.seed, only: Some(slots), cursor }.batch(batch)
+        Filter { seed: self.seed, scope: ScanScope::Slots { slots: *slots, slots_done: 0 }, cursor }.batch(batch)
     }
 }
 

@@ -154,7 +154,7 @@ proptest! {
         let mut builders: Vec<_> =
             thirds.iter().map(|slots| PieceBuilder::new(vec![*slots], BTreeMap::new())).collect();
         copy.log().reset(source.log().end());
-        scan_during(&source, ScanScope::Snapshot, &meanwhile, |_, step| {
+        scan_during(&source, ScanScope::Backup, &meanwhile, |_, step| {
             builders.iter_mut().for_each(|builder| match &step {
                 ScanStep::Records(batch) => builder.add_records(batch).unwrap(),
                 ScanStep::Chunk(chunk) => builder.add_chunk(chunk).unwrap(),

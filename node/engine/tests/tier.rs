@@ -228,8 +228,12 @@ fn a_value_that_cannot_be_read_is_an_error_that_changes_nothing() {
         assert!(client.was_woken());
         assert!(client.attempt(&engine, lines).unwrap().contains("IOERR"), "{lines:?}");
     }
-    let pending =
-        engine.begin_chunk(None, &Cursor { slot: ringmaster_ring::Slot::of_key(b"t"), ..Cursor::start() }, Seq(1), 100);
+    let pending = engine.begin_chunk(
+        ringmaster_engine::ScanScope::FullSync,
+        &Cursor { slot: ringmaster_ring::Slot::of_key(b"t"), ..Cursor::start() },
+        Seq(1),
+        100,
+    );
     let (pending, mut chunk) = (pending.unwrap(), Vec::new());
     assert!(pending.poll(&Context::from_waker(Waker::noop())).is_pending());
     disk.fail_reads();

@@ -38,6 +38,12 @@ impl SnapshotScan {
         Self(Scan::new(ScanScope::Snapshot, engine.log().end(), RECORDS_BYTES_MAX))
     }
 
+    /// Like [`Self::begin`], for a snapshot that can be restored into any number of shards.
+    #[must_use]
+    pub fn begin_backup(engine: &Engine) -> Self {
+        Self(Scan::new(ScanScope::Backup, engine.log().end(), RECORDS_BYTES_MAX))
+    }
+
     /// Writes the changes to already scanned keys, and then a chunk of about `bytes_max` bytes. Holds one lane while it
     /// reads the chunk, and none while it writes.
     ///

@@ -69,7 +69,7 @@ impl Snapshot {
     pub fn write(&self, to: impl Write) -> Result<(), SnapshotFailure> {
         let engine = self.driver.engine();
         let mut writer = SnapshotWriter::new(to, &self.origin)?;
-        let (mut scan, mut slept_at) = (SnapshotScan::begin(engine), Instant::now());
+        let (mut scan, mut slept_at) = (SnapshotScan::begin_backup(engine), Instant::now());
         let position = loop {
             let step = scan.step(engine, CHUNK_BYTES, &mut writer);
             self.check()?;
@@ -77,7 +77,9 @@ impl Snapshot {
                 Ok(SnapshotStep::Done(position)) => break position,
                 Ok(SnapshotStep::Continue) if slept_at.elapsed() < SLICE => continue,
                 Ok(SnapshotStep::Continue | SnapshotStep::Busy) => thread::sleep(SLICE),
-                Err(SnapshotError::Scan(ScanError::Trimmed(_))) => return Err(SnapshotFailure::Outrun),
+                Err(SnapshotError::Scan(ScanError::Trimmed(_) | ScanError::Outrun)) => {
+                    return Err(SnapshotFailure::Outrun);
+                }
                 Err(SnapshotError::Scan(error)) => return Err(SnapshotFailure::Scan(error)),
                 Err(SnapshotError::Io(error)) => return Err(error.into()),
             }

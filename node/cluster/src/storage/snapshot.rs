@@ -103,7 +103,7 @@ impl SnapshotThread {
                 Ok(SnapshotStep::Continue) => {}
                 Ok(SnapshotStep::Busy) => thread::sleep(BUSY_LANE_DELAY),
                 Err(SnapshotError::Io(error)) => return Err(new.failed(error).into()),
-                Err(SnapshotError::Scan(ScanError::Trimmed(_))) => return Err(Failure::FellBehind),
+                Err(SnapshotError::Scan(ScanError::Trimmed(_) | ScanError::Outrun)) => return Err(Failure::FellBehind),
                 Err(SnapshotError::Scan(error)) => return Err(new.failed(io::Error::other(error)).into()),
             }
             let bytes = new.writer.bytes();

@@ -72,7 +72,7 @@ impl Export<'_> {
                 }
                 Ok(ScanStep::Busy) | Err(ScanError::Busy) => self.host.wait()?,
                 Ok(ScanStep::Done) => break,
-                Err(ScanError::Trimmed(_)) => return Ok(None),
+                Err(ScanError::Trimmed(_) | ScanError::Outrun) => return Ok(None),
                 Err(ScanError::BadRecord(_) | ScanError::Unreadable(_)) => return Err(ExportError::Unreadable),
             }
         }

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 
 use ringmaster_ring::{Database, SlotRange};
 
-use super::Cursor;
+use super::{Cursor, ScanScope};
 use crate::dictionary::DictionaryChange;
 use crate::keyspace::{Key, ScanPosition, Seed};
 use crate::log::{Batch, LONG_RECORD_BYTES};
@@ -14,8 +14,7 @@ use crate::slots::overlap;
 /// The filter of one scan.
 pub(super) struct Filter<'s> {
     pub(super) seed: Seed,
-    /// The slots of a migration.
-    pub(super) only: Option<&'s SlotRange>,
+    pub(super) scope: ScanScope,
     pub(super) cursor: &'s mut Cursor,
 }
 
@@ -66,7 +65,7 @@ impl Filter<'_> {
 
     /// Calls `pass` with the effects that the receiver applies instead of this one.
     fn effect(&mut self, effect: Effect<'_>, pass: &mut impl FnMut(Effect<'_>)) -> Result<(), BadRecord> {
-        match (effect, self.only) {
+        match (effect, self.scope.slots()) {
             (Effect::Keyed { db, key, change }, only) => {
                 let slot = db.slot_of(key);
                 if only.is_none_or(|slots| slots.contains(slot)) {
@@ -84,7 +83,7 @@ impl Filter<'_> {
             (Effect::Swap(_), Some(_)) => return Err(BadRecord::Diverged),
             // Other effects pass regardless of the cursor: the receiver must drop whatever they remove, if it has any
             // of it.
-            (other, Some(slots)) => restrict_to_slots(slots, other).into_iter().for_each(pass),
+            (other, Some(slots)) => restrict_to_slots(&slots, other).into_iter().for_each(pass),
             (other, None) => pass(other),
         }
         Ok(())
@@ -108,8 +107,8 @@ impl Filter<'_> {
             return pass(Effect::Transfer(transfer));
         }
         let [from, to] = [transfer.from, transfer.to].map(|(db, name)| Key::new(self.seed, db, name));
-        // A backup may be restored into several shards, so the source counts only if it is in the same slot.
-        let has_source = from.slot == to.slot && self.compare(&from).is_lt() && !self.cursor.resend.contains(&from);
+        let keeps_both = from.slot == to.slot || self.scope != ScanScope::Backup;
+        let has_source = keeps_both && self.compare(&from).is_lt() && !self.cursor.resend.contains(&from);
         let is_behind = self.skip_if_begun(&to);
         if has_source && is_behind {
             self.cursor.resend.remove(&to);

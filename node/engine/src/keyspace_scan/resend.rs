@@ -13,6 +13,8 @@ use crate::record::Change;
 
 /// Up to this many keys wait for the end of the scan, so that a key that is renamed all the time is sent only once.
 const WAITING_KEYS_MAX: usize = 256;
+/// By then, chunks have been as large as memory allows for many rounds.
+const RESTARTS_MAX: u32 = 64;
 
 /// The part of a [`Cursor`](super::Cursor) that concerns keys to be sent again. It is not sent to other members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -24,8 +26,10 @@ pub struct Resend {
     pub(super) is_open: bool,
     /// Whether the last chunk was one of these keys.
     pub(super) had_turn: bool,
-    /// How often a partly sent value was replaced, since the last time that no key was waiting.
+    /// How often a partly sent value was replaced or the waiting keys became more, since no key was last waiting.
     pub(super) restarts: u32,
+    /// How many keys the last chunk of them left waiting.
+    pub(super) left_waiting: usize,
     /// The name of the key at which the last chunk stopped. The cursor can separate only this name's keys in
     /// different databases.
     pub(super) name_at_cursor: Option<Arc<[u8]>>,
@@ -81,8 +85,17 @@ impl Resend {
         self.keys.len() > WAITING_KEYS_MAX && !self.had_turn
     }
 
-    /// The size of a chunk of these keys. It doubles with each restart, so that the scan outruns a client that keeps
-    /// renaming a large value.
+    /// Call this before each chunk, once only these keys are left. More keys than after the last one count as a restart.
+    pub(super) fn check_progress(&mut self) {
+        self.restarts += u32::from(self.had_turn && self.keys.len() > self.left_waiting);
+    }
+
+    pub(super) fn is_outrun(&self) -> bool {
+        self.restarts > RESTARTS_MAX
+    }
+
+    /// The size of a chunk of these keys. It doubles with each restart, so that the scan outruns clients that keep
+    /// renaming.
     pub(super) fn chunk_bytes(&self, usual_bytes: usize) -> usize {
         usual_bytes.max(1).saturating_mul(2_usize.saturating_pow(self.restarts))
     }

@@ -31,8 +31,24 @@ pub enum ScanScope {
     FullSync,
     /// All data of any copy. At a replica, a step waits for the batch that is being applied.
     Snapshot,
+    /// Like `Snapshot`, for a receiver that may keep only some of the slots. So no record names keys of two slots.
+    Backup,
     /// These slots of a primary. The receiver already has the first `slots_done` of them.
     Slots { slots: SlotRange, slots_done: u16 },
+}
+
+impl ScanScope {
+    pub(super) fn slots(self) -> Option<SlotRange> {
+        match self {
+            Self::FullSync | Self::Snapshot | Self::Backup => None,
+            Self::Slots { slots, .. } => Some(slots),
+        }
+    }
+
+    /// Whether the scan writes a file, at a primary or at a replica.
+    pub(super) fn is_stored(self) -> bool {
+        matches!(self, Self::Snapshot | Self::Backup)
+    }
 }
 
 #[derive(Debug)]
@@ -51,7 +67,7 @@ impl Scan {
     #[must_use]
     pub fn new(scope: ScanScope, position: Position, records_bytes_max: usize) -> Self {
         let cursor = match scope {
-            ScanScope::FullSync | ScanScope::Snapshot => Cursor::start(),
+            ScanScope::FullSync | ScanScope::Snapshot | ScanScope::Backup => Cursor::start(),
             ScanScope::Slots { slots, slots_done } => Cursor::after_slots(slots_done, &slots),
         };
         Self { scope, cursor, position, records_bytes_max, reading: None, waiting: None }
@@ -59,7 +75,7 @@ impl Scan {
 
     /// Starts a snapshot's scan at `cursor`, skipping all data before it.
     pub(crate) fn snapshot_from(cursor: Cursor, position: Position, records_bytes_max: usize) -> Self {
-        Self { cursor, ..Self::new(ScanScope::Snapshot, position, records_bytes_max) }
+        Self { cursor, ..Self::new(ScanScope::Backup, position, records_bytes_max) }
     }
 
     #[must_use]
@@ -107,14 +123,13 @@ impl Scan {
             return Ok(None);
         };
         self.position = batch.end();
-        let only = self.slots();
-        Ok(Some(Filter { seed: engine.seed, only: only.as_ref(), cursor: &mut self.cursor }.batch(&batch)?))
+        Ok(Some(Filter { seed: engine.seed, scope: self.scope, cursor: &mut self.cursor }.batch(&batch)?))
     }
 
     fn begin_chunk(&mut self, engine: &Engine, bytes_max: usize) -> Result<(), ScanError> {
         if self.is_between_chunks() {
-            let read = || engine.begin_chunk(self.slots().as_ref(), &self.cursor, self.position.seq, bytes_max);
-            let begun = if self.scope == ScanScope::Snapshot { engine.between_batches(read) } else { read() };
+            let read = || engine.begin_chunk(self.scope, &self.cursor, self.position.seq, bytes_max);
+            let begun = if self.scope.is_stored() { engine.between_batches(read) } else { read() };
             self.reading = match begun {
                 Err(ScanError::Busy) => None,
                 begun => Some(begun?),
@@ -134,12 +149,5 @@ impl Scan {
         }
         self.cursor = info.next;
         Ok(ScanStep::Chunk(chunk))
-    }
-
-    fn slots(&self) -> Option<SlotRange> {
-        match self.scope {
-            ScanScope::FullSync | ScanScope::Snapshot => None,
-            ScanScope::Slots { slots, .. } => Some(slots),
-        }
     }
 }
