@@ -143,7 +143,7 @@ pub enum Feature {
     /// Members hide more of their forwarding from clients: the mark `TOOLARGE`, `CLIENT FORWARDED LOSTWATCH`, and the
     /// request `AwaitRing`.
     HiddenForwarding,
-    /// A replica that is busy with a slow record says so, in the frame `Busy`.
+    /// A replica that is busy with a slow record says so, in the request `Busy`.
     BusyReplicas,
 }
 

@@ -5,6 +5,7 @@
 //! the leader.
 
 mod broadcast;
+mod busy;
 mod client_changes;
 mod driver;
 mod flushes;
@@ -348,7 +349,7 @@ impl<E: Env> Control<E> {
     }
 
     async fn tick(self: Arc<Self>) {
-        let (engine, mut data_before) = (self.driver.engine(), None);
+        let (engine, mut data_before, mut last_check) = (self.driver.engine(), None, busy::LastCheck::default());
         loop {
             self.driver.next_tick(TICK, !self.has_vote()).await;
             let data = (engine.log().end(), engine.used_bytes());
@@ -359,6 +360,7 @@ impl<E: Env> Control<E> {
             // would count as lagging for writes that they were never sent.
             self.driver.announce_batch();
             self.driver.report_log_end();
+            self.report_if_busy(&mut last_check, data.0);
             self.driver.handle(Input::Tick);
             self.driver.pace_writers(TICK);
             self.consensus.update_ticking();

@@ -15,6 +15,7 @@ mod moves;
 mod pace;
 mod receive;
 mod sender;
+mod work;
 
 pub use check::CheckCounters;
 pub(crate) use disk::{DiskLink, DiskProgress, primary_history};
@@ -25,3 +26,4 @@ pub use moves::{import_slots, serve_slots};
 pub(crate) use pace::{Stage, StreamPosition, Writers};
 pub use sender::serve_stream;
 pub(crate) use sender::{Order, ReplicaStream};
+pub(crate) use work::WorkHistory;

@@ -35,6 +35,7 @@ mod memory_limits;
 mod observe;
 mod prefetch;
 mod quota;
+mod read_cost;
 mod refills;
 mod replica;
 mod restore;
@@ -49,6 +50,7 @@ mod transaction;
 mod transfer;
 mod txn;
 mod victims;
+mod work;
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
@@ -98,6 +100,7 @@ pub use sizes::{KeySize, SlotSize};
 pub use tier::{DiskTier, MemoryUse, OffloadBatch, TierConfig, TierCounts};
 pub use transaction::{QueuedScript, QueuedScriptFn, SessionFn, SuspendFn, TransactionHooks, TxnCommand, Watch};
 pub(crate) use txn::Txn;
+pub use work::Work;
 
 /// A long transaction gets a chance to be suspended each time it has run this many commands.
 const COMMANDS_PER_SUSPEND_CHECK: usize = 64;
@@ -219,8 +222,7 @@ pub struct Engine {
     /// Counts the random numbers generated so far. Each number is the hash of this counter.
     random_counter: AtomicU64,
     pub notifier: ChangeNotifier,
-    /// Incremented repeatedly while a long record is applied, to show progress.
-    steps_applied: AtomicU64,
+    pub work: Work,
     /// Held while a batch is applied, and taken before any lane: see [`Engine::between_batches`].
     apply_lock: Mutex<()>,
     /// The ring's feature level, which determines the records that replicas can read.
@@ -274,7 +276,7 @@ impl Engine {
             sources: follow::Sources::default(),
             random_counter: AtomicU64::new(0),
             notifier: ChangeNotifier::default(),
-            steps_applied: AtomicU64::new(0),
+            work: Work::default(),
             apply_lock: Mutex::default(),
             feature_level: AtomicU32::new(FeatureLevel::FIRST.0),
             has_ring: AtomicBool::new(false),

@@ -50,7 +50,7 @@ pub use engine::{
 };
 pub use engine::{
     BucketStates, ChangeNotifier, DiskTier, ExpiryCycle, HitCurves, Imports, LaneLocks, MemoryLimits, MemoryUse,
-    Refills, RemovalCounts, ScriptCaches,
+    Refills, RemovalCounts, ScriptCaches, Work,
 };
 pub use engine::{CheckCursor, Comparison, Probe};
 pub use engine::{ColdStore, Fetch, Fetches, OffloadBatch, ReadAhead, TierConfig, TierCounts, UnreadableValue};

@@ -268,6 +268,7 @@ impl MemberCore {
             Input::AckWithDisk { stream, from, epoch, seq, disk } => {
                 self.on_ack(stream, from, epoch, (seq, Some(disk)), now, out);
             }
+            Input::Applying { stream } => drop(self.follow.on_message(stream, now)),
             Input::Busy { stream, from } => {
                 if let Some(progress) = &mut self.progress {
                     progress.on_busy(from, stream, now);

@@ -33,7 +33,7 @@ use tokio::sync::{Notify, mpsc, watch};
 
 use super::moves::Moves;
 use super::view::KnownRing;
-use crate::replication::{CheckCounters, DiskLink, Order, ReplicaFrame, ReplicaStream, Writers};
+use crate::replication::{CheckCounters, DiskLink, Order, ReplicaFrame, ReplicaStream, WorkHistory, Writers};
 
 /// While waiting for running commands to finish, the delay before retrying a lane that a suspended script holds.
 const BARRIER_RETRY_DELAY: Duration = Duration::from_millis(1);
@@ -91,6 +91,7 @@ pub struct Driver<E: Env> {
     /// Whether the log has a reader other than the storage thread, or may soon have one.
     has_readers: AtomicBool,
     writers: Mutex<Writers>,
+    work: Mutex<WorkHistory>,
     memory: memory::OwnMemory,
     moves: Moves,
     activity: ticks::Activity,
@@ -232,6 +233,7 @@ impl<E: Env> Driver<E> {
             log_readers: AtomicUsize::new(0),
             has_readers: AtomicBool::new(true),
             writers: Mutex::default(),
+            work: Mutex::default(),
             memory: memory::OwnMemory::default(),
             moves: Moves::default(),
             activity: ticks::Activity::default(),

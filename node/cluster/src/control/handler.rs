@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use ringmaster_replica::Input;
 use ringmaster_ring::{Generation, Holder, MemberId, RingEpoch};
 use ringmaster_runtime::env::Env;
 
@@ -30,6 +31,10 @@ impl<E: Env> Handler<Request, Response> for Control<E> {
             Request::FindLeader => Response::NotLeader,
             Request::AwaitRing { generation, epoch } => {
                 self.await_ring((generation, epoch)).await;
+                Response::Done
+            }
+            Request::Busy { stream } => {
+                self.driver.handle(Input::Busy { stream, from: Holder { member: from.member, boot: from.boot } });
                 Response::Done
             }
             Request::Suspect(suspicion) => self.handle_suspicion(suspicion),

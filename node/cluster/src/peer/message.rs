@@ -46,6 +46,8 @@ pub enum Request {
     FindLeader,
     /// Answered with `Done` once the receiver has this ring or a newer one. Requires the feature `HiddenForwarding`.
     AwaitRing { generation: Generation, epoch: RingEpoch },
+    /// A replica tells its primary that it is still applying a batch. Requires the feature `BusyReplicas`.
+    Busy { stream: ringmaster_replica::StreamId },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -273,14 +273,14 @@ impl<E: Env> Session<E> {
             // The record's data was allocated in this thread's heap, so this thread must defragment it.
             defrag::finish();
         });
-        let mut steps = self.driver.engine().steps_applied();
+        let mut steps = 0;
         loop {
             tokio::select! {
                 biased;
                 applied = &mut receiver => return Ok(applied.map_err(|_| StreamError::Unexpected)??),
                 () = self.driver.env().sleep(PROGRESS_INTERVAL) => {
                     // A replica that makes no progress reports nothing.
-                    if std::mem::replace(&mut steps, self.driver.engine().steps_applied()) != steps {
+                    if self.driver.engine().work.advances(&mut steps) {
                         self.keep_alive(epoch);
                     }
                 }

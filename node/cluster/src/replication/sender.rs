@@ -199,13 +199,15 @@ pub(crate) struct ReplicaStream {
     pub(crate) orders: mpsc::UnboundedSender<Order>,
     pub(crate) progress: Arc<Progress>,
     pub(crate) pace: Pace,
+    /// Like `pace`, for the work that the records name.
+    pub(crate) work_pace: Pace,
 }
 
 impl ReplicaStream {
     /// Returns the handle, and the receiver from which the stream's task reads its orders.
     pub(crate) fn open() -> (Self, mpsc::UnboundedReceiver<Order>) {
         let (orders, received) = mpsc::unbounded_channel();
-        (Self { orders, progress: Arc::default(), pace: Pace::default() }, received)
+        (Self { orders, progress: Arc::default(), pace: Pace::default(), work_pace: Pace::default() }, received)
     }
 }
 

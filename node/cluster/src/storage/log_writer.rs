@@ -31,6 +31,8 @@ const BLOCK_BYTES: usize = 256 << 10;
 /// A snapshot replaces the log once it exceeds both the data size and this. This much of the old log is then kept for
 /// replicas that restart. Both limits are lower on small volumes.
 const LOG_BYTES: u64 = 1 << 30;
+/// So does a snapshot once the work that the log's records name exceeds both the data size and this.
+const WORK_BYTES: u64 = 64 << 20;
 /// This much of a volume stays free, for the manifest and the Raft log.
 const RESERVE_BYTES: u64 = 32 << 20;
 /// The delay before retrying the log after an error. The delay between snapshots starts here too, and doubles while
@@ -98,6 +100,8 @@ pub(super) struct LogWriter {
     snapshot: Snapshot,
     snapshots: RetryState,
     snapshot_pause: Duration,
+    /// The engine's work when the last snapshot began.
+    snapshot_work_bytes: u64,
     /// Forces a snapshot, regardless of the log's size.
     wants_snapshot: bool,
     /// The in-memory log dropped records that the disk lacks, and no snapshot has closed that gap yet.
@@ -126,6 +130,7 @@ impl LogWriter {
             snapshot: Snapshot::None,
             snapshots: RetryState::default(),
             snapshot_pause: RETRY_DELAY,
+            snapshot_work_bytes: 0,
             wants_snapshot: false,
             is_behind: false,
             reported: None,
@@ -320,9 +325,11 @@ impl LogWriter {
         let is_needed = store.needs_snapshot() || self.log.problem.is_some();
         let (capacity_bytes, data_bytes) = (self.report.log_capacity_bytes(), self.host.engine().data_bytes());
         let long_bytes = data_bytes.max(LOG_BYTES).min(capacity_bytes / 4).max(1 << 20);
+        let work_bytes = self.host.engine().work.bytes();
+        let has_much_work = work_bytes - self.snapshot_work_bytes > data_bytes.max(WORK_BYTES);
         if let Snapshot::Writing(job) = &self.snapshot {
             // A throttled snapshot could be so much slower than the writes that the log fills the volume first.
-            if is_needed || store.replay_bytes() > long_bytes + long_bytes / 4 {
+            if is_needed || has_much_work || store.replay_bytes() > long_bytes + long_bytes / 4 {
                 job.hurry();
             }
             let Some(outcome) = job.outcome() else { return Ok(()) };
@@ -350,7 +357,7 @@ impl LogWriter {
             }
             return Ok(());
         }
-        let is_long = store.replay_bytes() > long_bytes;
+        let is_long = has_much_work || store.replay_bytes() > long_bytes;
         self.wants_snapshot |= self.report.is_snapshot_requested();
         let is_due = store.needs_snapshot() || (!is_closing && (is_long || self.wants_snapshot));
         if is_due && self.host.now() >= self.snapshots.retry_at {
@@ -364,6 +371,7 @@ impl LogWriter {
             let begun = SnapshotJob::begin(host, files, store.begin_snapshot()?, lineage);
             let failed = |error| StoreError::Io { file: "the snapshot's thread".to_owned(), error };
             (self.snapshot, self.wants_snapshot) = (Snapshot::Writing(begun.map_err(failed)?), false);
+            self.snapshot_work_bytes = work_bytes;
             self.report.update(|facts| (facts.is_snapshotting, facts.is_snapshot_requested) = (true, false));
             if self.log.problem.is_some() {
                 self.delay_snapshots();

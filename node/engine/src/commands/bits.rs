@@ -45,12 +45,12 @@ pub(crate) fn setbit(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let invalid = CommandError::Other("ERR bit is not an integer or out of range");
     let bit = parse_int(bit).and_then(|bit| u8::try_from(bit).ok()).filter(|bit| *bit <= 1).ok_or(invalid)?;
     let key = txn.key(key);
-    let (old, byte, has_byte) = with_string(txn, &key, |bytes| {
-        let byte = bytes.get(offset / 8).copied();
-        (bit_at(bytes, offset), byte.unwrap_or(0), byte.is_some())
+    let (old, byte, len) = with_string(txn, &key, |bytes| {
+        (bit_at(bytes, offset), bytes.get(offset / 8).copied().unwrap_or(0), bytes.len())
     })?;
-    if old != bit || !has_byte {
+    if old != bit || offset / 8 >= len {
         txn.check_length(Some(offset / 8 + 1))?;
+        txn.reserve_gap((offset / 8).saturating_sub(len))?;
         let mask = 0x80 >> (offset % 8);
         let byte = if bit == 1 { byte | mask } else { byte & !mask };
         txn.apply(&key, &Change::Splice { offset: (offset / 8) as u64, bytes: &[byte] });
@@ -466,8 +466,10 @@ fn run_fields(txn: &mut Txn<'_>, key: &[u8], steps: &[FieldStep], reply: &mut Re
     if len > STRING_BYTES_MAX {
         return Err(CommandError::Other("ERR bit offset is not an integer or out of range"));
     }
-    if len > 0 && with_string(txn, &key, <[u8]>::len)? < len {
+    let gap = if len > 0 { len.saturating_sub(with_string(txn, &key, <[u8]>::len)?) } else { 0 };
+    if gap > 0 {
         txn.check_length(Some(len))?;
+        txn.reserve_gap(gap)?;
         txn.apply(&key, &Change::Splice { offset: len as u64 - 1, bytes: &[0] });
     }
     reply.array(steps.len());

@@ -144,6 +144,8 @@ fn add_all(
     // With short items, the replication record is many times longer than the request, so reserve its space first.
     let (grown, _) = filter.grown_to(filter.capacity() + items.len() as u64, bytes_max);
     txn.reserve_record(items.len().saturating_mul((grown.hashes_max() + 2) * RECORDED_BIT_BYTES))?;
+    let (largest, _) = filter.grown_to(filter.items() + items.len() as u64, bytes_max);
+    txn.reserve_gap(largest.bytes() - if is_absent { 0 } else { filter.bytes() })?;
     if is_absent {
         filter.write_new(&mut |at, bytes| splice(txn, key, at, bytes));
     }

@@ -284,6 +284,7 @@ pub(crate) fn setrange(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) 
         return Ok(());
     }
     let end = txn.check_length(offset.checked_add(value.len()))?;
+    txn.reserve_gap(offset.saturating_sub(len))?;
     txn.apply(&key, &Change::Splice { offset: offset as u64, bytes: value });
     reply.count(len.max(end));
     Ok(())

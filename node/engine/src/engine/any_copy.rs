@@ -40,7 +40,7 @@ impl CommandSpec {
 
 impl Engine {
     /// Like [`Self::execute_at`], for a read that [suits any copy](CommandSpec::suits_any_copy). Returns
-    /// [`ExecOutcome::NotPermitted`] if another copy might answer differently.
+    /// [`ExecOutcome::NotPermitted`] if another copy might answer differently, or if the read may take long.
     pub fn read_at_any_copy(
         &self,
         slot: Option<Slot>,
@@ -54,6 +54,7 @@ impl Engine {
             // All memcached reads but the plain `get` may show a CAS value or hand out a refill token.
             let shows_marks = spec.name == "mc.get" && args.get(2).is_some_and(|line| *line != b"get");
             spec.keys_of(args).is_ok_and(|mut keys| keys.all(|key| txn.is_same_at_all_copies(key, shows_marks)))
+                && !txn.is_slow_read(spec, args)
         })
     }
 }

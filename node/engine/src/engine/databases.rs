@@ -37,6 +37,7 @@ impl Txn<'_> {
     pub(crate) fn swap(&mut self, a: Database, b: Database) -> Result<(), CommandError> {
         if self.engine.has_feature(Feature::KeyOperations) {
             let now = self.now;
+            self.engine.work.add_swap(self.held());
             self.all_held_mut().for_each(|lane| lane.begin_swap([a, b], now));
             self.catch_up_unless_done();
             self.log_effect(&Effect::Swap([a, b]));

@@ -168,6 +168,15 @@ impl LaneLocks {
             garbage: std::mem::take(&mut *self.totals.garbage.lock().unwrap_or_else(PoisonError::into_inner)),
         }
     }
+
+    /// Frees about `count` elements of what [`Self::take_garbage`] would return.
+    pub(super) fn drop_some_garbage(&self, count: usize) {
+        let GarbageBatch { mut garbage } = self.take_garbage();
+        garbage.drop_some(count);
+        if !garbage.is_empty() {
+            self.totals.garbage.lock().unwrap_or_else(PoisonError::into_inner).append(garbage);
+        }
+    }
 }
 
 /// A locked lane, which has caught up with deferred work. Dropping the guard updates the engine's memory usage and key

@@ -36,6 +36,10 @@ impl Txn<'_> {
         if record_bytes > self.record_bytes_max {
             self.engine.admit_record(record_bytes, self.can_defer)?;
             first.record.reserve(bytes);
+            if !self.can_defer {
+                let engine = self.engine;
+                engine.make_way(self.all_held_mut(), bytes);
+            }
             // Reserve extra, because scripts grow their record in many small steps.
             self.record_bytes_max = record_bytes.saturating_add(LONG_RECORD_BYTES);
         }
@@ -72,14 +76,6 @@ impl Txn<'_> {
         let bytes = self.peek(from).filter(may_be_long).map_or(0, |entry| description_bytes(entry, to));
         self.check_copies(bytes)?;
         self.reserve_record(bytes)
-    }
-
-    /// Checks that there is memory for the copy of a value that the record does not contain.
-    pub(super) fn check_room_for_copy(&self, bytes: usize) -> Result<(), CommandError> {
-        let engine = self.engine;
-        let lacks_memory =
-            bytes > LONG_RECORD_BYTES && engine.lacks_memory(bytes as u64, engine.log.bytes_over_budget());
-        if lacks_memory { Err(CommandError::OutOfMemory) } else { Ok(()) }
     }
 }
 
@@ -119,7 +115,7 @@ impl Engine {
             .min(RECORD_BYTES_MAX / 2)
     }
 
-    fn lacks_memory(&self, bytes: u64, over_budget: usize) -> bool {
+    pub(super) fn lacks_memory(&self, bytes: u64, over_budget: usize) -> bool {
         bytes > self.available_bytes(over_budget)
     }
 

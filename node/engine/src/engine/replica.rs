@@ -1,16 +1,17 @@
 //! The replica's side of replication: applies the records and full sync chunks that the primary sends.
 
 use std::sync::PoisonError;
-use std::sync::atomic::Ordering;
 
 use ringmaster_ring::{Position, Seq, SlotRange};
 
 use super::lanes::Lanes;
+use super::work::Growth;
 use super::{Cause, Engine, KeyChange, KeyLocation, LaneGuard, PREFETCH_MAX, SourcePosition, UnreadableValue};
-use crate::keyspace::{Key, KeyEvent, LANE_COUNT, lane_of};
+use crate::keyspace::{Entry, Key, KeyEvent, LANE_COUNT, lane_of};
 use crate::log::{Batch, LONG_RECORD_BYTES};
 use crate::record::{self, BadRecord, CacheChange, Change, Effect, Transfer};
 use crate::slots::{self, LaneSlots};
+use crate::time::UnixMs;
 
 /// Applying this many effects of a record takes at most a few milliseconds, unless one of them is itself large.
 const EFFECTS_PER_STEP: usize = 4_096;
@@ -62,11 +63,6 @@ impl Engine {
         work()
     }
 
-    /// A counter that keeps increasing while [`apply`](Self::apply) makes progress on a long record.
-    pub fn steps_applied(&self) -> u64 {
-        self.steps_applied.load(Ordering::Relaxed)
-    }
-
     /// Applies a chunk that [`scan_chunk`](Self::scan_chunk) wrote.
     pub fn apply_chunk(&self, chunk: &[u8]) -> Result<(), BadRecord> {
         self.apply_content(chunk, Seq(0))
@@ -96,11 +92,16 @@ impl Engine {
                 one.as_mut_slice()
             }
             lanes => {
-                many = lanes.numbers().filter_map(|number| self.lanes.lock(number)).collect::<Vec<_>>();
+                // Locking a lane does the work that an earlier flush or swap has deferred.
+                let locked = lanes.numbers().filter_map(|number| self.lanes.lock(number));
+                many = locked.inspect(|_| self.work.step()).collect::<Vec<_>>();
                 &mut many
             }
         };
-        self.apply_effects(content, lanes, self.notifier.is_on())?;
+        self.work.set_computing(true);
+        let applied = self.apply_effects(content, lanes, self.notifier.is_on());
+        self.work.set_computing(false);
+        applied?;
         lanes.iter_mut().for_each(|lane| {
             lane.last_seq = lane.last_seq.max(seq);
             // A replica serves no blocked requests.
@@ -124,14 +125,14 @@ impl Engine {
             let same = previous.filter(|previous| std::ptr::eq(previous.bytes, key));
             *previous.insert(same.unwrap_or_else(|| Key::new(self.seed, db, key)))
         };
-        let (mut effects, mut has_deferred) = (record::effects(content), false);
+        let (mut effects, mut has_deferred, mut growth) = (record::effects(content), false, Growth::default());
         for number in 0_usize.. {
             let Some(effect) = effects.next() else { break };
             if std::mem::take(&mut has_deferred) {
                 lanes.iter_mut().for_each(|lane| _ = lane.catch_up());
             }
             if number % EFFECTS_PER_STEP == 0 {
-                self.steps_applied.fetch_add(1, Ordering::Relaxed);
+                self.work.step();
             }
             match effect? {
                 Effect::Flush { db } => {
@@ -144,6 +145,7 @@ impl Engine {
                     }
                 }
                 Effect::Swap(pair) => {
+                    self.work.add_swap(lanes.iter());
                     lanes.iter_mut().for_each(|lane| lane.begin_swap(pair, now));
                     has_deferred = true;
                     if notifies {
@@ -191,15 +193,18 @@ impl Engine {
                 }
                 Effect::Keyed { db, key, change } => {
                     let key = locate(db, key);
-                    let lane = lane_for_key(lanes, &key)?;
                     if self.tier.is_attached() && change.needs_value() {
-                        self.load_for_record(lane, &key, now).map_err(|UnreadableValue| BadRecord::Unreadable)?;
+                        self.load_while_applying(lane_for_key(lanes, &key)?, &key, now)?;
                     }
+                    if let Change::Splice { offset, .. } = change {
+                        self.make_way_for_gap(lanes, &key, offset, &mut growth)?;
+                    }
+                    let lane = lane_for_key(lanes, &key)?;
                     lane.apply(&key, &change, now)?;
                     while effects.continues_elements() && change.adds_element() {
                         let elements = effects.further_elements().take(EFFECTS_PER_STEP);
                         lane.add_elements(&key, now, elements, |change| *change)?;
-                        self.steps_applied.fetch_add(1, Ordering::Relaxed);
+                        self.work.step();
                     }
                     // Do not replay deletions in the hit ratio simulation: a deletion may be an eviction, which a
                     // larger cache would not have needed.
@@ -224,6 +229,35 @@ impl Engine {
                     }
                 }
             }
+        }
+        Ok(())
+    }
+
+    /// Loads a cold value. The wait does not count as progress, because the disk may have stopped.
+    pub(super) fn load_while_applying(
+        &self,
+        lane: &mut LaneGuard<'_>,
+        key: &Key<'_>,
+        now: UnixMs,
+    ) -> Result<(), BadRecord> {
+        self.work
+            .while_waiting(|| self.load_for_record(lane, key, now))
+            .map_err(|UnreadableValue| BadRecord::Unreadable)
+    }
+
+    /// Accounts for the zeros between the end of a string and a write at `offset`.
+    fn make_way_for_gap(
+        &self,
+        lanes: &mut [LaneGuard<'_>],
+        key: &Key<'_>,
+        offset: u64,
+        growth: &mut Growth,
+    ) -> Result<(), BadRecord> {
+        let held_bytes = lane_for_key(lanes, key)?.entry(key).map_or(0, Entry::bytes);
+        let gap_bytes = usize::try_from(offset).unwrap_or(usize::MAX).saturating_sub(held_bytes);
+        self.work.add_gap(gap_bytes);
+        if let Some(bytes) = growth.add(gap_bytes) {
+            self.make_way(lanes.iter_mut(), bytes);
         }
         Ok(())
     }

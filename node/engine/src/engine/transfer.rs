@@ -6,7 +6,8 @@
 use ringmaster_ring::Feature;
 
 use super::replica::lane_for_key;
-use super::{Cause, Engine, KeyChange, LaneGuard, Txn, UnreadableValue};
+use super::work::Growth;
+use super::{Cause, Engine, KeyChange, LaneGuard, Txn};
 use crate::commands::CommandError;
 use crate::keyspace::{Entry, Key, KeyEvent, Lane};
 use crate::record::{BadRecord, Change, Effect, Transfer};
@@ -47,11 +48,11 @@ impl Txn<'_> {
     pub(crate) fn copy(&mut self, from: &Key<'_>, to: &Key<'_>) -> Result<(), CommandError> {
         let bytes = self.peek(from).map_or(0, Entry::bytes);
         self.check_result(0, bytes)?;
-        // Only the record's length limits the memory of a script or a transaction that copies many times. Even a copy
-        // that it has replaced again is freed only afterwards, at the primary and at each replica.
+        // Older replicas free a replaced copy only after a short record. So the record's length has to limit the memory
+        // of a script or a transaction that copies many times.
         let logs_names = self.can_log_names(from, to) && !self.has_changed();
         if logs_names {
-            self.check_room_for_copy(bytes)?;
+            self.reserve_growth(bytes)?;
         } else {
             self.reserve_description(from, to)?;
         }
@@ -80,6 +81,9 @@ impl Txn<'_> {
         let now = self.clock;
         let Some(entry) = entry_for(self.lane_mut(from), [from, to], is_copy, now) else { return };
         if logs_names {
+            if is_copy {
+                self.engine.work.add_copy(&entry);
+            }
             self.log_effect(&Effect::Transfer(Transfer {
                 from: (from.db, from.bytes),
                 to: (to.db, to.bytes),
@@ -111,8 +115,14 @@ impl Engine {
         let (now, [from, to]) = (self.now(), [from, to].map(|(db, name)| Key::new(self.seed, db, name)));
         let source = lane_for_key(lanes, &from)?;
         // The disk tier finds a cold value's entry by the hash of its key, so a cold value cannot change its key.
-        self.load_for_record(source, &from, now).map_err(|UnreadableValue| BadRecord::Unreadable)?;
-        let entry = entry_for(source, [&from, &to], is_copy, now).ok_or(BadRecord::Diverged)?;
+        self.load_while_applying(source, &from, now)?;
+        if let Some(original) = source.entry(&from).filter(|_| is_copy) {
+            self.work.add_copy(original);
+            if let Some(bytes) = Growth::default().add(original.bytes()) {
+                self.make_way(lanes.iter_mut(), bytes);
+            }
+        }
+        let entry = entry_for(lane_for_key(lanes, &from)?, [&from, &to], is_copy, now).ok_or(BadRecord::Diverged)?;
         self.hit_curves.record_write(&to, || Some(&entry), now);
         let target = lane_for_key(lanes, &to)?;
         target.remove(&to);

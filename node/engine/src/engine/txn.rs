@@ -9,6 +9,7 @@ use ringmaster_ring::{Database, Seq, Slot};
 use super::lookups::LookupCounter;
 use super::observe::Unreported;
 use super::savepoint::Savepoint;
+use super::work::Growth;
 use super::{Cause, Ctx, Engine, Fetches, KeyChange, KeyLocation, LaneBusy, LaneGuard, WaitSpec};
 use crate::commands::CommandError;
 use crate::keyspace::{
@@ -62,6 +63,7 @@ pub(crate) struct Txn<'e> {
     pub(super) can_defer: bool,
     /// The record may grow to this many bytes without another admission check.
     pub(super) record_bytes_max: usize,
+    pub(super) growth: Growth,
 }
 
 /// The address and length of a key's name, and the key's location.
@@ -111,6 +113,7 @@ impl<'e> Txn<'e> {
             is_retry: false,
             can_defer: false,
             record_bytes_max: LONG_RECORD_BYTES,
+            growth: Growth::default(),
         }
     }
 

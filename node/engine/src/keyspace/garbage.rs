@@ -25,7 +25,7 @@ pub(crate) struct Garbage {
     lists: Vec<Vec<SlotTable>>,
     /// The entries that were taken out of the tables, by their region of memory. No region's list is empty.
     regions: BTreeMap<usize, Vec<Entry>>,
-    /// The memory that all of this used when it was removed.
+    /// The memory that all of this used when it was removed. It falls only when nothing is left.
     bytes: usize,
 }
 
@@ -101,6 +101,7 @@ impl Garbage {
                     region.remove();
                 }
             } else {
+                self.bytes = 0;
                 break;
             }
         }

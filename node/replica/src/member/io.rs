@@ -162,6 +162,8 @@ pub enum Input {
     /// A replica is working on a record that takes long to send or apply. It does not count as late for that record or
     /// the following ones.
     Busy { stream: StreamId, from: Holder },
+    /// This replica reads nothing from its stream while it applies a slow record, so the primary is not silent.
+    Applying { stream: StreamId },
     /// A replica's stream broke, was closed by the replica, or could not be served from the log any more.
     ReplicaLost { stream: StreamId, from: Holder },
     /// A replica acknowledges, in `epoch`, that it holds all records up to `seq`.

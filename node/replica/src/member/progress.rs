@@ -273,12 +273,13 @@ impl ReplicaProgress {
         true
     }
 
-    /// Restarts the timeout of a replica that is making progress on a long record.
+    /// Restarts the timeout of a replica that is making progress on a long or slow record.
     pub(super) fn on_busy(&mut self, from: Holder, stream: StreamId, now: Mono) {
         let state =
             self.replicas.get_mut(&from.member).filter(|state| state.boot == from.boot && state.stream == Some(stream));
-        if let Some((_, since)) = state.and_then(|state| state.waiting.as_mut()) {
-            *since = now;
+        if let Some(state) = state {
+            state.received_at = now;
+            state.waiting = state.waiting.map(|(seq, _)| (seq, now));
         }
     }
 

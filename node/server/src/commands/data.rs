@@ -1,6 +1,6 @@
 //! Executes a data command: finds its slot and the access that it needs, and passes it to the engine.
 
-use ringmaster_engine::{CommandSpec, Ctx, Flags, KeyLocation, Keys, ReplyBuf};
+use ringmaster_engine::{CommandSpec, Ctx, Flags, KeyLocation, Keys, ReplyBuf, TxnCommand};
 use ringmaster_replica::{Access, Admission};
 
 use super::blocked;
@@ -59,6 +59,11 @@ pub(crate) fn execute_data(
         },
         slot => (access, slot),
     };
+    if access == Access::ReplicaRead
+        && let Some(diversion) = Diversion::of_slow_reads(thread, session, slot, &[TxnCommand { spec, args }], moment)
+    {
+        return diversion.apply(thread, reply);
+    }
     // A blocked request is served by the write that adds its data. So requests block only on the primary, and a replica
     // replies at once with the data that it has.
     let may_wait = || shared.gate.may_execute(Access::Write, moment.now) != Admission::Elsewhere;

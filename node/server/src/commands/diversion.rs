@@ -3,10 +3,13 @@
 //! The functions that decide write no reply, so a caller may inspect a [`Diversion`] and choose another one. Only
 //! [`Diversion::apply`] writes the reply and counts a redirect.
 
-use ringmaster_engine::ReplyBuf;
-use ringmaster_replica::Access;
+use std::time::Duration;
+
+use ringmaster_engine::{ReplyBuf, TxnCommand};
+use ringmaster_replica::{Access, Admission};
 use ringmaster_ring::Slot;
 
+use super::moment::Moment;
 use super::session::{RequestOutcome, Session};
 use super::temp_forwarding::{keyless_forward_slot, should_forward};
 use crate::proxy::upstream::{NOT_PRIMARY, STALLED};
@@ -21,6 +24,8 @@ pub(crate) const NO_RING: &str = "CLUSTERDOWN The cluster is down";
 const RETIRED: &str = "CLUSTERDOWN This member is retired";
 const READ_ONLY: &str = "READONLY You can't write against a read only replica.";
 const STALE: &str = "MASTERDOWN Link with MASTER is down and replica-serve-stale-data is set to 'no'.";
+/// After the primary was unreachable, a client's slow reads are redirected for this long.
+const FORWARDING_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// What happens to a request instead of its execution.
 #[derive(Debug)]
@@ -94,6 +99,22 @@ impl Diversion {
             Some(topology) if should_forward(thread, session, &topology, slot) => Self::Forward(Some(slot)),
             _ => Self::redirect(thread, &session.client, slot),
         }
+    }
+
+    /// Sends a cluster client's `READONLY` reads to the primary, if they could keep this replica from replicating.
+    pub(crate) fn of_slow_reads(
+        thread: &Thread,
+        session: &Session,
+        slot: Option<Slot>,
+        reads: &[TxnCommand<'_>],
+        moment: Moment,
+    ) -> Option<Self> {
+        let shared = &thread.shared;
+        let is_replica = shared.gate.may_execute(Access::Write, moment.now) == Admission::Elsewhere;
+        let slot = slot.filter(|_| is_replica && shared.engine.are_slow_reads(session.db, reads, moment.wall))?;
+        let has_failed = session.forwarding.failed.is_some_and(|at| moment.now.since(at) < FORWARDING_RETRY_DELAY);
+        let can_forward = shared.secrets.is_some() && session.can_forward() && !has_failed;
+        Some(if can_forward { Self::Forward(Some(slot)) } else { Self::redirect(thread, &session.client, slot) })
     }
 
     /// Redirects to the slot's primary. The ring used here is at least as new as the gate state that refused the

@@ -42,8 +42,9 @@ impl<E: Env> Driver<E> {
         let Some(ring) = self.view.ring() else { return };
         let shard = ring.members.get(&self.holder.member).and_then(|member| ring.shards.get(&member.shard?));
         let (log, now) = (self.engine.log(), self.env.now());
-        let mut writers = self.writers.lock();
+        let (mut writers, mut work, end) = (self.writers.lock(), self.work.lock(), log.end().seq);
         writers.record(log.appended_bytes(), now);
+        work.record(end, self.engine.work.bytes(), now);
         // On a replica, use the committed sequence number that the primary sent: the primary holds at least those
         // records.
         let in_sync = self.gate.committed().max(self.gate.replica_mark());
@@ -51,7 +52,12 @@ impl<E: Env> Driver<E> {
         let mut wait = period * u32::from(self.memory_demand().writers_wait_percent) / 100;
         let mut consider = |stream: &mut ReplicaStream, stage: &dyn Fn(bool) -> Stage| {
             let Some(StreamPosition { seq, is_scanning }) = stream.progress.reached(now) else { return };
-            wait = wait.max(stream.pace.wait(stage(is_scanning), log.lag_after(seq), &writers, now, period));
+            let (stage, work_lag) = (stage(is_scanning), work.lag_after(seq));
+            wait = wait.max(stream.pace.wait(stage, log.lag_after(seq), &writers, now, period));
+            let for_work = stream.work_pace.wait(stage, work_lag, &work.writers, now, period);
+            if work_lag.lacks_bytes > 0 {
+                wait = wait.max(for_work);
+            }
             all = all.min(seq);
         };
         for ((replica, _), stream) in self.streams.lock().iter_mut() {
@@ -71,6 +77,8 @@ impl<E: Env> Driver<E> {
         if log.is_awaited() {
             (self.wake)();
         }
+        work.forget(all, end);
+        work.writers.record_pause(wait);
         writers.record_pause(wait);
         self.moves.set_writers_wait(now.plus(wait));
         if !wait.is_zero() {

@@ -469,6 +469,11 @@ pub(crate) fn execute(
     {
         return Diversion::to_primary(thread, session, slot).apply(thread, reply);
     }
+    if access == Access::ReplicaRead
+        && let Some(diversion) = Diversion::of_slow_reads(thread, session, transaction.slot, &queued, moment)
+    {
+        return diversion.apply(thread, reply);
+    }
     if session.is_tracked() {
         for TxnCommand { spec, args } in &queued {
             session.track_reads(thread, (spec, args), reply.protocol(), false);

@@ -1,0 +1,95 @@
+//! Estimates how long a read holds its lanes. A replica applies no record to them meanwhile, so it leaves slow reads to
+//! its primary.
+
+use std::sync::atomic::Ordering;
+
+use ringmaster_ring::Database;
+
+use super::{Ctx, Engine, Txn, TxnCommand};
+use crate::keyspace::{Entry, Kind};
+use crate::resp::parse_int;
+use crate::table::{CommandSpec, Flags, Keys};
+use crate::time::UnixMs;
+
+/// A cost is the bytes of collections that a read visits. Visiting this many takes a few milliseconds.
+const COST_MAX: usize = 1 << 20;
+/// The cost of each element in a range or sample.
+const ELEMENT_COST: usize = 64;
+/// A string is read this many times faster than a collection of its size.
+const STRING_DIVISOR: usize = 32;
+
+impl Engine {
+    /// Whether these reads together could hold up replication.
+    pub fn are_slow_reads(&self, db: Database, reads: &[TxnCommand<'_>], now: UnixMs) -> bool {
+        let ctx = Ctx { now, db, touches: false, permit: &|_| true, fetches: None };
+        let cost = |&TxnCommand { spec, args }: &TxnCommand<'_>| {
+            let lanes = self.lanes_of(db, spec, args).ok().filter(|_| has_cost(spec))?;
+            Some(self.begin_unless_busy(lanes, &ctx).ok()?.read_cost(spec, args))
+        };
+        reads.iter().filter_map(cost).fold(0, usize::saturating_add) > COST_MAX
+    }
+}
+
+#[inline]
+fn has_cost(spec: &CommandSpec) -> bool {
+    !spec.flags.has(Flags::FAST) && spec.keys != Keys::None
+}
+
+impl Txn<'_> {
+    /// Like [`Engine::are_slow_reads`], in the read's own execution. While a record waits for a lane, every read that
+    /// is not constant in time counts, because a stream of them could keep it waiting.
+    #[inline]
+    pub(super) fn is_slow_read(&self, spec: &CommandSpec, args: &[&[u8]]) -> bool {
+        has_cost(spec) && {
+            let is_awaited = self.engine.lanes.waiting_threads.load(Ordering::Relaxed) > 0;
+            self.read_cost(spec, args) > if is_awaited { COST_MAX / 64 } else { COST_MAX }
+        }
+    }
+
+    fn read_cost(&self, spec: &CommandSpec, args: &[&[u8]]) -> usize {
+        let entries = spec.keys_of(args).into_iter().flatten().filter_map(|name| {
+            let key = self.key(name);
+            self.lane(&key).entry(&key)
+        });
+        let number = |index: usize| args.get(index).and_then(|arg| parse_int(arg));
+        let of_elements = |count: u64| usize::try_from(count).unwrap_or(usize::MAX).saturating_mul(ELEMENT_COST);
+        match spec.name {
+            "lcs" => entries.map(Entry::bytes).fold(1, usize::saturating_mul),
+            // A negative count may exceed the number of elements.
+            "hrandfield" | "srandmember" | "zrandmember" => of_elements(number(2).map_or(1, i64::unsigned_abs)),
+            "geodist" | "geohash" | "geopos" | "lindex" | "memory" | "object" => 0,
+            _ => match entries.map(cost_of).fold(0, usize::saturating_add) {
+                whole @ ..=ELEMENT_COST => whole,
+                whole => elements_max(spec, args).map_or(whole, |count| whole.min(of_elements(count))),
+            },
+        }
+    }
+}
+
+fn cost_of(entry: &Entry) -> usize {
+    let bytes = entry.bytes() + entry.cold().map_or(0, |cold| cold.saved_bytes());
+    if entry.value().kind() == Kind::String { bytes / STRING_DIVISOR } else { bytes }
+}
+
+/// How many elements a read visits at most, if its arguments say so.
+fn elements_max(spec: &CommandSpec, args: &[&[u8]]) -> Option<u64> {
+    let number = |index: usize| args.get(index).and_then(|arg| parse_int(arg));
+    // The options follow the key, and at least one other argument.
+    let option =
+        |name: &[u8]| (3..args.len()).rfind(|at| args.get(*at).is_some_and(|arg| arg.eq_ignore_ascii_case(name)));
+    let count_after = |at: usize| u64::try_from(number(at + 1)?).ok();
+    let is_by_index = || option(b"byscore").or(option(b"bylex")).is_none();
+    match spec.name {
+        "getrange" | "lrange" | "substr" | "zrange" | "zrevrange" if is_by_index() => {
+            let (start, stop) = (number(2)?, number(3)?);
+            ((start < 0) == (stop < 0)).then(|| stop.abs_diff(start).saturating_add(1))
+        }
+        "zrange" | "zrangebylex" | "zrangebyscore" | "zrevrangebylex" | "zrevrangebyscore" => {
+            let at = option(b"limit")?;
+            Some(count_after(at)?.saturating_add(count_after(at + 1)?))
+        }
+        "xrange" | "xrevrange" => count_after(option(b"count")?),
+        "hscan" | "sscan" | "zscan" => option(b"count").map_or(Some(10), count_after),
+        _ => None,
+    }
+}
