@@ -40,6 +40,7 @@ mod permits;
 mod refills;
 mod restores;
 mod scripts;
+mod short_records;
 mod stream;
 mod tags;
 mod tier;

@@ -148,7 +148,16 @@ proptest! {
     }
 
     #[test]
-    fn a_full_sync_and_a_restore_into_three_shards_have_the_same_data(before in steps(60), meanwhile in steps(300)) {
+    fn a_full_sync_has_the_same_data(before in steps(60), meanwhile in steps(300)) {
+        let (source, copy) = (one_server(), engine_seeded(9));
+        before.iter().for_each(|step| drop(perform(&source, step)));
+        copy.log().reset(source.log().end());
+        scan_during(&source, ScanScope::FullSync, &meanwhile, |_, step| receive_into(&copy, step));
+        prop_assert_eq!(used_digests(&copy), used_digests(&source));
+    }
+
+    #[test]
+    fn a_backup_has_the_same_data_in_one_shard_and_in_three(before in steps(60), meanwhile in steps(300)) {
         let (source, copy, thirds) = (one_server(), engine_seeded(9), SlotRange::split(3));
         before.iter().for_each(|step| drop(perform(&source, step)));
         let mut builders: Vec<_> =
@@ -242,6 +251,33 @@ fn a_scan_ends_although_a_large_value_is_renamed_after_every_chunk() {
         assert_eq!(run(&primary, renames.next().expect("the scan does not end")), "OK");
     }
     assert_eq!(digests(&copy), digests(&primary));
+}
+
+/// Scans 400 values, and renames `renames` of them after every chunk. Returns the bytes of the chunks.
+fn scan_under_renames(scope: ScanScope, renames: usize) -> usize {
+    let (primary, copy) = (one_server(), engine_seeded(9));
+    (0..400).for_each(|n| drop(run(&primary, &format!("SETRANGE {n}:0 999 x"))));
+    let (mut scan, mut bytes) = (Scan::new(scope, primary.log().end(), 500), 0);
+    copy.log().reset(primary.log().end());
+    let mut receive = |_: &Scan, step| {
+        bytes += if let ScanStep::Chunk(chunk) = &step { chunk.len() } else { 0 };
+        receive_into(&copy, step);
+    };
+    let mut requests = (0..50_000).map(|n| format!("RENAME {0}:{1} {0}:{2}", n % 400, n / 400, n / 400 + 1));
+    while advance(&mut scan, &primary, 2_000, &mut receive) {
+        (0..renames).for_each(|_| assert_eq!(run(&primary, &requests.next().expect("the scan does not end")), "OK"));
+    }
+    assert_eq!(digests(&copy), digests(&primary));
+    bytes
+}
+
+#[test]
+fn a_scan_ends_although_many_values_are_renamed_after_every_chunk() {
+    for scope in [ScanScope::FullSync, ScanScope::Snapshot] {
+        let bytes = scan_under_renames(scope, 20);
+        assert!(bytes < 3 * 400_000, "{bytes} bytes");
+    }
+    scan_under_renames(ScanScope::Backup, 20);
 }
 
 #[test]
