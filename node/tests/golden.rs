@@ -150,6 +150,20 @@ fn messages_of_level_13_still_decode() {
 }
 
 #[test]
+fn messages_of_level_15_still_decode() {
+    let shard = |change| Command::Shard { shard: ShardId(0), if_epoch: ShardEpoch(2), if_version: Version(3), change };
+    let requests = [
+        Request::AwaitRing { generation: Generation(1), epoch: RingEpoch(9) },
+        Request::Busy { stream: ringmaster_replica::StreamId(4) },
+        Request::Propose(shard(ShardChange::Resume { on: HOLDER })),
+    ];
+    assert_decodes("requests-of-level-15.msgpack", &requests);
+    let position = Position { epoch: ShardEpoch(2), seq: Seq(7) };
+    let report = ProbeReport::Alive { boot: HOLDER.boot, shard_epoch: position.epoch, position, stale: Some(position) };
+    assert_decodes("responses-of-level-15.msgpack", &[Response::Probed(report)]);
+}
+
+#[test]
 fn raft_messages_and_log_entries_of_release_0_1_still_decode() {
     assert_decodes("raft-0.1.msgpack", &voter_requests());
     assert_decodes("raft-answers-0.1.msgpack", &[RaftResponse::Confirmed, RaftResponse::Unavailable]);

@@ -4,6 +4,8 @@
 mod abuse;
 mod acl;
 mod admin;
+mod announcements;
+mod any_member;
 mod blocking;
 mod bucket_ports;
 mod bucket_scripts;

@@ -248,7 +248,7 @@ fn a_transaction_that_was_begun_before_a_handover_is_executed_after_it() {
 }
 
 #[test]
-fn a_watch_does_not_outlive_a_handover() {
+fn below_level_15_a_handover_closes_a_forwarded_client_that_watches() {
     let mut pair = Pair::new();
     let (mut here, mut there) = (pair.first.connect(), pair.second.connect());
     for client in [&mut here, &mut there] {

@@ -71,6 +71,51 @@ fn a_replica_answers_reads_with_the_last_acknowledged_write() {
     }
 }
 
+fn fill_list(client: &mut Client, key: &str) {
+    let request = format!("RPUSH {key}{}", format!(" {}", "x".repeat(1_000)).repeat(2_000));
+    assert_eq!(client.ask(&request), "2000");
+}
+
+#[test]
+fn a_read_that_visits_a_large_value_goes_to_the_primary() {
+    let cluster = pair("slow-reads");
+    let [mut primary, mut reader] = clients(&cluster);
+    fill_list(&mut primary, "large");
+    assert_eq!([primary.ask("RPUSH small x"), primary.ask("SADD set x")], ["1", "1"]);
+    for (request, is_quick) in [
+        ("LPOS small y", true),
+        ("LLEN large", true),
+        ("LRANGE large 0 9", true),
+        ("LRANGE large -10 -1", true),
+        ("SRANDMEMBER set -10", true),
+        ("LPOS large y", false),
+        ("LRANGE large 0 -1", false),
+        ("SRANDMEMBER set -20000", false),
+    ] {
+        let reply = primary.ask(request);
+        until_at_replica(
+            &cluster,
+            &mut reader,
+            if is_quick { request } else { "LLEN small" },
+            if is_quick { &reply } else { "1" },
+        );
+        assert!(is_quick || !is_at_replica(&cluster, || assert_eq!(reader.ask(request), reply)), "{request}");
+    }
+}
+
+#[test]
+fn a_readonly_client_gets_a_slow_read_from_the_primary_without_a_redirect() {
+    let cluster = InProcessCluster::new("slow-readonly", Shape { shards: 1, long_timeouts: true, ..SHAPE });
+    let [mut primary, mut reader] = clients(&cluster);
+    fill_list(&mut primary, "large");
+    assert_eq!(reader.ask("READONLY"), "OK");
+    until("the replica serves", || reader.ask("LLEN large") == "2000");
+    reader.send_bytes(b"LPOS large y\nLLEN large\nMULTI\nLPOS large y\nEXEC\n");
+    assert_eq!([(); 5].map(|()| reader.reply()), ["nil", "2000", "OK", "QUEUED", "[nil]"]);
+    let calls = primary.ask("INFO commandstats");
+    assert!(calls.contains("cmdstat_lpos:calls=2,") && !calls.contains("cmdstat_llen"), "{calls}");
+}
+
 #[test]
 fn a_read_that_depends_on_a_clock_or_a_copy_goes_to_the_primary() {
     let cluster = pair("doubtful-reads");
