@@ -5,6 +5,7 @@ mod backups;
 mod compression;
 mod copy_checks;
 mod hot_keys;
+mod last_copy;
 mod moves;
 mod outage;
 mod power_cut;

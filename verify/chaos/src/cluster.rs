@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, ensure};
 use parking_lot::Mutex;
 use rand::seq::IteratorRandom;
+use ringmaster_differential::reply::Reply;
 use ringmaster_plan::Spec;
 use ringmaster_plan::build::MemberMemory;
 use ringmaster_ring::{Feature, MemberId, Ring};
@@ -17,8 +18,10 @@ use ringmaster_testkit::playground::{Options, Playground, Ports, Process, SKIP_W
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use tokio_rustls::TlsConnector;
 
+use crate::request::words;
 use crate::scans::Scans;
 use crate::scenario::Scenario;
+use crate::session::write;
 
 /// A request or a wait that takes longer than this has hung. No fault of a round lasts a tenth as long.
 pub const HANG_TIMEOUT: Duration = Duration::from_secs(120);
@@ -54,7 +57,7 @@ pub struct Connection {
 
 impl Cluster {
     pub fn start(scenario: Scenario, program: Option<&Path>, directory: &Path) -> anyhow::Result<Self> {
-        let limit_bytes = limit_bytes(&scenario)?;
+        let limit_bytes = limit_bytes(scenario.cluster())?;
         // Members read the limit as they would in a pod. The monitor enforces it.
         std::fs::write(directory.join("memory.max"), limit_bytes.to_string())?;
         let variables = [
@@ -128,6 +131,14 @@ impl Cluster {
         Ok(Connection { stream: BufReader::new(stream), socket })
     }
 
+    /// Sends one command to a member's client port, as the default user.
+    pub fn call(&self, process: &Process, command: &str) -> anyhow::Result<Reply> {
+        let mut connection = self.connect(process.client_port)?;
+        write(&mut connection.stream, &[words("AUTH default default"), words(command)])?;
+        Reply::read(&mut connection.stream)?;
+        Reply::read(&mut connection.stream)
+    }
+
     /// Returns the status and the body of the response.
     pub fn send_http(&self, port: u16, request: &http::Request<'_>) -> anyhow::Result<(u16, Vec<u8>)> {
         let Some(tls) = &self.tls else { return Ok(request.send(port, HANG_TIMEOUT)?) };
@@ -165,8 +176,7 @@ impl Topology {
     }
 }
 
-fn limit_bytes(scenario: &Scenario) -> anyhow::Result<u64> {
-    let mut resource = scenario.cluster();
+pub fn limit_bytes(mut resource: serde_json::Value) -> anyhow::Result<u64> {
     resource["metadata"]["uid"] = format!("{:032x}", 1).into();
     resource["metadata"]["namespace"] = "default".into();
     let spec = Spec::of(&serde_json::from_value(resource)?, "image").map_err(|problems| anyhow!("{problems:?}"))?;

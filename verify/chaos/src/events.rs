@@ -132,12 +132,12 @@ impl<'a> EventRunner<'a> {
         self.cluster.playground.run(&subcommand.split(' ').collect::<Vec<_>>()).map(drop)
     }
 
-    fn kill(&self, process: &Process) {
+    pub fn kill(&self, process: &Process) {
         self.monitor.expect_exit(process.pid);
         self.signal(process, Signal::KILL);
     }
 
-    fn signal(&self, process: &Process, signal: Signal) {
+    pub fn signal(&self, process: &Process, signal: Signal) {
         // A retired member may just have exited.
         let _ = kill_process(process.pid, signal);
         self.history.record(format_args!("{signal:?} to {} at port {}", process.member, process.client_port));

@@ -17,6 +17,7 @@ mod cluster;
 mod cut_off;
 mod events;
 mod history;
+mod last_copy;
 mod migration;
 mod monitor;
 mod request;

@@ -93,7 +93,7 @@ impl<'a> Monitor<'a> {
 }
 
 /// The most memory that a process has held, without its mapped files, which a container can reclaim.
-fn peak_bytes(pid: Pid) -> Option<u64> {
+pub fn peak_bytes(pid: Pid) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero())).ok()?;
     let kibibytes = |name: &str| status.split_once(name)?.1.split_whitespace().next()?.parse::<u64>().ok();
     Some(kibibytes("VmHWM:")?.saturating_sub(kibibytes("RssFile:")?) << 10)

@@ -9,10 +9,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, ensure};
 use parking_lot::Mutex;
+use ringmaster_ring::{Feature, FeatureLevel};
 
 use crate::cluster::{Cluster, POLL_INTERVAL, wait_for};
 use crate::events::EventRunner;
 use crate::history::{History, short_list};
+use crate::last_copy;
 use crate::migration::Migration;
 use crate::monitor::Monitor;
 use crate::scenario::Scenario;
@@ -57,6 +59,10 @@ pub fn run(scenario: Scenario, program: Option<&Path>, directory: &Path) -> anyh
         round.check("migration", || migration.finish());
     }
     round.check("copies", || compare_copies(&cluster));
+    round.check("invariants", || check_invariants(&cluster));
+    if cluster.scenario.loses_last_copy && cluster.topology().ring.has(Feature::StaleCopies) {
+        round.check("last copy", || last_copy::lose(&cluster, &events));
+    }
     round.check("logs", || monitor.save_and_check_logs());
     let findings = round.findings.into_inner();
     ensure!(findings.is_empty(), "{}\nEvents:\n{}", findings.join("\n"), history.tail());
@@ -123,6 +129,18 @@ fn compare_copies(cluster: &Cluster) -> anyhow::Result<()> {
     for shard in cluster.playground.ring()?.shards.keys() {
         let slots = cluster.playground.diverged_slots(*shard)?;
         ensure!(slots.is_empty(), "in-sync copies differ in slots {}", short_list(&slots, " ", String::clone));
+    }
+    Ok(())
+}
+
+/// Has each copy check its keyspace and its log. Released members cannot, nor can builds without debug assertions.
+fn check_invariants(cluster: &Cluster) -> anyhow::Result<()> {
+    let topology = cluster.topology();
+    let in_sync = topology.ring.shards.values().flat_map(|shard| shard.in_sync.keys());
+    let can_check = cfg!(debug_assertions) && topology.ring.feature_level == FeatureLevel::SUPPORTED;
+    for process in in_sync.filter(|_| can_check).filter_map(|member| topology.process(*member)) {
+        let reply = cluster.call(process, "DEBUG CHECK-INVARIANTS")?;
+        ensure!(reply.text() == b"OK", "member {}: {reply}", process.member);
     }
     Ok(())
 }

@@ -41,6 +41,8 @@ pub struct Scenario {
     pub compresses: bool,
     /// Whether the round corrupts the value of [`ALTERED_KEY`] on one copy.
     pub alters_a_copy: bool,
+    /// Whether the round ends with the loss of a shard's last in-sync copy, under `onDataLoss: ResumeStale`.
+    pub loses_last_copy: bool,
     /// The shard count of a second cluster, which follows this one during the round and takes over at its end.
     pub successor_shards: Option<usize>,
     /// The ordinary databases first, then the buckets.
@@ -111,6 +113,7 @@ impl Scenario {
             has_tier: sync.is_some() && rng.gen_ratio(1, 3),
             compresses: false,
             alters_a_copy: false,
+            loses_last_copy: false,
             successor_shards: None,
             tenants: Vec::new(),
             events: Vec::new(),
@@ -135,6 +138,11 @@ impl Scenario {
                 .insert(scaled.map_or(0, |at| at + 1), (Duration::from_millis(500), Event::Typo { is_on: true }));
             scenario.events.push((Duration::from_secs(2), Event::Typo { is_on: false }));
         }
+        // With storage, the shard would recover from the primary's disk. After a migration, it accepts no writes.
+        scenario.loses_last_copy = scenario.copies == 2
+            && sync.is_none()
+            && scenario.successor_shards.is_none()
+            && scenario.tenants[0].full_at_bytes.is_none();
         scenario
     }
 
@@ -201,6 +209,10 @@ impl Scenario {
         !self.policy.ends_with("lfu") && !self.policy.ends_with("s3fifo") && self.sync.is_none()
     }
 
+    pub fn moves_slots(&self) -> bool {
+        self.events.iter().any(|(_, event)| matches!(event, Event::Scale { .. }))
+    }
+
     pub fn cluster(&self) -> Value {
         let mut spec = json!({
             "shards": self.shards,
@@ -215,6 +227,9 @@ impl Scenario {
         });
         if let Some(sync) = self.sync {
             spec["storage"] = json!({"type": "Volume", "sync": sync});
+        }
+        if self.loses_last_copy {
+            spec["consistency"] = json!({"onDataLoss": "ResumeStale"});
         }
         if self.has_tier {
             spec["storage"]["tier"] = json!({"size": TIER_BYTES});
@@ -255,7 +270,7 @@ fn secret(name: &str, data: Value) -> Value {
     json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": data})
 }
 
-fn resource(kind: &str, name: &str, spec: Value) -> Value {
+pub fn resource(kind: &str, name: &str, spec: Value) -> Value {
     json!({"apiVersion": API_VERSION, "kind": kind, "metadata": {"name": name}, "spec": spec})
 }
 
@@ -269,6 +284,7 @@ impl fmt::Display for Scenario {
             (self.has_tier, "tier"),
             (self.compresses, "compression"),
             (self.alters_a_copy, "altered copy"),
+            (self.loses_last_copy, "last copy lost"),
             (self.successor_shards.is_some(), "migration"),
         ];
         for option in options.into_iter().filter_map(|(is_on, name)| is_on.then_some(name)).chain(self.sync) {
