@@ -2,7 +2,7 @@
 //!
 //! In: seeds. Each seed determines the spec, clients and events of one round on a playground. Out: a summary of each
 //! round or, with exit code 1, its findings, its seed and its history. Timing is not seeded, so reproducing a finding
-//! may take several runs.
+//! may take several runs. With `--sweep`, it runs the [sweep of bystanders](sweep) instead.
 //!
 //! ```text
 //! scenario ─ round ─┬─ workloads ─ session ─┬─ cluster ─ playground
@@ -25,6 +25,7 @@ mod round;
 mod scans;
 mod scenario;
 mod session;
+mod sweep;
 mod workloads;
 
 use std::path::PathBuf;
@@ -49,6 +50,12 @@ struct Options {
     /// Continue after a round with findings.
     #[arg(long)]
     keep_going: bool,
+    /// Instead of rounds, send every command to values of this many elements, and check that no copy or other client suffers.
+    #[arg(long, value_name = "ELEMENTS", conflicts_with_all = ["seed", "seconds"])]
+    sweep: Option<usize>,
+    /// Sweep only the rows that contain this text.
+    #[arg(long, default_value = "", requires = "sweep")]
+    only: String,
     /// The `ringmaster` to test, of version 0.4.0 or later. Default: the one beside this program.
     #[arg(long)]
     program: Option<PathBuf>,
@@ -59,6 +66,12 @@ struct Options {
 
 fn main() -> anyhow::Result<()> {
     let options = Options::parse();
+    if let Some(elements) = options.sweep {
+        let directory = std::path::absolute(options.out.join("sweep"))?;
+        let findings = sweep::run(elements, &options.only, options.program.as_deref(), &directory)?;
+        anyhow::ensure!(findings == 0, "the sweep has {findings} findings");
+        return Ok(std::fs::remove_dir_all(&directory)?);
+    }
     let deadline = Instant::now() + Duration::from_secs(options.seconds);
     let (mut passed, mut failed) = (0, Vec::new());
     for seed in u64::from(options.seed.unwrap_or_else(rand::random)).. {
