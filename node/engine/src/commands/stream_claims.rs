@@ -209,7 +209,8 @@ pub(crate) fn xclaim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
             continue;
         }
         let deliveries = match pending {
-            None if options.force => 0,
+            // As in Valkey, making the entry pending counts as a delivery.
+            None if options.force => 1,
             None => continue,
             Some(pending) if !pending.is_idle_for(idle_ms_min, now) => continue,
             Some(pending) => pending.deliveries,
