@@ -1,0 +1,127 @@
+use super::*;
+use proptest::prelude::*;
+use std::collections::BTreeMap;
+
+/// Hashes that crowd together as well as spread out, so that segments split deeply and unevenly.
+fn hash_of(number: u16) -> u64 {
+    let spread = u64::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    if number.is_multiple_of(3) { spread >> 8 } else { spread }
+}
+
+const SEED: Seed = Seed([1, 2]);
+
+/// A number, and the tag that the table stored for it.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Tagged(u16, u16);
+
+impl Element for Tagged {
+    fn hash(&self, _: Seed) -> u64 {
+        hash_of(self.0)
+    }
+
+    fn tag(&self) -> u16 {
+        self.1
+    }
+
+    fn set_tag(&mut self, tag: u16) {
+        self.1 = tag;
+    }
+}
+
+proptest! {
+    #[test]
+    fn table_equals_an_ordered_map(
+        steps in prop::collection::vec((0u16..700, prop::bool::weighted(0.6)), 0..3000),
+        is_given_up in any::<bool>(),
+    ) {
+        let mut table = HashTable::default();
+        let mut model = BTreeMap::new();
+        for (number, add) in steps {
+            let hash = hash_of(number);
+            let found = table.get(hash, |n: &Tagged| n.0 == number).map(|n| n.0);
+            prop_assert_eq!(found, model.get(&(hash, number)).copied());
+            if add {
+                let is_new = table.insert_if_absent(SEED, hash, |n| n.0 == number, || Tagged(number, 0));
+                prop_assert_eq!(is_new, model.insert((hash, number), number).is_none());
+            } else {
+                let removed = table.remove(SEED, hash, |n| n.0 == number).map(|n| n.0);
+                prop_assert_eq!(removed, model.remove(&(hash, number)));
+            }
+            prop_assert_eq!(table.len(), model.len());
+        }
+        let order: Vec<u64> = table.iter_from(SEED, 0).map(|(hash, _)| hash).collect();
+        let expected: Vec<u64> = model.keys().map(|(hash, _)| *hash).collect();
+        prop_assert_eq!(order, expected);
+        for (_, number) in model.keys() {
+            prop_assert!(table.get(hash_of(*number), |n| n.0 == *number).is_some());
+        }
+        if is_given_up {
+            let mut taken: Vec<u16> = std::iter::from_fn(|| table.take_some()).flatten().map(|n| n.0).collect();
+            taken.sort_unstable();
+            prop_assert!(taken.into_iter().eq(model.into_values().collect::<std::collections::BTreeSet<_>>()));
+            prop_assert!(table.is_empty() && table.more.is_none());
+            return Ok(());
+        }
+        for (_, number) in model.into_keys() {
+            prop_assert!(table.remove(SEED, hash_of(number), |n| n.0 == number).is_some());
+        }
+        prop_assert!(table.more.is_none() && table.first.items.is_empty());
+    }
+
+    #[test]
+    fn a_scan_visits_items_that_were_present_throughout_exactly_once(
+        steps in prop::collection::vec((0u16..400, any::<bool>(), 0usize..5), 1..600),
+    ) {
+        let mut table = HashTable::default();
+        for number in 400..500u16 {
+            table.insert(SEED, hash_of(number), Tagged(number, 0));
+        }
+        let (mut visited, mut cursor) = (Vec::new(), Some(0));
+        for (number, add, count) in steps {
+            let hash = hash_of(number);
+            match (add, table.get(hash, |n| n.0 == number).is_some()) {
+                (true, false) => table.insert(SEED, hash, Tagged(number, 0)),
+                (false, true) => drop(table.remove(SEED, hash, |n| n.0 == number)),
+                _ => {}
+            }
+            if let Some(from) = cursor {
+                cursor = table.scan(SEED, from, count, |n| visited.push(n.0));
+            }
+        }
+        while let Some(from) = cursor {
+            cursor = table.scan(SEED, from, 10, |n| visited.push(n.0));
+        }
+        for number in 400..500 {
+            prop_assert_eq!(visited.iter().filter(|n| **n == number).count(), 1);
+        }
+    }
+}
+
+#[test]
+fn visit_from_yields_each_item_once_with_a_hash_that_finds_it() {
+    let mut table = HashTable::default();
+    (0..20_000).for_each(|number| table.insert(SEED, hash_of(number), Tagged(number, 0)));
+    for step in [1, 7, 100] {
+        let (mut visited, mut next) = (Vec::new(), Some(0));
+        while let Some(from) = next {
+            next = table.visit_from(from, &mut { step }, |n| n.0 % 5 > 0, |hash, n| visited.push((n.0, hash)));
+        }
+        assert!(visited.iter().all(|(number, hash)| table.get(*hash, |n| n.0 == *number).is_some()));
+        visited.sort_unstable();
+        assert!(visited.into_iter().map(|(number, _)| number).eq((0..20_000).filter(|n| n % 5 > 0)), "{step}");
+    }
+}
+
+#[test]
+fn sampling_is_uniform() {
+    let (mut table, mut rng) = (HashTable::default(), super::Rng::new(5));
+    for number in 0..300u16 {
+        table.insert(SEED, hash_of(number), Tagged(number, 0));
+    }
+    let mut times = [0u32; 300];
+    for _ in 0..300_000 {
+        times[usize::from(table.sample(&mut rng).unwrap().0)] += 1;
+    }
+    let (fewest, most) = (times.iter().min().unwrap(), times.iter().max().unwrap());
+    assert!(*fewest > 850 && *most < 1160, "{fewest} to {most}, expected about 1000");
+}
