@@ -47,6 +47,13 @@ pub(super) fn shrink<T>(items: &mut Vec<T>, capacity: usize) {
     }
 }
 
+/// Frees most spare capacity of a vector that grows by doubling, once it is less than a quarter full.
+pub(super) fn shrink_if_sparse<T>(items: &mut Vec<T>) {
+    if items.len() < items.capacity() / 4 {
+        shrink(items, 2 * items.len());
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

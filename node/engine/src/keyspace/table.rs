@@ -1,9 +1,10 @@
 //! A hash table that keeps its items in hash order and grows without long pauses, using extendible hashing.
 //!
 //! A segment holds up to [`SEGMENT_ITEMS_MAX`] items in hash order. When full, it splits in two, which moves only its
-//! own items. A directory, indexed by the top bits of the hash, maps hashes to segments. Doubling it copies four bytes
-//! per segment. The order does not depend on the table's size, so a cursor (of SCAN, or of a keyspace scan) stays valid
-//! as the table grows and shrinks.
+//! own items. Two halves that have become sparse merge again. A directory, indexed by the top bits of the hash, maps
+//! hashes to segments, and is as deep as the deepest of them. Doubling it copies four bytes per segment. The order does
+//! not depend on the table's size, so a cursor (of SCAN, or of a keyspace scan) stays valid as the table grows and
+//! shrinks.
 //!
 //! Cache misses dominate the cost of a lookup, so the table avoids them. The first segment is stored inline, and each
 //! item carries 16 bits of its hash (its tag). Since hashes are evenly spread, an item's index in its segment can be
@@ -19,6 +20,7 @@ use self::segment::{SEGMENT_ITEMS_MAX, Segment};
 use super::hash::{Rng, Seed};
 use super::prefetch::prefetch;
 use super::relocator::{Relocator, reboxed};
+use super::size_class::shrink_if_sparse;
 
 /// The memory accounted for an item that is a pointer: the pointer, plus a share of the segment's slack. Segments are
 /// two thirds full on average.
@@ -47,6 +49,8 @@ pub(crate) struct HashTable<T> {
 struct MoreSegments<T> {
     /// How many top bits of a hash index the directory.
     depth: u8,
+    /// How many segments have that depth.
+    deepest: u32,
     /// Segment numbers, 2^depth of them.
     directory: Vec<u32>,
     /// Segments from number 1 on.
@@ -80,6 +84,12 @@ impl<T: Element> HashTable<T> {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.len == 0
+    }
+
+    /// The memory that [`POINTER_BYTES`] per item does not cover. It is 0 unless the items crowd into a small range of
+    /// hashes, as when a scan has removed all others. Their segments then keep the directory deep.
+    pub(super) fn excess_bytes(&self) -> usize {
+        self.more.as_ref().map_or(0, |more| more.directory.len().saturating_sub(self.len()) * size_of::<u32>())
     }
 
     pub(crate) fn get(&self, hash: u64, is_match: impl Fn(&T) -> bool) -> Option<&T> {
@@ -154,15 +164,16 @@ impl<T: Element> HashTable<T> {
     }
 
     pub(crate) fn remove(&mut self, seed: Seed, hash: u64, is_match: impl Fn(&T) -> bool) -> Option<T> {
-        let number = self.number_of(hash);
+        let mut number = self.number_of(hash);
         let segment = self.segment_mut(number)?;
         let at = segment.find(hash, is_match)?;
         let item = segment.remove(at);
         self.len -= 1;
         if self.len == 0 {
             *self = Self { tally: self.tally, ..Self::default() };
-        } else {
-            self.merge(seed, number);
+        }
+        while let Some(merged) = self.merge(seed, number) {
+            number = merged;
         }
         Some(item)
     }
@@ -304,23 +315,14 @@ impl<T: Element> HashTable<T> {
         if self.len == 0 {
             return None;
         }
+        let Some(more) = &self.more else { return self.first.items.get(rng.below(self.len())) };
         loop {
-            let prefix = rng.next();
-            let segment = self.segment(self.number_of(prefix))?;
-            // Accept a segment only through its first directory entry, and retry if the drawn index is unoccupied.
-            // Otherwise items of sparse segments would be picked more often.
-            let depth = self.depth();
-            let index = prefix.checked_shr(64 - u32::from(depth)).unwrap_or(0);
-            let is_first_entry = index.trailing_zeros() >= u32::from(depth - segment.depth());
-            let capacity = SEGMENT_ITEMS_MAX.max(segment.items.len());
-            if let (true, Some(item)) = (is_first_entry, segment.items.get(rng.below(capacity))) {
-                return Some(item);
+            // Retry if the drawn index is unoccupied. Otherwise items of sparse segments would be picked more often.
+            let items = &self.segment(rng.below(1 + more.segments()))?.items;
+            if let item @ Some(_) = items.get(rng.below(SEGMENT_ITEMS_MAX.max(items.len()))) {
+                return item;
             }
         }
-    }
-
-    fn depth(&self) -> u8 {
-        self.more.as_ref().map_or(0, |more| more.depth)
     }
 
     fn number_of(&self, hash: u64) -> usize {
@@ -344,63 +346,51 @@ impl<T: Element> HashTable<T> {
         let high = low.split(seed);
         let (prefix, depth) = (high.prefix(), high.depth());
         let more = self.more.get_or_insert_with(|| {
-            Box::new(MoreSegments { depth: 0, directory: vec![0], pages: Vec::with_capacity(1) })
+            Box::new(MoreSegments { depth: 0, deepest: 1, directory: vec![0], pages: Vec::with_capacity(1) })
         });
         if depth > more.depth {
             more.directory = more.directory.iter().flat_map(|&number| [number, number]).collect();
-            more.depth += 1;
+            (more.depth, more.deepest) = (depth, 0);
         }
+        more.deepest += 2 * u32::from(depth == more.depth);
         let high_number = more.push_segment(high);
         more.assign(prefix, depth, high_number);
     }
 
-    /// Joins a segment with its other half if both fit easily into one.
-    fn merge(&mut self, seed: Seed, number: usize) {
-        let Some(segment) = self.segment(number) else { return };
+    /// Joins a sparse segment with its other half if both fit easily into one. Returns the number of the result.
+    fn merge(&mut self, seed: Seed, number: usize) -> Option<usize> {
+        let segment = self.segment(number)?;
         let (depth, prefix) = (segment.depth(), segment.prefix());
         if depth == 0 || segment.items.len() > SEGMENT_ITEMS_MAX / 4 {
-            return;
+            return None;
         }
         let half = 1u64 << (64 - u32::from(depth));
         let (low, high) = (self.number_of(prefix & !half), self.number_of(prefix | half));
-        let fits = |a: &Segment<T>, b: &Segment<T>| {
-            a.depth() == b.depth() && a.items.len() + b.items.len() <= SEGMENT_ITEMS_MAX / 2
-        };
-        if !matches!((self.segment(low), self.segment(high)), (Some(a), Some(b)) if fits(a, b)) {
-            return;
+        let (a, b) = (self.segment(low)?, self.segment(high)?);
+        if a.depth() != b.depth() || a.items.len() + b.items.len() > SEGMENT_ITEMS_MAX / 2 {
+            return None;
         }
-        let Some(removed) = self.more.as_mut().and_then(|more| more.take_segment(high)) else { return };
+        let removed = self.more.as_mut()?.take_segment(high)?;
         // Removing `high` may have given the low segment another number.
         let low = self.number_of(prefix & !half);
-        if let Some(low) = self.segment_mut(low) {
-            low.items.extend(removed.items);
-            low.set_depth(seed, depth - 1);
+        self.segment_mut(low)?.absorb(seed, removed);
+        let more = self.more.as_mut()?;
+        more.assign(prefix & !half, depth - 1, low);
+        more.deepest -= 2 * u32::from(depth == more.depth);
+        if more.deepest == 0 {
+            self.halve_directory();
         }
-        if let Some(more) = &mut self.more {
-            more.assign(prefix & !half, depth - 1, low);
-        }
-        self.halve_directory(low);
+        Some(low)
     }
 
-    /// Halves the directory while no segment needs its last bit. `merged` is the segment that was just merged. A
-    /// segment that is still as deep as the directory is rarely far away, so the search usually ends quickly.
-    fn halve_directory(&mut self, merged: usize) {
-        let first_depth = self.first.depth();
-        let merged_depth = self.segment(merged).map_or(0, |segment| segment.depth());
+    /// Drops the directory's last bit, which no segment needs any more.
+    fn halve_directory(&mut self) {
+        self.more.take_if(|more| more.depth == 1);
         let Some(more) = &mut self.more else { return };
-        if merged_depth + 1 < more.depth || self.len as usize * 4 > more.directory.len() {
-            return;
-        }
-        while more.depth > 0
-            && first_depth < more.depth
-            && more.pages.iter().flatten().all(|segment| segment.depth() < more.depth)
-        {
-            more.depth -= 1;
-            more.directory = more.directory.iter().copied().step_by(2).collect();
-        }
-        if more.depth == 0 {
-            self.more = None;
-        }
+        more.depth -= 1;
+        more.directory = more.directory.iter().copied().step_by(2).collect();
+        let segments = more.pages.iter().flatten().chain([&self.first]);
+        more.deepest = segments.filter(|segment| segment.depth() == more.depth).count() as u32;
     }
 }
 
@@ -439,8 +429,10 @@ impl<T> MoreSegments<T> {
         let last_number = self.segments();
         let page = self.pages.last_mut()?;
         let last = page.pop()?;
+        shrink_if_sparse(page);
         if page.is_empty() {
             self.pages.pop();
+            shrink_if_sparse(&mut self.pages);
         }
         if number == last_number {
             return Some(last);

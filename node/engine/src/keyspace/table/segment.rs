@@ -123,11 +123,16 @@ impl<T: Element> Segment<T> {
 
     pub(super) fn remove(&mut self, at: usize) -> T {
         let item = self.items.remove(at);
-        if capacity_for(self.items.len() + SEGMENT_ITEMS_STEP) < self.items.capacity() {
+        if self.items.capacity() > self.capacity_max() {
             let capacity = capacity_for(self.items.len());
             shrink(&mut self.items, capacity);
         }
         item
+    }
+
+    /// A segment with more capacity shrinks. The half step keeps it from moving whenever it gains and loses an item.
+    fn capacity_max(&self) -> usize {
+        capacity_for(self.items.len() + SEGMENT_ITEMS_STEP / 2)
     }
 
     /// Takes the upper half of the segment's hash range out.
@@ -144,7 +149,16 @@ impl<T: Element> Segment<T> {
         high
     }
 
-    pub(super) fn set_depth(&mut self, seed: Seed, depth: u8) {
+    /// The inverse of [`split`](Self::split).
+    pub(super) fn absorb(&mut self, seed: Seed, high: Self) {
+        let len = self.items.len() + high.items.len();
+        // A size between the usual ones would take a page of the allocator for itself.
+        self.items.reserve_exact(len.next_multiple_of(SEGMENT_ITEMS_STEP) - self.items.len());
+        self.items.extend(high.items);
+        self.set_depth(seed, self.depth() - 1);
+    }
+
+    fn set_depth(&mut self, seed: Seed, depth: u8) {
         let base = self.base();
         self.bounds = self.prefix() | u64::from(depth);
         if self.base() != base {

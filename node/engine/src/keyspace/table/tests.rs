@@ -1,4 +1,5 @@
 use super::*;
+use crate::keyspace::thin::Thin;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
@@ -124,4 +125,48 @@ fn sampling_is_uniform() {
     }
     let (fewest, most) = (times.iter().min().unwrap(), times.iter().max().unwrap());
     assert!(*fewest > 850 && *most < 1160, "{fewest} to {most}, expected about 1000");
+}
+
+/// The memory of a table of pointers, from its capacities.
+fn allocated_bytes<T: Element>(table: &HashTable<T>) -> usize {
+    let items: usize = table.segments_from(0).map(|segment| segment.items.capacity() * size_of::<usize>()).sum();
+    let Some(more) = &table.more else { return items };
+    let segments: usize = more.pages.iter().map(|page| page.capacity() * size_of::<Segment<T>>()).sum();
+    items + segments + more.pages.capacity() * size_of::<Vec<T>>() + more.directory.capacity() * size_of::<u32>()
+}
+
+/// How many random numbers it takes to sample an item, on average.
+fn draws_per_sample<T: Element>(table: &HashTable<T>) -> usize {
+    let mut rng = super::Rng::new(5);
+    let mut replay = rng.clone();
+    (0..50).for_each(|_| assert!(table.sample(&mut rng).is_some()));
+    let next = rng.next();
+    std::iter::repeat_with(|| replay.next()).take_while(|drawn| *drawn != next).count() / 50
+}
+
+#[test]
+fn a_table_that_has_shrunk_costs_what_its_remaining_items_do() {
+    let hash_of = |member: &Thin<()>| member.hash(SEED);
+    for is_in_hash_order in [false, true] {
+        let mut members: Vec<_> = (0..60_000u32).map(|number| Thin::new((), &[&number.to_le_bytes()])).collect();
+        let mut table = HashTable::default();
+        members.iter().for_each(|member| table.insert(SEED, hash_of(member), member.clone()));
+        assert_eq!(table.excess_bytes(), 0);
+        if is_in_hash_order {
+            members.sort_by_cached_key(hash_of);
+        }
+        for len in [30_000, 15_000, 5_000, 1_000, 100, 16, 3] {
+            for member in members.drain(len..) {
+                assert!(table.remove(SEED, hash_of(&member), |other| other.bytes() == member.bytes()).is_some());
+            }
+            let (allocated, counted) = (allocated_bytes(&table), len * POINTER_BYTES + table.excess_bytes());
+            let draws = draws_per_sample(&table);
+            // Crowded items leave one empty segment for each bit of the directory.
+            let spare_max = if is_in_hash_order { 3 << 10 } else { 1 << 10 };
+            assert!(allocated <= counted + len * 4 + spare_max, "{allocated} bytes for {len}, counted as {counted}");
+            assert!(draws <= 24, "{draws} draws for one of {len}");
+            assert!(is_in_hash_order || table.excess_bytes() == 0, "{len}");
+            assert_eq!(table.more.is_none(), len <= 16);
+        }
+    }
 }

@@ -216,7 +216,7 @@ impl Stored for Hash {
     fn heap_bytes(&self) -> usize {
         match self {
             Self::Packed(packed) => packed.heap_bytes(),
-            Self::Table { fields, heap_bytes } => size_of_val(&**fields) + heap_bytes,
+            Self::Table { fields, heap_bytes } => size_of_val(&**fields) + fields.excess_bytes() + heap_bytes,
         }
     }
 

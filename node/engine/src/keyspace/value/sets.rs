@@ -202,7 +202,7 @@ impl Stored for Set {
         match self {
             Self::Ints(ints) => ints.heap_bytes(),
             Self::Packed(packed) => packed.heap_bytes(),
-            Self::Table { members, heap_bytes } => size_of_val(&**members) + heap_bytes,
+            Self::Table { members, heap_bytes } => size_of_val(&**members) + members.excess_bytes() + heap_bytes,
         }
     }
 

@@ -309,7 +309,8 @@ impl Stored for SortedSet {
         match self {
             Self::Packed(packed) => packed.heap_bytes(),
             Self::Indexed { by_member, by_score, heap_bytes } => {
-                size_of_val(&**by_member) + heap_allocated(size_of_val(&**by_score)) + heap_bytes
+                let boxes = size_of_val(&**by_member) + heap_allocated(size_of_val(&**by_score));
+                boxes + by_member.excess_bytes() + heap_bytes
             }
         }
     }
