@@ -266,6 +266,7 @@ impl<T> Node<T> {
             Self::Leaf(items) => {
                 let range = rank.min(items.len())..rank.saturating_add(count).min(items.len());
                 take(items.drain(range.clone()));
+                release_spare(items, LEAF_ITEMS_STEP);
                 range.len()
             }
             Self::Inner(children) => {
@@ -279,6 +280,7 @@ impl<T> Node<T> {
                 } else if child.node.is_sparse() {
                     join_neighbours(children, at.saturating_sub(1));
                 }
+                release_spare(children, CHILDREN_STEP);
                 removed
             }
         }
@@ -303,6 +305,13 @@ impl<T> Child<T> {
 fn reserve<T>(parts: &mut Vec<T>, step: usize) {
     if parts.len() == parts.capacity() {
         parts.reserve_exact(step - parts.len() % step);
+    }
+}
+
+/// Frees spare capacity beyond a step and a half. The half keeps a node from moving whenever it gains and loses a part.
+fn release_spare<T>(parts: &mut Vec<T>, step: usize) {
+    if parts.capacity() - parts.len() > step + step / 2 {
+        shrink(parts, parts.len().next_multiple_of(step));
     }
 }
 
@@ -335,16 +344,8 @@ fn join_neighbours<T>(children: &mut Vec<Child<T>>, at: usize) {
     let right = children.remove(at + 1);
     let Some(left) = children.get_mut(at) else { return };
     let rest = match (&mut left.node, right.node) {
-        (Node::Leaf(items), Node::Leaf(more)) => {
-            items.extend(more);
-            let half = items.len() / 2;
-            (items.len() > LEAF_ITEMS_MAX * 3 / 4).then(|| Node::Leaf(items.split_off(half)))
-        }
-        (Node::Inner(inner), Node::Inner(more)) => {
-            inner.extend(more);
-            let half = inner.len() / 2;
-            (inner.len() > CHILDREN_MAX * 3 / 4).then(|| Node::Inner(inner.split_off(half)))
-        }
+        (Node::Leaf(items), Node::Leaf(more)) => join(items, more, LEAF_ITEMS_MAX, LEAF_ITEMS_STEP).map(Node::Leaf),
+        (Node::Inner(inner), Node::Inner(more)) => join(inner, more, CHILDREN_MAX, CHILDREN_STEP).map(Node::Inner),
         // All leaves are equally deep, so neighbours are of one kind.
         (_, other) => Some(other),
     };
@@ -352,6 +353,16 @@ fn join_neighbours<T>(children: &mut Vec<Child<T>>, at: usize) {
     if let Some(rest) = rest {
         children.insert(at + 1, Child::of(rest));
     }
+}
+
+/// Appends `more` to the items or children of a node. Takes out the second half if they would nearly fill it.
+fn join<T>(parts: &mut Vec<T>, more: Vec<T>, len_max: usize, step: usize) -> Option<Vec<T>> {
+    let len = parts.len() + more.len();
+    parts.reserve_exact(len.next_multiple_of(step) - parts.len());
+    parts.extend(more);
+    let rest = (len > len_max * 3 / 4).then(|| parts.split_off(len / 2));
+    release_spare(parts, step);
+    rest
 }
 
 /// Like [`slice::partition_point`]. Each probe may miss the cache, and a binary search pays for its misses one after
@@ -371,6 +382,7 @@ fn search<T>(parts: &[T], pred: impl Fn(&T) -> bool) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::keyspace::Rng;
     use proptest::prelude::*;
 
     #[derive(Clone, Debug)]
@@ -399,6 +411,29 @@ mod tests {
             let mut shorter = sequence.clone();
             shorter.remove(0);
             assert_eq!(shorter.partition_point(|_| true), shorter.len(), "{item}");
+        }
+    }
+
+    fn allocated_bytes<T>(node: &Node<T>) -> usize {
+        match node {
+            Node::Leaf(items) => items.capacity() * size_of::<T>(),
+            Node::Inner(children) => {
+                let below: usize = children.iter().map(|child| allocated_bytes(&child.node)).sum();
+                children.capacity() * size_of::<Child<T>>() + below
+            }
+        }
+    }
+
+    #[test]
+    fn a_thinned_sequence_takes_little_more_than_is_counted() {
+        let (mut sequence, mut rng) = (Sequence::default(), Rng::new(1));
+        (0..50_000usize).for_each(|item| sequence.insert(item, item));
+        for len in [35_000, 25_000, 12_500, 3_000, 300, 3] {
+            while sequence.len() > len {
+                sequence.remove(rng.below(sequence.len()));
+            }
+            let bytes = allocated_bytes(&sequence.root);
+            assert!(bytes <= len * (HANDLE_BYTES + 4) + 128, "{bytes} bytes for {len}");
         }
     }
 
