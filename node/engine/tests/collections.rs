@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use ringmaster_engine::Engine;
 
-use crate::common::{engine, run};
+use crate::common::{engine, engines_seeded, run};
 
 /// Runs `line` for each number. `#` stands for the number, and `@` for the number with 12 digits.
 fn fill(engine: &Engine, line: &str, numbers: std::ops::Range<usize>) {
@@ -36,6 +36,38 @@ fn an_item_takes_less_memory_than_in_valkey() {
         fill(&engine, &line, 0..items);
         let bytes = (engine.used_bytes() - before) as f64 / items as f64;
         assert!(bytes <= bytes_max && bytes < valkey_bytes, "{line:.40}: {bytes}");
+    }
+}
+
+#[test]
+fn a_thinned_collection_counts_about_as_much_as_a_new_one() {
+    const PEAK: usize = 4_000;
+    let long = "v".repeat(1_100);
+    // The commands that add an element, and those that remove it.
+    let rows: [(&[&str], &[&str]); 7] = [
+        (&[&format!("HSET k # {long:.70}")], &["HDEL k #"]),
+        (&[&format!("HSETEX k EX 900 FIELDS 1 # {long:.70}")], &["HDEL k #"]),
+        (&[&format!("SADD k #{long:.70}")], &[&format!("SREM k #{long:.70}")]),
+        (&[&format!("ZADD k # #{long:.70}")], &[&format!("ZREM k #{long:.70}")]),
+        (&[&format!("RPUSH k #{long}")], &[&format!("LREM k 1 #{long}")]),
+        (&["XADD k #-1 f @"], &["XDEL k #-1"]),
+        (&["XADD k #-1 f @", "XREADGROUP GROUP g c STREAMS k >"], &["XDEL k #-1", "XACK k g #-1"]),
+    ];
+    for (add, remove) in rows {
+        let [thinned, new] = engines_seeded([1, 1]);
+        let apply = |engine: &Engine, lines: &[&str], number: usize| {
+            lines.iter().for_each(|line| fill(engine, line, number..number + 1));
+        };
+        if add.len() > 1 {
+            [&thinned, &new].into_iter().for_each(|engine| fill(engine, "XGROUP CREATE k g 0 MKSTREAM", 0..1));
+        }
+        let (kept, removed): (Vec<_>, Vec<_>) = (0..PEAK).partition(|number| number % 100 == 0);
+        (0..PEAK).for_each(|number| apply(&thinned, add, number));
+        removed.into_iter().for_each(|number| apply(&thinned, remove, number));
+        kept.iter().for_each(|number| apply(&new, add, *number));
+        // An element may be left with a block of its own, and a pending entry also with chunks of IDs.
+        let (bytes, bytes_max) = (thinned.used_bytes(), new.used_bytes() + (128 * add.len() * kept.len()) as u64);
+        assert!(bytes <= bytes_max, "{:.30}: {bytes} of {bytes_max}", add[0]);
     }
 }
 

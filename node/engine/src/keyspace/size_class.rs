@@ -1,5 +1,6 @@
 //! Rounds sizes up to the allocator's size classes, so that memory accounting matches what the process really uses.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 
 use super::slabs::cell_bytes;
@@ -51,6 +52,15 @@ pub(super) fn shrink<T>(items: &mut Vec<T>, capacity: usize) {
 pub(super) fn shrink_if_sparse<T>(items: &mut Vec<T>) {
     if items.len() < items.capacity() / 4 {
         shrink(items, 2 * items.len());
+    }
+}
+
+/// Like [`shrink_if_sparse`], for a deque.
+pub(super) fn shrink_deque_if_sparse<T>(items: &mut VecDeque<T>) {
+    if items.len() < items.capacity() / 4 {
+        let mut smaller = VecDeque::with_capacity(2 * items.len());
+        smaller.append(items);
+        *items = smaller;
     }
 }
 

@@ -8,7 +8,7 @@ use super::block::Block;
 use crate::keyspace::packed::PackedRef;
 use crate::keyspace::prefetch::prefetch;
 use crate::keyspace::relocator::Relocator;
-use crate::keyspace::size_class::heap_allocated;
+use crate::keyspace::size_class::{heap_allocated, shrink_deque_if_sparse, shrink_if_sparse};
 use crate::keyspace::value::Item;
 
 /// This many blocks fill a group's deque exactly.
@@ -272,15 +272,34 @@ impl Groups {
                 emptied = Some(left + 1);
             }
         }
-        if let Some(block) = emptied.and_then(|emptied| group.blocks.remove(emptied)) {
-            self.heap_bytes -= block.heap_bytes();
-        }
-        self.heap_bytes = self.heap_bytes + group.heap_bytes() - before;
+        let Some(block) = emptied.and_then(|emptied| group.blocks.remove(emptied)) else { return removed };
+        shrink_deque_if_sparse(&mut group.blocks);
+        self.heap_bytes = self.heap_bytes + group.heap_bytes() - before - block.heap_bytes();
         if group.blocks.is_empty() {
-            self.heap_bytes -= group.heap_bytes();
-            self.groups.remove(at);
+            self.remove_group(at);
+        } else {
+            self.join_groups(at);
+            at.checked_sub(1).into_iter().for_each(|left| self.join_groups(left));
         }
         removed
+    }
+
+    /// Merges the next group into group `left`, if together they are at most half full.
+    fn join_groups(&mut self, left: usize) {
+        let Some([group, next]) = self.groups.get_mut(left..left + 2) else { return };
+        if group.blocks.len() + next.blocks.len() <= GROUP_BLOCKS_MAX / 2 {
+            let before = group.heap_bytes();
+            group.len += next.len;
+            group.blocks.append(&mut next.blocks);
+            self.heap_bytes = self.heap_bytes + group.heap_bytes() - before;
+            self.remove_group(left + 1);
+        }
+    }
+
+    /// Removes a group that has no blocks.
+    fn remove_group(&mut self, at: usize) {
+        self.heap_bytes -= self.groups.remove(at).heap_bytes();
+        shrink_if_sparse(&mut self.groups);
     }
 
     /// Modifies a block and updates the counters.

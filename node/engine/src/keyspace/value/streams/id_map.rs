@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 
 use super::EntryId;
 use crate::keyspace::relocator::Relocator;
-use crate::keyspace::size_class::{heap_allocated, shrink};
+use crate::keyspace::size_class::{heap_allocated, shrink, shrink_deque_if_sparse};
 
 const CHUNK_ITEMS_MAX: usize = 64;
 
@@ -214,11 +214,7 @@ impl<V> IdMap<V> {
             return;
         }
         self.chunks.remove(at);
-        if self.chunks.len() < self.chunks.capacity() / 4 {
-            let mut smaller = VecDeque::with_capacity(2 * self.chunks.len());
-            smaller.append(&mut self.chunks);
-            self.chunks = smaller;
-        }
+        shrink_deque_if_sparse(&mut self.chunks);
     }
 }
 
