@@ -244,6 +244,7 @@ impl Lane {
     fn subtract_table(&mut self, sweep: (Database, usize), table: &SlotTable) {
         self.used_bytes -= table.used_bytes;
         self.len -= table.entries.len();
+        self.ghosts.shrink_for(self.len);
         self.volatile -= table.entries.tally as usize;
         self.sweeps.remove(&sweep);
     }
@@ -417,6 +418,7 @@ impl Lane {
         self.used_bytes -= bytes;
         table.used_bytes -= bytes;
         self.len -= 1;
+        self.ghosts.shrink_for(self.len);
         self.volatile -= usize::from(is_volatile);
         table.entries.tally -= u32::from(is_volatile);
         if let Some(cold) = entry.cold() {

@@ -41,6 +41,14 @@ impl Ghosts {
         }
     }
 
+    /// Forgets all keys if the lane has shrunk to `len` entries, far fewer than there is room for.
+    #[inline]
+    pub(super) fn shrink_for(&mut self, len: usize) {
+        if self.0.len() > GHOSTS_MIN + 4 * len {
+            *self = Self::default();
+        }
+    }
+
     fn cell(&mut self, hash: u64) -> Option<&mut u16> {
         let len = self.0.len();
         self.0.get_mut((hash as usize).checked_rem(len)?)
@@ -87,7 +95,14 @@ impl Lane {
 
 #[cfg(test)]
 mod tests {
+    use ringmaster_ring::Database;
+
     use super::*;
+    use crate::keyspace::{Eviction, LaneShared, Seed, Tokens};
+    use crate::record::Change;
+    use crate::slots::LaneSlots;
+
+    const SEED: Seed = Seed([1, 2]);
 
     #[test]
     fn a_ghost_is_found_once() {
@@ -95,5 +110,23 @@ mod tests {
         assert!(!ghosts.take(7 << 56));
         ghosts.insert(7 << 56, 1_000);
         assert_eq!([8 << 56, 7 << 56, 7 << 56].map(|hash| ghosts.take(hash)), [false, true, false]);
+    }
+
+    #[test]
+    fn ghosts_take_room_in_proportion_to_the_keys_that_are_left() {
+        let new_lane = || Lane::new(SEED, Eviction::NoEviction, 0, Tokens::default(), &LaneShared::default());
+        let names: Vec<String> = (0..1_000).map(|number| format!("{{k}}{number}")).collect();
+        let keys: Vec<Key<'_>> = names.iter().map(|name| Key::new(SEED, Database::ZERO, name.as_bytes())).collect();
+        let [mut thinned, mut flushed] = [new_lane(), new_lane()];
+        for lane in [&mut thinned, &mut flushed] {
+            let put = Change::Put { value: b"v", expires_at: None };
+            keys.iter().for_each(|key| lane.apply(key, &put, UnixMs(1)).unwrap());
+            lane.ghosts.insert(7 << 56, keys.len());
+        }
+        keys[500..].iter().for_each(|key| thinned.remove(key));
+        assert_eq!(thinned.ghosts.0.len(), 512);
+        keys[10..].iter().for_each(|key| thinned.remove(key));
+        flushed.flush(None, LaneSlots::ALL, UnixMs(1));
+        assert_eq!((thinned.ghosts.0.capacity(), flushed.ghosts.0.capacity()), (0, 0));
     }
 }
