@@ -148,6 +148,10 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
+fn spool_failed(error: std::io::Error) -> Failure {
+    Failure::new("SpoolFailed", format!("the bridge cannot use its temporary file: {error}. Check its node's disk"))
+}
+
 impl From<SourceError> for Failure {
     fn from(error: SourceError) -> Self {
         Self::new(error.reason(), error.to_string())

@@ -31,6 +31,12 @@ pub(super) struct CutOver<'a> {
 impl CutOver<'_> {
     /// Runs the cheap checks for a cut-over, and returns the connections to the source.
     pub(super) async fn check(&self) -> Result<SourceServers, Failure> {
+        if self.bridge.has_mixed_ages() {
+            return Err(Failure::new(
+                "NotCaughtUp",
+                "the copy's keys are of mixed ages until the new copy has finished",
+            ));
+        }
         let lag_max = u64::from(self.wanted.hold_ms) / LAG_DIVISOR;
         if self.bridge.lag_ms().is_none_or(|lag| lag > lag_max) {
             return Err(Failure::new("NotCaughtUp", format!("the copy is more than {lag_max} ms behind the source")));

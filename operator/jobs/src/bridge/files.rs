@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
-use ringmaster_engine::{BadRdb, Pieces, RdbReader, UnixMs};
+use ringmaster_engine::{BadRdb, Library, Pieces, RdbKey, RdbReader, UnixMs};
 use ringmaster_ring::{BridgePhase, ShardId, SlotRange};
 use tokio::sync::mpsc;
 
@@ -130,7 +130,8 @@ fn parse_snapshot(
     }
     // Keep the expired keys of an append-only file, because a later command may extend their TTL.
     let now = UNIX_EPOCH.elapsed().ok().filter(|_| !is_aof).map(|since| UnixMs(since.as_millis() as u64));
-    copy_rdb(bridge, &mut reader, &mut pieces, now, &mut |shard, piece| send(FileChunk::Piece(shard, piece)))?;
+    let send_piece = &mut |shard, piece| send(FileChunk::Piece(shard, piece));
+    copy_rdb(bridge, &mut reader, &mut pieces, now, &mut |_, _| Ok(()), send_piece)?;
     let offset = reader.offset();
     if is_aof && format::has_commands(input)? {
         return Ok(true);
@@ -143,14 +144,15 @@ fn parse_snapshot(
 }
 
 /// Passes the remaining keys of an RDB file to `send`, except skipped keys and those that have expired at `now`.
-/// Blocks.
+/// Calls `before_key` ahead of each key that it passes, and returns the file's function libraries. Blocks.
 pub(super) fn copy_rdb(
     bridge: &Bridge,
     reader: &mut RdbReader<'_>,
     pieces: &mut Pieces,
     now: Option<UnixMs>,
+    before_key: &mut dyn FnMut(&mut Pieces, RdbKey<'_>) -> Result<(), Failure>,
     send: &mut dyn FnMut(ShardId, Bytes) -> Result<(), Failure>,
-) -> Result<(), Failure> {
+) -> Result<Vec<Library>, Failure> {
     let (mut keys, mut expired, mut skipped, mut name) = (0u64, 0u64, 0u64, Vec::new());
     while let Some(key) = reader.next_key()? {
         if key.expires_at.zip(now).is_some_and(|(at, now)| at < now) {
@@ -158,6 +160,7 @@ pub(super) fn copy_rdb(
         } else if bridge.skips(key.name) {
             skipped += 1;
         } else {
+            before_key(pieces, key)?;
             let db = key.db;
             key.name.clone_into(&mut name);
             let Some(bytes) = copy_value(reader, pieces, send)? else { continue };
@@ -171,13 +174,12 @@ pub(super) fn copy_rdb(
         }
     }
     // Function libraries are compiled only now, so that no code runs before the file's checksum is verified.
-    for code in reader.libraries() {
-        pieces.put_library(&compile(code)?);
-    }
+    let libraries = reader.libraries().iter().map(|code| compile(code)).collect::<Result<Vec<_>, _>>()?;
+    libraries.iter().for_each(|library| pieces.put_library(library));
     pieces.take_all().into_iter().try_for_each(|(shard, piece)| send(shard, piece))?;
     bridge.update_report(|report| report.keys_done += keys % KEYS_PER_REPORT);
     tracing::info!("read {keys} keys, and left out {expired} expired ones and {skipped} that match skipKeys");
-    Ok(())
+    Ok(libraries)
 }
 
 /// Copies one value. Returns how many bytes of pieces were sent while reading it, or `None` if there was no value to

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ringmaster_plan::names::VERIFY_DRY_RUN;
-use ringmaster_ring::{BridgePhase, FollowRequests, Verification};
+use ringmaster_ring::{BridgePhase, FollowRequests, SlotRange, Verification};
 use ringmaster_source::Source;
 use tokio::time::{sleep, timeout};
 
 use super::cut_over::CutOver;
 use super::{
-    BarrierRequests, BarrierSender, Bridge, POLL_INTERVAL, check, clients, fence, millis, psync, scan, verify,
+    BarrierRequests, BarrierSender, Bridge, POLL_INTERVAL, check, clients, fence, millis, psync, scan, sink, verify,
 };
 use crate::backup::Failure;
 
@@ -73,6 +73,9 @@ async fn copy(bridge: &Arc<Bridge>, source: &Arc<Source>, requests: &mut Barrier
 }
 
 async fn copy_with_retries(bridge: &Arc<Bridge>, source: &Arc<Source>, requests: &mut BarrierRequests) -> Infallible {
+    // An earlier bridge may have left a copy unfinished, and the source may be gone since.
+    let sinks = sink::Sink::open_all(bridge, &[SlotRange::ALL]).await.unwrap_or_default();
+    bridge.set_mixed_ages(sinks.iter().flat_map(|sink| &sink.initial.positions).any(sink::is_mixed));
     let mut delay = RETRY_DELAY_MIN;
     loop {
         let (started, mut has_copied) = (Instant::now(), false);

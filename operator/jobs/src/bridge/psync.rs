@@ -84,6 +84,7 @@ pub(super) async fn follow(bridge: &Arc<Bridge>, source: &Arc<Source>, barriers:
         }
         problem_guard.set(streams.all().find_map(|stream| stream.status.borrow().problem.clone()));
         if streams.are_following() && bridge.report.borrow().phase != BridgePhase::Following {
+            bridge.set_mixed_ages(false);
             bridge.update_report(|report| report.phase = BridgePhase::Following);
         }
     }

@@ -46,7 +46,7 @@ pub(super) async fn follow(bridge: &Arc<Bridge>, source: &Arc<Source>, barriers:
 
 async fn attempt(bridge: &Arc<Bridge>, source: &Source, barriers: &mut BarrierRequests) -> Result<Infallible, Failure> {
     // A cut-over in progress may rely on the previous attempt's confirmation that all source writes were copied.
-    // Copying again erases data, so wait until primaries forward requests to the source again.
+    // Copying again gives up that position, so wait until primaries forward requests to the source again.
     while bridge.refresh_ring().await?.settings.stage().is_some_and(|stage| *stage != FollowStage::Forwarding) {
         sleep(POLL_INTERVAL).await;
     }
@@ -80,10 +80,13 @@ impl Follower<'_> {
             (report.phase, report.keys_done, report.bytes_done, report.bytes_total) = (BridgePhase::Copying, 0, 0, 0);
             report.keys_total = self.copiers.iter().map(|copier| copier.writer.source_info.keys()).sum();
         });
-        try_join_all(self.copiers.iter_mut().map(|copier| copier.writer.erase())).await?;
+        try_join_all(self.copiers.iter_mut().map(|copier| copier.writer.begin(self.bridge, &copier.server))).await?;
         self.copy_libraries().await?;
         while try_join_all(self.copiers.iter_mut().map(Copier::copy_page)).await?.contains(&true) {}
+        try_join_all(self.copiers.iter_mut().map(Copier::end_scan)).await?;
+        while try_join_all(self.copiers.iter_mut().map(Copier::delete_page)).await?.contains(&true) {}
         try_join_all(self.copiers.iter_mut().map(|copier| copier.writer.mark_complete())).await?;
+        self.bridge.set_mixed_ages(false);
         self.bridge.update_report(|report| report.phase = BridgePhase::Following);
         Ok(())
     }

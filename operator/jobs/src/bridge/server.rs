@@ -28,6 +28,8 @@ const VALUE_DIVISOR: u64 = 256;
 const DUMP_COPIES: u64 = 3;
 const KEY_EXCERPT_BYTES: usize = 100;
 
+/// A clone shares the connection.
+#[derive(Clone)]
 pub(super) struct Server {
     connection: Connection,
     pub(super) address: String,

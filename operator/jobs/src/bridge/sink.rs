@@ -3,26 +3,35 @@
 //! Each piece (a batch of changes) names the source position that it continues from, so it can safely be resent until a
 //! primary has committed it.
 
+mod full_copy;
+mod seen;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+pub(super) use full_copy::{Overwrite, Unseen};
 use futures::future::try_join_all;
 use hyper::{Method, StatusCode};
-use ringmaster_engine::{FollowSteps, LibraryChange, Pieces, SourcePosition, SourceProgress, SourceState};
-use ringmaster_ring::{BridgeProblem, Ring, ShardId, SlotRange};
+use ringmaster_engine::{FollowSteps, Pieces, SourcePosition, SourceProgress, SourceState};
+use ringmaster_ring::{BridgeProblem, Ring, ShardEpoch, ShardId, SlotRange};
 use ringmaster_runtime::jobs::verify::KeyName;
 use sha2::{Digest, Sha256};
 
 use super::Bridge;
 use super::loader::blocking;
-use super::server::{Dump, Info};
+use super::server::Dump;
 use crate::backup::Failure;
 
 /// The failure reason for a replicated command that cannot be executed here.
 pub(super) const COMMAND_FAILED: &str = "CommandFailed";
 /// The value of `SourcePosition::written` for a copy that was made with SCAN. No replication stream can resume from it.
 pub(super) const SCANNED: u64 = u64::MAX;
+/// The value of `SourcePosition::db` while the keys of a complete copy are being overwritten. Members of every version
+/// preserve that field, and a copy does not use it.
+pub(super) const COMPLETE: u64 = u64::MAX;
+const NO_ROOM: &str = "TooLittleMemory";
+const NEW_EPOCH: &str = "ClusterChanged";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// A shard that accepts nothing for this long is reported as a problem.
@@ -36,6 +45,17 @@ pub(super) struct Sink {
     pub(super) position: SourcePosition,
     /// The shard's positions and key count when the sink was opened.
     pub(super) initial: SourceProgress,
+    overwriting: Option<full_copy::Overwriting>,
+}
+
+/// For how long a request is repeated.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Retry {
+    Always,
+    /// It fails with [`NO_ROOM`] if the shard is full.
+    UntilFull,
+    /// It fails with [`NEW_EPOCH`] once the shard has another epoch.
+    InEpoch(ShardEpoch),
 }
 
 impl Sink {
@@ -45,41 +65,14 @@ impl Sink {
             let initial = fetch_progress(bridge, shard, &slots).await?;
             let position = initial.positions.iter().find_map(|position| position.narrowed(&slots));
             let position = position.unwrap_or(SourcePosition { slots, ..SourcePosition::default() });
-            Ok(Self { bridge: Arc::clone(bridge), shard, position, initial })
+            Ok(Self { bridge: Arc::clone(bridge), shard, position, initial, overwriting: None })
         });
         try_join_all(opened).await
-    }
-
-    /// Erases the slots for a full copy. Function libraries are kept if other source shards also write to this shard.
-    pub(super) async fn begin_copy(&mut self, server: &Info) -> Result<(), Failure> {
-        let (mut steps, slots) = (FollowSteps::default(), self.position.slots.clone());
-        steps.push_flush(None, &slots);
-        if slots_by_shard(&self.bridge.ring(), &[SlotRange::ALL]).contains(&(self.shard, slots.clone())) {
-            steps.push_libraries(&LibraryChange::Flush);
-        }
-        let to = SourcePosition {
-            slots,
-            state: SourceState::Copying,
-            // A random offset ensures that a delayed piece from an earlier copy does not match.
-            offset: rand::random::<u64>() >> 1,
-            filter: filter_digest(&self.bridge),
-            history: server.text("master_replid").unwrap_or_default().to_owned(),
-            server: server.text("run_id").unwrap_or_default().to_owned(),
-            ..SourcePosition::default()
-        };
-        self.reset_to(steps, to).await
     }
 
     /// Applies `steps` and sets the position to `to`, regardless of the shard's current position.
     pub(super) async fn reset_to(&mut self, steps: FollowSteps, to: SourcePosition) -> Result<(), Failure> {
         send(&self.bridge, self.shard, steps.into_piece(None, &to)).await.map(|()| self.position = to)
-    }
-
-    /// Writes one piece that the engine's `Pieces` has built.
-    pub(super) async fn write_piece(&mut self, content: &[u8]) -> Result<(), Failure> {
-        let mut steps = FollowSteps::default();
-        steps.push_effects(content);
-        self.advance(steps, SourcePosition { offset: self.position.offset + 1, ..self.position.clone() }).await
     }
 
     pub(super) async fn advance(&mut self, steps: FollowSteps, to: SourcePosition) -> Result<(), Failure> {
@@ -108,9 +101,10 @@ pub(super) async fn replace(
     keys: Vec<(KeyName, Option<Dump>)>,
     is_atomic: bool,
 ) -> Result<(), Failure> {
-    let mut pieces = new_pieces(sinks);
+    let (mut pieces, overwrite) = (new_pieces(sinks), sinks.first().and_then(Sink::overwrite));
     let decode = move || {
         for (KeyName { db, name }, dump) in keys {
+            overwrite.iter().try_for_each(|overwrite| overwrite.seen.insert(db, &name))?;
             match dump {
                 Some(Dump { payload, expires_at }) => pieces.put_dump(db, &name, &payload, expires_at)?,
                 None => pieces.delete(db, &name)?,
@@ -128,15 +122,23 @@ pub(super) fn new_pieces(sinks: &[Sink]) -> Pieces {
 pub(super) async fn send_pieces(sinks: &mut [Sink], mut pieces: Pieces, is_atomic: bool) -> Result<(), Failure> {
     let all = &pieces.take_all();
     let sent = sinks.iter_mut().map(|sink| async move {
-        let own: Vec<_> = all.iter().filter(|(shard, _)| *shard == sink.shard).collect();
-        for record in own.chunks(if is_atomic { usize::MAX } else { 1 }) {
-            let mut steps = FollowSteps::default();
-            record.iter().for_each(|(_, piece)| steps.push_effects(piece));
-            sink.advance(steps, SourcePosition { offset: sink.position.offset + 1, ..sink.position.clone() }).await?;
+        let (shard, mut steps) = (sink.shard, FollowSteps::default());
+        for (_, piece) in all.iter().filter(|(owner, _)| *owner == shard) {
+            if is_atomic { steps.push_effects(piece) } else { sink.write_piece(piece).await? }
         }
-        Ok(())
+        if steps.is_empty() { sink.end_value().await } else { sink.write(steps).await }
     });
     try_join_all(sent).await.map(drop)
+}
+
+/// Whether the slots have every key of some full copy, or a later version of it.
+pub(super) fn is_complete(at: &SourcePosition) -> bool {
+    at.state == SourceState::Following || is_mixed(at)
+}
+
+/// Whether a complete copy is being overwritten.
+pub(super) fn is_mixed(at: &SourcePosition) -> bool {
+    at.state == SourceState::Copying && at.db == COMPLETE
 }
 
 /// Whether the shard has a complete copy of the slots in `missing`. `current_slots` returns the slots for which a
@@ -148,7 +150,7 @@ pub(super) async fn has_copy(
     current_slots: impl Fn(&SourcePosition) -> Vec<SlotRange>,
 ) -> Result<bool, Failure> {
     let positions = fetch_progress(bridge, shard, &[]).await?.positions;
-    for at in positions.iter().filter(|at| at.state == SourceState::Following) {
+    for at in positions.iter().filter(|at| is_complete(at)) {
         missing = SlotRange::difference(&missing, &current_slots(at));
     }
     Ok(missing.is_empty())
@@ -169,20 +171,25 @@ pub(super) async fn fetch_progress(
     shard: ShardId,
     counted: &[SlotRange],
 ) -> Result<SourceProgress, Failure> {
-    let body = request(bridge, shard, "positions", serde_json::json!(counted).to_string().into()).await?;
+    let body =
+        request(bridge, shard, "positions", serde_json::json!(counted).to_string().into(), Retry::Always).await?;
     serde_json::from_slice(&body).map_err(|error| Failure::of_member(&error))
 }
 
 pub(super) async fn send(bridge: &Bridge, shard: ShardId, piece: Bytes) -> Result<(), Failure> {
-    request(bridge, shard, "follow", piece).await.map(drop)
+    request(bridge, shard, "follow", piece, Retry::Always).await.map(drop)
 }
 
 /// Sends a request to a shard's primary, with retries. While the cluster follows a source, it waits indefinitely for a
 /// primary or for memory, because giving up could cost a full copy.
-async fn request(bridge: &Bridge, shard: ShardId, route: &str, body: Bytes) -> Result<Bytes, Failure> {
+async fn request(bridge: &Bridge, shard: ShardId, route: &str, body: Bytes, retry: Retry) -> Result<Bytes, Failure> {
     let (started, mut problem_guard) = (Instant::now(), ProblemGuard::new(bridge));
     loop {
-        let (status, text) = match send_to_primary(bridge, shard, route, body.clone()).await {
+        let ring = bridge.ring();
+        if matches!(retry, Retry::InEpoch(epoch) if epoch != epoch_of(&ring, shard)) {
+            return Err(Failure::new(NEW_EPOCH, format!("shard {shard} has a new primary")));
+        }
+        let (status, text) = match send_to_primary(bridge, &ring, shard, route, body.clone()).await {
             Ok((status, body)) if status.is_success() => return Ok(body),
             Ok((status, body)) => (status, String::from_utf8_lossy(&body).into_owned()),
             Err(failure) => (StatusCode::SERVICE_UNAVAILABLE, failure.message),
@@ -192,32 +199,37 @@ async fn request(bridge: &Bridge, shard: ShardId, route: &str, body: Bytes) -> R
             StatusCode::NOT_IMPLEMENTED => return Err(Failure::new(COMMAND_FAILED, text)),
             StatusCode::UNPROCESSABLE_ENTITY => return Err(Failure::new("DataRejected", text)),
             StatusCode::PRECONDITION_FAILED => return Err(Failure::of_member(&text)),
-            StatusCode::INSUFFICIENT_STORAGE => Some(Failure::new("TooLittleMemory", text + ": raise memory.max")),
+            StatusCode::INSUFFICIENT_STORAGE => Some(Failure::new(NO_ROOM, text + ": raise memory.max")),
             _ => (started.elapsed() > STALL_TIMEOUT).then(|| Failure::of_member(&text)),
         };
         match problem {
             Some(failure) if bridge.ring().settings.following.is_none() => return Err(failure),
+            Some(failure) if failure.reason == NO_ROOM && retry == Retry::UntilFull => return Err(failure),
             problem => problem_guard.set(problem),
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
+fn epoch_of(ring: &Ring, shard: ShardId) -> ShardEpoch {
+    ring.shards.get(&shard).map(|shard| shard.epoch).unwrap_or_default()
+}
+
 async fn send_to_primary(
     bridge: &Bridge,
+    ring: &Ring,
     shard: ShardId,
     route: &str,
     body: Bytes,
 ) -> Result<(StatusCode, Bytes), Failure> {
-    let epoch_in = |ring: &Ring| ring.shards.get(&shard).map(|shard| shard.epoch).unwrap_or_default();
-    let (client, ring, mut rings) = (&bridge.client, bridge.ring(), bridge.ring.subscribe());
-    let (primary, epoch) = (client.primary(&ring, shard)?, epoch_in(&ring));
+    let (client, mut rings) = (&bridge.client, bridge.ring.subscribe());
+    let (primary, epoch) = (client.primary(ring, shard)?, epoch_of(ring, shard));
     let path = format!("/v1/{route}?run={}&epoch={epoch}", bridge.run);
     tokio::select! {
         answer = client.members.send(&primary, Method::POST, &path, Some(&client.token), body, REQUEST_TIMEOUT) => {
             answer.map_err(|error| Failure::of_member(&error))
         }
-        _ = rings.wait_for(|ring| epoch_in(ring) != epoch) => Err(Failure::of_member(&"it has a new primary")),
+        _ = rings.wait_for(|ring| epoch_of(ring, shard) != epoch) => Err(Failure::of_member(&"it has a new primary")),
     }
 }
 

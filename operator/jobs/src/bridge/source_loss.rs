@@ -24,7 +24,7 @@ pub(super) async fn primary_info(source: &Source, address: &str) -> Result<Info,
 }
 
 /// Fails if the source's `shard` has lost data that our copy has. Otherwise returns the `INFO` of its primary. Call it
-/// before erasing the shard's slots for a full copy.
+/// before a full copy replaces the shard's slots.
 pub(super) async fn check_source(bridge: &Arc<Bridge>, source: &Source, shard: &SourceShard) -> Result<Info, Failure> {
     let sinks = Sink::open_all(bridge, &shard.slots).await?;
     let server = primary_info(source, &shard.primary).await?;

@@ -11,11 +11,14 @@ use super::Bridge;
 const PERMANENT_MAX: usize = 32;
 /// Limits `long_values`, because each check asks the source for the length of every such key.
 const LONG_VALUES_MAX: usize = 1_000;
+const MIXED_AGES: &str = "The copy's keys are of mixed ages, and some may have been deleted at the source: a new copy \
+    has begun to overwrite them, and has not finished.";
 
 #[derive(Default)]
 pub(super) struct Warnings {
     permanent: Vec<String>,
     findings: Vec<String>,
+    has_mixed_ages: bool,
     /// The longest string that clients can use in this cluster, once a member has reported it.
     string_bytes_max: Option<u64>,
     /// Keys whose values may exceed `string_bytes_max`.
@@ -36,6 +39,16 @@ impl Bridge {
         let mut warnings = self.warnings();
         warnings.findings = findings;
         self.publish(&warnings);
+    }
+
+    pub(super) fn set_mixed_ages(&self, has_mixed_ages: bool) {
+        let mut warnings = self.warnings();
+        warnings.has_mixed_ages = has_mixed_ages;
+        self.publish(&warnings);
+    }
+
+    pub(super) fn has_mixed_ages(&self) -> bool {
+        self.warnings().has_mixed_ages
     }
 
     /// Remembers a key whose estimated size comes near the limit for strings.
@@ -59,7 +72,8 @@ impl Bridge {
     }
 
     fn publish(&self, warnings: &Warnings) {
-        let all = [&warnings.findings[..], &warnings.permanent].concat();
+        let mixed_ages = Vec::from_iter(warnings.has_mixed_ages.then(|| MIXED_AGES.to_owned()));
+        let all = [&mixed_ages[..], &warnings.findings, &warnings.permanent].concat();
         self.report.send_if_modified(|report| {
             all.iter().filter(|warning| !report.warnings.contains(warning)).for_each(|new| tracing::warn!("{new}"));
             std::mem::replace(&mut report.warnings, all) != report.warnings

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use redis::cmd;
-use ringmaster_engine::SourcePosition;
+use ringmaster_engine::{SourcePosition, SourceState};
 use ringmaster_ring::{ShardId, SlotRange};
 use ringmaster_source::Connection;
 
@@ -92,8 +92,9 @@ async fn confirm(
     targets: &[(Vec<SlotRange>, SourceOffset)],
 ) -> Result<(), Failure> {
     let current_slots = |at: &SourcePosition| {
-        let reached =
-            targets.iter().filter(|(_, target)| at.history == target.replication_id && at.offset >= target.offset);
+        let reached = targets.iter().filter(|(_, target)| {
+            at.state == SourceState::Following && at.history == target.replication_id && at.offset >= target.offset
+        });
         reached.flat_map(|(slots, _)| sink::intersection(&at.slots, slots)).collect()
     };
     require(sink::has_copy(bridge, shard, slots, current_slots).await?, "a shard lacks a part of the stream")

@@ -34,7 +34,7 @@ impl Repair {
             let offset = rand::random::<u64>() >> 1;
             sink.advance(
                 FollowSteps::default(),
-                SourcePosition { state: SourceState::Copying, offset, ..sink.position.clone() },
+                SourcePosition { state: SourceState::Copying, offset, db: sink::COMPLETE, ..sink.position.clone() },
             )
         });
         try_join_all(leaving).await?;

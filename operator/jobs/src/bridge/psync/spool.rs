@@ -11,6 +11,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 
 use crate::backup::Failure;
+use crate::bridge::spool_failed;
 
 pub(super) const CHUNK_BYTES: usize = 256 << 10;
 
@@ -30,7 +31,7 @@ struct Queue {
 
 impl Spool {
     pub(super) fn new(folder: &Path, capacity: usize) -> Result<Self, Failure> {
-        let file = Arc::new(tempfile::tempfile_in(folder).map_err(failed)?);
+        let file = Arc::new(tempfile::tempfile_in(folder).map_err(spool_failed)?);
         Ok(Self { file, capacity, queue: watch::Sender::default() })
     }
 
@@ -81,10 +82,6 @@ impl Spool {
         work: impl FnOnce(&File) -> io::Result<T> + Send + 'static,
     ) -> Result<T, Failure> {
         let file = Arc::clone(&self.file);
-        tokio::task::spawn_blocking(move || work(&file)).await.map_err(super::task_failure)?.map_err(failed)
+        tokio::task::spawn_blocking(move || work(&file)).await.map_err(super::task_failure)?.map_err(spool_failed)
     }
-}
-
-fn failed(error: io::Error) -> Failure {
-    Failure::new("SpoolFailed", format!("the bridge cannot use its temporary file: {error}. Check its node's disk"))
 }

@@ -164,7 +164,7 @@ impl ReplicationStream {
         };
         let apply = async {
             if let Some((server, offset)) = &full_copy {
-                copy::load(bridge, server, *offset, &file, &mut sinks).await?;
+                copy::load(self, server, *offset, &file, &mut sinks).await?;
             }
             backoff.following_since = Some(Instant::now());
             self.apply_commands(&commands, &mut sinks).await

@@ -10,10 +10,10 @@ use ringmaster_plan::crd::Loss;
 use ringmaster_runtime::jobs::verify::KeyName;
 use ringmaster_source::{Source, SourceShard};
 
-use super::probe;
 use super::silent_writes::Counters;
 use super::subscription::Subscription;
 use super::writer::Writer;
+use super::{FLUSHED, probe};
 use crate::backup::Failure;
 use crate::bridge::Bridge;
 use crate::bridge::server::{Cursor, Dump, DumpLimits, PAGE_KEYS, Server, describe_key};
@@ -46,7 +46,7 @@ pub(super) struct Copier {
 }
 
 impl Copier {
-    /// Connects to the source. Erases nothing yet.
+    /// Connects to the source. Writes nothing yet.
     pub(super) async fn open(bridge: &Arc<Bridge>, source: &Source, shard: &SourceShard) -> Result<Self, Failure> {
         // Connect before the writer checks for an empty source, so that any restart after that check breaks this
         // connection.
@@ -66,8 +66,7 @@ impl Copier {
     pub(super) async fn copy_page(&mut self) -> Result<bool, Failure> {
         self.copy_changes(false).await?;
         let Some(mut keys) = self.server.scan(&mut self.cursor).await? else {
-            // Keep the connection alive: the source may close it if it is idle while other shards are scanned.
-            return self.server.run::<()>(redis::pipe().cmd("PING")).await.map(|()| false);
+            return self.keep_alive().await.map(|()| false);
         };
         keys.retain(|key| !self.bridge.skips(&key.name));
         let bytes = self.copy(&keys, false).await?;
@@ -76,6 +75,27 @@ impl Copier {
             report.bytes_done += bytes;
         });
         Ok(true)
+    }
+
+    /// Ends the scan. Fails if it may have missed keys that the source has lost.
+    pub(super) async fn end_scan(&mut self) -> Result<(), Failure> {
+        match self.catch_up(false).await {
+            // A flush deletes keys on purpose. The next step notices it again, when the copy is complete.
+            Err(failure) if failure.reason == FLUSHED => Ok(()),
+            other => other,
+        }
+    }
+
+    /// Copies the changed keys, and deletes a page of a former copy's keys. Returns whether there are more pages.
+    pub(super) async fn delete_page(&mut self) -> Result<bool, Failure> {
+        self.copy_changes(false).await?;
+        self.keep_alive().await?;
+        self.writer.delete_unseen().await
+    }
+
+    /// The source may close a connection that is idle while other shards are copied.
+    async fn keep_alive(&self) -> Result<(), Failure> {
+        self.server.run(redis::pipe().cmd("PING")).await
     }
 
     /// Copies every write that the source had acknowledged before the call. It only reads from the source, whose writes

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use futures::future::try_join_all;
-use ringmaster_engine::{FollowSteps, Library, SourcePosition, SourceState};
+use ringmaster_engine::Library;
 use ringmaster_runtime::jobs::verify::KeyName;
 use ringmaster_source::{Source, SourceShard};
 
 use crate::backup::Failure;
-use crate::bridge::server::{Dump, Info};
-use crate::bridge::sink::{self, Sink};
+use crate::bridge::server::{Dump, Info, Server};
+use crate::bridge::sink::{self, Overwrite, Sink, Unseen};
 use crate::bridge::{Bridge, source_loss};
 
 /// Every method returns once the shards have committed its effect.
@@ -26,8 +26,18 @@ impl Writer {
         Ok(Self { sinks: Sink::open_all(bridge, &shard.slots).await?, source_info })
     }
 
-    pub(super) async fn erase(&mut self) -> Result<(), Failure> {
-        try_join_all(self.sinks.iter_mut().map(|sink| sink.begin_copy(&self.source_info))).await.map(drop)
+    pub(super) async fn begin(&mut self, bridge: &Bridge, server: &Server) -> Result<(), Failure> {
+        let is_needed = Overwrite::is_needed(bridge, &self.sinks);
+        let overwrite = is_needed.then(|| Overwrite::new(bridge, &self.sinks, server.clone())).transpose()?;
+        let begun =
+            self.sinks.iter_mut().map(|sink| sink.begin_copy(&self.source_info, sink::SCANNED, overwrite.clone()));
+        try_join_all(begun).await.map(drop)
+    }
+
+    /// Deletes some of the keys that only a former copy had, and returns whether there may be more. The source is asked
+    /// about each one, because a scan misses the keys of slots that migrate meanwhile.
+    pub(super) async fn delete_unseen(&mut self) -> Result<bool, Failure> {
+        Ok(try_join_all(self.sinks.iter_mut().map(|sink| sink.delete_unseen(Unseen::Absent))).await?.contains(&true))
     }
 
     /// Fails if a shard has lost a piece that it had acknowledged.
@@ -37,10 +47,7 @@ impl Writer {
 
     /// Records that the scan has ended, so that the copy can serve if the source is lost.
     pub(super) async fn mark_complete(&mut self) -> Result<(), Failure> {
-        let completed = self.sinks.iter_mut().map(|sink| {
-            let to = SourcePosition { state: SourceState::Following, written: sink::SCANNED, ..sink.position.clone() };
-            sink.advance(FollowSteps::default(), to)
-        });
+        let completed = self.sinks.iter_mut().map(|sink| sink.end_copy(sink.position.offset, sink::SCANNED, 0));
         try_join_all(completed).await.map(drop)
     }
 
