@@ -11,6 +11,7 @@ use ringmaster_ring::{CompressionUse, Database};
 use sha1::{Digest, Sha1};
 use zstd::zstd_safe::{self, CCtx, CDict, CParameter, DCtx, DDict};
 
+use crate::invariant::OrBug;
 use crate::time::UnixMs;
 
 /// Longer strings stay plain, because they are compressed while their lane is locked.
@@ -224,7 +225,7 @@ impl Dictionaries {
     pub(crate) fn of(&self, owner: Owner) -> &[Arc<Dictionary>] {
         let start = self.all.partition_point(|dictionary| dictionary.owner < owner);
         let end = self.all.partition_point(|dictionary| dictionary.owner <= owner);
-        self.all.get(start..end).unwrap_or_default()
+        self.all.get(start..end).or_bug()
     }
 
     pub(crate) fn get(&self, owner: Owner, id: DictionaryId) -> Option<&Arc<Dictionary>> {

@@ -59,6 +59,7 @@ use std::sync::{Arc, Mutex};
 use ringmaster_ring::{Database, Feature, FeatureLevel, Seq, Slot};
 
 use crate::commands::CommandError;
+use crate::invariant::OrBug;
 use crate::keyspace::{Garbage, Key, LANE_COUNT, Lane, LaneShared, Seed, is_bucket, lane_of};
 use crate::libraries::Libraries;
 use crate::log::ShardLog;
@@ -572,7 +573,7 @@ impl Engine {
                 }
             }
             if let Some(on_reply) = on_reply {
-                on_reply(number, reply.as_bytes().get(start..).unwrap_or_default());
+                on_reply(number, reply.as_bytes().get(start..).or_bug());
             }
         }
         txn.restore_stubs(stubs);

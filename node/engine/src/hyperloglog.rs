@@ -12,6 +12,8 @@
 //! the same bytes. The estimator is Otmar Ertl's ("New cardinality estimation algorithms for HyperLogLog sketches",
 //! 2017).
 
+use crate::invariant::OrBug;
+
 mod estimate;
 mod patches;
 mod registers;
@@ -69,7 +71,7 @@ impl<'a> View<'a> {
 
     /// The bytes after the header.
     fn body(self) -> &'a [u8] {
-        self.bytes.get(HEADER_BYTES..).unwrap_or_default()
+        self.bytes.get(HEADER_BYTES..).or_bug()
     }
 
     /// Visits each run of a sparse value with the index of its first register. Fails unless the runs cover exactly all
@@ -80,7 +82,7 @@ impl<'a> View<'a> {
             let run = Run::read(rest).filter(|run| first + run.count <= REGISTERS).ok_or(Corrupt)?;
             visit(first, run);
             first += run.count;
-            rest = rest.get(run.bytes..).unwrap_or_default();
+            rest = rest.get(run.bytes..).or_bug();
         }
         if first == REGISTERS { Ok(()) } else { Err(Corrupt) }
     }
@@ -163,7 +165,7 @@ impl HyperLogLog {
         if let Some(encoding) = self.bytes.get_mut(MAGIC.len()) {
             *encoding = 0;
         }
-        registers.write_dense(self.bytes.get_mut(HEADER_BYTES..).unwrap_or_default());
+        registers.write_dense(self.bytes.get_mut(HEADER_BYTES..).or_bug());
     }
 
     fn raise(&mut self, index: usize, rank: u8) -> Result<bool, Corrupt> {
@@ -180,7 +182,7 @@ impl HyperLogLog {
     }
 
     fn raise_dense(&mut self, index: usize, rank: u8) -> bool {
-        let (groups, _) = self.bytes.get_mut(HEADER_BYTES..).unwrap_or_default().as_chunks_mut();
+        let (groups, _) = self.bytes.get_mut(HEADER_BYTES..).or_bug().as_chunks_mut();
         groups.get_mut(index / GROUP_REGISTERS).is_some_and(|group| raise_in_group(group, index, rank))
     }
 
@@ -192,7 +194,7 @@ impl HyperLogLog {
         }
         let (mut at, mut first, mut before) = (HEADER_BYTES, 0, None);
         let run = loop {
-            let run = Run::read(self.bytes.get(at..).unwrap_or_default()).ok_or(Corrupt)?;
+            let run = Run::read(self.bytes.get(at..).or_bug()).ok_or(Corrupt)?;
             if index < first + run.count {
                 break run;
             }

@@ -23,6 +23,7 @@ mod dictionary;
 mod engine;
 pub mod export;
 mod hyperloglog;
+mod invariant;
 mod keyspace;
 mod keyspace_scan;
 mod libraries;

@@ -28,6 +28,7 @@ use read::{Buffers, Visit};
 pub use reader::{RdbKey, RdbReader};
 use write::{Offset, Piece};
 
+use crate::invariant::OrBug;
 use crate::keyspace::{ValueRef, with_value};
 use crate::record::Change;
 use crate::resp::{OUT_OF_MEMORY, STRING_TOO_LONG};
@@ -164,7 +165,7 @@ fn checked_body(payload: &[u8]) -> Result<(&[u8], u16), BadPayload> {
     let at = payload.len().checked_sub(FOOTER_BYTES).ok_or(BadPayload::Frame)?;
     let (body, footer) = payload.split_at_checked(at).ok_or(BadPayload::Frame)?;
     let (version, crc) = footer.split_first_chunk::<2>().ok_or(BadPayload::Frame)?;
-    let checked = payload.get(..at + 2).unwrap_or_default();
+    let checked = payload.get(..at + 2).or_bug();
     let version = u16::from_le_bytes(*version);
     if version > VERSION_OF_VALKEY_9 || crc64(checked).to_le_bytes() != *crc {
         return Err(BadPayload::Frame);

@@ -6,6 +6,7 @@ use super::options::{byte_range, clamped_byte_range, int, is};
 use super::{CommandError, CommandResult};
 use crate::dictionary::Compressed;
 use crate::engine::Txn;
+use crate::invariant::OrBug;
 use crate::keyspace::{Key, STRING_BYTES_MAX};
 use crate::log::LONG_RECORD_BYTES;
 use crate::record::Change;
@@ -101,7 +102,7 @@ fn count_ones(bytes: &[u8], range: std::ops::Range<usize>) -> usize {
     }
     let whole = vectorized(
         #[inline(always)]
-        || count_ones_in_bytes(bytes.get(first..last).unwrap_or_default()),
+        || count_ones_in_bytes(bytes.get(first..last).or_bug()),
     );
     let edges = (range.start..first * 8).chain(last * 8..range.end);
     whole + edges.filter(|bit| bit_at(bytes, *bit) == 1).count()
@@ -243,7 +244,7 @@ fn merge(result: &mut [u8], sources: &[&[u8]], combine: impl Fn(u8, u8) -> u8) {
         }
         // Past the end of `source`, the operand is zero padding, so each operation either keeps or clears those bytes.
         if combine(u8::MAX, 0) == 0 {
-            result.get_mut(source.len()..).unwrap_or_default().fill(0);
+            result.get_mut(source.len()..).or_bug().fill(0);
         }
     }
 }

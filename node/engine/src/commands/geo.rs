@@ -6,6 +6,7 @@ use super::sorted_set_ranges::store;
 use super::sorted_sets::zadd;
 use super::{CommandError, CommandResult};
 use crate::engine::{CopyBudget, Txn};
+use crate::invariant::OrBug;
 use crate::keyspace::{Item, SortedSetRef};
 use crate::resp::{ReplyBuf, parse_double, text_of, write_int};
 
@@ -13,7 +14,7 @@ pub(crate) fn geoadd(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let [_, _, rest @ ..] = args else { return Err(CommandError::Syntax) };
     let is_option = |word: &&&[u8]| ["NX", "XX", "CH"].iter().any(|option| is(word, option));
     let options = rest.iter().take_while(is_option).count();
-    let (given, points) = rest.split_at_checked(options).unwrap_or_default();
+    let (given, points) = rest.split_at_checked(options).or_bug();
     let has = |option| given.iter().any(|word| is(word, option));
     let (points, []) = points.as_chunks::<3>() else { return Err(CommandError::Syntax) };
     if has("NX") && has("XX") {
@@ -24,7 +25,7 @@ pub(crate) fn geoadd(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         let score = score_of(parse_point(longitude, latitude)?);
         scored.push(write_int(i64::try_from(score).unwrap_or(i64::MAX), &mut [0; 20]).to_vec());
     }
-    let mut request = args.get(..options + 2).unwrap_or_default().to_vec();
+    let mut request = args.get(..options + 2).or_bug().to_vec();
     for (score, [_, _, member]) in scored.iter().zip(points) {
         request.extend([score.as_slice(), member]);
     }

@@ -4,6 +4,7 @@
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
 use crate::hyperloglog::{Corrupt, HyperLogLog, Patches, Registers, View};
+use crate::invariant::OrBug;
 use crate::keyspace::{Key, ValueRef};
 use crate::record::Change;
 use crate::resp::ReplyBuf;
@@ -106,7 +107,7 @@ fn write(txn: &mut Txn<'_>, key: &Key<'_>, after: &HyperLogLog) {
     let patches = Patches::between(&before, after);
     if patches.is_empty() {
         // PFMERGE may add nothing, but clients that watch the key must still see a change.
-        txn.apply(key, &Change::Splice { offset: 0, bytes: after.get(..1).unwrap_or_default() });
+        txn.apply(key, &Change::Splice { offset: 0, bytes: after.get(..1).or_bug() });
     }
     patch(txn, key, &patches);
 }

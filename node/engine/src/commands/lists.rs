@@ -3,6 +3,7 @@
 use super::options::{int, is, non_negative, rank_range, signed_count};
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
+use crate::invariant::OrBug;
 use crate::keyspace::{Entry, Item, Key, ListRef, ValueRef};
 use crate::record::Change;
 use crate::resp::ReplyBuf;
@@ -302,7 +303,7 @@ fn move_element(
         return Ok(());
     };
     let at = if from_end == End::Left { 0 } else { list.len() - 1 };
-    let value = list.get(at).map(|value| value.text().to_vec()).unwrap_or_default();
+    let value = list.get(at).map(|value| value.text().to_vec()).or_bug();
     let len = txn.list(&to)?.map_or(0, |list| list.len());
     txn.set_command_name(if to_end == End::Left { "lpush" } else { "rpush" });
     // Push before popping, so that a one-element list that is rotated never becomes empty and keeps its expiry.

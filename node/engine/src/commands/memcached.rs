@@ -15,6 +15,7 @@ mod write;
 use super::options::is;
 use super::{CommandError, CommandResult};
 use crate::engine::{ItemKind, Token, Txn};
+use crate::invariant::OrBug;
 use crate::keyspace::{Extension, Key, Marks};
 use crate::memcached::{Counter, LISTING_LINE, Line, Operation, Request, Verb, Words};
 use crate::record::Change;
@@ -137,7 +138,7 @@ fn push_number(line: &mut Vec<u8>, prefix: &[u8], mut number: u64) {
             break;
         }
     }
-    line.get_mut(start..).unwrap_or_default().reverse();
+    line.get_mut(start..).or_bug().reverse();
 }
 
 /// The status code of a meta reply: `VA` with the value's length if the client asked for the value, or else `HD`.

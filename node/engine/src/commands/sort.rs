@@ -10,6 +10,7 @@ use ringmaster_ring::Slot;
 use super::options::{int, is};
 use super::{CommandError, CommandResult};
 use crate::engine::{CopyBudget, Txn};
+use crate::invariant::OrBug;
 use crate::keyspace::{Entry, Item, ValueRef};
 use crate::record::Change;
 use crate::resp::{ReplyBuf, parse_double};
@@ -30,7 +31,7 @@ impl<'a> Pattern<'a> {
         let Some(star) = text.iter().position(|byte| *byte == b'*') else {
             return if text == b"#" { Self::Element } else { Self::NoKey };
         };
-        let (prefix, suffix) = (text.get(..star).unwrap_or_default(), text.get(star + 1..).unwrap_or_default());
+        let (prefix, suffix) = (text.get(..star).or_bug(), text.get(star + 1..).or_bug());
         let arrow = suffix.windows(2).position(|pair| pair == b"->");
         let split = arrow.and_then(|at| Some((suffix.get(..at)?, suffix.get(at + 2..)?)));
         match split.filter(|(_, field)| !field.is_empty()) {
@@ -88,7 +89,7 @@ impl<'a> Pattern<'a> {
 /// hash tag, or a wildcard and no hash tag.
 fn slot_of_pattern(pattern: &[u8]) -> Option<Slot> {
     let wild = pattern.iter().position(|byte| matches!(byte, b'*' | b'?' | b'[' | b'\\'));
-    let fixed = pattern.get(..wild.unwrap_or(pattern.len())).unwrap_or_default();
+    let fixed = pattern.get(..wild.unwrap_or(pattern.len())).or_bug();
     let tag = fixed.iter().position(|byte| *byte == b'{').and_then(|open| fixed.get(open + 1..));
     let has_tag = tag.is_some_and(|tag| tag.iter().position(|byte| *byte == b'}').is_some_and(|close| close > 0));
     (has_tag || wild.is_none()).then(|| Slot::of_key(fixed))

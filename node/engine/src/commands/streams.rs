@@ -10,6 +10,7 @@ use super::stream_limits::check_references;
 use super::stream_options::{AddOrTrim, id, interval_end, interval_start};
 use super::{CommandError, CommandResult};
 use crate::engine::{Txn, WaitSpec};
+use crate::invariant::OrBug;
 use crate::keyspace::{Entry, EntryId, Fields, Key, Kind, Stream, StreamChange, ValueRef};
 use crate::record::{Change, write_bytes};
 use crate::resp::{ReplyBuf, write_int};
@@ -257,7 +258,7 @@ impl<'a, 'b> ReadRequest<'a, 'b> {
     /// Returns what the request waits for, or `None` without BLOCK. `ids` replace the request's IDs when it is retried.
     pub(super) fn wait(&self, args: &[&[u8]], ids: Vec<Vec<u8>>) -> Option<WaitSpec> {
         let end = args.len() - self.ids.len();
-        let before = args.get(..end).unwrap_or_default().iter().map(|arg| arg.to_vec());
+        let before = args.get(..end).or_bug().iter().map(|arg| arg.to_vec());
         Some(WaitSpec {
             kind: Kind::Stream,
             keys: end - self.keys.len()..end,

@@ -21,6 +21,7 @@ use std::time::Duration;
 use ringmaster_ring::{Database, Seq};
 
 use super::{Ctx, Engine, ExecOutcome, LaneLocks, Lanes, Txn, run};
+use crate::invariant::OrBug;
 use crate::keyspace::{BlockedRequest, DbKey, Key, Kind, lane_of};
 use crate::permit::{Access, Permit};
 use crate::resp::{Protocol, ReplyBuf};
@@ -235,7 +236,7 @@ impl Engine {
         *waiter.state() = State::Waiting(wait.kind);
         // The lanes of all its keys are held, so the waiter gets a higher number than any waiter in their queues.
         waiter.arrival.get_or_init(|| self.waiter_arrivals.fetch_add(1, Ordering::Relaxed));
-        for key in args.get(wait.keys.clone()).unwrap_or_default() {
+        for key in args.get(wait.keys.clone()).or_bug() {
             let key = txn.key(key);
             if let Some(lane) = txn.held_mut(lane_of(key.slot)) {
                 lane.waiting.push(&key, Arc::<Waiter>::clone(&waiter));

@@ -8,6 +8,7 @@ use std::sync::Mutex;
 use ringmaster_ring::{Database, Slot};
 
 use super::{Engine, KeyLocation, LaneLocks};
+use crate::invariant::OrBug;
 use crate::keyspace::{Entry, Kind, Lane, SlotTable, Value, index_in_lane, lane_of, prefetch};
 
 /// How many keys are prefetched at once.
@@ -94,7 +95,7 @@ impl Engine {
         for (item, (key, element)) in batch.iter_mut().zip(elements) {
             (*item, count) = ((key, self.seed.hash(element)), count + 1);
         }
-        let elements = batch.get_mut(..count).unwrap_or_default();
+        let elements = batch.get_mut(..count).or_bug();
         self.lanes.run_steps(elements, |lane, (key, hash), step| {
             likely_value(lane, key).is_some_and(|value| value.prefetch_lookup(hash, step))
         });
@@ -122,7 +123,7 @@ impl LaneLocks {
                 keys.swap(left, at);
                 left += usize::from(has_next);
             }
-            (keys, step) = (keys.get_mut(..left).unwrap_or_default(), step + 1);
+            (keys, step) = (keys.get_mut(..left).or_bug(), step + 1);
         }
     }
 

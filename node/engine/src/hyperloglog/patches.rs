@@ -1,6 +1,7 @@
 //! The byte ranges that a write changes in a HyperLogLog. Records carry these, since a dense value has 12 KB.
 
 use super::{GROUP_BYTES, GROUP_REGISTERS, HEADER_BYTES, STALE_BIT, View, index_and_rank, raise_in_group};
+use crate::invariant::OrBug;
 
 /// Changed bytes that are at most this far apart form one range.
 const GAP_BYTES_MAX: usize = 8;
@@ -29,7 +30,7 @@ impl Patches {
     /// Returns the patches that add elements to a dense value. There are none if no register changes.
     pub(crate) fn adding(dense: View<'_>, elements: &[&[u8]]) -> Self {
         let (groups, _) = dense.body().as_chunks();
-        let group_of = |index: usize| groups.get(index / GROUP_REGISTERS).copied().unwrap_or_default();
+        let group_of = |index: usize| groups.get(index / GROUP_REGISTERS).copied().or_bug();
         let mut raises: Vec<(usize, u8)> = elements
             .iter()
             .map(|element| index_and_rank(element))
@@ -60,7 +61,7 @@ impl Patches {
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (usize, &[u8])> {
         let mut rest = self.bytes.as_slice();
-        self.ranges.iter().map(move |range| (range.start, rest.split_off(..range.len()).unwrap_or_default()))
+        self.ranges.iter().map(move |range| (range.start, rest.split_off(..range.len()).or_bug()))
     }
 
     /// Adds the bytes of `new` that differ from `before` at `offset`, which must lie after all ranges.
@@ -68,7 +69,7 @@ impl Patches {
         for (at, &byte) in (offset..).zip(new).filter(|(at, byte)| before.get(*at) != Some(byte)) {
             match self.ranges.last_mut() {
                 Some(range) if at - range.end <= GAP_BYTES_MAX => {
-                    self.bytes.extend_from_slice(before.get(range.end..at).unwrap_or_default());
+                    self.bytes.extend_from_slice(before.get(range.end..at).or_bug());
                     range.end = at + 1;
                 }
                 _ => self.ranges.push(at..at + 1),

@@ -2,6 +2,7 @@
 
 use super::estimate::{Histogram, from_histogram};
 use super::{Corrupt, GROUP_REGISTERS, REGISTERS, View};
+use crate::invariant::OrBug;
 use crate::simd::vectorized;
 
 /// The registers of one value or of a union of values.
@@ -34,7 +35,7 @@ impl Registers {
         }
         value.visit_runs(|first, run| {
             if run.rank > 0 {
-                for register in self.0.get_mut(first..first + run.count).unwrap_or_default() {
+                for register in self.0.get_mut(first..first + run.count).or_bug() {
                     *register = (*register).max(run.rank);
                 }
             }

@@ -11,6 +11,7 @@ use ringmaster_ring::{BUCKET_DATABASES, Database};
 
 use super::SlotTable;
 use super::relocator::Relocator;
+use crate::invariant::OrBug;
 use crate::slots::LaneSlots;
 use crate::time::UnixMs;
 
@@ -159,7 +160,7 @@ impl BucketTables {
         // A flush of the whole bucket returns the existing vector: faulting in pages for a new one would take
         // milliseconds.
         let taken = if slots == db_tables.present {
-            self.by_db.remove(&db).map(|db_tables| db_tables.tables).unwrap_or_default()
+            self.by_db.remove(&db).map(|db_tables| db_tables.tables).or_bug()
         } else {
             let mut indexes = db_tables.present.indexes();
             let taken = db_tables

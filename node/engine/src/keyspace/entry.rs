@@ -19,6 +19,7 @@ use super::sizing::Sizing;
 use super::table::{Element, POINTER_BYTES};
 use super::usage::Usage;
 use super::value::{DataType, Value, ValueRef, digest_of, with_value};
+use crate::invariant::OrBug;
 use crate::record::{BadRecord, Change};
 use crate::time::UnixMs;
 
@@ -96,7 +97,7 @@ impl Entry {
 
     /// The extension, and the entry's stamp: the tag flush counter at the time of the write (0 without tags).
     pub(super) fn stamped_extension(&self) -> (Extension<'_>, u64) {
-        let Extension { marks, tags } = Extension::read(self.0.extension()).unwrap_or_default();
+        let Extension { marks, tags } = Extension::read(self.0.extension()).or_bug();
         let (stamp, tags) = tags.split_last().unwrap_or((&[0; 8], &[]));
         (Extension { marks, tags }, u64::from_le_bytes(*stamp))
     }

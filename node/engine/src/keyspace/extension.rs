@@ -10,6 +10,7 @@
 //! time of its write (its stamp, see `tags`), which log records omit.
 
 use super::value::digest_of;
+use crate::invariant::OrBug;
 
 const FLAGS: u8 = 1;
 const BITS: u8 = 2;
@@ -73,7 +74,7 @@ impl<'a> Extension<'a> {
 
 impl ExtensionHead {
     pub(crate) fn bytes(&self) -> &[u8] {
-        self.bytes.get(..self.len).unwrap_or_default()
+        self.bytes.get(..self.len).or_bug()
     }
 
     fn add<const N: usize>(&mut self, bit: u8, mark: [u8; N]) {

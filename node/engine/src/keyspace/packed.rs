@@ -14,6 +14,7 @@ use super::relocator::Relocator;
 use super::size_class::{heap_allocated, resize_range};
 use super::value::item::{Item, copy_parts, with_encoded};
 use super::value::level_13::Tally;
+use crate::invariant::OrBug;
 
 /// The longest item that a [`Packed`] holds. Valkey's listpacks have the same limit.
 const ITEM_BYTES_MAX: usize = 64;
@@ -111,7 +112,7 @@ impl<'a, const N: usize> PackedRef<'a, N> {
     /// The elements from `index` on.
     #[inline]
     pub(super) fn iter_from(self, index: usize) -> impl Iterator<Item = [Item<'a>; N]> {
-        let mut rest = self.bytes().get(self.advance(Span::point(0, 0), index).offset..).unwrap_or_default();
+        let mut rest = self.bytes().get(self.advance(Span::point(0, 0), index).offset..).or_bug();
         std::iter::from_fn(move || take(&mut rest))
     }
 
@@ -125,7 +126,7 @@ impl<'a, const N: usize> PackedRef<'a, N> {
 
     /// The elements of `span`.
     pub(super) fn within(self, span: Span) -> Self {
-        Self::new(self.bytes.get(span.bytes()).unwrap_or_default(), span.count)
+        Self::new(self.bytes.get(span.bytes()).or_bug(), span.count)
     }
 
     pub(super) fn get(self, index: usize) -> Option<[Item<'a>; N]> {
@@ -174,7 +175,7 @@ impl<'a, const N: usize> PackedRef<'a, N> {
         while low.index < high {
             // Without marks, skipping an element costs as much as testing it.
             let middle = if self.has_marks { self.advance(low, (high - low.index) / 2) } else { low };
-            let mut rest = bytes.get(middle.offset..).unwrap_or_default();
+            let mut rest = bytes.get(middle.offset..).or_bug();
             if take(&mut rest).is_some_and(&pred) {
                 low = Span::point(middle.index + 1, bytes.len() - rest.len());
             } else {
@@ -204,9 +205,9 @@ impl<'a, const N: usize> PackedRef<'a, N> {
             return self.end();
         }
         if self.has_marks {
-            return Span::point(index, from.offset + size_of_marked(marks.get(from.index..index).unwrap_or_default()));
+            return Span::point(index, from.offset + size_of_marked(marks.get(from.index..index).or_bug()));
         }
-        let mut rest = bytes.get(from.offset..).unwrap_or_default();
+        let mut rest = bytes.get(from.offset..).or_bug();
         for _ in 0..count * N {
             Item::take(&mut rest);
         }
@@ -216,7 +217,7 @@ impl<'a, const N: usize> PackedRef<'a, N> {
     #[inline]
     fn split(self) -> (&'a [u8], &'a [Mark]) {
         let marks_bytes = if self.has_marks { self.len() * size_of::<Mark>() } else { 0 };
-        let (bytes, marks) = self.bytes.split_at_checked(self.bytes.len() - marks_bytes).unwrap_or_default();
+        let (bytes, marks) = self.bytes.split_at_checked(self.bytes.len() - marks_bytes).or_bug();
         (bytes, marks.as_chunks().0)
     }
 }

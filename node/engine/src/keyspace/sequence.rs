@@ -7,6 +7,7 @@ use std::vec::Drain;
 
 use super::relocator::Relocator;
 use super::size_class::shrink;
+use crate::invariant::OrBug;
 
 /// A node with more items splits. The limit plus one, which a node holds just before it splits, is a multiple of the
 /// step by which its capacity grows.
@@ -374,7 +375,7 @@ fn search<T>(parts: &[T], pred: impl Fn(&T) -> bool) -> usize {
         let probes = remaining.iter().skip(step - 1).step_by(step);
         let passed = step * probes.map(|part| usize::from(pred(part))).sum::<usize>();
         before += passed;
-        remaining = remaining.get(passed..remaining.len().min(passed + step - 1)).unwrap_or_default();
+        remaining = remaining.get(passed..remaining.len().min(passed + step - 1)).or_bug();
     }
     before
 }

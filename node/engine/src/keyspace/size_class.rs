@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use super::slabs::cell_bytes;
+use crate::invariant::OrBug;
 
 /// Both mimalloc and jemalloc have four size classes per doubling, at least this many bytes apart.
 const STEP_BYTES_MIN: usize = 16;
@@ -35,7 +36,7 @@ pub(super) fn resize_range(bytes: &mut Vec<u8>, range: Range<usize>, len: usize)
     if after < before && bytes.capacity() > heap_allocated(after + after / 4 + STEP_BYTES_MIN) {
         shrink(bytes, heap_allocated(after));
     }
-    bytes.get_mut(range.start..range.start + len).unwrap_or_default()
+    bytes.get_mut(range.start..range.start + len).or_bug()
 }
 
 /// Shrinks a vector to `capacity` by moving it to a new allocation. `shrink_to` would free nothing: mimalloc

@@ -21,6 +21,7 @@ use super::hash::{Rng, Seed};
 use super::prefetch::prefetch;
 use super::relocator::{Relocator, reboxed};
 use super::size_class::shrink_if_sparse;
+use crate::invariant::OrBug;
 
 /// The memory accounted for an item that is a pointer: the pointer, plus a share of the segment's slack. Segments are
 /// two thirds full on average.
@@ -294,7 +295,7 @@ impl<T: Element> HashTable<T> {
         let mut last = None;
         for segment in self.segments_from(from) {
             let first = if from > segment.prefix() { segment.lower_bound(from, |_| false) } else { 0 };
-            let items = segment.items.get(first..).unwrap_or_default();
+            let items = segment.items.get(first..).or_bug();
             items.iter().filter(|item| is_wanted(item)).take(*count).for_each(T::prefetch_hashed);
             for item in items {
                 let hash = segment.known_hash(item);
@@ -327,7 +328,7 @@ impl<T: Element> HashTable<T> {
 
     fn number_of(&self, hash: u64) -> usize {
         let Some(more) = &self.more else { return 0 };
-        more.directory.get(more.index_of(hash)).map_or(0, |&number| number as usize)
+        more.directory.get(more.index_of(hash)).copied().or_bug() as usize
     }
 
     fn segment(&self, number: usize) -> Option<&Segment<T>> {

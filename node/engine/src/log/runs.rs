@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 use ringmaster_ring::{Position, Seq, ShardEpoch};
 
 use super::{Batch, HeldThrough, LONG_RECORD_BYTES};
+use crate::invariant::OrBug;
 use crate::record;
 
 /// The size of one allocation of the log. A reader that wants much of the newest allocation gets the filled part of it
@@ -159,7 +160,7 @@ impl Runs {
     /// Copies records from the open run, which stays open.
     fn copy_open(&mut self, from: Mark, first: Seq, through: Seq, bytes_max: usize) -> Batch {
         let (last, range) = find(&self.open, from, first, through, bytes_max);
-        let bytes = Bytes::copy_from_slice(self.open.get(range.clone()).unwrap_or_default());
+        let bytes = Bytes::copy_from_slice(self.open.get(range.clone()).or_bug());
         // The next read of the newest records will probably start where this one ended.
         if range.end >= self.marks.last().map_or(0, |mark| mark.offset) + MARK_BYTES {
             self.marks.push(Mark { seq: last.next(), offset: range.end });
@@ -243,7 +244,7 @@ pub(super) fn cut(run: &Batch, first: Seq, through: Seq, bytes_max: usize) -> Ba
 fn find(run: &[u8], from: Mark, first: Seq, through: Seq, bytes_max: usize) -> (Seq, Range<usize>) {
     let Mark { mut seq, offset } = from;
     let (mut start, mut end, mut last) = (offset, offset, seq);
-    let mut rest = run.get(offset..).unwrap_or_default();
+    let mut rest = run.get(offset..).or_bug();
     while let Some((_, tail)) = record::split_frame(rest) {
         let record_end = run.len() - tail.len();
         if seq < first {

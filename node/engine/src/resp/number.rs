@@ -2,6 +2,8 @@
 
 use std::io::Write;
 
+use crate::invariant::OrBug;
+
 /// Writes the decimal text of an integer at the end of `buffer`, and returns it.
 #[inline]
 pub(crate) fn write_int(value: i64, buffer: &mut [u8; 20]) -> &[u8] {
@@ -11,7 +13,7 @@ pub(crate) fn write_int(value: i64, buffer: &mut [u8; 20]) -> &[u8] {
     let digits = eight_digits(small);
     *end = (digits | u64::from_le_bytes([b'0'; 8])).to_le_bytes();
     let leading_zeros = (digits.trailing_zeros() / 8).min(7) as usize;
-    buffer.get(buffer.len() - 8 + leading_zeros..).unwrap_or_default()
+    buffer.get(buffer.len() - 8 + leading_zeros..).or_bug()
 }
 
 /// The decimal digits of a number below 10^8, one per byte, with the most significant in the lowest byte. Each step
@@ -44,7 +46,7 @@ fn write_digit_by_digit(value: i64, buffer: &mut [u8; 20]) -> &[u8] {
             *sign = b'-';
         }
     }
-    buffer.get(start..).unwrap_or_default()
+    buffer.get(start..).or_bug()
 }
 
 /// An integer in its one canonical form: no `+`, no leading zeros, no spaces, no `-0` (Redis: `string2ll`).
@@ -155,7 +157,7 @@ fn shortest_digits(magnitude: f64, buffer: &mut [u8; 32]) -> (&[u8], i32) {
     if has_point {
         buffer.swap(0, 1);
     }
-    (buffer.get(usize::from(has_point)..end).unwrap_or_default(), exponent.unwrap_or(0))
+    (buffer.get(usize::from(has_point)..end).or_bug(), exponent.unwrap_or(0))
 }
 
 /// How many decimal places INCRBYFLOAT keeps (Redis prints `%.17Lf`).

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::shared::SharedStrings;
 use super::text::push_line;
 use super::{write_double, write_int};
+use crate::invariant::OrBug;
 use crate::keyspace::prefetch_bytes;
 
 /// Buffers of at least this size grow by a quarter instead of doubling.
@@ -213,7 +214,7 @@ impl ReplyBuf {
     /// Frees the bytes before the offset `start`, which becomes 0.
     pub fn drop_front(&mut self, start: usize) {
         self.shared.replace(&(0..start), 0);
-        self.bytes = self.bytes.get(start..).unwrap_or_default().to_vec();
+        self.bytes = self.bytes.get(start..).or_bug().to_vec();
     }
 
     pub fn clear(&mut self) {

@@ -6,6 +6,8 @@
 
 use std::ops::Range;
 
+use crate::invariant::OrBug;
+
 /// The most arguments to reserve space for before any has arrived.
 const ARGS_RESERVED: usize = 64;
 
@@ -171,7 +173,7 @@ impl RequestParser {
     /// The arguments of the request that [`advance`](Self::advance) completed, in the buffer that it was given then.
     pub fn args<'a>(&'a self, buf: &'a [u8]) -> impl ExactSizeIterator<Item = &'a [u8]> + 'a {
         let (source, ranges) = self.ranges(buf);
-        ranges.iter().map(move |range| source.get(range.clone()).unwrap_or_default())
+        ranges.iter().map(move |range| source.get(range.clone()).or_bug())
     }
 
     /// The arguments as ranges, with the bytes that they index. These are `buf`, or the unquoted words of an inline
@@ -248,7 +250,7 @@ impl RequestParser {
         if end > limits.inline_bytes_max {
             return Err(ProtocolError::TooBigInline);
         }
-        let line = buf.get(..end).unwrap_or_default();
+        let line = buf.get(..end).or_bug();
         let line = line.strip_suffix(b"\r").unwrap_or(line);
         if is_http(line) {
             return Err(ProtocolError::Http);

@@ -4,6 +4,8 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
+use crate::invariant::OrBug;
+
 /// Each string belongs at an offset of the buffer, which lies strictly inside one reply: after a bulk string's header,
 /// and before its line end. Only a string whose header was sent and dropped may be at offset 0.
 #[derive(Debug, Default)]
@@ -22,7 +24,7 @@ struct SharedString {
 
 impl SharedString {
     fn unsent(&self) -> &[u8] {
-        self.bytes.get(self.sent..).unwrap_or_default()
+        self.bytes.get(self.sent..).or_bug()
     }
 }
 
@@ -75,9 +77,7 @@ impl SharedStrings {
         let strings = self.strings.iter().take_while(move |string| string.at < end);
         let pairs = strings.map(|string| (string.at, string.unsent())).chain([(end, &[][..])]);
         pairs
-            .flat_map(move |(at, string)| {
-                [buffer.get(std::mem::replace(&mut start, at)..at).unwrap_or_default(), string]
-            })
+            .flat_map(move |(at, string)| [buffer.get(std::mem::replace(&mut start, at)..at).or_bug(), string])
             .filter(|part| !part.is_empty())
     }
 

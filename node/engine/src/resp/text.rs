@@ -3,6 +3,8 @@
 //! A byte that is not valid UTF-8 is mapped to one of 128 private-use characters, and back to the byte when the text is
 //! written. If a client sends those characters themselves, their bytes are escaped in the same way.
 
+use crate::invariant::OrBug;
+
 /// The private-use character that would stand for byte 0. Only those for bytes 128 to 255 are used.
 const STAND_IN: u32 = 0xf700;
 
@@ -11,7 +13,7 @@ const STAND_IN: u32 = 0xf700;
 pub fn text_of(bytes: &[u8]) -> String {
     let end = bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len());
     let mut text = String::with_capacity(end);
-    for chunk in bytes.get(..end).unwrap_or_default().utf8_chunks() {
+    for chunk in bytes.get(..end).or_bug().utf8_chunks() {
         for letter in chunk.valid().chars() {
             match byte_of(letter) {
                 None => text.push(letter),
@@ -36,7 +38,7 @@ pub(super) fn push_line(text: &str, out: &mut Vec<u8>) {
             }
         }
     }
-    for byte in out.get_mut(start..).unwrap_or_default() {
+    for byte in out.get_mut(start..).or_bug() {
         if matches!(byte, b'\r' | b'\n') {
             *byte = b' ';
         }

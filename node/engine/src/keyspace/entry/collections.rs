@@ -9,6 +9,7 @@ use std::ops::Range;
 use ringmaster_ring::Database;
 
 use super::{Entry, encode_expiry};
+use crate::invariant::OrBug;
 use crate::keyspace::block::{AREA_BYTES_MAX, Area, Block};
 use crate::keyspace::hash::Seed;
 use crate::keyspace::packed::{PackedMut, PackedRef, Span};
@@ -181,7 +182,7 @@ impl Entry {
 
 impl<const N: usize> Inline<'_, N> {
     fn area(&self) -> &[u8] {
-        self.0.0.area().map_or(&[], |(_, area)| area)
+        self.0.0.area().map(|(_, area)| area).or_bug()
     }
 }
 
@@ -199,18 +200,18 @@ impl<const N: usize> PackedMut<N> for Inline<'_, N> {
             }
             if (span.count, span.size) == (1, size) {
                 let target = self.0.0.area_mut().and_then(|(_, area)| area.get_mut(1 + span.offset..));
-                copy_parts(encoded, target.unwrap_or_default());
+                copy_parts(encoded, target.or_bug());
                 return true;
             }
             let (bytes, header) = (self.view().bytes(), [header(kind, len)]);
             let [before, after] = [0..span.offset, span.bytes().end..bytes.len()].map(|range| bytes.get(range));
-            let parts = [&header, before.unwrap_or_default()].into_iter().chain(encoded.iter().copied()).chain(after);
+            let parts = [&header, before.or_bug()].into_iter().chain(encoded.iter().copied()).chain(after);
             // The header, the elements before and after, and two parts for each of at most two items.
             let (mut filled, mut count) = ([&[][..]; 7], 0);
             for (target, part) in filled.iter_mut().zip(parts.filter(|part| !part.is_empty())) {
                 (*target, count) = (part, count + 1);
             }
-            let resized = self.0.with_area(filled.get(..count).unwrap_or_default());
+            let resized = self.0.with_area(filled.get(..count).or_bug());
             drop(self.0.replace(resized));
             true
         })
@@ -247,7 +248,7 @@ fn kind_of(area: &[u8]) -> Kind {
 }
 
 fn elements<const N: usize>(area: &[u8]) -> PackedRef<'_, N> {
-    let (header, bytes) = area.split_first().unwrap_or((&0, &[]));
+    let (header, bytes) = area.split_first().map(|(header, bytes)| (*header, bytes)).or_bug();
     PackedRef::new(bytes, usize::from(header >> KIND_BITS))
 }
 

@@ -10,6 +10,7 @@
 
 use std::ops::Deref;
 
+use crate::invariant::OrBug;
 use crate::record::take_varint;
 use crate::resp::{parse_int, write_int};
 
@@ -140,7 +141,7 @@ impl Deref for Text<'_> {
     fn deref(&self) -> &[u8] {
         match self {
             Self::Borrowed(bytes) => bytes,
-            Self::Digits { buffer, start } => buffer.get(usize::from(*start)..).unwrap_or_default(),
+            Self::Digits { buffer, start } => buffer.get(usize::from(*start)..).or_bug(),
         }
     }
 }
@@ -153,7 +154,7 @@ pub(in crate::keyspace) fn with_encoded<const N: usize, R>(
 ) -> R {
     let Some(items) = items else { return write(&[], 0) };
     let encoded = items.map(Item::encode);
-    let parts = encoded.each_ref().map(|item| [item.head.get(..item.head_len).unwrap_or_default(), item.body]);
+    let parts = encoded.each_ref().map(|item| [item.head.get(..item.head_len).or_bug(), item.body]);
     write(parts.as_flattened(), encoded.iter().map(|item| item.head_len + item.body.len()).sum())
 }
 
@@ -161,8 +162,7 @@ pub(in crate::keyspace) fn with_encoded<const N: usize, R>(
 #[inline]
 pub(in crate::keyspace) fn copy_parts(parts: &[&[u8]], mut target: &mut [u8]) {
     for part in parts.iter().filter(|part| !part.is_empty()) {
-        let Some(bytes) = target.split_off_mut(..part.len()) else { return };
-        bytes.copy_from_slice(part);
+        target.split_off_mut(..part.len()).map(|bytes| bytes.copy_from_slice(part)).or_bug();
     }
 }
 

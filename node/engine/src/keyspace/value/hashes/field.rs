@@ -6,6 +6,7 @@
 //! The head of the [`Thin`] is the length of the name, and its top bit says whether there is room for an expiry.
 
 use super::Pair;
+use crate::invariant::OrBug;
 use crate::keyspace::hash::Seed;
 use crate::keyspace::prefetch::prefetch;
 use crate::keyspace::table::{Element, POINTER_BYTES};
@@ -25,7 +26,7 @@ impl Field {
     }
 
     pub(super) fn name(&self) -> &[u8] {
-        self.bytes().get(..self.name_len()).unwrap_or_default()
+        self.bytes().get(..self.name_len()).or_bug()
     }
 
     pub(super) fn pair(&self) -> Pair<'_> {
@@ -77,7 +78,7 @@ impl Field {
 
     fn value(&self) -> &[u8] {
         let end = self.bytes().len() - if self.has_room_for_expiry() { EXPIRY_BYTES } else { 0 };
-        self.bytes().get(self.name_len()..end).unwrap_or_default()
+        self.bytes().get(self.name_len()..end).or_bug()
     }
 
     /// Points this handle at another allocation, and keeps the hash bits that the table stored in it.

@@ -9,6 +9,7 @@
 
 use std::ops::Range;
 
+use crate::invariant::OrBug;
 use crate::keyspace::packed::PackedRef;
 use crate::keyspace::prefetch::prefetch;
 use crate::keyspace::relocator::Relocator;
@@ -116,7 +117,7 @@ impl Block {
             }
             let start = self.gap as usize + range.end - len;
             self.gap = start as u32;
-            return self.bytes.get_mut(start..start + len).unwrap_or_default();
+            return self.bytes.get_mut(start..start + len).or_bug();
         }
         let more = len.saturating_sub(range.len());
         if self.bytes.len() + more > self.bytes.capacity() {
@@ -136,7 +137,7 @@ impl Block {
     }
 
     fn elements(&self) -> &[u8] {
-        self.bytes.get(self.gap as usize..).unwrap_or_default()
+        self.bytes.get(self.gap as usize..).or_bug()
     }
 
     /// Widens the gap to at least `min_len` bytes, plus the usual headroom for growth.

@@ -1,5 +1,6 @@
 //! A small set of integers: an ascending array in which every integer has the width of the widest.
 
+use crate::invariant::OrBug;
 use crate::keyspace::relocator::Relocator;
 use crate::keyspace::size_class::{heap_allocated, resize_range};
 use crate::keyspace::value::item::{Item, copy_parts, first_word, signed_bits};
@@ -60,7 +61,7 @@ impl IntSet {
         }
         let (offset, word) = (index * self.width, int.to_le_bytes());
         let target = resize_range(&mut self.bytes, offset..offset, self.width);
-        copy_parts(&[word.get(..self.width).unwrap_or_default()], target);
+        copy_parts(&[word.get(..self.width).or_bug()], target);
         self.tally = self.tally.with([Item::Int(int)]);
         true
     }
@@ -81,8 +82,7 @@ impl IntSet {
     #[inline]
     fn at(&self, index: usize) -> i64 {
         let unused_bits = 64 - 8 * self.width;
-        (first_word(self.bytes.get(index * self.width..).unwrap_or_default()) << unused_bits).cast_signed()
-            >> unused_bits
+        (first_word(self.bytes.get(index * self.width..).or_bug()) << unused_bits).cast_signed() >> unused_bits
     }
 
     /// Like [`slice::binary_search`].

@@ -12,6 +12,7 @@
 
 use super::EntryId;
 use super::fields::{Fields, Text, prefixed_bytes, take_word, varint_bytes, word_bytes, word_of, write_word};
+use crate::invariant::OrBug;
 use crate::keyspace::relocator::Relocator;
 use crate::keyspace::size_class::{heap_allocated, shrink};
 use crate::keyspace::value::Item;
@@ -65,7 +66,7 @@ impl Block {
 
     pub(super) fn entries(&self, base: EntryId) -> BlockEntries<'_> {
         let mut rest = &self.bytes[..];
-        BlockEntries { base, names: take_bytes(&mut rest).unwrap_or_default(), rest }
+        BlockEntries { base, names: take_bytes(&mut rest).or_bug(), rest }
     }
 
     /// Inserts an entry whose ID the block does not hold. Returns whether there was room for it.
@@ -171,7 +172,7 @@ impl Frame {
         write_words(out);
         let end = out.len();
         write_varint(self.head, out);
-        out.get_mut(end..).unwrap_or_default().reverse();
+        out.get_mut(end..).or_bug().reverse();
     }
 }
 
@@ -199,13 +200,13 @@ pub(super) struct BlockEntries<'a> {
 impl<'a> BlockEntries<'a> {
     /// Drops the entries before `id`.
     pub(super) fn starting_at(self, id: EntryId) -> Self {
-        Self { rest: self.rest.get(self.bytes_before(id)..).unwrap_or_default(), ..self }
+        Self { rest: self.rest.get(self.bytes_before(id)..).or_bug(), ..self }
     }
 
     /// Drops the entries after `id`.
     pub(super) fn ending_at(self, id: EntryId) -> Self {
         let end = id.next().map_or(self.rest.len(), |next| self.bytes_before(next));
-        Self { rest: self.rest.get(..end).unwrap_or_default(), ..self }
+        Self { rest: self.rest.get(..end).or_bug(), ..self }
     }
 
     /// The size of the entries before `id`. The search starts at the end whose ID is nearer.
