@@ -26,6 +26,8 @@ mod hints;
 mod hit_curves;
 mod import;
 mod inspect;
+#[cfg(debug_assertions)]
+mod invariants;
 mod lane_locks;
 mod lanes;
 mod long_record;

@@ -17,6 +17,8 @@ mod extension;
 mod garbage;
 mod hash;
 mod hints;
+#[cfg(debug_assertions)]
+mod invariants;
 mod key_counts;
 mod lane;
 mod layout;

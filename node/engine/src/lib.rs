@@ -58,6 +58,8 @@ pub use engine::{ColdStore, Fetch, Fetches, OffloadBatch, ReadAhead, TierConfig,
 pub use engine::{Compression, Compressor};
 pub use engine::{Fingerprint, KeySize, SlotSize};
 pub use engine::{FollowError, FollowPiece, FollowSteps, SourcePosition, SourceProgress, SourceState};
+#[cfg(debug_assertions)]
+pub use invariant::BrokenInvariant;
 pub use keyspace::{
     DefragPass, Eviction, HintCursor, KeyEvent, Locator, OutgoingValue, Page, ScanPosition, Segment, SparsePages, Tag,
     UnknownEviction, tag_of,

@@ -430,6 +430,7 @@ mod tests {
             let mut model: Vec<(ShardEpoch, Vec<u8>)> = Vec::new();
             let mut epoch = ShardEpoch(0);
             for step in steps {
+                prop_assert_eq!(log.check(), Ok(()));
                 match step {
                     Step::Append(content) => {
                         let seq = log.append(permit(), &framed(&content));
@@ -476,6 +477,7 @@ mod tests {
                     replica.adopt(&batch).unwrap();
                 }
             }
+            prop_assert_eq!(replica.check(), Ok(()));
             prop_assert_eq!(replica.end(), primary.end());
             let mut all = Vec::new();
             let mut after = Seq(0);

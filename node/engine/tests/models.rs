@@ -100,10 +100,12 @@ proptest! {
         2 => element().prop_map(HashStep::Get),
         2 => (element(), any::<i8>()).prop_map(|(f, by)| HashStep::Incr(f, by)),
         1 => (1u16..40).prop_map(HashStep::Check),
-    ], 0..900)) {
+    ], 0..900), first_len in prop_oneof![1 => Just(0), 1 => 510..530usize]) {
         let (engine, copy) = (engine(), engine());
         let mut model = BTreeMap::<String, String>::new();
-        for step in steps {
+        // A packed hash holds 512 fields. A long element would unpack it before it has that many.
+        let first = (0..first_len).map(|n| HashStep::Set(format!("e{n}"), n.to_string()));
+        for step in first.chain([HashStep::Check(7)]).chain(steps) {
             match step {
                 HashStep::Set(field, value) => {
                     let is_new = model.insert(field.clone(), value.clone()).is_none();
@@ -129,6 +131,7 @@ proptest! {
                     }
                 }
                 HashStep::Check(count) => {
+                    prop_assert_eq!(engine.check_invariants(), Ok(()));
                     prop_assert_eq!(call(&engine, &["HLEN", "h"]), model.len().to_string());
                     prop_assert_eq!(call(&engine, &["EXISTS", "h"]), u8::from(!model.is_empty()).to_string());
                     let mut found: Vec<(String, String)> = strings(&call(&engine, &["HGETALL", "h"]))
@@ -225,6 +228,7 @@ proptest! {
                     prop_assert_eq!(reply, (before - scores.len()).to_string());
                 }
                 ZStep::Check(count) => {
+                    prop_assert_eq!(engine.check_invariants(), Ok(()));
                     prop_assert_eq!(call(&engine, &["ZCARD", "z"]), scores.len().to_string());
                     prop_assert_eq!(call(&engine, &["EXISTS", "z"]), u8::from(!scores.is_empty()).to_string());
                     let mut scanned: Vec<(String, String)> = scan(&engine, &["ZSCAN", "z"], count)
@@ -357,6 +361,7 @@ proptest! {
                     prop_assert_eq!(call(&engine, &["SISMEMBER", "s", &member]), expected);
                 }
                 SetStep::Check(count) => {
+                    prop_assert_eq!(engine.check_invariants(), Ok(()));
                     prop_assert_eq!(call(&engine, &["SCARD", "s"]), model.len().to_string());
                     let mut members = strings(&call(&engine, &["SMEMBERS", "s"]));
                     members.sort();
@@ -523,6 +528,7 @@ proptest! {
                 }
             }
         }
+        prop_assert_eq!(engine.check_invariants(), Ok(()));
         found.retain(|key| key.contains("stays"));
         found.sort();
         prop_assert_eq!(found.len(), keys);

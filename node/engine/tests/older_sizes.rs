@@ -84,6 +84,7 @@ proptest! {
         let compact_sizes = sizes(&recounted);
         recounted.catch_up();
         prop_assert_eq!(sizes(&counted), sizes(&recounted));
+        prop_assert_eq!(counted.check_invariants(), Ok(()));
         counted.set_feature_level(FeatureLevel::SUPPORTED);
         counted.catch_up();
         prop_assert_eq!(sizes(&counted), compact_sizes);

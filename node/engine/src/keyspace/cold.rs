@@ -20,6 +20,8 @@ use super::value::{DataType, Stored, Value, with_kind, with_value};
 use super::{Entry, Extension, Key, Kind, Lane, SLOTS_PER_LANE, ValueRef, is_bucket};
 use super::{Eviction, Sizing, index_in_lane};
 use crate::dictionary::{Compressed, Dictionary, DictionaryId, Frame};
+#[cfg(debug_assertions)]
+use crate::invariant::{Checked, recount};
 use crate::record::Change;
 use crate::time::UnixMs;
 
@@ -446,5 +448,22 @@ fn payload_of(value: ValueRef<'_>) -> Option<Vec<u8>> {
     match value {
         ValueRef::Compressed(compressed) => Some(compressed.bytes.to_vec()),
         _ => with_value!(value, value => value.tier_payload(), _ => None),
+    }
+}
+
+#[cfg(debug_assertions)]
+impl ColdCounts {
+    pub(super) fn check_slot(&self, slot_index: usize, table: &super::SlotTable) -> Checked {
+        let stubs = table.entries.iter().filter_map(Entry::cold);
+        let actual = stubs.fold((0, 0), |(values, bytes), cold| (values + 1, bytes + cold.saved_bytes() as u64));
+        recount("cold values and their bytes", self.by_slot.get(slot_index).copied().unwrap_or_default(), actual)
+    }
+
+    /// Compares the shared tally with the counts of all lanes.
+    pub(super) fn check_tally(&self, lanes: &[&Lane]) -> Checked {
+        let slots = lanes.iter().flat_map(|lane| &lane.cold.by_slot);
+        let actual = slots.fold([0, 0], |[values, bytes], slot| [values + slot.0, bytes + slot.1]);
+        let counted = [&self.tally.values, &self.tally.saved_bytes].map(|count| count.load(Ordering::Relaxed));
+        recount("all cold values and their bytes", counted, actual)
     }
 }

@@ -15,6 +15,8 @@ use super::size_class::{heap_allocated, resize_range};
 use super::value::item::{Item, copy_parts, with_encoded};
 use super::value::level_13::Tally;
 use crate::invariant::OrBug;
+#[cfg(debug_assertions)]
+use crate::invariant::{Checked, recount, require};
 
 /// The longest item that a [`Packed`] holds. Valkey's listpacks have the same limit.
 const ITEM_BYTES_MAX: usize = 64;
@@ -300,6 +302,42 @@ fn is_same(a: Item<'_>, b: Item<'_>) -> bool {
     }
 }
 
+#[cfg(debug_assertions)]
+impl<const N: usize> PackedRef<'_, N> {
+    pub(super) fn check(self) -> Checked {
+        let ((mut rest, marks), mut actual) = (self.split(), Vec::new());
+        for _ in 0..self.len() {
+            let before = rest.len();
+            let name = take::<N>(&mut rest).and_then(|items| items.first().copied());
+            let Some(name) = name else { return require(false, "a packed element is whole") };
+            let is_canonical = !matches!(name, Item::Bytes(text) if Item::of(text) != name);
+            require(is_canonical, "a packed integer is not stored as text")?;
+            if self.has_marks {
+                actual.push([tag_of(name), (before - rest.len()) as u8]);
+            }
+        }
+        require(rest.is_empty(), "the elements fill a packed collection")?;
+        require(marks == actual, "the marks describe the packed elements")
+    }
+
+    /// Like [`check`](Self::check), for any collection but a list.
+    pub(super) fn check_named(self) -> Checked {
+        self.check()?;
+        let names: std::collections::BTreeSet<_> = self.iter().map(|items| items.first().copied()).collect();
+        recount("a packed collection's distinct names", self.len(), names.len())
+    }
+}
+
+#[cfg(debug_assertions)]
+impl<const N: usize, const LEN_MAX: usize> Packed<N, LEN_MAX> {
+    pub(super) fn check(&self) -> Checked {
+        self.view().check_named()?;
+        let has_long_item = self.view().iter().flatten().any(is_long);
+        require(self.tally.len() <= LEN_MAX && !has_long_item, "a packed collection is within its limits")?;
+        recount("a packed collection's tally", self.tally, Tally::of(self.view()))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -350,7 +388,7 @@ mod tests {
                 prop_assert_eq!(packed.view().len(), model.len());
                 prop_assert!(packed.heap_bytes() <= packed.bytes.len() * 8 / 5 + 32);
             }
-            prop_assert_eq!(packed.tally, Tally::of(packed.view()));
+            prop_assert_eq!(packed.check(), Ok(()));
             let texts = |items: [Item<'_>; 2]| items.map(|item| item.text().to_vec());
             for view in views(&packed) {
                 prop_assert_eq!(&view.iter().map(texts).collect::<Vec<_>>(), &model);

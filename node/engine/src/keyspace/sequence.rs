@@ -8,6 +8,8 @@ use std::vec::Drain;
 use super::relocator::Relocator;
 use super::size_class::shrink;
 use crate::invariant::OrBug;
+#[cfg(debug_assertions)]
+use crate::invariant::{Checked, recount, require};
 
 /// A node with more items splits. The limit plus one, which a node holds just before it splits, is a multiple of the
 /// step by which its capacity grows.
@@ -380,6 +382,40 @@ fn search<T>(parts: &[T], pred: impl Fn(&T) -> bool) -> usize {
     before
 }
 
+#[cfg(debug_assertions)]
+impl<T> Sequence<T> {
+    pub(super) fn check(&self) -> Checked {
+        recount("a tree's items", self.len, self.root.count())?;
+        self.root.check()
+    }
+}
+
+#[cfg(debug_assertions)]
+impl<T> Node<T> {
+    fn check(&self) -> Checked {
+        let (len, capacity, len_max, step) = match self {
+            Self::Leaf(items) => (items.len(), items.capacity(), LEAF_ITEMS_MAX, LEAF_ITEMS_STEP),
+            Self::Inner(children) => (children.len(), children.capacity(), CHILDREN_MAX, CHILDREN_STEP),
+        };
+        require(len <= len_max, "a tree's node is within its limit")?;
+        require(capacity - len <= step + step / 2, "a tree's node has little spare capacity")?;
+        let Self::Inner(children) = self else { return Ok(()) };
+        children.iter().try_for_each(|Child { count, node }| {
+            require(*count > 0, "no subtree is empty")?;
+            require(node.height() + 1 == self.height(), "all leaves are equally deep")?;
+            recount("a subtree's items", *count, node.count())?;
+            node.check()
+        })
+    }
+
+    fn height(&self) -> usize {
+        match self {
+            Self::Leaf(_) => 0,
+            Self::Inner(children) => 1 + children.first().map_or(0, |child| child.node.height()),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -433,6 +469,7 @@ mod tests {
             while sequence.len() > len {
                 sequence.remove(rng.below(sequence.len()));
             }
+            sequence.check().unwrap();
             let bytes = allocated_bytes(&sequence.root);
             assert!(bytes <= len * (HANDLE_BYTES + 4) + 128, "{bytes} bytes for {len}");
         }
@@ -468,6 +505,7 @@ mod tests {
                     }
                 }
                 prop_assert_eq!(sequence.len(), model.len());
+                prop_assert_eq!(sequence.check(), Ok(()));
             }
             prop_assert!(sequence.range(0, usize::MAX).eq(model.iter()));
             for (rank, item) in model.iter().enumerate() {

@@ -22,6 +22,8 @@ use super::prefetch::prefetch;
 use super::relocator::{Relocator, reboxed};
 use super::size_class::shrink_if_sparse;
 use crate::invariant::OrBug;
+#[cfg(debug_assertions)]
+use crate::invariant::{Checked, recount, require};
 
 /// The memory accounted for an item that is a pointer: the pointer, plus a share of the segment's slack. Segments are
 /// two thirds full on average.
@@ -453,6 +455,35 @@ pub(crate) fn in_hash_order<T>(from: u64, elements: impl Iterator<Item = (u64, T
     let mut elements: Vec<(u64, T)> = elements.filter(|(hash, _)| *hash >= from).collect();
     elements.sort_by_key(|(hash, _)| *hash);
     elements.into_iter()
+}
+
+#[cfg(debug_assertions)]
+impl<T: Element> HashTable<T> {
+    pub(super) fn check(&self, seed: Seed) -> Checked {
+        let others = self.more.iter().flat_map(|more| more.pages.iter().flatten());
+        let segments: Vec<&Segment<T>> = std::iter::once(&self.first).chain(others).collect();
+        segments.iter().try_for_each(|segment| segment.check(seed))?;
+        recount("a table's items", self.len(), segments.iter().map(|segment| segment.items.len()).sum())?;
+        let Some(more) = &self.more else { return require(self.first.depth() == 0, "a sole segment has all hashes") };
+        let depth = segments.iter().map(|segment| segment.depth()).max();
+        recount("a directory's depth and length", (Some(more.depth), more.directory.len()), (depth, 1 << more.depth))?;
+        let deepest = segments.iter().filter(|segment| segment.depth() == more.depth).count();
+        recount("a table's deepest segments", more.deepest as usize, deepest)?;
+        let mut entries = 0;
+        for (number, segment) in segments.iter().enumerate() {
+            let (first, count) = (more.index_of(segment.prefix()), 1 << (more.depth - segment.depth()));
+            let own = more.directory.iter().skip(first).take(count).filter(|entry| **entry as usize == number);
+            recount("a segment's directory entries", count, own.count())?;
+            entries += count;
+            let half = 1u64.rotate_right(segment.depth().into());
+            let other = self.segment(self.number_of(segment.prefix() ^ half));
+            let is_sparse = |other: &Segment<T>| {
+                other.depth() == segment.depth() && other.items.len() + segment.items.len() <= SEGMENT_ITEMS_MAX / 4
+            };
+            require(!other.is_some_and(is_sparse), "sparse halves of a segment are merged")?;
+        }
+        recount("a directory's entries", more.directory.len(), entries)
+    }
 }
 
 #[cfg(test)]

@@ -12,6 +12,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use ringmaster_ring::{Database, Slot};
 
 use super::{Key, LANE_COUNT};
+#[cfg(debug_assertions)]
+use crate::invariant::{Checked, require};
 use crate::time::UnixMs;
 
 /// The most memory that a key with tokens takes in `by_key` and `by_age`, whose nodes may be half empty.
@@ -220,5 +222,16 @@ impl Tokens {
         self.by_age.remove(&(name.db.account(), issued.last));
         self.counts.subtract(name.db);
         Some(issued)
+    }
+}
+
+#[cfg(debug_assertions)]
+impl Tokens {
+    pub(super) fn check(&self) -> Checked {
+        let is_listed = |(name, issued): (&KeyId, &IssuedTokens)| {
+            issued.first <= issued.last && self.by_age.get(&(name.db.account(), issued.last)) == Some(name)
+        };
+        let is_same = self.by_key.len() == self.by_age.len() && self.by_key.iter().all(is_listed);
+        require(is_same, "the refill tokens by key are those by age")
     }
 }

@@ -344,6 +344,12 @@ impl Value {
         with_stored!(self, stored => stored.defragment(from, relocator))
     }
 
+    /// See [`Stored::check`].
+    #[cfg(debug_assertions)]
+    pub(super) fn check(&self, seed: Seed) -> crate::invariant::Checked {
+        with_stored!(self, stored => stored.check(seed))
+    }
+
     /// See [`Stored::is_empty_collection`].
     pub(crate) fn is_empty_collection(&self) -> bool {
         with_stored!(self, stored => stored.is_empty_collection())

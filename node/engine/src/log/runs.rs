@@ -4,6 +4,9 @@
 //! In: records with their sequence numbers. Out: runs or parts of runs, without copying if they are long enough to
 //! justify that.
 
+#[cfg(debug_assertions)]
+mod invariants;
+
 use std::collections::VecDeque;
 use std::ops::Range;
 

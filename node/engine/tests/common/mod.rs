@@ -161,7 +161,9 @@ fn show_one(bytes: &mut &[u8]) -> String {
     }
 }
 
+/// The digest of each slot. It also checks the engine's invariants, so every test that compares copies does.
 pub fn digests(engine: &Engine) -> Vec<u64> {
+    engine.check_invariants().unwrap();
     Slot::all().map(|slot| engine.lanes.slot_digest(slot)).collect()
 }
 

@@ -10,6 +10,8 @@ use ringmaster_ring::Database;
 
 use super::{Entry, encode_expiry};
 use crate::invariant::OrBug;
+#[cfg(debug_assertions)]
+use crate::invariant::{Checked, require};
 use crate::keyspace::block::{AREA_BYTES_MAX, Area, Block};
 use crate::keyspace::hash::Seed;
 use crate::keyspace::packed::{PackedMut, PackedRef, Span};
@@ -250,6 +252,27 @@ fn kind_of(area: &[u8]) -> Kind {
 fn elements<const N: usize>(area: &[u8]) -> PackedRef<'_, N> {
     let (header, bytes) = area.split_first().map(|(header, bytes)| (*header, bytes)).or_bug();
     PackedRef::new(bytes, usize::from(header >> KIND_BITS))
+}
+
+#[cfg(debug_assertions)]
+impl Entry {
+    /// Checks the value, wherever it is stored.
+    pub(in crate::keyspace) fn check(&self, seed: Seed) -> Checked {
+        let Some((Area::Collection, area)) = self.0.area() else {
+            return self.0.value().map_or(Ok(()), |value| value.check(seed));
+        };
+        let len = elements::<1>(area).len();
+        require(area.len() <= INLINE_BYTES_MAX && len <= INLINE_LEN_MAX, "an inline collection is within its limits")?;
+        match kind_of(area) {
+            Kind::Hash => elements::<2>(area).check_named(),
+            Kind::Set => elements::<1>(area).check_named(),
+            Kind::SortedSet => {
+                elements::<2>(area).check_named()?;
+                SortedSetRef::Packed(elements(area)).check_order()
+            }
+            _ => elements::<1>(area).check(),
+        }
+    }
 }
 
 #[cfg(test)]

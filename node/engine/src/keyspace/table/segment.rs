@@ -3,6 +3,8 @@
 use std::cmp::Ordering;
 
 use super::Element;
+#[cfg(debug_assertions)]
+use crate::invariant::{Checked, require};
 use crate::keyspace::hash::Seed;
 use crate::keyspace::size_class::shrink;
 
@@ -181,4 +183,18 @@ fn capacity_for(items: usize) -> usize {
 
 fn tag_of(hash: u64, base: u8) -> u16 {
     (hash << base >> 48) as u16
+}
+
+#[cfg(debug_assertions)]
+impl<T: Element> Segment<T> {
+    pub(super) fn check(&self, seed: Seed) -> Checked {
+        let mut previous = None;
+        for item in &self.items {
+            let hash = item.hash(seed);
+            require(previous.replace(hash) < Some(hash), "a segment's items are distinct and in hash order")?;
+            require(self.prefix() <= hash && self.end().is_none_or(|end| hash < end), "an item is in its segment")?;
+            require(item.tag() == tag_of(hash, self.base()), "an item's tag is part of its hash")?;
+        }
+        require(self.items.capacity() <= self.capacity_max(), "a segment has little spare capacity")
+    }
 }

@@ -50,6 +50,7 @@ proptest! {
             }
             prop_assert_eq!(table.len(), model.len());
         }
+        table.check(SEED).unwrap();
         let order: Vec<u64> = table.iter_from(SEED, 0).map(|(hash, _)| hash).collect();
         let expected: Vec<u64> = model.keys().map(|(hash, _)| *hash).collect();
         prop_assert_eq!(order, expected);
@@ -89,6 +90,7 @@ proptest! {
                 cursor = table.scan(SEED, from, count, |n| visited.push(n.0));
             }
         }
+        table.check(SEED).unwrap();
         while let Some(from) = cursor {
             cursor = table.scan(SEED, from, 10, |n| visited.push(n.0));
         }
@@ -145,6 +147,7 @@ fn draws_per_sample<T: Element>(table: &HashTable<T>) -> usize {
 }
 
 #[test]
+#[cfg_attr(miri, ignore = "too slow")]
 fn a_table_that_has_shrunk_costs_what_its_remaining_items_do() {
     let hash_of = |member: &Thin<()>| member.hash(SEED);
     for is_in_hash_order in [false, true] {
@@ -160,6 +163,7 @@ fn a_table_that_has_shrunk_costs_what_its_remaining_items_do() {
                 assert!(table.remove(SEED, hash_of(&member), |other| other.bytes() == member.bytes()).is_some());
             }
             let (allocated, counted) = (allocated_bytes(&table), len * POINTER_BYTES + table.excess_bytes());
+            table.check(SEED).unwrap();
             let draws = draws_per_sample(&table);
             // Crowded items leave one empty segment for each bit of the directory.
             let spare_max = if is_in_hash_order { 3 << 10 } else { 1 << 10 };

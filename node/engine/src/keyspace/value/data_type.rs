@@ -2,6 +2,8 @@
 //! only through it. [`RdbType`] is the part that reads and writes the RDB format.
 
 use super::{Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, ValueScan};
+#[cfg(debug_assertions)]
+use crate::invariant::Checked;
 use crate::keyspace::Seed;
 use crate::keyspace::relocator::{DefragCursor, Relocator};
 use crate::rdb::RdbType;
@@ -100,4 +102,10 @@ pub(in crate::keyspace) trait Stored {
     /// Moves a few dozen of the value's allocations out of sparsely used memory pages. Returns where to continue, if
     /// there are more.
     fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor>;
+
+    /// Checks the value's invariants and its counted sizes.
+    #[cfg(debug_assertions)]
+    fn check(&self, _seed: Seed) -> Checked {
+        Ok(())
+    }
 }

@@ -12,6 +12,8 @@ use super::digest::{digest_of, sum};
 use super::level_13::BOX_BYTES;
 use super::parts::elements;
 use super::{DataType, Item, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, ValueScan};
+#[cfg(debug_assertions)]
+use crate::invariant::{Checked, recount};
 use crate::keyspace::hash::{Rng, Seed};
 use crate::keyspace::packed::{Packed, PackedMut, PackedRef};
 use crate::keyspace::relocator::{DefragCursor, Relocator};
@@ -251,6 +253,17 @@ impl Stored for Hash {
                     stored.defragment(relocator);
                 });
                 next.map(|hash| from.at(hash))
+            }
+        }
+    }
+
+    #[cfg(debug_assertions)]
+    fn check(&self, seed: Seed) -> Checked {
+        match self {
+            Self::Packed(packed) => packed.check(),
+            Self::Table { fields, heap_bytes } => {
+                fields.check(seed)?;
+                recount("a hash's bytes", *heap_bytes, fields.iter().map(Field::accounted_bytes).sum())
             }
         }
     }

@@ -11,6 +11,8 @@ use self::groups::Groups;
 use super::digest::{digest_of, sum};
 use super::parts::{ITEM_BYTES, RANGE_BYTES, ranges};
 use super::{DataType, Item, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, ValueScan, level_13};
+#[cfg(debug_assertions)]
+use crate::invariant::Checked;
 use crate::keyspace::Seed;
 use crate::keyspace::packed::PackedRef;
 use crate::keyspace::relocator::{DefragCursor, Relocator};
@@ -195,6 +197,14 @@ impl Stored for List {
             }
         }
     }
+
+    #[cfg(debug_assertions)]
+    fn check(&self, _: Seed) -> Checked {
+        match self {
+            Self::Short(block) => block.check(),
+            Self::Long(groups) => groups.check(),
+        }
+    }
 }
 
 impl<'a> DataType<'a> for ListRef<'a> {
@@ -306,10 +316,7 @@ mod tests {
     }
 
     fn check(list: &List) {
-        match list {
-            List::Short(block) => block.check(),
-            List::Long(groups) => groups.check(),
-        }
+        list.check(Seed([1, 2])).unwrap();
     }
 
     fn items(texts: &[Vec<u8>]) -> impl DoubleEndedIterator<Item = Item<'_>> {

@@ -9,6 +9,8 @@ use super::digest::{digest_of, sum};
 use super::level_13::BOX_BYTES;
 use super::parts::elements;
 use super::{DataType, Item, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, ValueScan};
+#[cfg(debug_assertions)]
+use crate::invariant::{Checked, recount};
 use crate::keyspace::hash::{Rng, Seed};
 use crate::keyspace::packed::{Packed, PackedMut, PackedRef};
 use crate::keyspace::prefetch::prefetch;
@@ -242,6 +244,18 @@ impl Stored for Set {
                     held.defragment(relocator);
                 });
                 next.map(|hash| from.at(hash))
+            }
+        }
+    }
+
+    #[cfg(debug_assertions)]
+    fn check(&self, seed: Seed) -> Checked {
+        match self {
+            Self::Ints(ints) => ints.check(),
+            Self::Packed(packed) => packed.check(),
+            Self::Table { members, heap_bytes } => {
+                members.check(seed)?;
+                recount("a set's bytes", *heap_bytes, members.iter().map(|held| accounted_bytes(held.bytes())).sum())
             }
         }
     }

@@ -13,6 +13,8 @@ use super::digest::{digest_of, sum};
 use super::level_13::BOX_BYTES;
 use super::parts::elements;
 use super::{DataType, Item, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, ValueScan};
+#[cfg(debug_assertions)]
+use crate::invariant::{Checked, recount, require};
 use crate::keyspace::hash::{Rng, Seed};
 use crate::keyspace::packed::{Packed, PackedMut, PackedRef, Span};
 use crate::keyspace::prefetch::prefetch;
@@ -359,6 +361,24 @@ impl Stored for SortedSet {
             }
         }
     }
+
+    #[cfg(debug_assertions)]
+    fn check(&self, seed: Seed) -> Checked {
+        match self {
+            Self::Packed(packed) => packed.check()?,
+            Self::Indexed { by_member, by_score, heap_bytes } => {
+                by_member.check(seed)?;
+                by_score.check()?;
+                let is_shared =
+                    |scored: &ScoredMember| self.view().score(seed, scored.member()) == Some(scored.score());
+                let is_same = by_member.len() == by_score.len() && by_score.range(0, usize::MAX).all(is_shared);
+                require(is_same, "a sorted set's table and tree have the same members and scores")?;
+                let bytes = by_member.iter().map(|scored| accounted_bytes(scored.member())).sum();
+                recount("a sorted set's bytes", *heap_bytes, bytes)?;
+            }
+        }
+        self.view().check_order()
+    }
 }
 
 impl<'a> DataType<'a> for SortedSetRef<'a> {
@@ -449,4 +469,12 @@ fn accounted_bytes(member: &[u8]) -> usize {
 #[inline]
 fn decode_packed([member, score]: [Item<'_>; 2]) -> Pair<'_> {
     (member, packed_score::decode(score))
+}
+
+#[cfg(debug_assertions)]
+impl SortedSetRef<'_> {
+    pub(in crate::keyspace) fn check_order(self) -> Checked {
+        let ascends = self.iter().is_sorted_by(|pair, (next, score)| order(*pair, (*score, &next.text())).is_lt());
+        require(ascends, "a sorted set is in order")
+    }
 }

@@ -26,6 +26,8 @@ use self::position::GroupPosition;
 pub(crate) use self::position::StreamPosition;
 use super::digest::digest_of;
 use super::{DataType, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, ValueScan};
+#[cfg(debug_assertions)]
+use crate::invariant::{Checked, recount};
 use crate::keyspace::Seed;
 use crate::keyspace::relocator::{DefragCursor, Relocator};
 use crate::record::Change;
@@ -230,6 +232,15 @@ impl Stored for Stream {
             None => (from.part < self.groups.len()).then(|| DefragCursor::start_of(from.part + 1)),
         }
     }
+
+    #[cfg(debug_assertions)]
+    fn check(&self, _: Seed) -> Checked {
+        self.entries.check()?;
+        self.groups.values().try_for_each(|group| group.check())?;
+        let sum = |of: fn(&Group, &[u8]) -> usize| self.groups().map(|(name, group)| of(group, name)).sum();
+        let bytes = (sum(Group::heap_bytes), sum(Group::heap_bytes_at_level_13));
+        recount("the bytes of a stream's groups", (self.group_bytes, self.group_bytes_at_level_13), bytes)
+    }
 }
 
 impl<'a> DataType<'a> for &'a Stream {
@@ -356,6 +367,7 @@ mod tests {
                 let clone = stream.clone();
                 assert_eq!((clone.digest(), clone.heap_bytes()), (stream.digest(), stream.heap_bytes()));
                 assert_eq!(clone.heap_bytes_at_level_13(), counted_at_level_13(&stream));
+                stream.check(Seed([1, 2])).unwrap();
                 stream = clone;
                 for (_, group) in stream.groups() {
                     for (name, consumer) in &group.consumers {

@@ -48,6 +48,7 @@ fn filled(kind: Kind, name: &str, value: &str, len: usize) -> Entry {
 
 /// The contents of a hash, set or sorted set. Also checks the order of its elements, and that lookups find them.
 fn contents(entry: &Entry) -> Model {
+    entry.check(SEED).unwrap();
     let text = |item: Item<'_>| item.text().to_vec();
     let elements: Vec<_> = match entry.value() {
         ValueRef::Hash(hash) => {
@@ -140,6 +141,7 @@ proptest! {
             if at + count <= model.len() {
                 model.splice(at..at + count, (action > 0).then_some(value));
             }
+            entry.check(SEED).unwrap();
             let ValueRef::List(list) = entry.value() else { panic!("{entry:?}") };
             prop_assert!(list.range(0, usize::MAX).map(|element| element.text().to_vec()).eq(model.iter().cloned()));
         }

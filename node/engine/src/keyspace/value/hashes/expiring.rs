@@ -5,6 +5,8 @@
 //! it.
 
 use super::{Field, Hash, HashRef, Pair};
+#[cfg(debug_assertions)]
+use crate::invariant::{Checked, recount, require};
 use crate::keyspace::hash::{Rng, Seed};
 use crate::keyspace::relocator::{DefragCursor, Relocator};
 use crate::keyspace::sequence::{HANDLE_BYTES, Sequence};
@@ -211,6 +213,30 @@ impl Stored for ExpiringHash {
             }
         });
         next.map(|hash| from.at(hash))
+    }
+
+    #[cfg(debug_assertions)]
+    fn check(&self, seed: Seed) -> Checked {
+        self.fields.check(seed)?;
+        require(self.expiring_count() > 0, "an expiring hash has a field that expires")?;
+        match (&self.expiries, &self.fields) {
+            (Expiries::Named(set), Hash::Packed(_)) => {
+                set.check(seed)?;
+                let exists = |(name, _): (Item<'_>, _)| self.fields.view().get(seed, &name.text()).is_some();
+                require(set.view().iter().all(exists), "each time belongs to a field")
+            }
+            (Expiries::Shared { by_time, name_bytes }, Hash::Table { fields, .. }) => {
+                by_time.check()?;
+                let indexed = || by_time.range(0, usize::MAX);
+                let mut expiring: Vec<_> =
+                    fields.iter().filter_map(|it| Some((Some(it.expiry()?), it.name()))).collect();
+                expiring.sort_unstable();
+                let is_same = indexed().map(|field| (field.expiry(), field.name())).eq(expiring);
+                require(is_same, "the index of a hash has its expiring fields in order")?;
+                recount("the names of expiring fields", *name_bytes, indexed().map(|field| field.name().len()).sum())
+            }
+            _ => require(false, "the index of a hash suits its encoding"),
+        }
     }
 }
 

@@ -10,6 +10,8 @@
 use std::ops::Range;
 
 use crate::invariant::OrBug;
+#[cfg(debug_assertions)]
+use crate::invariant::{Checked, recount, require};
 use crate::keyspace::packed::PackedRef;
 use crate::keyspace::prefetch::prefetch;
 use crate::keyspace::relocator::Relocator;
@@ -177,10 +179,12 @@ fn saved_in(elements: PackedRef<'_, 1>) -> u16 {
     elements.iter().map(|[element]| saved_by(element)).sum()
 }
 
-#[cfg(test)]
+#[cfg(debug_assertions)]
 impl Block {
-    pub(super) fn check(&self) {
-        assert_eq!((self.view().iter().count(), saved_in(self.view())), (self.len(), self.saved_bytes));
-        assert!(self.len() <= BLOCK_LEN_MAX && (self.len() == 1 || !self.is_oversized()));
+    pub(super) fn check(&self) -> Checked {
+        self.view().check()?;
+        let is_within_limits = self.len() <= BLOCK_LEN_MAX && (self.len() == 1 || !self.is_oversized());
+        require(is_within_limits, "a list's block is within its limits")?;
+        recount("the bytes that a block's integers save", self.saved_bytes, saved_in(self.view()))
     }
 }

@@ -5,6 +5,8 @@
 use std::collections::VecDeque;
 
 use super::block::Block;
+#[cfg(debug_assertions)]
+use crate::invariant::{Checked, recount, require};
 use crate::keyspace::packed::PackedRef;
 use crate::keyspace::prefetch::prefetch;
 use crate::keyspace::relocator::Relocator;
@@ -359,18 +361,18 @@ fn find(lens: impl Iterator<Item = usize>, mut index: usize) -> Option<(usize, u
     None
 }
 
-#[cfg(test)]
+#[cfg(debug_assertions)]
 impl Groups {
-    pub(super) fn check(&self) {
-        assert_eq!(self.heap_bytes, self.groups.iter().map(Group::total_bytes).sum::<usize>());
-        for group in &self.groups {
-            assert_eq!(group.len, group.blocks.iter().map(Block::len).sum::<usize>());
-            assert!(!group.blocks.is_empty() && group.blocks.len() <= GROUP_BLOCKS_MAX);
-            assert!(group.blocks.iter().all(|block| block.len() > 0));
-            group.blocks.iter().for_each(Block::check);
+    pub(super) fn check(&self) -> Checked {
+        for Group { len, blocks } in &self.groups {
+            blocks.iter().try_for_each(Block::check)?;
+            require((1..=GROUP_BLOCKS_MAX).contains(&blocks.len()), "a list's group is within its limits")?;
+            require(blocks.iter().all(|block| block.len() > 0), "no block of a list is empty")?;
+            recount("a group's elements", *len, blocks.iter().map(Block::len).sum())?;
         }
-        assert_eq!(self.len, self.groups.iter().map(|group| group.len).sum::<usize>());
+        recount("a list's elements", self.len, self.groups.iter().map(|group| group.len).sum())?;
+        recount("a list's bytes", self.heap_bytes, self.groups.iter().map(Group::total_bytes).sum())?;
         let blocks = self.groups.iter().flat_map(|group| &group.blocks);
-        assert_eq!(self.text_bytes, blocks.map(Block::text_bytes).sum::<usize>());
+        recount("a list's text", self.text_bytes, blocks.map(Block::text_bytes).sum())
     }
 }

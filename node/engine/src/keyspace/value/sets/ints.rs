@@ -1,6 +1,8 @@
 //! A small set of integers: an ascending array in which every integer has the width of the widest.
 
 use crate::invariant::OrBug;
+#[cfg(debug_assertions)]
+use crate::invariant::{Checked, recount, require};
 use crate::keyspace::relocator::Relocator;
 use crate::keyspace::size_class::{heap_allocated, resize_range};
 use crate::keyspace::value::item::{Item, copy_parts, first_word, signed_bits};
@@ -97,5 +99,18 @@ impl IntSet {
             Some(found) if found == int => Ok(low),
             found => Err(low + usize::from(found.is_some_and(|found| found < int))),
         }
+    }
+}
+
+#[cfg(debug_assertions)]
+impl IntSet {
+    pub(super) fn check(&self) -> Checked {
+        recount("the bytes of a set of integers", self.len() * self.width, self.bytes.len())?;
+        require(
+            self.len() <= LEN_MAX && self.iter().is_sorted_by(|a, b| a < b),
+            "a set's integers are few and ascend",
+        )?;
+        let tally = self.iter().fold(Tally::default(), |tally, int| tally.with([Item::Int(int)]));
+        recount("the tally of a set of integers", self.tally, tally)
     }
 }

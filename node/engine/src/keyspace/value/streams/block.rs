@@ -13,6 +13,8 @@
 use super::EntryId;
 use super::fields::{Fields, Text, prefixed_bytes, take_word, varint_bytes, word_bytes, word_of, write_word};
 use crate::invariant::OrBug;
+#[cfg(debug_assertions)]
+use crate::invariant::{Checked, recount, require};
 use crate::keyspace::relocator::Relocator;
 use crate::keyspace::size_class::{heap_allocated, shrink};
 use crate::keyspace::value::Item;
@@ -283,5 +285,20 @@ impl DoubleEndedIterator for BlockEntries<'_> {
     #[inline]
     fn next_back(&mut self) -> Option<Self::Item> {
         self.take_last().map(|entry| self.with_fields(entry))
+    }
+}
+
+#[cfg(debug_assertions)]
+impl Block {
+    /// `next_base` is the base of the following block.
+    pub(super) fn check(&self, base: EntryId, next_base: Option<EntryId>) -> Checked {
+        let is_within_limits = self.len == 1 || (1..=ENTRIES_MAX).contains(&self.len) && self.bytes.len() <= BYTES_MAX;
+        require(is_within_limits, "a stream's block is within its limits")?;
+        let ids: Vec<EntryId> = self.entries(base).map(|(id, _)| id).collect();
+        recount("a block's entries", self.len, ids.len())?;
+        require(ids.iter().chain(&next_base).is_sorted_by(|a, b| a < b), "a stream's IDs ascend")?;
+        let is_reversible = self.entries(base).rev().map(|(id, _)| id).eq(ids.into_iter().rev());
+        require(is_reversible, "a block has the same entries in both directions")?;
+        recount("a block's text", self.text_bytes, self.entries(base).map(|(_, fields)| fields.text_bytes()).sum())
     }
 }

@@ -3,6 +3,8 @@
 use super::block::Block;
 use super::fields::Text;
 use super::{EntryId, Fields, IdMap};
+#[cfg(debug_assertions)]
+use crate::invariant::{Checked, recount};
 use crate::keyspace::relocator::Relocator;
 
 #[derive(Debug, Default, Clone)]
@@ -153,6 +155,19 @@ impl Entries {
     }
 }
 
+#[cfg(debug_assertions)]
+impl Entries {
+    pub(super) fn check(&self) -> Checked {
+        self.blocks.check()?;
+        let (mut totals, mut next_bases) = (Totals::default(), self.blocks.ids().skip(1));
+        for (base, block) in self.blocks.iter() {
+            block.check(base, next_bases.next())?;
+            totals.add(block);
+        }
+        recount("a stream's totals", &self.totals, &totals)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
@@ -210,6 +225,7 @@ mod tests {
     }
 
     fn check(entries: &Entries, model: &BTreeMap<EntryId, Vec<u8>>, rng: &mut Rng) {
+        entries.check().unwrap();
         let all = || model.iter().map(|(id, text)| (*id, text.clone()));
         assert!(entries.range(EntryId::MIN, EntryId::MAX).map(with_text).eq(all()));
         assert_eq!((entries.first().map(with_text), entries.last().map(with_text)), (all().next(), all().next_back()));

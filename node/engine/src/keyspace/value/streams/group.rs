@@ -7,6 +7,8 @@ use std::sync::Arc;
 
 use super::position::GroupPosition;
 use super::{EntryId, IdMap, StreamChange};
+#[cfg(debug_assertions)]
+use crate::invariant::{Checked, recount, require};
 use crate::keyspace::size_class::heap_allocated;
 
 /// The root node of a B-tree from names to boxes, and one item's share of the other nodes.
@@ -158,4 +160,22 @@ pub(super) fn root_bytes<K, V>(map: &BTreeMap<K, V>) -> usize {
 /// The memory of a boxed `T` and its name in a B-tree.
 fn item_bytes<T>(name_bytes: usize) -> usize {
     NODE_SHARE_BYTES + heap_allocated(name_bytes) + heap_allocated(size_of::<T>())
+}
+
+#[cfg(debug_assertions)]
+impl Group {
+    pub(super) fn check(&self) -> Checked {
+        self.pending.check()?;
+        let (mut owned, mut bytes, mut name_bytes) = (0, 0, 0);
+        for (name, consumer) in &self.consumers {
+            consumer.pending.check()?;
+            let is_own = |id| self.pending.get(id).is_some_and(|pending| pending.consumer == *name);
+            require(consumer.pending.ids().all(is_own), "a consumer's entries are pending for it in its group")?;
+            owned += consumer.pending.len();
+            bytes += consumer.heap_bytes(name);
+            name_bytes += name.len();
+        }
+        recount("a group's pending entries", self.pending.len(), owned)?;
+        recount("the bytes of consumers", (self.consumer_bytes, self.consumer_name_bytes), (bytes, name_bytes))
+    }
 }

@@ -5,6 +5,8 @@
 use std::collections::VecDeque;
 
 use super::EntryId;
+#[cfg(debug_assertions)]
+use crate::invariant::{Checked, recount, require};
 use crate::keyspace::relocator::Relocator;
 use crate::keyspace::size_class::{heap_allocated, shrink, shrink_deque_if_sparse};
 
@@ -222,6 +224,17 @@ fn bytes_of<V>(chunk: &Chunk<V>) -> usize {
     heap_allocated(chunk.capacity() * size_of::<(EntryId, V)>())
 }
 
+#[cfg(debug_assertions)]
+impl<V> IdMap<V> {
+    pub(super) fn check(&self) -> Checked {
+        let is_within_limits = |chunk: &Chunk<V>| (1..=CHUNK_ITEMS_MAX).contains(&chunk.len());
+        require(self.chunks.iter().all(is_within_limits), "a chunk of IDs is within its limits")?;
+        require(self.ids().is_sorted_by(|a, b| a < b), "the IDs of a map ascend")?;
+        recount("a map's IDs", self.len, self.ids().count())?;
+        recount("the bytes of a map of IDs", self.chunk_bytes, self.chunks.iter().map(bytes_of).sum())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
@@ -257,6 +270,7 @@ mod tests {
                 assert_eq!(map.floor(other), model.range(..=other).next_back().map(|(id, value)| (*id, value)));
                 assert_eq!(map.chunk_bytes, map.chunks.iter().map(bytes_of).sum::<usize>());
                 if step % 20 == 0 {
+                    map.check().unwrap();
                     let all = model.iter().map(|(id, value)| (*id, value));
                     assert_eq!((map.first(), map.last()), (all.clone().next(), all.clone().next_back()));
                     assert!(map.iter().eq(all.clone()));
