@@ -15,20 +15,13 @@ use crate::state::options::DebugCommand;
 
 const NOT_ALLOWED: &str = "ERR DEBUG command not allowed. If the enable-debug-command option is set to \"local\", you can run it from a local \
                            connection, otherwise you need to set this option in the configuration file, and then restart the server.";
-/// Enables `DEBUG ALTER-COPY key`, which corrupts a value at this member alone, to test the comparison of copies.
+/// Enables the subcommands of [`run_test_hook`].
 const TEST_HOOKS_VARIABLE: &str = "RINGMASTER_TEST_HOOKS";
 /// The upper limit for DEBUG SLEEP. No test needs more.
 const SLEEP_MAX: Duration = Duration::from_secs(600);
 
 pub(super) fn debug(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
-    if let ("ALTER-COPY", [key]) = (call.subcommand().as_str(), call.args_from(2))
-        && std::env::var_os(TEST_HOOKS_VARIABLE).is_some_and(|value| value == "1")
-        && !call.session.request.in_transaction
-    {
-        match call.thread.shared.engine.corrupt_for_test(call.session.db, key, call.wall) {
-            true => reply.ok(),
-            false => reply.error("ERR this member has no such key, or a script is using it"),
-        }
+    if run_test_hook(call, reply) {
         return RequestOutcome::Replied;
     }
     let allowed = match call.thread.config.debug_command {
@@ -78,6 +71,29 @@ pub(super) fn debug(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
         _ => call.wrong_arguments(reply),
     }
     RequestOutcome::Replied
+}
+
+/// Runs a subcommand that concerns this member alone, whatever its role. Returns whether the request was one.
+///
+/// `ALTER-COPY key` corrupts a value, to test the comparison of copies. `CHECK-INVARIANTS` checks the engine.
+fn run_test_hook(call: &Call<'_>, reply: &mut ReplyBuf) -> bool {
+    if call.session.request.in_transaction || std::env::var_os(TEST_HOOKS_VARIABLE).is_none_or(|value| value != "1") {
+        return false;
+    }
+    let engine = &call.thread.shared.engine;
+    match (call.subcommand().as_str(), call.args_from(2)) {
+        ("ALTER-COPY", [key]) if engine.corrupt_for_test(call.session.db, key, call.wall) => reply.ok(),
+        ("ALTER-COPY", [_]) => reply.error("ERR this member has no such key, or a script is using it"),
+        #[cfg(debug_assertions)]
+        ("CHECK-INVARIANTS", []) => match engine.check_invariants() {
+            Ok(()) => reply.ok(),
+            Err(broken) => reply.error(&format!("ERR broken invariant: {broken}")),
+        },
+        #[cfg(not(debug_assertions))]
+        ("CHECK-INVARIANTS", []) => reply.error("ERR only a build with debug assertions can check its invariants"),
+        _ => return false,
+    }
+    true
 }
 
 const HELP: &[&str] = &[
