@@ -1,7 +1,8 @@
 //! Moves an application into a second cluster, which follows the round's cluster through all its events.
 //!
 //! The application appends rising numbers to a list at the new address, and keeps writing during the cut-over. The
-//! cut-over's own verification compares the data of all other workloads.
+//! cut-over's own verification compares the data of all other workloads. Most events make the second cluster copy
+//! everything again, so its number of keys is watched throughout.
 
 use std::collections::BTreeSet;
 use std::io::{BufReader, Write};
@@ -9,7 +10,7 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::thread;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use ringmaster_differential::reply::Reply;
 use ringmaster_testkit::playground::{Options, Playground};
 
@@ -21,6 +22,8 @@ use crate::scenario::successor_manifest;
 use crate::session::write;
 
 const CUT_OVER: &[&str] = &["cut-over", "--ignore-clients", "--accept", "Buckets", "--timeout-seconds", "120"];
+/// The number of keys that are written before the events, and never change.
+const KEPT_KEYS: u64 = 1_000;
 
 pub struct Migration {
     successor: Playground,
@@ -53,7 +56,8 @@ impl Migration {
         let ports = successor.status()?.ports;
         let port = if shards > 1 { ports.proxy } else { ports.client }.context("the new cluster has no address")?;
         let history = History::create(&cluster.directory, "migration")?;
-        let application = Application { port, connection: None, history, outcomes: Vec::new() };
+        let mut application = Application { port, connection: None, history, outcomes: Vec::new() };
+        application.write_kept_keys()?;
         Ok(Some(Self { successor, application, log: cluster.directory.join("successor.log") }))
     }
 
@@ -77,9 +81,21 @@ impl Migration {
 }
 
 impl Application {
+    /// Returns once the second cluster has copied them.
+    fn write_kept_keys(&mut self) -> anyhow::Result<()> {
+        for number in 0..KEPT_KEYS {
+            let line = format!("SET kept:{number} 1");
+            wait_for("a forwarded write", || Ok(self.send(&line)?.is_acknowledged()?.then_some(())))?;
+        }
+        wait_for("the first copy", || Ok(self.count_keys()?.filter(|keys| *keys >= KEPT_KEYS))).map(drop)
+    }
+
     fn write_until(&mut self, should_stop: impl Fn() -> bool) -> anyhow::Result<()> {
         while !should_stop() {
             self.append()?;
+            if let Some(keys) = self.count_keys()? {
+                ensure!(keys >= KEPT_KEYS, "the second cluster has only {keys} keys left");
+            }
             thread::sleep(THINK_TIME);
         }
         Ok(())
@@ -88,11 +104,23 @@ impl Application {
     /// Returns whether the write was acknowledged.
     fn append(&mut self) -> anyhow::Result<bool> {
         let line = format!("RPUSH moved {}", self.outcomes.len());
-        let outcome = self.call(&line)?.map_or(Outcome::InDoubt, |reply| request!("{line}").outcome(reply));
+        let outcome = self.send(&line)?;
         self.history.record(format_args!("{line} -> {outcome:?}"));
         let is_acknowledged = outcome.is_acknowledged()?;
         self.outcomes.push(outcome);
         Ok(is_acknowledged)
+    }
+
+    /// The keys that the second cluster itself has in database 0. `None` if the connection broke.
+    fn count_keys(&mut self) -> anyhow::Result<Option<u64>> {
+        let Some(reply) = self.call("INFO keyspace")? else { return Ok(None) };
+        let Reply::Bulk(info) = &reply else { bail!("unexpected reply to INFO: {reply:?}") };
+        let keys = str::from_utf8(info)?.lines().find_map(|line| line.strip_prefix("db0:keys=")?.split(',').next());
+        Ok(Some(keys.map_or(Ok(0), str::parse)?))
+    }
+
+    fn send(&mut self, line: &str) -> anyhow::Result<Outcome> {
+        Ok(self.call(line)?.map_or(Outcome::InDoubt, |reply| request!("{line}").outcome(reply)))
     }
 
     /// `None` if the connection broke.
