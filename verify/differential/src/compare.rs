@@ -250,6 +250,9 @@ pub fn compare(command: &Command, valkey: &Reply, ours: &Reply) -> Comparison {
 
 /// Compares the replies of two servers that executed the command up to `skew_ms` apart.
 pub fn compare_within(skew_ms: i64, command: &Command, valkey: &Reply, ours: &Reply) -> Comparison {
+    if valkey == ours {
+        return Comparison::Same;
+    }
     let (a, b) = (normalize(command, valkey.clone()), normalize(command, ours.clone()));
     if a == b || is_nearly_same_time(skew_ms, command, &a, &b) {
         return Comparison::Same;

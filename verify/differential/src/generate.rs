@@ -40,7 +40,7 @@ pub const OTHER_DATABASE: &[u8] = b"3";
 const EXPLICIT_TIME: (u64, u64) = (10_000, 7_777);
 
 /// A time after `after_s`, in seconds, with the remainder of [`EXPLICIT_TIME`].
-fn explicit_time(after_s: u64) -> u64 {
+pub fn explicit_time(after_s: u64) -> u64 {
     let (modulus, remainder) = EXPLICIT_TIME;
     (after_s / modulus + 1) * modulus + remainder
 }

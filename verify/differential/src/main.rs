@@ -5,11 +5,12 @@
 //! the seed and step number that reproduce it. The exit code is 1 if anything differed or if a command was never
 //! compared.
 //!
-//! Each seed is one sequence, which starts with empty databases. Even seeds use RESP2, and odd seeds RESP3.
+//! Each seed is one sequence, which starts with empty databases. Even seeds use RESP2, and odd seeds RESP3. It has
+//! random steps on small values, and then takes large values across the limits of their encodings.
 //!
 //! ```text
-//! grammar ─┬─ generate ─ sequence ─┬─ Valkey ─────────────────────┬─ compare ─ tally
-//! scripts ─┘                       └─ node, address or cluster ───┘
+//! grammar ─┬─ generate ─┬─ sequence ─┬─ Valkey ─────────────────────┬─ compare ─ tally
+//! scripts ─┘     large ─┘            └─ node, address or cluster ───┘
 //! ```
 
 #![allow(clippy::indexing_slicing, reason = "a test tool fails by panicking")]
@@ -18,6 +19,7 @@ mod cluster;
 mod cluster_client;
 mod coverage;
 mod effects;
+mod large;
 mod sequence;
 mod table;
 mod tally;
@@ -44,7 +46,7 @@ struct Options {
     /// Which sequences, as FIRST..END.
     #[arg(long, default_value = "0..50", value_parser = seeds)]
     seeds: Range<u64>,
-    /// How many steps a sequence has. A transaction is one.
+    /// How many random steps a sequence has, before those on large values. A transaction is one.
     #[arg(long, default_value_t = 20_000)]
     steps: usize,
     /// The Valkey to compare with: its program. Without it, `bench/peers valkey` is asked.
@@ -65,7 +67,7 @@ struct Options {
     /// The program that runs the cluster: `ringmaster`. Without it, the one beside this program.
     #[arg(long, requires = "cluster")]
     program: Option<PathBuf>,
-    /// Only these sections of the grammar, separated by commas, beside `keys`.
+    /// Only these sections of the grammar, separated by commas, beside `keys`. `large` names the large values.
     #[arg(long)]
     only: Option<String>,
     /// Prints every step that names this key, with Valkey's reply: how a difference came about.
@@ -103,6 +105,7 @@ fn main() -> anyhow::Result<()> {
         .map(|route| Cluster::start(options.program.as_deref(), route, options.compression))
         .transpose()?;
     let mut tally = Tally::new(options.show, options.about.clone());
+    let has_large_values = options.only.as_ref().is_none_or(|only| only.split(',').any(|one| one == "large"));
     let started = Instant::now();
     for seed in options.seeds.clone() {
         let subject = match (&cluster, &options.ringmaster) {
@@ -111,7 +114,7 @@ fn main() -> anyhow::Result<()> {
             (None, None) => Subject::Node { compresses: options.compression },
         };
         Sequence::new(seed, &valkey.endpoint(), subject, options.effects, (&grammar, &templates), &mut tally)?
-            .run(options.steps)?;
+            .run(options.steps, has_large_values)?;
     }
     tally.print(started.elapsed());
     let mut failed = tally.has_differences() || tally.is_empty();

@@ -82,9 +82,7 @@ impl Node {
 
     /// The slots whose copy differs from the primary.
     pub fn diverged_slots(&self) -> anyhow::Result<Vec<String>> {
-        while let Some(batch) = self.engine.log().read_after(self.copy.log().end().seq, 1 << 20)? {
-            self.copy.apply(&batch)?;
-        }
+        self.update_copy()?;
         let diverged =
             Slot::all().filter(|slot| self.engine.lanes.slot_digest(*slot) != self.copy.lanes.slot_digest(*slot));
         Ok(diverged
@@ -94,6 +92,25 @@ impl Node {
                 format!("{slot} ({})", keys.join(" "))
             })
             .collect())
+    }
+
+    /// The first invariant that does not hold in the primary or in the copy. Only builds with debug assertions check.
+    pub fn broken_invariant(&self) -> anyhow::Result<Option<String>> {
+        self.update_copy()?;
+        #[cfg(debug_assertions)]
+        for (name, engine) in [("the primary", &*self.engine), ("the copy", &self.copy)] {
+            if let Err(broken) = engine.check_invariants() {
+                return Ok(Some(format!("{name}: {broken}")));
+            }
+        }
+        Ok(None)
+    }
+
+    fn update_copy(&self) -> anyhow::Result<()> {
+        while let Some(batch) = self.engine.log().read_after(self.copy.log().end().seq, 1 << 20)? {
+            self.copy.apply(&batch)?;
+        }
+        Ok(())
     }
 }
 

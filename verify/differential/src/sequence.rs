@@ -11,8 +11,9 @@ use ringmaster_engine::Protocol;
 use crate::cluster::{Cluster, Route};
 use crate::cluster_client::ClusterClient;
 use crate::effects::{self, Observer};
-use crate::generate::{Generator, OTHER_DATABASE, TargetProfile};
+use crate::generate::{Generator, HASH_TAG, OTHER_DATABASE, TargetProfile};
 use crate::grammar::{Grammar, Templates};
+use crate::large;
 use crate::node::{Node, wall_clock};
 use crate::reply::Reply;
 use crate::state;
@@ -117,7 +118,7 @@ impl<'a> Sequence<'a> {
         Ok(sequence)
     }
 
-    pub fn run(mut self, steps: usize) -> anyhow::Result<()> {
+    pub fn run(mut self, steps: usize, has_large_values: bool) -> anyhow::Result<()> {
         while self.steps_done < steps {
             // A replica pins a connection at the first step that needs state, so those come in the second half.
             let is_stateless = self.at_replica && self.steps_done < steps / 2;
@@ -142,6 +143,9 @@ impl<'a> Sequence<'a> {
             }
         }
         self.compare_data()?;
+        if has_large_values {
+            self.compare_large_values()?;
+        }
         if !self.in_cluster {
             self.run_steps(&[Step::One(command(&[b"QUIT"]))])?;
         }
@@ -149,6 +153,44 @@ impl<'a> Sequence<'a> {
             *self.tally.in_scripts.entry(name.clone()).or_default() += count;
         }
         Ok(())
+    }
+
+    /// Runs the strings and each wave of [`large`] on empty databases. Their effects are not compared, so a run that
+    /// compares effects saves the time for the waves.
+    fn compare_large_values(&mut self) -> anyhow::Result<()> {
+        let waves: &[_] = if self.observers.take().is_some() { &[] } else { large::WAVES };
+        let (key, mut rng) = (format!("{HASH_TAG}large"), StdRng::seed_from_u64(self.seed));
+        self.run_stages(large::string_stages(&key, &mut rng))?;
+        waves.iter().try_for_each(|wave| self.run_stages(wave.stages(&key, &mut rng)))
+    }
+
+    /// Stops at the first difference, which later steps would only repeat.
+    fn run_stages(&mut self, stages: Vec<Vec<Command>>) -> anyhow::Result<()> {
+        self.clear()?;
+        if let SubjectClient::Node(node, _) = &self.ours {
+            node.replace_dictionary()?;
+        }
+        let mut same = true;
+        for stage in stages {
+            let steps: Vec<Step> = stage.into_iter().map(Step::One).collect();
+            for batch in steps.chunks(BATCH_STEPS) {
+                same = same && self.run_steps(batch)?;
+                self.steps_done += batch.len();
+            }
+            same = same && self.check_invariants()?;
+        }
+        if same {
+            self.compare_data()?;
+        }
+        Ok(())
+    }
+
+    /// Checks the invariants of a node in this process, and of its copy. Returns whether they hold.
+    fn check_invariants(&mut self) -> anyhow::Result<bool> {
+        let SubjectClient::Node(node, _) = &self.ours else { return Ok(true) };
+        let broken = node.broken_invariant()?;
+        broken.iter().for_each(|broken| self.record_difference("the invariants", broken));
+        Ok(broken.is_none())
     }
 
     /// Runs the steps on both servers and compares the replies. Returns whether they all matched.
@@ -243,7 +285,9 @@ impl<'a> Sequence<'a> {
 
     /// Compares all data of the two servers, and Ringmaster's replica with its primary.
     fn compare_data(&mut self) -> anyhow::Result<bool> {
-        let mut same = self.compare_database()?;
+        // The comparison restores every value, which would hide how it was stored.
+        let mut same = self.check_invariants()?;
+        same &= self.compare_database()?;
         if !self.in_cluster {
             self.run_commands(vec![command(&[b"SELECT", OTHER_DATABASE])])?;
             same &= self.compare_database()?;
