@@ -18,6 +18,11 @@ pub struct History {
 }
 
 impl History {
+    /// Whether the epochs rise, and none begins before the previous one.
+    pub(crate) fn is_ordered(&self) -> bool {
+        self.begins.is_sorted_by(|(epoch, first), (next_epoch, next_first)| epoch < next_epoch && first <= next_first)
+    }
+
     /// The history of an empty log.
     #[must_use]
     pub fn new() -> Self {

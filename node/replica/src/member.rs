@@ -311,6 +311,19 @@ impl MemberCore {
             Input::Emptied { is_done } => self.on_emptied(is_done, now),
         }
         self.advance(now, after, out);
+        if cfg!(debug_assertions) {
+            self.assert_invariants();
+        }
+    }
+
+    /// Runs after every input in builds with debug assertions, and so in the simulation and the chaos test.
+    fn assert_invariants(&self) {
+        self.log.assert_invariants();
+        assert!(self.published.lineage <= self.lineage, "the gate is ahead of the data");
+        if self.executing {
+            assert!(self.log.data == Data::Whole && self.log.is_applied(), "commands run on {:?}", self.log);
+            assert!(self.progress.is_some() && !self.is_retired, "commands run without the role of a primary");
+        }
     }
 
     fn on_log_end(&mut self, end: Seq) {

@@ -81,6 +81,16 @@ impl Log {
         }
     }
 
+    pub(super) fn assert_invariants(&self) {
+        assert!(self.history.is_ordered(), "{:?} is not in order", self.history);
+        for (before, after) in self.arriving.iter().zip(self.arriving.iter().skip(1)) {
+            assert!(after.first == before.last.next() && after.epoch >= before.epoch, "{after:?} follows {before:?}");
+        }
+        if let Some(next) = self.arriving.front().filter(|_| self.data == Data::Whole) {
+            assert!((next.first..=next.last).contains(&self.end.next()), "{next:?} does not follow {}", self.end);
+        }
+    }
+
     pub(super) fn reset(&mut self, history: History, end: Seq) {
         self.data = Data::Whole;
         self.history = history;
