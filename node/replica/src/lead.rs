@@ -321,6 +321,8 @@ fn choose_successor(
         let (waited, policy) = (watch.wait_times(id, now), ring.on_data_loss(id));
         let mut plan = plan_recovery(ring, id, is_alive, waited);
         if matches!(plan, RecoveryPlan::Lost) && policy == OnDataLoss::ResumeStale {
+            // The value may have been chosen long after the loss, just as the offered copy missed a probe.
+            let waited = |member| waited.without_copy.min(watch.since_stale_report(member, now));
             plan = plan_resume(ring, id, shard, |holder| watch.stale_position(holder, now, timeouts), waited);
         }
         match plan {

@@ -64,13 +64,13 @@ pub(super) fn plan_recovery(
 }
 
 /// Chooses the stale copy from which a lost shard resumes. `reported` returns the position that a process has reported
-/// in a recent probe.
+/// in a recent probe, and `waited` how long the shard has waited for a member's report.
 pub(super) fn plan_resume(
     ring: &Ring,
     id: ShardId,
     shard: &Shard,
     reported: impl Fn(Holder) -> Option<Position>,
-    waited: WaitTimes,
+    waited: impl Fn(MemberId) -> Duration,
 ) -> RecoveryPlan {
     let mut copies = Vec::new();
     for (member_id, member) in ring.members_of(id) {
@@ -81,7 +81,7 @@ pub(super) fn plan_resume(
         let wait = ring.settings.disk_wait().max(if member.is_loading_disk() { LOAD_WAIT } else { Duration::ZERO });
         match reported(holder).filter(|_| runs) {
             Some(position) if shard.may_resume_from(position) => copies.push((position, holder)),
-            None if may_report && waited.without_copy < wait => return RecoveryPlan::Wait,
+            None if may_report && waited(member_id) < wait => return RecoveryPlan::Wait,
             Some(_) | None => {}
         }
     }

@@ -47,6 +47,8 @@ struct WatchedPrimary {
 struct LastProbe {
     at: Mono,
     result: Probe,
+    /// When the member last reported a stale copy.
+    had_copy_at: Option<Mono>,
 }
 
 /// How long a member may stay silent, and how long a primary may go without a lease.
@@ -171,7 +173,11 @@ impl FailureDetector {
     }
 
     pub(super) fn on_probe(&mut self, member: MemberId, result: Probe, now: Mono) {
-        self.last_probes.insert(member, LastProbe { at: now, result });
+        let had_copy_at = match result {
+            Probe::Alive { stale: Some(_), .. } => Some(now),
+            _ => self.last_probes.get(&member).and_then(|last| last.had_copy_at),
+        };
+        self.last_probes.insert(member, LastProbe { at: now, result, had_copy_at });
         for watched in self.primaries.values_mut().filter(|watched| watched.holder.member == member) {
             match result {
                 Probe::Alive { boot, .. } if boot == watched.holder.boot => {
@@ -184,6 +190,11 @@ impl FailureDetector {
                 Probe::Silent => {}
             }
         }
+    }
+
+    /// How long ago a member last reported a stale copy.
+    pub(super) fn since_stale_report(&self, member: MemberId, now: Mono) -> Duration {
+        self.last_probes.get(&member).and_then(|last| last.had_copy_at).map_or(Duration::MAX, |at| now.since(at))
     }
 
     /// The members to probe now: every primary that the leader monitors itself, and all members of a shard whose
