@@ -14,7 +14,8 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::SignedDuration;
 use kube::ResourceExt;
 use ringmaster_ring::{
-    Author, BUCKET_DATABASES, Bucket, BucketPassword, BucketsChange, Command, Database, Feature, FormerPassword, Ring,
+    Author, BUCKET_DATABASES, Bucket, BucketPassword, BucketsChange, Command, Database, Feature, FormerPassword,
+    OnDataLoss, Ring,
 };
 
 use crate::crd::{CacheBucket, CacheBucketSpec, CacheCluster, CacheClusterSpec, MemcachedAccess, WhenFull};
@@ -301,15 +302,13 @@ fn free_database(
     // A member that has not seen a deletion yet may still accept keys of the deleted bucket, and a slot migration may
     // still deliver some.
     let is_current = |member| observed.statuses.get(member).is_some_and(|status| status.ring_epoch >= Some(ring.epoch));
-    // The disk of an out-of-sync member may also hold such keys, and its shard may later recover from that disk.
+    // An out-of-sync member may also hold such keys, and its shard may later resume from that member or its disk.
     let is_in_sync = |member| observed.statuses.get(member).is_some_and(|status| status.in_sync);
-    let mut with_volume = observed
-        .volumes
-        .keys()
-        .filter(|id| ring.members.get(id).is_some_and(|it| it.is_active() && it.shard.is_some()));
+    let may_resume = |id| observed.volumes.contains_key(id) || ring.settings.on_data_loss != OnDataLoss::StartEmpty;
+    let copies = ring.members.iter().filter(|(id, it)| it.is_active() && it.shard.is_some() && may_resume(*id));
     let are_all_current = ring.moves.is_empty()
         && ring.shards.values().flat_map(|shard| shard.in_sync.keys()).all(is_current)
-        && with_volume.all(|member| is_current(member) && is_in_sync(member));
+        && copies.map(|(id, _)| id).all(|member| is_current(member) && is_in_sync(member));
     let (mut own, mut of_others) = (None, Vec::new());
     for service in services {
         let Some(db) = objects::open_database(service, &observed.cluster) else { continue };
