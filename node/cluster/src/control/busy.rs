@@ -15,6 +15,8 @@ use crate::peer::Request;
 
 /// Several times within the shortest `copyLagMs`.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// A replica that takes longer for one batch is probably stuck, and must not hold up its shard's writes.
+const BUSY_MAX: Duration = Duration::from_secs(60);
 const REPORT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// What the last check saw.
@@ -22,6 +24,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(250);
 pub(super) struct LastCheck {
     at: Mono,
     log_end: Position,
+    /// When a check last found that the log had advanced, or that nothing was being applied.
+    free_at: Mono,
     steps: u64,
 }
 
@@ -34,6 +38,10 @@ impl<E: Env> Control<E> {
         last.at = now;
         let is_same_batch = std::mem::replace(&mut last.log_end, log_end) == log_end;
         if !(self.driver.engine().work.advances(&mut last.steps) && is_same_batch) {
+            last.free_at = now;
+            return;
+        }
+        if now.since(last.free_at) > BUSY_MAX {
             return;
         }
         let Some(Upstream { stream, primary, .. }) = *self.driver.following().borrow() else { return };
