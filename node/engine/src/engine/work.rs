@@ -114,7 +114,9 @@ impl Txn<'_> {
         let Some(unchecked_bytes) = self.growth.add(bytes) else { return Ok(()) };
         let engine = self.engine;
         engine.make_way(self.all_held_mut(), unchecked_bytes);
-        if engine.lacks_memory(bytes as u64, engine.log.bytes_over_budget()) {
+        // Earlier commands of a transaction or script may already have taken the data beyond the limit.
+        let excess_bytes = engine.counted_bytes().saturating_sub(engine.limits.maxmemory_bytes());
+        if engine.lacks_memory(bytes as u64 + excess_bytes, engine.log.bytes_over_budget()) {
             // The next attempt is checked too, however small it is.
             self.growth = Growth(LONG_RECORD_BYTES);
             return Err(CommandError::OutOfMemory);
