@@ -55,6 +55,7 @@ pub use options::parse_database;
 pub use ringmaster_ring::DATABASES;
 pub use scan::slot_of_scan;
 pub use sort::sort_refusal_in_cluster;
+pub(crate) use sorted_set_ranges::count_between;
 
 /// The handler of a data command, as stored in the command table. Only [`Engine::execute`](crate::Engine::execute) can
 /// call it.

@@ -82,7 +82,13 @@ fn a_read_that_visits_a_large_value_goes_to_the_primary() {
     let [mut primary, mut reader] = clients(&cluster);
     fill_list(&mut primary, "large");
     assert_eq!([primary.ask("RPUSH small x"), primary.ask("SADD set x")], ["1", "1"]);
+    let members: String = (0..30_000).map(|score| format!(" {score} member-{score}")).collect();
+    assert_eq!(primary.ask(&format!("ZADD board{members}")), "30000");
     for (request, is_quick) in [
+        ("ZRANGEBYSCORE board 5 6", true),
+        ("ZRANGE board 6 5 BYSCORE REV", true),
+        ("ZREVRANGEBYSCORE board +inf 0 LIMIT 0 10", true),
+        ("ZREVRANGEBYSCORE board +inf 0 LIMIT 29999 10", false),
         ("LPOS small y", true),
         ("LLEN large", true),
         ("LRANGE large 0 9", true),
@@ -110,10 +116,13 @@ fn a_readonly_client_gets_a_slow_read_from_the_primary_without_a_redirect() {
     fill_list(&mut primary, "large");
     assert_eq!(reader.ask("READONLY"), "OK");
     until("the replica serves", || reader.ask("LLEN large") == "2000");
+    let connections = info(&mut primary, "total_connections_received");
     reader.send_bytes(b"LPOS large y\nLLEN large\nMULTI\nLPOS large y\nEXEC\n");
     assert_eq!([(); 5].map(|()| reader.reply()), ["nil", "2000", "OK", "QUEUED", "[nil]"]);
+    (0..10).for_each(|_| assert_eq!(reader.ask("LPOS large y"), "nil"));
+    assert!(info(&mut primary, "total_connections_received") - connections < 4);
     let calls = primary.ask("INFO commandstats");
-    assert!(calls.contains("cmdstat_lpos:calls=2,") && !calls.contains("cmdstat_llen"), "{calls}");
+    assert!(calls.contains("cmdstat_lpos:calls=12,") && !calls.contains("cmdstat_llen"), "{calls}");
 }
 
 #[test]

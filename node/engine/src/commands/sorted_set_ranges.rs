@@ -287,6 +287,12 @@ pub(crate) fn zlexcount(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf)
     count(txn, args, RangeBy::Member, reply)
 }
 
+/// What `ZCOUNT` or `ZLEXCOUNT` would reply. `None` if a bound is invalid.
+pub(crate) fn count_between(set: SortedSetRef<'_>, [low, high]: [&[u8]; 2], is_by_name: bool) -> Option<usize> {
+    let by = if is_by_name { RangeBy::Member } else { RangeBy::Score };
+    Some(RangeSpec::parse(by, low, high).ok()?.ranks(set, false).len())
+}
+
 fn count(txn: &mut Txn<'_>, args: &[&[u8]], by: RangeBy, reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, low, high] = args else { return Err(CommandError::Syntax) };
     let spec = RangeSpec::parse(by, low, high)?;

@@ -6,13 +6,16 @@ use std::sync::atomic::Ordering;
 use ringmaster_ring::Database;
 
 use super::{Ctx, Engine, Txn, TxnCommand};
-use crate::keyspace::{Entry, Kind};
+use crate::commands::count_between;
+use crate::keyspace::{Entry, Kind, ValueRef};
 use crate::resp::parse_int;
 use crate::table::{CommandSpec, Flags, Keys};
 use crate::time::UnixMs;
 
 /// A cost is the bytes of collections that a read visits. Visiting this many takes a few milliseconds.
 const COST_MAX: usize = 1 << 20;
+/// A read of this cost is not worth a closer look, and is allowed even while a record waits.
+const SMALL_COST: usize = COST_MAX / 64;
 /// The cost of each element in a range or sample.
 const ELEMENT_COST: usize = 64;
 /// A string is read this many times faster than a collection of its size.
@@ -36,13 +39,13 @@ fn has_cost(spec: &CommandSpec) -> bool {
 }
 
 impl Txn<'_> {
-    /// Like [`Engine::are_slow_reads`], in the read's own execution. While a record waits for a lane, every read that
-    /// is not constant in time counts, because a stream of them could keep it waiting.
+    /// Like [`Engine::are_slow_reads`], in the read's own execution. While a record waits for a lane, shorter reads
+    /// count too, because a stream of them could keep it waiting.
     #[inline]
     pub(super) fn is_slow_read(&self, spec: &CommandSpec, args: &[&[u8]]) -> bool {
         has_cost(spec) && {
             let is_awaited = self.engine.lanes.waiting_threads.load(Ordering::Relaxed) > 0;
-            self.read_cost(spec, args) > if is_awaited { COST_MAX / 64 } else { COST_MAX }
+            self.read_cost(spec, args) > if is_awaited { SMALL_COST } else { COST_MAX }
         }
     }
 
@@ -59,10 +62,27 @@ impl Txn<'_> {
             "hrandfield" | "srandmember" | "zrandmember" => of_elements(number(2).map_or(1, i64::unsigned_abs)),
             "geodist" | "geohash" | "geopos" | "lindex" | "memory" | "object" => 0,
             _ => match entries.map(cost_of).fold(0, usize::saturating_add) {
-                whole @ ..=ELEMENT_COST => whole,
-                whole => elements_max(spec, args).map_or(whole, |count| whole.min(of_elements(count))),
+                whole @ ..=SMALL_COST => whole,
+                whole => {
+                    let counts = elements_max(spec, args).into_iter().chain(self.members_in_range(spec, args));
+                    counts.map(of_elements).fold(whole, usize::min)
+                }
             },
         }
+    }
+
+    /// How many members of a sorted set are between the scores or names of a read.
+    fn members_in_range(&self, spec: &CommandSpec, args: &[&[u8]]) -> Option<u64> {
+        let [_, name, first, second, options @ ..] = args else { return None };
+        let has = |option: &[u8]| spec.name == "zrange" && options.iter().any(|word| word.eq_ignore_ascii_case(option));
+        let is_by_name = spec.name.ends_with("bylex") || has(b"bylex");
+        if !(is_by_name || spec.name.ends_with("byscore") || has(b"byscore")) {
+            return None;
+        }
+        let bounds = if spec.name.starts_with("zrev") || has(b"rev") { [*second, first] } else { [*first, second] };
+        let key = self.key(name);
+        let ValueRef::SortedSet(set) = self.lane(&key).entry(&key)?.value() else { return None };
+        count_between(set, bounds, is_by_name).map(|count| count as u64)
     }
 }
 
@@ -89,6 +109,10 @@ fn elements_max(spec: &CommandSpec, args: &[&[u8]]) -> Option<u64> {
             Some(count_after(at)?.saturating_add(count_after(at + 1)?))
         }
         "xrange" | "xrevrange" => count_after(option(b"count")?),
+        "xread" if args.get(1)?.eq_ignore_ascii_case(b"count") => {
+            // The count applies to each stream, and 0 means no limit.
+            count_after(1).filter(|count| *count > 0).map(|count| count.saturating_mul(args.len() as u64 / 2))
+        }
         "hscan" | "sscan" | "zscan" => option(b"count").map_or(Some(10), count_after),
         _ => None,
     }

@@ -31,8 +31,8 @@ use crate::state::topology::Topology;
 /// How many times in a row a request may be returned unexecuted because the members' rings differ. After that its
 /// client is redirected.
 const TRIES_MAX: u32 = 100;
-/// How long a proxy-port client keeps its dedicated upstream connection after the last use: between one and two times
-/// this period.
+/// How long a client keeps the upstream connection of a single request after the last use: between one and two times this
+/// period.
 const DEDICATED_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same for a connection on which keys are watched.
 const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -136,6 +136,8 @@ pub(crate) struct TempForwarding {
     pub(super) slot: Slot,
     db: Database,
     until: Mono,
+    /// Until when the upstream connection is kept for the next forwarding.
+    cached_until: Mono,
     /// The client accepts reads from a replica, which this member may be.
     readonly: bool,
     /// It covers one request at the proxy port, where clients are never redirected.
@@ -216,9 +218,11 @@ impl TempForwarding {
     ) -> Self {
         let is_dedicated = client.at_proxy_port.load(Ordering::Relaxed);
         let watches = is_dedicated && previous.watched().is_some() && needs_watch;
-        let until = match thread.shared.handovers.handed_over_at(slot).unwrap_or(Mono::ZERO) {
-            _ if is_dedicated => end_of(DEDICATED_IDLE_TIMEOUT),
-            at => at.plus(forwarding_duration(client.id)),
+        let (until, cached_until) = match thread.shared.handovers.handed_over_at(slot) {
+            _ if is_dedicated => [end_of(DEDICATED_IDLE_TIMEOUT); 2].into(),
+            Some(at) => [at.plus(forwarding_duration(client.id)); 2].into(),
+            // A replica forwards one slow read.
+            None => (Mono::ZERO, end_of(DEDICATED_IDLE_TIMEOUT)),
         };
         let cached = if watches { &previous.watching.connection } else { &previous.cached };
         let (connection, guard) = match cached.take() {
@@ -229,6 +233,7 @@ impl TempForwarding {
             slot,
             db,
             until,
+            cached_until,
             readonly: client.info.readonly.load(Ordering::Relaxed),
             is_dedicated,
             watches,
@@ -293,8 +298,17 @@ fn end_of(period: Duration) -> Mono {
 impl ForwardingState {
     /// Records the outcome of a forwarding, and caches its upstream connection.
     pub(crate) fn finish(&mut self, temporary: TempForwarding) {
-        let TempForwarding { slot, until, failure, was_answered, connection, guard, is_dedicated, watches, .. } =
-            temporary;
+        let TempForwarding {
+            slot,
+            cached_until: until,
+            failure,
+            was_answered,
+            connection,
+            guard,
+            is_dedicated,
+            watches,
+            ..
+        } = temporary;
         if was_answered {
             self.last = Some(slot);
             self.tries = 0;
