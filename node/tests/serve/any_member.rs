@@ -85,6 +85,8 @@ fn a_client_cannot_claim_that_its_requests_are_replayed() {
         assert_eq!([client.ask("AUTH app app"), client.ask("BLPOP jobs 0.01")], ["OK", "nil"]);
         assert_eq!(client.ask("CLIENT FORWARDED REPLAY app 127.0.0.1:1 00"), "OK");
         assert!(client.ask("GET k").starts_with("-NOPERM"));
+        assert_eq!([client.ask("CLIENT FORWARDED SHARED"), client.ask("AUTH default x")], ["OK", "OK"]);
+        assert!(client.ask("CLIENT INFO").contains(" flags=N "));
     }
 }
 
@@ -119,6 +121,15 @@ fn a_handover_makes_exec_return_null_for_a_client_that_watches() {
     for (number, client) in all.iter_mut().flatten().enumerate() {
         assert_eq!(ask_all(client, "WATCH k; MULTI; INCR k; EXEC")[3], format!("[{}]", number + 1));
     }
+}
+
+#[test]
+fn a_client_that_has_lost_its_watch_is_closed_at_the_end_of_its_input() {
+    let cluster = pair("orphaned-watch");
+    let mut both = clients(&cluster);
+    both.iter_mut().for_each(|client| assert_eq!(client.ask("WATCH k"), "OK"));
+    cluster.hand_over(ShardId(0));
+    both.iter_mut().for_each(|client| client.half_close().expect_closed());
 }
 
 #[test]

@@ -292,7 +292,9 @@ impl PinnedConnection {
         let has_all = self.is_input_closed && !(self.opaque && self.upstream.is_some());
         let is_between = self.input.unparsed() == 0;
         self.close_timer = None;
-        if done && (self.ending || has_all) {
+        // Keys were watched at a former primary, so no connection is left whose end would end this one.
+        let is_orphan = self.upstream.is_none() && self.sent.is_empty() && self.to_client.is_empty();
+        if (done || is_orphan && self.temporary.is_none()) && (self.ending || has_all) {
             return ControlFlow::Break(());
         }
         if done && is_between && self.should_disconnect() {

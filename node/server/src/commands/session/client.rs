@@ -142,12 +142,15 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     call.session.client.mail.is_proxied.store(call.session.peer.is_proxied, Ordering::Relaxed);
     call.session.peer.rejects_when_throttled |= call.arg(2).eq_ignore_ascii_case(b"impatient");
     // Only a proven member may claim an id, or a pooled connection, which is unlisted and may be exempt from pauses.
-    if call.session.client.addr.is_forwarded() {
+    // A pinned client's own requests arrive on a proven connection too, and only older members do not set them apart.
+    let is_from_member = call.session.peer.is_replaying
+        || call.topology().is_none_or(|topology| !topology.ring.has(Feature::HiddenForwarding));
+    if call.session.client.addr.is_forwarded() && is_from_member {
         if let Some(sharing) = Sharing::parse(call.arg(2)) {
             call.session.peer.pooled = Some(sharing);
             call.session.client.is_unlisted.store(true, Ordering::Relaxed);
             // Closing it would disconnect other clients than the one that has used the memory.
-            call.session.client.set_no_evict(sharing == Sharing::Shared);
+            call.session.client.set_no_evict(sharing == Sharing::Shared && call.session.peer.is_replaying);
         } else if let Some(id) = parse(call.arg(3)).filter(|_| call.arg(2).eq_ignore_ascii_case(b"id")) {
             shared.registry.keep_id(&call.session.client, id);
         }
