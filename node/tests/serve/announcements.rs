@@ -85,3 +85,16 @@ fn a_write_that_was_lost_sends_no_message_but_its_invalidation() {
     let pushes: Vec<String> = pushes.filter(|push| push != "[invalidate nil]").collect();
     assert_eq!(pushes, ["[invalidate [b]]"]);
 }
+
+#[test]
+fn a_connection_stops_while_too_many_messages_wait() {
+    let (mut node, _listener) = with_listener(&[]);
+    let script = "redis.call('INCR', KEYS[1]) return redis.call('PUBLISH', 'news', string.rep('x', 5000000))";
+    let mut writer = node.connect();
+    (0..10).for_each(|_| _ = send_eval(&mut writer, script, &["b"]));
+    node.until_executed(4);
+    writer.expect_silence();
+    assert_eq!(node.engine.log().end().seq, Seq(4));
+    node.publish(|state| state.committed = Seq(u64::MAX));
+    assert_eq!([(); 10].map(|()| writer.reply()), ["0"; 10]);
+}

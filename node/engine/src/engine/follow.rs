@@ -168,7 +168,7 @@ impl Txn<'_> {
         let engine = self.engine;
         let compressed = self.first.as_ref().and_then(|lane| engine.compression.compress_record(lane, content));
         let content = compressed.as_ref().map_or(content, RecordWriter::content);
-        let outcome = self.with_lanes(|lanes| engine.apply_effects(content, lanes, false));
+        let outcome = self.with_lanes(|lanes| engine.apply_effects(content, lanes, None));
         if outcome.is_err() {
             // Some effects may have been applied. Replicas receive none of them, so all data must be flushed.
             self.flush_slots(None, &[SlotRange::ALL]);

@@ -207,7 +207,7 @@ impl Engine {
         let mut lanes = self.lanes.lock_many(&numbers);
         let Some(permit) = WritePermit::request(permit) else { return Ok(None) };
         let mut record = RecordWriter::default();
-        if let Err(bad) = contents.iter().try_for_each(|content| self.apply_effects(content, &mut lanes, false)) {
+        if let Err(bad) = contents.iter().try_for_each(|content| self.apply_effects(content, &mut lanes, None)) {
             // Some effects may have been applied. Replicas have received none of them, so the slots must be emptied.
             self.imports.empty_ranges(&mut lanes, &[import.slots], &mut record);
             self.append_and_unlock(permit, lanes, record);

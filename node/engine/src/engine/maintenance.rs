@@ -208,7 +208,7 @@ impl Engine {
             if self.notifier.is_on() && !fields.is_empty() {
                 let (event, is_deleted) = (KeyEvent::Remove { at_start: false }, lane.entry(&key).is_none());
                 let change = KeyChange { db: *db, key: Some(name), cause: Cause::Expired, event, is_deleted };
-                self.notifier.notify(&std::iter::once(change), Some(lane.last_seq));
+                self.notifier.notify_one(change, lane.last_seq);
             }
             lane.reschedule_expiry(&key);
         }

@@ -124,12 +124,12 @@ impl Unreported {
     #[cold]
     fn report_some(&mut self, notifier: &ChangeNotifier, after: Seq) {
         if let Some(list) = self.0.take().map(|list| list.into_inner()).filter(|list| !list.is_empty()) {
-            notifier.notify(&list.iter(), Some(after));
+            notifier.notify(&list.iter(), after);
         }
     }
 }
 
-type Observer = dyn Fn(&mut dyn Iterator<Item = KeyChange<'_>>, Option<Seq>) + Send + Sync;
+type Observer = dyn Fn(&mut dyn Iterator<Item = KeyChange<'_>>, Seq) + Send + Sync;
 
 /// The registered observers, and whether notifications are enabled.
 #[derive(Default)]
@@ -147,13 +147,10 @@ impl fmt::Debug for ChangeNotifier {
 impl ChangeNotifier {
     /// Adds an observer, in addition to any earlier ones. While [`set_observing`](Engine::set_observing) has enabled
     /// notifications, it gets the changes of each execution, and the record that must be committed before a client may
-    /// hear of them. A replica's changes come one by one, without a record.
+    /// hear of them. A replica's changes come one by one.
     ///
     /// It runs on the writing thread while the keys' lanes are held, so it must neither block nor call the engine.
-    pub fn on_changes(
-        &self,
-        observer: impl Fn(&mut dyn Iterator<Item = KeyChange<'_>>, Option<Seq>) + Send + Sync + 'static,
-    ) {
+    pub fn on_changes(&self, observer: impl Fn(&mut dyn Iterator<Item = KeyChange<'_>>, Seq) + Send + Sync + 'static) {
         self.observers.add(Box::new(observer));
     }
 
@@ -162,13 +159,12 @@ impl ChangeNotifier {
     }
 
     #[cold]
-    pub(super) fn notify<'a>(&self, changes: &(impl Iterator<Item = KeyChange<'a>> + Clone), after: Option<Seq>) {
+    fn notify<'a>(&self, changes: &(impl Iterator<Item = KeyChange<'a>> + Clone), after: Seq) {
         self.observers.iter().for_each(|observer| observer(&mut changes.clone(), after));
     }
 
-    /// Reports a change that a replica has applied.
-    pub(super) fn notify_replicated(&self, change: KeyChange<'_>) {
-        self.notify(&std::iter::once(change), None);
+    pub(super) fn notify_one(&self, change: KeyChange<'_>, after: Seq) {
+        self.notify(&std::iter::once(change), after);
     }
 }
 

@@ -99,7 +99,7 @@ impl Engine {
             }
         };
         self.work.set_computing(true);
-        let applied = self.apply_effects(content, lanes, self.notifier.is_on());
+        let applied = self.apply_effects(content, lanes, self.notifier.is_on().then_some(seq));
         self.work.set_computing(false);
         applied?;
         lanes.iter_mut().for_each(|lane| {
@@ -110,13 +110,13 @@ impl Engine {
         Ok(())
     }
 
-    /// Applies the effects in a record's content to the held `lanes`. Reports them to observers if `notifies` is true.
+    /// Applies the effects in a record's content to the held `lanes`. Reports them to observers with `reported_after`, if that is given.
     /// The last effect may leave deferred work, so the lanes must catch up before the caller accesses a key.
     pub(super) fn apply_effects<'c>(
         &self,
         content: &'c [u8],
         lanes: &mut [LaneGuard<'_>],
-        mut notifies: bool,
+        mut reported_after: Option<Seq>,
     ) -> Result<(), BadRecord> {
         let now = self.now();
         let is_long = content.len() > LONG_RECORD_BYTES;
@@ -140,32 +140,34 @@ impl Engine {
                     self.compression.record_flush(db);
                     lanes.iter_mut().for_each(|lane| lane.begin_flush(db, LaneSlots::ALL, now));
                     has_deferred = true;
-                    if notifies {
-                        self.notifier.notify_replicated(KeyChange::all_keys(db, Cause::Primary));
+                    if let Some(after) = reported_after {
+                        self.notifier.notify_one(KeyChange::all_keys(db, Cause::Primary), after);
                     }
                 }
                 Effect::Swap(pair) => {
                     self.work.add_swap(lanes.iter());
                     lanes.iter_mut().for_each(|lane| lane.begin_swap(pair, now));
                     has_deferred = true;
-                    if notifies {
+                    if let Some(after) = reported_after {
                         pair.iter().for_each(|db| {
-                            self.notifier.notify_replicated(KeyChange::all_keys(Some(*db), Cause::Primary))
+                            self.notifier.notify_one(KeyChange::all_keys(Some(*db), Cause::Primary), after)
                         });
                     }
                 }
-                Effect::Transfer(transfer) => self.apply_transfer(transfer, lanes, notifies)?,
+                Effect::Transfer(transfer) => self.apply_transfer(transfer, lanes, reported_after)?,
                 Effect::Dictionary(owner, change) => self.compression.apply(owner, change, lanes)?,
                 Effect::FlushSlots { db, slots } => {
                     self.compression.record_flush(db);
                     lanes_in_range(slots, lanes).for_each(|(lane, selected)| lane.flush(db, selected, now));
-                    if notifies {
-                        self.notifier.notify_replicated(KeyChange::all_keys(db, Cause::Primary));
+                    if let Some(after) = reported_after {
+                        self.notifier.notify_one(KeyChange::all_keys(db, Cause::Primary), after);
                     }
                 }
                 Effect::FlushTag { db, tag, slots } => {
-                    if self.invalidate_tag(lanes.iter_mut(), (db, tag, slots)) && notifies {
-                        self.notifier.notify_replicated(KeyChange::all_keys(Some(db), Cause::Primary));
+                    if self.invalidate_tag(lanes.iter_mut(), (db, tag, slots))
+                        && let Some(after) = reported_after
+                    {
+                        self.notifier.notify_one(KeyChange::all_keys(Some(db), Cause::Primary), after);
                     }
                 }
                 Effect::EmptySlots { slots } => {
@@ -175,7 +177,7 @@ impl Engine {
                 Effect::Import(import) => {
                     self.store_import(&import);
                     // No client was served from these slots, so none needs to be notified of their changes.
-                    notifies = false;
+                    reported_after = None;
                 }
                 Effect::Source { position } => {
                     self.sources.set(SourcePosition::decode(position).ok_or(BadRecord::Short)?)
@@ -216,16 +218,11 @@ impl Engine {
                         // may not fit.
                         drop(std::mem::take(&mut lane.garbage));
                     }
-                    if notifies && change.is_observable() {
+                    if let Some(after) = reported_after.filter(|_| change.is_observable()) {
                         let is_deleted = lane.entry(&key).is_none();
                         let (db, key, event) = (key.db, Some(key.bytes), KeyEvent::of(&change));
-                        self.notifier.notify_replicated(KeyChange {
-                            db,
-                            key,
-                            cause: Cause::Primary,
-                            event,
-                            is_deleted,
-                        });
+                        self.notifier
+                            .notify_one(KeyChange { db, key, cause: Cause::Primary, event, is_deleted }, after);
                     }
                 }
             }

@@ -193,7 +193,7 @@ impl Engine {
         let compressed = lanes.first().and_then(|lane| self.compression.compress_record(lane, piece));
         let piece = compressed.as_ref().map_or(piece, RecordWriter::content);
         let mut record = RecordWriter::default();
-        let applied = self.apply_effects(piece, &mut lanes, false);
+        let applied = self.apply_effects(piece, &mut lanes, None);
         match applied {
             Ok(()) => {
                 record.reserve(piece.len());

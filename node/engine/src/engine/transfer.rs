@@ -3,7 +3,7 @@
 //! The record names only the two keys (docs/internals/adr/0039). It contains the whole value instead while the ring has
 //! older members, if a slot migration could separate the keys, or for a copy that follows other changes in its record.
 
-use ringmaster_ring::Feature;
+use ringmaster_ring::{Feature, Seq};
 
 use super::replica::lane_for_key;
 use super::work::Growth;
@@ -105,12 +105,12 @@ impl Txn<'_> {
 }
 
 impl Engine {
-    /// Applies a record's transfer to the held `lanes`. Reports it to observers if `notifies` is true.
+    /// Applies a record's transfer to the held `lanes`. Reports it to observers with `reported_after`, if that is given.
     pub(super) fn apply_transfer(
         &self,
         Transfer { from, to, is_copy }: Transfer<'_>,
         lanes: &mut [LaneGuard<'_>],
-        notifies: bool,
+        reported_after: Option<Seq>,
     ) -> Result<(), BadRecord> {
         let (now, [from, to]) = (self.now(), [from, to].map(|(db, name)| Key::new(self.seed, db, name)));
         let source = lane_for_key(lanes, &from)?;
@@ -127,17 +127,12 @@ impl Engine {
         let target = lane_for_key(lanes, &to)?;
         target.remove(&to);
         target.put(&to, entry, now);
-        if notifies {
+        if let Some(after) = reported_after {
             let deleted = (!is_copy).then_some((from, Change::Del));
             for (Key { db, bytes, .. }, change) in deleted.into_iter().chain([(to, REPLACED)]) {
                 let (event, is_deleted) = (KeyEvent::of(&change), change == Change::Del);
-                self.notifier.notify_replicated(KeyChange {
-                    db,
-                    key: Some(bytes),
-                    cause: Cause::Primary,
-                    event,
-                    is_deleted,
-                });
+                self.notifier
+                    .notify_one(KeyChange { db, key: Some(bytes), cause: Cause::Primary, event, is_deleted }, after);
             }
         }
         Ok(())

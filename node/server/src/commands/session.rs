@@ -139,7 +139,7 @@ impl<'a> Call<'a> {
             SessionCommand::Ping => ping(self.args, self.session.is_resp2_subscriber(reply.protocol()), reply),
             SessionCommand::Psubscribe => return pubsub::subscribe(&mut self, Kind::Pattern, reply),
             SessionCommand::Psync | SessionCommand::Sync => return sync::sync(&mut self, reply),
-            SessionCommand::Publish => return pubsub::publish(&mut self, reply),
+            SessionCommand::Publish => pubsub::publish(&mut self, reply),
             SessionCommand::Pubsub => {
                 pubsub::pubsub(&self.shared().pubsub, self.session.pubsub_view(), self.args, reply)
             }

@@ -578,6 +578,7 @@ impl Connection {
             self.session.peer.needs_proxy() && proxy.caller().is_some_and(|caller| caller.is_window_full());
         awaits_replies
             || bytes >= bytes_max
+            || self.replies.awaits_gate() && self.thread.shared.outbox.is_full()
             || self.replies.held_count()
                 >= if self.session.following.relay.is_some() { IN_FLIGHT_MAX } else { HELD_MAX }
     }

@@ -28,12 +28,8 @@ impl Shared {
     }
 
     /// Called while the keys' lanes are held. Clients hear of the changes once the record `after` is committed.
-    pub(super) fn on_key_changes(
-        self: Arc<Self>,
-        changes: &mut dyn Iterator<Item = KeyChange<'_>>,
-        after: Option<Seq>,
-    ) {
-        let due = after.map(|after| self.outbox.due(after));
+    pub(super) fn on_key_changes(self: Arc<Self>, changes: &mut dyn Iterator<Item = KeyChange<'_>>, after: Seq) {
+        let due = self.outbox.due(after);
         let (mut notified, mut for_followers) = (KeyChanges::default(), Vec::new());
         tracking::delay_until(due, || {
             for changed in changes {
@@ -43,7 +39,7 @@ impl Shared {
                         for_followers.extend(self.invalidate(namespace, &changed).map(|event| (namespace, event)));
                     }
                 }
-                if due.is_some() && self.notifications.reports(&changed) {
+                if self.notifications.reports(&changed) {
                     notified.push(&changed);
                 }
             }
@@ -52,7 +48,9 @@ impl Shared {
         if !notified.is_empty() && self.is_following() {
             notified = KeyChanges::default();
         }
-        let Some(due) = due.filter(|_| !notified.is_empty() || !for_followers.is_empty()) else { return };
+        if notified.is_empty() && for_followers.is_empty() {
+            return;
+        }
         let shared = Arc::downgrade(&self);
         self.outbox.hold(due, notified.bytes() + size_of_val(for_followers.as_slice()), move |outcome| {
             let Some(shared) = shared.upgrade() else { return };

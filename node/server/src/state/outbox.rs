@@ -14,7 +14,7 @@ use ringmaster_ring::{Seq, ShardEpoch};
 use ringmaster_runtime::env::boot_now;
 use tokio::sync::Notify;
 
-/// A PUBLISH waits before it is executed, instead of in the outbox, once that holds this much.
+/// Once the outbox holds this much, a connection that waits for a commit executes nothing more.
 const BYTES_MAX: usize = 16 << 20;
 /// About how much an item takes besides its content.
 const ITEM_BYTES: usize = 128;

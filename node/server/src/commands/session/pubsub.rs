@@ -240,8 +240,8 @@ fn remove(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) {
 
 /// `PUBLISH channel message`: sends the message to all members of the ring. A cluster client's reply counts only the
 /// receivers at this member.
-pub(super) fn publish(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
-    send(call, Scope::Ring, reply)
+pub(super) fn publish(call: &mut Call<'_>, reply: &mut ReplyBuf) {
+    send(call, Scope::Ring, reply);
 }
 
 /// `SPUBLISH channel message`: to the members of the shard that the channel's slot is in.
@@ -249,15 +249,13 @@ pub(super) fn publish_in_shard(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Req
     if let Some(refused) = check_shard_channels(call, reply) {
         return refused;
     }
-    send(call, Scope::Shard, reply)
+    send(call, Scope::Shard, reply);
+    RequestOutcome::Replied
 }
 
 /// Publishes the request's message.
-fn send(call: &mut Call<'_>, scope: Scope, reply: &mut ReplyBuf) -> RequestOutcome {
+fn send(call: &mut Call<'_>, scope: Scope, reply: &mut ReplyBuf) {
     let (shared, session) = (&call.thread.shared, &*call.session);
-    if shared.outbox.is_full() && session.awaits_announcements(&shared.outbox) {
-        return RequestOutcome::Parked;
-    }
     // Publishing counts as use of this member, since some clients do nothing else.
     shared.clock.record_use(call.now);
     let (pubsub, view) = (&shared.pubsub, session.pubsub_view());
@@ -276,7 +274,6 @@ fn send(call: &mut Call<'_>, scope: Scope, reply: &mut ReplyBuf) -> RequestOutco
             session.client.take_mail(reply);
         }
     }
-    RequestOutcome::Replied
 }
 
 /// `PUBSUB CHANNELS|NUMSUB|NUMPAT|SHARDCHANNELS|SHARDNUMSUB`. Scripts can call it too.

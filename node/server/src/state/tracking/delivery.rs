@@ -72,8 +72,8 @@ pub(crate) fn resume(writer: Option<u64>) {
 }
 
 /// Holds back the invalidations that `invalidate` makes until `due` is decided.
-pub(crate) fn delay_until(due: Option<Due>, invalidate: impl FnOnce()) {
-    DUE.set(due);
+pub(crate) fn delay_until(due: Due, invalidate: impl FnOnce()) {
+    DUE.set(Some(due));
     invalidate();
     DUE.set(None);
 }
