@@ -20,7 +20,7 @@ const GREATEST: &str = "loading aof_enabled rdb_bgsave_in_progress active_defrag
 /// Status values that any other value overrides, so that a problem in one shard is visible.
 const HEALTHY: [&str; 3] = ["ok", "none", "Writing"];
 /// The starts of the lines that count for every member, not only for primaries.
-const OF_EVERY_MEMBER: &str = "connected_clients: total_connections_received: total_commands_processed: \
+const OF_EVERY_MEMBER: &str = "connected_clients: total_connections_received: rejected_connections: total_commands_processed: \
     instantaneous_ops_per_sec: keyspace_hits: keyspace_misses: total_error_replies: replica_reads: cmdstat_ errorstat_ \
     memcached_";
 
