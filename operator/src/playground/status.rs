@@ -80,11 +80,11 @@ pub(super) fn table(world: &World, has_all_ports: bool) -> String {
     if let Some(Condition { reason, message, .. }) = status.conditions.iter().find(|it| it.type_ == "CopiesDiffer") {
         line(&mut text, &format!("CopiesDiffer=True ({reason}): {message}"));
     }
-    if status.conditions.iter().any(|condition| condition.type_ == PERSISTENT) {
-        let is_about_disks = |condition: &&Condition| [PERSISTENT, "DataLost"].contains(&condition.type_.as_str());
-        for Condition { type_, status, message, .. } in status.conditions.iter().filter(is_about_disks) {
-            line(&mut text, &format!("{type_}={status}: {message}"));
-        }
+    let has_disks = status.conditions.iter().any(|condition| condition.type_ == PERSISTENT);
+    let is_shown =
+        |it: &&Condition| it.type_ == PERSISTENT || it.type_ == "DataLost" && (has_disks || it.status == "True");
+    for Condition { type_, status, message, .. } in status.conditions.iter().filter(is_shown) {
+        line(&mut text, &format!("{type_}={status}: {message}"));
     }
     text
 }

@@ -31,7 +31,7 @@ fn a_replica_that_has_left_the_in_sync_set_keeps_its_data_when_the_primary_dies(
         status.condition("DataLost").is_some_and(|lost| lost.reason == "LastWritesLost")
     });
     let message = playground.status().condition("DataLost").unwrap().message.clone();
-    let expected = format!("most recently from {}, and may lack writes after 20", replica.name);
+    let expected = format!("most recently from {}, and may lack writes acknowledged after 20", replica.name);
     assert!(message.contains(&expected), "{message}");
     assert_eq!(connect(replica).lrange::<_, Vec<u32>>("jobs", 0, -1).unwrap(), Vec::from_iter(0..1_000));
     playground.wait_for_status("two copies again", |status| status.is_settled());

@@ -144,22 +144,21 @@ fn report_lost(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     for shard in lost_shards(ring) {
         if ring.settings.on_data_loss == OnDataLoss::Wait {
             let choices = stale::choices(view, ring, shard);
-            let lost = if stale::best(view, ring, shard).is_some() { "in-sync copies" } else { "copies" };
+            let lost = if stale::may_remain(view, ring, shard) { "in-sync copies" } else { "copies" };
             draft.block(
                 EVERY_COPY_LOST,
                 format!(
                     "all {lost} of shard {shard} were lost, and the shard is waiting because consistency.onDataLoss is Wait: {choices}"
                 ),
             );
-            continue;
-        }
-        for (id, _) in
-            ring.members_of(shard).filter(|(id, _)| view.status(*id).is_none() && stale::is_kept(view, ring, *id))
-        {
-            let (seconds, name) = (ring.settings.disk_wait().as_secs(), view.name(id));
-            draft
-                .activities
-                .push(format!("waiting up to {seconds} s for {name}, which may have a stale copy of shard {shard}"));
+        } else if let Some(names) = stale::silent(view, ring, shard) {
+            let seconds = ring.settings.disk_wait().as_secs();
+            draft.block(
+                "WaitingForStaleCopy",
+                format!(
+                    "all in-sync copies of shard {shard} were lost, and the shard waits up to {seconds} s for {names}, which may have a stale copy. Set consistency.onDataLoss to Wait to give it more time"
+                ),
+            );
         }
     }
 }

@@ -27,13 +27,30 @@ pub(super) fn best(view: &View<'_>, ring: &Ring, shard: ShardId) -> Option<Holde
     copies.max_by_key(|(position, _): &(Position, Holder)| *position).map(|(_, copy)| copy)
 }
 
-/// The values of `consistency.onDataLoss` that let a waiting shard continue, as the end of a sentence.
+/// The names of the members that may have a stale copy of a shard, but do not respond. `None` if there are none.
+pub(super) fn silent(view: &View<'_>, ring: &Ring, shard: ShardId) -> Option<String> {
+    let members = ring.members_of(shard).filter(|(id, _)| view.status(*id).is_none() && is_kept(view, ring, *id));
+    Some(members.map(|(id, _)| view.name(id)).collect::<Vec<_>>().join(", ")).filter(|names| !names.is_empty())
+}
+
+/// Whether a shard that has no in-sync copy left may still resume with data.
+pub(super) fn may_remain(view: &View<'_>, ring: &Ring, shard: ShardId) -> bool {
+    ring.members_of(shard).any(|(id, _)| is_kept(view, ring, id))
+}
+
+/// The ways in which a waiting shard can continue, as the end of a sentence.
 pub(super) fn choices(view: &View<'_>, ring: &Ring, id: ShardId) -> String {
     let offer = best(view, ring, id).map(|copy| {
         let missing = missing_writes(ring.shards.get(&id).and_then(|shard| shard.complete_until_ms(copy)));
         format!(", or to ResumeStale to resume from {}, which may lack {missing}", view.name(copy.member))
     });
-    format!("set it to StartEmpty to restart the shard empty{}", offer.unwrap_or_default())
+    let warning =
+        silent(view, ring, id).map(|names| format!(". First try to bring back {names}, which may have a stale copy"));
+    format!(
+        "set it to StartEmpty to restart the shard empty{}{}",
+        offer.unwrap_or_default(),
+        warning.unwrap_or_default()
+    )
 }
 
 /// One message for each shard that has resumed from a stale copy.
@@ -49,7 +66,7 @@ pub(super) fn resumes(view: &View<'_>, ring: &Ring) -> Vec<String> {
 
 fn missing_writes(complete_until_ms: Option<u64>) -> String {
     match complete_until_ms.and_then(|ms| Timestamp::from_millisecond(i64::try_from(ms).ok()?).ok()) {
-        Some(at) => format!("writes after {at}"),
+        Some(at) => format!("writes acknowledged after {at}"),
         None => "writes of any age".to_owned(),
     }
 }

@@ -6,7 +6,7 @@ pub(super) mod standstill;
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
-use ringmaster_ring::{CompressionUse, Generation, Member, MemberId, OnDataLoss, Ring, Shard, ShardId, VoterId};
+use ringmaster_ring::{CompressionUse, Generation, Member, MemberId, Ring, Shard, ShardId, VoterId};
 
 use super::draft::{Blocker, Draft};
 use super::last_status::LastStatus;
@@ -578,10 +578,8 @@ fn data_lost(view: &View<'_>, draft: &Draft) -> ConditionDraft {
         return ConditionDraft::new(true, RING_LOST, message);
     }
     let unrecorded = shards::with_slots(ring).map(|(id, _)| id).filter(|id| loss::has_no_copy(view, ring, *id));
-    let mut now: BTreeSet<ShardId> =
-        loss::lost_shards(ring).chain(unrecorded.filter(|_| view.lacks_quorum(ring))).collect();
-    // A shard that is about to resume from a stale copy reports that loss afterwards.
-    now.retain(|id| ring.settings.on_data_loss != OnDataLoss::ResumeStale || stale::best(view, ring, *id).is_none());
+    let now = loss::lost_shards(ring).chain(unrecorded.filter(|_| view.lacks_quorum(ring)));
+    let (undecided, now): (BTreeSet<ShardId>, _) = now.partition(|id| stale::may_remain(view, ring, *id));
     let empty_starts = |shard: &Shard| shard.losses.saturating_sub(shard.stale.resumes);
     let times = ring.shards.iter().map(|(id, shard)| (id, empty_starts(shard) + u32::from(now.contains(id))));
     let lost: Vec<String> = times
@@ -589,9 +587,15 @@ fn data_lost(view: &View<'_>, draft: &Draft) -> ConditionDraft {
         .map(|(id, times)| format!("shard {id} ({})", counted(times, "time")))
         .collect();
     let whole = (!lost.is_empty()).then(|| format!("all copies were lost: {}", lost.join(", ")));
-    let reason = if whole.is_some() { "NoCopyLeft" } else { "LastWritesLost" };
-    let losses: Vec<String> =
-        whole.into_iter().chain(disks::lost_tails(view, ring)).chain(stale::resumes(view, ring)).collect();
+    let reason = match &whole {
+        Some(_) => "NoCopyLeft",
+        None if undecided.is_empty() => "LastWritesLost",
+        None => "NoCopyInSync",
+    };
+    let undecided =
+        undecided.iter().map(|id| format!("shard {id} lost its last in-sync copy, and may have a stale one"));
+    let partial = disks::lost_tails(view, ring).into_iter().chain(stale::resumes(view, ring));
+    let losses: Vec<String> = whole.into_iter().chain(undecided).chain(partial).collect();
     match losses.is_empty() {
         true => ConditionDraft::new(false, "NothingLost", "no loss of acknowledged writes is known"),
         false => ConditionDraft::new(true, reason, losses.join("; ")),
