@@ -6,7 +6,12 @@ const CLUSTER: &str = "
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheCluster
 metadata: {name: playground}
-spec: {clusterMode: false, shards: 1, copies: 2, consistency: {onDataLoss: ResumeStale}}
+spec:
+  clusterMode: false
+  shards: 1
+  copies: 2
+  memory: {max: 1Gi, clients: 512Mi}
+  consistency: {onDataLoss: ResumeStale}
 ";
 
 #[test]
