@@ -1,6 +1,6 @@
 //! Stale copies as the ring sees them: when each left the in-sync set, and how a shard resumes from one.
 //!
-//! A *stale copy* is complete, but may lack the latest writes. Rules S1 to S4 are under "Stale copies" in
+//! A *stale copy* is complete, but may lack the latest writes. Rules S1 to S5 are under "Stale copies" in
 //! `docs/internals/protocol.md`. All of this requires [`Feature::StaleCopies`].
 
 use std::collections::BTreeMap;

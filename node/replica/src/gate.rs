@@ -47,7 +47,8 @@ pub struct GateState {
     /// On a replica, the last log record that it holds and that its primary has reported as committed. On a former
     /// primary, the last of its own writes that is known to have survived the change of primary.
     pub replica_mark: Seq,
-    /// Incremented whenever the data is discarded. Sequence numbers from before and after that cannot be compared.
+    /// Incremented whenever the data is discarded, or the shard resumes from a stale copy. Sequence numbers from before
+    /// and after that cannot be compared.
     pub lineage: u64,
     /// There are fewer in-sync copies than `minInSync`, or the disk has stopped.
     pub writes_refused: bool,

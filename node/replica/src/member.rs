@@ -117,7 +117,7 @@ pub struct MemberCore {
     disk: Option<OwnDisk>,
     /// The highest epoch in which this member served or accepted a stream.
     accepted: ShardEpoch,
-    /// Incremented whenever the data is discarded.
+    /// See [`GateState::lineage`].
     lineage: u64,
     lease: Lease,
     long_lease: Duration,
@@ -402,6 +402,10 @@ impl MemberCore {
             }
             if let Some(before) = before {
                 self.departed.record(&before.slots, &shard.slots, now);
+                // A stale copy may hold this member's unanswered writes, but their slots may have migrated (rule S5).
+                if before.stale.resumes != shard.stale.resumes {
+                    self.lineage = self.lineage.saturating_add(1);
+                }
             }
             if before.is_none_or(|before| shard.epoch != before.epoch) {
                 self.epoch_seen_at = now;

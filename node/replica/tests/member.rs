@@ -109,6 +109,23 @@ fn a_pause_of_the_primary_does_not_make_its_replicas_late() {
 }
 
 #[test]
+fn a_former_primary_that_resumes_its_shard_acknowledges_no_earlier_write() {
+    let (mut member, ring) = primary(2);
+    let gate = Gate::default();
+    let _ = gate.publish(&member.gate());
+    let ticket = gate.ticket(Access::Write);
+    member.handle(Input::LogEnd(Seq(1)));
+
+    let mut ring = changed(&ring, ShardChange::Failover { to: first(1), drop_former: true });
+    let level = Feature::StaleCopies.level();
+    Arc::make_mut(&mut ring).feature_level = level;
+    let ring = changed(&announced(&ring, process(1, 2), level.0), ShardChange::Resume { on: first(0) });
+    member.learn(&ring);
+    let _ = gate.publish(&member.gate());
+    assert_eq!(gate.answer(&ticket, Seq(1), at_ms(member.ms)), Answer::Close);
+}
+
+#[test]
 fn a_replica_that_was_paused_serves_no_stale_reads() {
     let mut member = Member::new(first(1), HeldLog::default());
     let (stream, ..) = follow_of(&member.learn(&ring(2, Settings::default())));
