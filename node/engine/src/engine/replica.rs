@@ -2,7 +2,7 @@
 
 use std::sync::PoisonError;
 
-use ringmaster_ring::{Position, Seq, SlotRange};
+use ringmaster_ring::{Database, Position, Seq, SlotRange};
 
 use super::lanes::Lanes;
 use super::work::Growth;
@@ -140,34 +140,24 @@ impl Engine {
                     self.compression.record_flush(db);
                     lanes.iter_mut().for_each(|lane| lane.begin_flush(db, LaneSlots::ALL, now));
                     has_deferred = true;
-                    if let Some(after) = reported_after {
-                        self.notifier.notify_one(KeyChange::all_keys(db, Cause::Primary), after);
-                    }
+                    self.report_all_keys(db, reported_after);
                 }
                 Effect::Swap(pair) => {
                     self.work.add_swap(lanes.iter());
                     lanes.iter_mut().for_each(|lane| lane.begin_swap(pair, now));
                     has_deferred = true;
-                    if let Some(after) = reported_after {
-                        pair.iter().for_each(|db| {
-                            self.notifier.notify_one(KeyChange::all_keys(Some(*db), Cause::Primary), after)
-                        });
-                    }
+                    pair.iter().for_each(|db| self.report_all_keys(Some(*db), reported_after));
                 }
                 Effect::Transfer(transfer) => self.apply_transfer(transfer, lanes, reported_after)?,
                 Effect::Dictionary(owner, change) => self.compression.apply(owner, change, lanes)?,
                 Effect::FlushSlots { db, slots } => {
                     self.compression.record_flush(db);
                     lanes_in_range(slots, lanes).for_each(|(lane, selected)| lane.flush(db, selected, now));
-                    if let Some(after) = reported_after {
-                        self.notifier.notify_one(KeyChange::all_keys(db, Cause::Primary), after);
-                    }
+                    self.report_all_keys(db, reported_after);
                 }
                 Effect::FlushTag { db, tag, slots } => {
-                    if self.invalidate_tag(lanes.iter_mut(), (db, tag, slots))
-                        && let Some(after) = reported_after
-                    {
-                        self.notifier.notify_one(KeyChange::all_keys(Some(db), Cause::Primary), after);
+                    if self.invalidate_tag(lanes.iter_mut(), (db, tag, slots)) {
+                        self.report_all_keys(Some(db), reported_after);
                     }
                 }
                 Effect::EmptySlots { slots } => {
@@ -228,6 +218,13 @@ impl Engine {
             }
         }
         Ok(())
+    }
+
+    /// Tells observers that any key of `db`, or of all databases, may have changed at the primary.
+    fn report_all_keys(&self, db: Option<Database>, reported_after: Option<Seq>) {
+        if let Some(after) = reported_after {
+            self.notifier.notify_one(KeyChange::all_keys(db, Cause::Primary), after);
+        }
     }
 
     /// Loads a cold value. The wait does not count as progress, because the disk may have stopped.

@@ -150,10 +150,7 @@ impl<'e> Txn<'e> {
     pub(crate) fn touch(&mut self, key: &Key<'_>) -> Option<&Entry> {
         let entry = lane_of_key(&mut self.first, &mut self.others, key).read(key, self.now);
         if self.lookups.record(entry.is_some()) {
-            self.engine.hit_curves.record_lookup(key, entry, self.now);
-            if entry.is_none() && self.engine.notifier.is_on() {
-                self.unreported.push_miss(key, self.command, self.can_defer);
-            }
+            self.engine.report_lookup(key, entry, self.now, self.command, &self.unreported, self.can_defer);
         }
         entry
     }
@@ -162,10 +159,7 @@ impl<'e> Txn<'e> {
     pub(crate) fn peek(&self, key: &Key<'_>) -> Option<&Entry> {
         let entry = self.lane(key).live(key, self.now);
         if self.lookups.record(entry.is_some()) {
-            self.engine.hit_curves.record_lookup(key, entry, self.now);
-            if entry.is_none() && self.engine.notifier.is_on() {
-                self.unreported.push_miss(key, self.command, self.can_defer);
-            }
+            self.engine.report_lookup(key, entry, self.now, self.command, &self.unreported, self.can_defer);
         }
         entry
     }
@@ -604,6 +598,25 @@ fn find_lane<'t, 'e>(
         _ => {
             let at = others.binary_search_by_key(&number, |lane| lane.number).ok()?;
             others.get_mut(at)
+        }
+    }
+}
+
+impl Engine {
+    /// Passes a lookup that counts as a hit or a miss to the hit curves, and adds a miss to `unreported`.
+    #[inline]
+    fn report_lookup(
+        &self,
+        key: &Key<'_>,
+        found: Option<&Entry>,
+        now: UnixMs,
+        command: &'static str,
+        unreported: &Unreported,
+        is_standalone: bool,
+    ) {
+        self.hit_curves.record_lookup(key, found, now);
+        if found.is_none() && self.notifier.is_on() {
+            unreported.push_miss(key, command, is_standalone);
         }
     }
 }
