@@ -54,6 +54,12 @@ impl<T: Copy + Default, const N: usize> List<T, N> {
         true
     }
 
+    pub(crate) fn pop_first(&mut self) -> Option<T> {
+        let first = *self.first()?;
+        *self = self.iter().skip(1).copied().collect();
+        Some(first)
+    }
+
     pub(crate) fn retain(&mut self, keep: impl FnMut(&T) -> bool) {
         *self = self.iter().copied().filter(keep).collect();
     }

@@ -1,5 +1,6 @@
 //! An explicit-state model checker for the protocols in `docs/internals/protocol.md`. See `verify/model/README.md`.
 
+pub mod carry;
 mod collections;
 pub mod cut_over;
 pub mod grants;
@@ -10,6 +11,7 @@ pub mod reads;
 pub mod resume;
 mod search;
 pub mod shard;
+pub mod sidecar;
 mod violation;
 
 pub use mutation::MutationInfo;
@@ -17,8 +19,10 @@ use options::Options;
 pub use search::Outcome;
 pub use violation::Violation;
 
-/// Searches all states of the model `shard`, `grants`, `reads`, `moves`, `resume` or `cut-over`. `options` are
-/// `key=value` pairs, separated by spaces.
+/// The names of the models.
+pub const MODELS: &str = "shard, grants, reads, moves, resume, cut-over, sidecar or carry";
+
+/// Searches all states of one of the [`MODELS`]. `options` are `key=value` pairs, separated by spaces.
 ///
 /// # Errors
 /// A message for the user if the model or an option is invalid.
@@ -32,6 +36,8 @@ pub fn check(model: &str, options: &str) -> Result<Outcome, String> {
         "moves" => Ok(search::search(&moves::MovesModel::new(options)?, progress_interval)),
         "resume" => Ok(search::search(&resume::ResumeModel::new(options)?, progress_interval)),
         "cut-over" => Ok(search::search(&cut_over::CutOverModel::new(options)?, progress_interval)),
-        _ => Err(format!("unknown model {model}: use shard, grants, reads, moves, resume or cut-over")),
+        "sidecar" => Ok(search::search(&sidecar::SidecarModel::new(options)?, progress_interval)),
+        "carry" => Ok(search::search(&carry::CarryModel::new(options)?, progress_interval)),
+        _ => Err(format!("unknown model {model}: use {MODELS}")),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use ringmaster_model::{Outcome, check, cut_over, grants, moves, reads, resume, shard};
+use ringmaster_model::{MODELS, Outcome, carry, check, cut_over, grants, moves, reads, resume, shard, sidecar};
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -29,7 +29,7 @@ fn main() -> ExitCode {
 
 fn print_usage() {
     println!(
-        "Usage: ringmaster-model shard|grants|reads|moves|resume|cut-over [KEY=VALUE]...\n\nmodel/README.md lists the options."
+        "Usage: ringmaster-model MODEL [KEY=VALUE]...\n\nMODEL is {MODELS}. verify/model/README.md lists the options."
     );
     for (model, mutations) in [
         ("shard", shard::Mutation::ALL),
@@ -38,6 +38,8 @@ fn print_usage() {
         ("moves", moves::Mutation::ALL),
         ("resume", resume::Mutation::ALL),
         ("cut-over", cut_over::Mutation::ALL),
+        ("sidecar", sidecar::Mutation::ALL),
+        ("carry", carry::Mutation::ALL),
     ] {
         println!("\nMutations of the model {model}, with options that expose them:");
         for mutation in mutations {

@@ -18,6 +18,10 @@ pub enum Violation {
     ReplicaShowsEmptiedSlot,
     StaleCopyBeatsNewer,
     IncompleteCopyServes,
+    WriteRanTwice,
+    WrongReply,
+    WrongSessionState,
+    WrongMessage,
 }
 
 impl fmt::Display for Violation {
@@ -37,6 +41,10 @@ impl fmt::Display for Violation {
             Self::ReplicaShowsEmptiedSlot => "a replica serves reads from a slot that it has emptied",
             Self::StaleCopyBeatsNewer => "a shard resumed without an acknowledged write that a running copy has",
             Self::IncompleteCopyServes => "a shard resumed from a part of a full sync",
+            Self::WriteRanTwice => "a write was executed twice",
+            Self::WrongReply => "the application got a reply twice, or out of order",
+            Self::WrongSessionState => "a request ran with other settings than the requests before it had made",
+            Self::WrongMessage => "a subscriber got a message twice, or before an earlier one",
         })
     }
 }

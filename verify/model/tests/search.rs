@@ -1,6 +1,6 @@
 //! Small searches: the protocols hold, and every mutation is caught. `ci/full model` runs the large ones.
 
-use ringmaster_model::{MutationInfo, Outcome, check, cut_over, grants, moves, reads, resume, shard};
+use ringmaster_model::{MutationInfo, Outcome, carry, check, cut_over, grants, moves, reads, resume, shard, sidecar};
 
 /// The expected numbers of states show that a change to a model has not silently made some states unreachable.
 #[test]
@@ -12,6 +12,8 @@ fn small_configurations_hold_in_all_of_their_states() {
         ("moves", "source=2 writes=1 failovers=1", 36_418, 195_523, 28),
         ("resume", "writes=3 failovers=2 removals=2 additions=2", 998_356, 1_458_254, 27),
         ("cut-over", "writes=1 failovers=1 crashes=1 aborts=1", 99_927, 405_137, 59),
+        ("sidecar", "requests=3 moves=1 losses=1", 510_057, 1_448_875, 39),
+        ("carry", "messages=3 progress-every=1", 353, 780, 11),
     ] {
         assert_eq!(check(model, options), Ok(Outcome::Holds { states, transitions, depth }), "{model} {options}");
     }
@@ -47,6 +49,12 @@ fn every_broken_rule_of_the_cut_over_is_caught() {
     cut_over::Mutation::ALL.iter().for_each(|mutation| assert_caught("cut-over", mutation));
 }
 
+#[test]
+fn every_broken_rule_of_moving_a_connection_is_caught() {
+    sidecar::Mutation::ALL.iter().for_each(|mutation| assert_caught("sidecar", mutation));
+    carry::Mutation::ALL.iter().for_each(|mutation| assert_caught("carry", mutation));
+}
+
 fn assert_caught(model: &str, mutation: &MutationInfo) {
     let outcome = check(model, &format!("mutation={} {}", mutation.name, mutation.options));
     let is_caught = matches!(&outcome, Ok(Outcome::Fails { violation, trace, .. })
@@ -57,7 +65,7 @@ fn assert_caught(model: &str, mutation: &MutationInfo) {
 #[test]
 fn invalid_options_are_rejected() {
     for (model, options, message) in [
-        ("ring", "", "unknown model ring: use shard, grants, reads, moves, resume or cut-over"),
+        ("ring", "", "unknown model ring: use shard, grants, reads, moves, resume, cut-over, sidecar or carry"),
         ("shard", "write=1", "unknown option write"),
         ("shard", "writes", "writes is not KEY=VALUE"),
         ("moves", "writes=4", "writes must be between 0 and 3"),
