@@ -4,6 +4,7 @@
 //! Members and the operator share this code, so the status predicts what a member will do with a Secret.
 
 mod certificate;
+mod client_files;
 mod identity;
 pub mod keys;
 mod pem;
@@ -11,6 +12,7 @@ mod secrets;
 mod trust;
 
 pub use certificate::{Certificate, CertificateFiles, CertificateProblem};
+pub use client_files::{ClientFiles, read_secret_file};
 pub use identity::{ClientCertificates, UserField};
 pub use keys::{MemberKeys, Side, TlsFailure, connect_over_tls};
 pub use secrets::Secrets;
