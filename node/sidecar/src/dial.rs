@@ -1,0 +1,172 @@
+//! Opens connections to the target. A Service may lead to a lost or departing member, so attempts race each other.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::stream::{FuturesUnordered, StreamExt};
+use rustls::pki_types::ServerName;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_rustls::TlsConnector;
+
+use crate::frames::{self, Greeting, InvalidFrame, Kind};
+use crate::link::{Link, Stream};
+use crate::{DIAL_TIMEOUT, Target};
+
+/// The pause between two attempts. After the quick ones, it grows.
+const QUICK_INTERVAL: Duration = Duration::from_millis(100);
+const QUICK_ATTEMPTS: u32 = 16;
+const INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// A name is looked up again after this time, or after the shorter one if attempts fail.
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
+const LOOKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const ATTEMPTS_BEFORE_LOOKUP: u32 = 3;
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// Keeps idle links in the tables of firewalls, and ends those whose member the ring does not miss.
+const KEEPALIVE: Duration = Duration::from_secs(60);
+
+/// The member has answered the greeting with an error: it does not support frames, or refuses the client for now.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Refused;
+
+pub(crate) struct Dialer {
+    target: Target,
+    names: Arc<Mutex<Lookup>>,
+    failure: Mutex<Failure>,
+}
+
+/// The last lookup of the target's name. Connections never wait for a later one, since the DNS server may have been
+/// on the node that was lost.
+#[derive(Default)]
+struct Lookup {
+    addresses: Vec<SocketAddr>,
+    began: Option<Instant>,
+}
+
+#[derive(Default)]
+struct Failure {
+    last: Option<io::Error>,
+    reported: Option<Instant>,
+}
+
+impl Dialer {
+    pub(crate) fn new(target: Target) -> Self {
+        Self { target, names: Arc::default(), failure: Mutex::default() }
+    }
+
+    /// Dials until a member answers the greeting.
+    pub(crate) async fn link(&self, greeting: Greeting) -> Result<Link, Refused> {
+        self.race(|attempt| self.greet(attempt, greeting)).await
+    }
+
+    /// Dials until a member accepts the greeting.
+    pub(crate) async fn accepted_link(&self, greeting: Greeting) -> Link {
+        let refused = |Refused| io::Error::other("the member has refused the greeting");
+        self.race(|attempt| async move { self.greet(attempt, greeting).await?.map_err(refused) }).await
+    }
+
+    /// Dials until a connection is open.
+    pub(crate) async fn stream(&self, may_add_tls: bool) -> Stream {
+        self.race(|attempt| self.connect(attempt, may_add_tls)).await
+    }
+
+    /// Logs why the last attempt has failed, unless that was done a moment ago.
+    pub(crate) fn report_failure(&self) {
+        let mut failure = lock(&self.failure);
+        if failure.reported.is_none_or(|reported| reported.elapsed() >= REPORT_INTERVAL) {
+            failure.reported = Some(Instant::now());
+            let describe = |error: io::Error| {
+                let of_certificate = error.get_ref().and_then(|cause| ringmaster_tls::explain(cause.downcast_ref()?));
+                of_certificate.unwrap_or_else(|| error.to_string())
+            };
+            let cause = failure.last.take().map_or_else(|| "no answer".to_owned(), describe);
+            tracing::warn!(target = (self.target.address)(), cause, "closed a connection: no member accepts it");
+        }
+    }
+
+    async fn race<T, F: Future<Output = io::Result<T>>>(&self, attempt: impl Fn(u32) -> F) -> T {
+        let (mut attempts, mut started, mut next) = (FuturesUnordered::new(), 0_u32, Instant::now());
+        loop {
+            attempts.push(timeout(DIAL_TIMEOUT, attempt(started)));
+            started = started.saturating_add(1);
+            next += (QUICK_INTERVAL * started.saturating_sub(QUICK_ATTEMPTS).max(1)).min(INTERVAL_MAX);
+            loop {
+                tokio::select! {
+                    biased;
+                    Some(outcome) = attempts.next() => match outcome {
+                        Ok(Ok(opened)) => return opened,
+                        Ok(Err(error)) => lock(&self.failure).last = Some(error),
+                        Err(_) => {}
+                    },
+                    () = sleep_until(next) => break,
+                }
+            }
+        }
+    }
+
+    async fn greet(&self, attempt: u32, greeting: Greeting) -> io::Result<Result<Link, Refused>> {
+        let mut stream = self.connect(attempt, true).await?;
+        stream.write_all(greeting.to_string().as_bytes()).await?;
+        stream.flush().await?;
+        let (mut welcome, mut process) = ([0; 12], None);
+        let count = stream.read(&mut welcome).await?;
+        if count > 0 && welcome[0] != Kind::Welcome as u8 {
+            return Ok(Err(Refused));
+        }
+        stream.read_exact(welcome.get_mut(count..).unwrap_or_default()).await?;
+        let mut decoder = frames::Decoder::default();
+        decoder.feed(&welcome, |_, payload| frames::number(payload).map(|number| process = Some(number)))?;
+        Ok(Ok(Link::new(stream, process.ok_or(InvalidFrame)?)))
+    }
+
+    async fn connect(&self, attempt: u32, may_add_tls: bool) -> io::Result<Stream> {
+        let name = (self.target.address)().ok_or_else(|| io::Error::other("no member is available"))?;
+        let socket = TcpStream::connect(self.resolve(&name, attempt).await?).await?;
+        socket.set_nodelay(true)?;
+        SockRef::from(&socket).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
+        let Some(config) = self.target.tls.as_ref().filter(|_| may_add_tls) else { return Ok(Box::new(socket)) };
+        let host = name.rsplit_once(':').map_or(name.as_str(), |(host, _)| host).trim_matches(['[', ']']);
+        let host = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        let connector = TlsConnector::from(Arc::clone(&config.borrow()));
+        Ok(Box::new(Box::pin(connector.connect(host, socket)).await?))
+    }
+
+    async fn resolve(&self, name: &str, attempt: u32) -> io::Result<SocketAddr> {
+        if let Ok(address) = name.parse() {
+            return Ok(address);
+        }
+        let (known, is_due) = {
+            let mut lookup = lock(&self.names);
+            let is_failing = attempt >= ATTEMPTS_BEFORE_LOOKUP || lookup.addresses.is_empty();
+            let interval = if is_failing { LOOKUP_INTERVAL_MIN } else { LOOKUP_INTERVAL };
+            let is_due = lookup.began.is_none_or(|began| began.elapsed() >= interval);
+            if is_due {
+                lookup.began = Some(Instant::now());
+            }
+            (!lookup.addresses.is_empty(), is_due)
+        };
+        if is_due {
+            let looked_up = tokio::spawn(look_up(name.to_owned(), Arc::clone(&self.names)));
+            if !known {
+                looked_up.await??;
+            }
+        }
+        let addresses = &lock(&self.names).addresses;
+        let address = addresses.get(attempt as usize % addresses.len().max(1));
+        address.copied().ok_or_else(|| io::Error::other("the name has no address"))
+    }
+}
+
+async fn look_up(name: String, names: Arc<Mutex<Lookup>>) -> io::Result<()> {
+    let addresses = lookup_host(name).await?.collect();
+    lock(&names).addresses = addresses;
+    Ok(())
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,165 @@
+//! The relay that keeps an application's connections while members are replaced or lost (ADR 0050).
+//!
+//! In: connections on a local port, and the address of a Service. It opens a link to a member for each connection, and
+//! copies bytes in [`frames`]. It understands no cache protocol: the members tell it when to move a connection, and
+//! decide whether one can be resumed. The sidecar, `port-forward` and the playground all run this relay.
+
+mod connection;
+mod dial;
+pub mod frames;
+mod link;
+mod members;
+mod session;
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Once};
+use std::time::Duration;
+
+use dial::Dialer;
+use frames::{Greeting, Purpose};
+use futures::future::join_all;
+use members::Members;
+use ringmaster_tls::keys::begins_with_tls;
+use rustls::ClientConfig;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::timeout;
+
+const BACKLOG: u32 = 4_096;
+/// How long a request waits for a member to accept a link. Then its connection is closed.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause after a failed `accept`, which usually means that file descriptors have run out.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// How many connections dial at a time in order to move.
+const MOVES_MAX: usize = 32;
+
+/// Where a relay sends its connections.
+pub struct Target {
+    /// Returns the `HOST:PORT` to dial, or `None` while there is none. It is called for each attempt.
+    pub address: Box<dyn Fn() -> Option<String> + Send + Sync>,
+    /// If set, links use TLS, and the certificate must be valid for the host.
+    pub tls: Option<watch::Receiver<Arc<ClientConfig>>>,
+    /// Bytes are only copied, so each connection ends with its member.
+    pub is_plain: bool,
+}
+
+/// What the relays of one process have done.
+#[derive(Debug, Default)]
+pub struct Counters {
+    pub accepted: AtomicU64,
+    /// How many connections are open, and how many of those are only copied.
+    pub open: AtomicU64,
+    pub plain: AtomicU64,
+    pub moved: AtomicU64,
+    /// Connections that lost their member, and were offered to another one.
+    pub resumed: AtomicU64,
+    /// Connections that were closed because their member was lost.
+    pub lost: AtomicU64,
+    /// Connections that were closed because no member accepted a link in time.
+    pub unreachable: AtomicU64,
+}
+
+/// Listens with room for a whole pool of connections that open at once.
+///
+/// # Errors
+/// The address is in use, or not available.
+pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+/// Relays the connections of `listeners` until the future is dropped. Open connections outlive it.
+pub async fn serve(listeners: Vec<TcpListener>, target: Target, counters: Arc<Counters>) {
+    let is_plain = target.is_plain;
+    let (dialer, members, moves) = (Dialer::new(target), Members::default(), Semaphore::new(MOVES_MAX));
+    let relay = Arc::new(Relay { dialer, members, moves, counters, is_plain, refusal: Once::new() });
+    tokio::join!(join_all(listeners.iter().map(|listener| relay.accept(listener))), relay.members.watch(&relay.dialer));
+}
+
+/// What the connections to one target share.
+struct Relay {
+    dialer: Dialer,
+    members: Members,
+    moves: Semaphore,
+    counters: Arc<Counters>,
+    is_plain: bool,
+    /// Logs the first refused greeting.
+    refusal: Once,
+}
+
+impl Relay {
+    async fn accept(self: &Arc<Self>, listener: &TcpListener) {
+        loop {
+            match listener.accept().await {
+                Ok((application, _)) => drop(tokio::spawn(Arc::clone(self).serve(application))),
+                Err(error) => {
+                    tracing::warn!(%error, "a connection could not be accepted");
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                }
+            }
+        }
+    }
+
+    async fn serve(self: Arc<Self>, application: TcpStream) {
+        increment(&self.counters.accepted);
+        let _open = Gauge::raise(&self.counters.open);
+        if let Err(error) = self.relay(application).await {
+            tracing::debug!(%error, "a connection has ended");
+        }
+    }
+
+    async fn relay(&self, application: TcpStream) -> io::Result<()> {
+        application.set_nodelay(true)?;
+        // No member can read frames inside the application's own TLS session.
+        let has_own_tls = !self.is_plain && begins_with_tls(&application).await;
+        if !self.is_plain && !has_own_tls {
+            let address = application.local_addr()?;
+            if let Ok(link) = self.in_time(self.dialer.link(Greeting { purpose: Purpose::Serve, address })).await? {
+                return Box::pin(connection::run(self, application, link)).await;
+            }
+            self.refusal.call_once(|| {
+                tracing::warn!("connections are only copied: the server is too old, or full, or needs --tls");
+            });
+        }
+        Box::pin(self.copy(application, !has_own_tls)).await
+    }
+
+    async fn copy(&self, mut application: TcpStream, may_add_tls: bool) -> io::Result<()> {
+        let mut member = self.in_time(self.dialer.stream(may_add_tls)).await?;
+        let _plain = Gauge::raise(&self.counters.plain);
+        tokio::io::copy_bidirectional(&mut application, &mut member).await.map(drop)
+    }
+
+    async fn in_time<T>(&self, dial: impl Future<Output = T>) -> io::Result<T> {
+        Ok(timeout(DIAL_TIMEOUT, dial).await.inspect_err(|_| self.give_up())?)
+    }
+
+    fn give_up(&self) {
+        increment(&self.counters.unreachable);
+        self.dialer.report_failure();
+    }
+}
+
+fn increment(counter: &AtomicU64) {
+    counter.fetch_add(1, Ordering::Relaxed);
+}
+
+/// Counts something for as long as it is held.
+struct Gauge<'a>(&'a AtomicU64);
+
+impl<'a> Gauge<'a> {
+    fn raise(count: &'a AtomicU64) -> Self {
+        increment(count);
+        Self(count)
+    }
+}
+
+impl Drop for Gauge<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}

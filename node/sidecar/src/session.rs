@@ -1,0 +1,131 @@
+//! What a member has said on one link, and what the sidecar keeps in order to continue at another member. No I/O.
+
+use std::collections::VecDeque;
+
+use crate::frames::{self, DOUBTFUL_BYTES_MAX, InvalidFrame, Kind};
+use crate::link::IDLE_BYTES_MAX;
+
+#[derive(Default)]
+pub(crate) struct Session {
+    /// The ticket of the last `Ack`, and the one for the next.
+    pub(crate) ticket: Vec<u8>,
+    next_ticket: Option<Vec<u8>>,
+    /// How much input was sent on this link, and how much of it is answered.
+    sent: u64,
+    answered: u64,
+    /// The end of the input. It covers all that is unanswered, unless that was too much.
+    kept: VecDeque<u8>,
+    /// Output has arrived since the last `Ack`.
+    is_amid_reply: bool,
+    /// The member has sent `Move`, `Release` or `End`. The connection clears the first two.
+    pub(crate) should_move: bool,
+    pub(crate) should_release: bool,
+    pub(crate) has_ended: bool,
+    pub(crate) handover: Option<Handover>,
+}
+
+/// What a member has sent from its `Handover` on, and the sidecar has not passed on yet.
+#[derive(Default)]
+pub(crate) struct Handover {
+    pub(crate) returned: Vec<u8>,
+    pub(crate) has_returned_all: bool,
+    pub(crate) carried: Vec<u8>,
+    pub(crate) has_ended: bool,
+}
+
+impl Session {
+    pub(crate) fn with_ticket(ticket: Vec<u8>) -> Self {
+        Self { ticket, ..Self::default() }
+    }
+
+    /// Records input that is sent to the member.
+    pub(crate) fn record_input(&mut self, bytes: &[u8]) {
+        self.sent += bytes.len() as u64;
+        let excess = (self.kept.len() + bytes.len()).saturating_sub(DOUBTFUL_BYTES_MAX);
+        self.kept.drain(..excess.min(self.kept.len()));
+        self.kept.extend(bytes);
+    }
+
+    /// Handles a frame from the member. Bytes for the application are appended to `output`.
+    pub(crate) fn receive(&mut self, kind: Kind, payload: &[u8], output: &mut Vec<u8>) -> Result<(), InvalidFrame> {
+        if let Some(handover) = &mut self.handover {
+            return handover.receive(kind, payload);
+        }
+        match kind {
+            Kind::Data => {
+                output.extend_from_slice(payload);
+                self.is_amid_reply = true;
+            }
+            Kind::Ack => self.acknowledge(frames::number(payload)?)?,
+            Kind::Ticket => self.next_ticket = Some(payload.to_vec()),
+            Kind::Move => self.should_move = true,
+            Kind::Release => self.should_release = true,
+            Kind::End => self.has_ended = true,
+            Kind::Handover => (self.ticket, self.handover) = (payload.to_vec(), Some(Handover::default())),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    pub(crate) fn has_answered_any(&self) -> bool {
+        self.answered > 0
+    }
+
+    /// The input that another member would have to answer. `None` if some of it is no longer kept, or if the
+    /// application has a part of its replies.
+    pub(crate) fn take_unanswered(&mut self) -> Option<Vec<u8>> {
+        let is_whole = self.kept.len() as u64 == self.sent - self.answered;
+        (is_whole && !self.is_amid_reply).then(|| std::mem::take(&mut self.kept).into())
+    }
+
+    fn acknowledge(&mut self, answered: u64) -> Result<(), InvalidFrame> {
+        let unanswered = self.sent.checked_sub(answered).ok_or(InvalidFrame)?;
+        self.kept.drain(..self.kept.len().saturating_sub(usize::try_from(unanswered).unwrap_or(usize::MAX)));
+        if self.kept.is_empty() && self.kept.capacity() > IDLE_BYTES_MAX {
+            self.kept = VecDeque::new();
+        }
+        if let Some(ticket) = self.next_ticket.take() {
+            self.ticket = ticket;
+        }
+        (self.answered, self.is_amid_reply) = (answered, false);
+        Ok(())
+    }
+}
+
+impl Handover {
+    pub(crate) fn receive(&mut self, kind: Kind, payload: &[u8]) -> Result<(), InvalidFrame> {
+        match kind {
+            Kind::Return if payload.is_empty() => self.has_returned_all = true,
+            Kind::Return => self.returned.extend_from_slice(payload),
+            Kind::Carry => self.carried.extend_from_slice(payload),
+            Kind::End => self.has_ended = true,
+            Kind::Data | Kind::Handover => return Err(InvalidFrame),
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn after(input: &[u8], frames: &[(Kind, &[u8])]) -> (Option<Vec<u8>>, Vec<u8>) {
+        let mut session = Session::default();
+        input.chunks(frames::CHUNK_BYTES_MAX).for_each(|chunk| session.record_input(chunk));
+        frames.iter().for_each(|(kind, payload)| session.receive(*kind, payload, &mut Vec::new()).unwrap());
+        (session.take_unanswered(), session.ticket)
+    }
+
+    #[test]
+    fn a_session_can_be_resumed_only_from_an_ack_whose_input_is_kept() {
+        let (reply, ack, ticket) =
+            ((Kind::Data, &b"+"[..]), (Kind::Ack, &2_u64.to_be_bytes()[..]), (Kind::Ticket, &b"t"[..]));
+        assert_eq!(after(b"abc", &[ticket]), (Some(b"abc".to_vec()), vec![]));
+        assert_eq!(after(b"abc", &[reply, ticket, ack]), (Some(b"c".to_vec()), b"t".to_vec()));
+        assert_eq!(after(b"abc", &[reply, ack, reply]).0, None);
+        let long = vec![7; DOUBTFUL_BYTES_MAX + 2];
+        assert_eq!(after(&long, &[]).0, None);
+        assert_eq!(after(&long, &[reply, ack]).0, Some(long[2..].to_vec()));
+    }
+}
