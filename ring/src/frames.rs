@@ -1,7 +1,7 @@
 //! Finds the boundaries of RESP replies in a byte stream from a member, without parsing their contents.
 //!
 //! In: bytes, split anywhere. Out: chunks of replies, each as soon as its bytes arrive, so that a large value is never
-//! buffered whole. Members and the kubectl plugin both use this to relay replies.
+//! buffered whole. Members use this to relay replies.
 
 /// The parser's state, between two replies or inside one.
 #[derive(Debug, Default)]

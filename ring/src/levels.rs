@@ -145,6 +145,9 @@ pub enum Feature {
     HiddenForwarding,
     /// A replica that is busy with a slow record says so, in the request `Busy`.
     BusyReplicas,
+    /// Members accept the links of sidecars, and each other's tickets: `CLIENT FORWARDED SIDECAR` and `LEAVING`, the mark
+    /// `WITHDRAWN`, numbered messages, and leaving subscribers in announced counts.
+    Sidecars,
 }
 
 impl Feature {
@@ -179,7 +182,7 @@ impl Feature {
             | Self::CompactSizes
             | Self::ReplicaReads
             | Self::Compression => FeatureLevel(14),
-            Self::StaleCopies | Self::HiddenForwarding | Self::BusyReplicas => FeatureLevel(15),
+            Self::StaleCopies | Self::HiddenForwarding | Self::BusyReplicas | Self::Sidecars => FeatureLevel(15),
         }
     }
 }

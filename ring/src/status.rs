@@ -52,6 +52,9 @@ pub struct MemberStatus {
     /// reconnect for each request.
     #[serde(default, skip_serializing_if = "is_none")]
     pub clients_over_tls: u64,
+    /// Older members omit this.
+    #[serde(default, skip_serializing_if = "ConnectionCounts::is_empty")]
+    pub connections: ConnectionCounts,
     /// How many ms ago a client last sent a command, or the member was retired, whichever was later. None if neither
     /// happened.
     pub last_client_use_ms: Option<u64>,
@@ -100,6 +103,22 @@ pub struct MemberStatus {
     /// By bucket number, with 0 for the strings outside buckets. Entries without a dictionary are omitted.
     #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
     pub compression: std::collections::BTreeMap<u8, crate::CompressionUse>,
+}
+
+/// The default port of a sidecar's probe and metrics.
+pub const SIDECAR_HTTP_PORT: u16 = 9378;
+
+/// The connections that applications have opened to a member. Those that other members forward are not counted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConnectionCounts {
+    pub with_sidecar: u64,
+    pub without_sidecar: u64,
+}
+
+impl ConnectionCounts {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 fn is_none(count: &u64) -> bool {

@@ -97,6 +97,7 @@ fn status() -> MemberStatus {
         terminating: false,
         disk_full: false,
         clients_over_tls: 0,
+        connections: ringmaster_ring::ConnectionCounts::default(),
         former_boot: None,
         electorates: None,
         imports: Vec::new(),

@@ -356,6 +356,7 @@ mod tests {
             terminating: false,
             disk_full: false,
             clients_over_tls: 0,
+            connections: ringmaster_ring::ConnectionCounts::default(),
             former_boot: None,
             electorates: None,
             imports: Vec::new(),

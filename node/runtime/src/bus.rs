@@ -28,6 +28,9 @@ pub struct Message {
     /// port subscribe to it and may be connected to any member. Only the sender needs this.
     #[serde(skip)]
     pub leaves_shard: bool,
+    /// Tells this message from equal ones, for a subscriber that moves to another member. Older members give it none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub number: Option<u64>,
 }
 
 /// Which members receive a message.
@@ -41,7 +44,8 @@ pub enum Scope {
 impl Message {
     #[must_use]
     pub fn new(scope: Scope, channel: &[u8], payload: &[u8]) -> Self {
-        Self { scope, channel: channel.to_vec(), payload: payload.to_vec(), bucket: None, leaves_shard: false }
+        let (channel, payload) = (channel.to_vec(), payload.to_vec());
+        Self { scope, channel, payload, bucket: None, leaves_shard: false, number: None }
     }
 
     pub fn bytes(&self) -> usize {

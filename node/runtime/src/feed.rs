@@ -52,12 +52,12 @@ pub enum Event {
     Notification {
         channel: Vec<u8>,
         payload: Vec<u8>,
+        /// See [`Message::number`](crate::bus::Message::number).
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        number: Option<u64>,
     },
     /// A key has changed, or all keys have. `writer` identifies the client for NOLOOP, and is 0 if there is none.
-    Invalidation {
-        key: Option<Vec<u8>>,
-        writer: u64,
-    },
+    Invalidation { key: Option<Vec<u8>>, writer: u64 },
 }
 
 impl Event {
@@ -70,7 +70,7 @@ impl Event {
 
     fn bytes(&self) -> usize {
         match self {
-            Self::Notification { channel, payload } => ENTRY_BYTES + channel.len() + payload.len(),
+            Self::Notification { channel, payload, .. } => ENTRY_BYTES + channel.len() + payload.len(),
             Self::Invalidation { key, .. } => ENTRY_BYTES + key.as_ref().map_or(0, Vec::len),
         }
     }

@@ -34,6 +34,10 @@ pub trait ClientStats: Send + Sync {
     fn recent_clients_over_tls(&self, _within_ms: u64) -> u64 {
         0
     }
+    /// The applications' connections, with and without a sidecar.
+    fn connections(&self) -> ringmaster_ring::ConnectionCounts {
+        ringmaster_ring::ConnectionCounts::default()
+    }
     /// How long ago a client last sent a command, in ms.
     fn last_use_ms(&self) -> Option<u64>;
     /// The longest write of the last minute.

@@ -10,3 +10,4 @@ mod over_limit;
 pub(crate) mod ports;
 pub(crate) mod ring_updates;
 pub(crate) mod sentinel;
+mod sidecar;

@@ -2,5 +2,6 @@
 
 pub(crate) mod buffer_pool;
 pub(crate) mod input;
+pub(crate) mod link;
 pub(crate) mod requests;
 pub(crate) mod stream;

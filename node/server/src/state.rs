@@ -40,7 +40,7 @@ pub(crate) mod watchdog;
 
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -128,6 +128,8 @@ pub struct Shared {
     pub(crate) clock: Clock,
     control: OnceLock<Box<dyn ControlPlane>>,
     pub(crate) retirement: Retirement,
+    /// How many sessions that sidecars have offered were not resumed.
+    pub(crate) refused_sessions: AtomicU64,
     pub(crate) handovers: Handovers,
     pub(crate) following: following::Following,
 }
@@ -171,6 +173,7 @@ impl Shared {
             clock: Clock::start(),
             control: OnceLock::new(),
             retirement: Retirement::default(),
+            refused_sessions: AtomicU64::new(0),
             handovers: Handovers::default(),
             following: following::Following::new(source_secret_dir),
         });

@@ -273,6 +273,7 @@ async fn status(State(Member(cluster, id)): State<Member>, Query(query): Query<B
         electorates: Some(ring.map(|ring| ring.voters.clone()).into_iter().collect()),
         imports: Vec::new(),
         clients_over_tls: 0,
+        connections: ringmaster_ring::ConnectionCounts::default(),
         longest_write: None,
         buckets: Default::default(),
         work: ringmaster_ring::Work::new(),

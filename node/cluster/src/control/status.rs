@@ -40,6 +40,7 @@ impl<E: Env> Control<E> {
             used_bytes: driver.engine().used_bytes(),
             clients: clients.clients(),
             clients_over_tls: clients.recent_clients_over_tls(linger_ms),
+            connections: clients.connections(),
             last_client_use_ms: self.last_use_ms(clients),
             retired_ms: self.retired_ms(),
             terminating: self.is_leaving(),

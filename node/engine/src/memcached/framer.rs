@@ -97,6 +97,12 @@ impl Framer {
         Arrival::Request { text, line, data, len }
     }
 
+    /// Whether the next bytes belong to a request that was already answered.
+    #[must_use]
+    pub fn is_dropping(&self) -> bool {
+        self.dropping > 0
+    }
+
     fn next_packet<'a>(&mut self, bytes: &'a [u8], limits: FrameLimits) -> Arrival<'a> {
         let Some(header) = Header::parse(bytes) else { return Arrival::Incomplete(HEADER_BYTES - bytes.len()) };
         let Some(value_bytes) = header.value_bytes() else { return Arrival::Malformed(header) };

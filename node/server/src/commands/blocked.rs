@@ -56,6 +56,8 @@ pub(crate) enum WaitStatus {
     /// The request must be dispatched again. Either this member's data was replaced, or the user has lost permission
     /// for the request, which is then refused like a new one.
     Retry,
+    /// The client's sidecar takes the request to another member.
+    Withdrawn,
 }
 
 /// Executes a command that may block.
@@ -121,8 +123,9 @@ pub(crate) fn execute(
 }
 
 impl BlockedRequest {
-    /// Checks every condition that can end the wait. If the wait ends without data, the waiter is withdrawn.
-    pub(crate) fn poll(&self, now: Mono) -> WaitStatus {
+    /// Checks every condition that can end the wait. If the wait ends without data, the waiter is withdrawn. `is_moving`
+    /// ends it in any case.
+    pub(crate) fn poll(&self, now: Mono, is_moving: bool) -> WaitStatus {
         if let Some(served) = self.waiter.take() {
             return WaitStatus::Served(served);
         }
@@ -136,6 +139,7 @@ impl BlockedRequest {
             None if gate.ticket(Access::Write).lineage != self.ticket.lineage => WaitStatus::Retry,
             None if self.waiter.is_refused() => WaitStatus::Retry,
             None if self.deadline.is_some_and(|deadline| now >= deadline) => WaitStatus::TimedOut,
+            None if is_moving => WaitStatus::Withdrawn,
             None => return WaitStatus::Waiting,
         };
         // Data may have arrived just before the waiter is withdrawn.

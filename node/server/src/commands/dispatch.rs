@@ -22,7 +22,9 @@ use super::session::{
     Call, NEEDS_AUTH, RequestOutcome, Session, is_immediate, is_internal, queue_command, unknown_command,
 };
 use super::{own_copy, pausing, rate_limit, sentinel};
+use crate::proxy::sidecar::greeting_in;
 use crate::proxy::upstream::DONE;
+use crate::routing::scope::is_subscription_command;
 use crate::state::acl::{Acl, CommandId};
 use crate::state::thread::Thread;
 use crate::state::{buckets, tracking};
@@ -123,7 +125,8 @@ impl<'a> Request<'a> {
                 }
             }
         }
-        if session.is_resp2_subscriber(reply.protocol()) && !is_allowed_to_subscribers(spec) {
+        let is_from_member = || session.peer.marks_replies && is_internal(spec, args);
+        if session.is_resp2_subscriber(reply.protocol()) && !is_allowed_to_subscribers(spec) && !is_from_member() {
             let error = format!(
                 "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
                 spec.name
@@ -240,6 +243,7 @@ impl<'a> Request<'a> {
                 session.reset_caching();
             }
         }
+        session.is_changed |= matches!(spec.handler, Handler::Session(command) if changes_session(command));
         session.client.record_command(id, thread.shared.clock.ms_of(moment.now));
         let took = match timed_from {
             Some(began) => Some(thread.stopwatch.end(began)),
@@ -281,9 +285,15 @@ impl<'a> Request<'a> {
     }
 }
 
-/// Answers a request that is not in the command table: a Sentinel command, or an unknown one.
+/// Answers a request that is not in the command table: a sidecar's greeting, a Sentinel command, or an unknown one.
 #[cold]
 fn answer_unknown(thread: &Thread, session: &mut Session, args: &[&[u8]], reply: &mut ReplyBuf) -> RequestOutcome {
+    if session.client.last_command().is_none()
+        && let Some(greeting) = greeting_in(thread, &session.client, args)
+    {
+        session.greeting = Some(Box::new(greeting));
+        return RequestOutcome::Close;
+    }
     if !sentinel::answer_on_data_port(thread, session, args, reply) {
         session.refuse_transaction();
         thread.counters.commands().add(1);
@@ -319,6 +329,13 @@ fn refuse_by_acl(
         return refuse(thread, session, id, &error, reply);
     }
     refuse(thread, session, id, &format!("NOPERM {denial}"), reply)
+}
+
+/// Whether a command may change the state that a sidecar's ticket holds.
+fn changes_session(command: SessionCommand) -> bool {
+    use SessionCommand::{Auth, Client, Discard, Exec, Hello, Monitor, Multi, Reset, Select, Unwatch, Watch};
+    matches!(command, Auth | Client | Discard | Exec | Hello | Monitor | Multi | Reset | Select | Unwatch | Watch)
+        || is_subscription_command(command)
 }
 
 fn is_allowed_to_subscribers(spec: &CommandSpec) -> bool {

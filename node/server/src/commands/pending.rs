@@ -41,6 +41,8 @@ pub(crate) struct Replies {
     has_gated: bool,
     /// The size of the replies that were last written together.
     last_bytes: usize,
+    /// The input offset of the request whose reply is held next.
+    pub(crate) request_offset: u64,
 }
 
 /// One reply, or several consecutive ones, that may not be sent yet.
@@ -49,6 +51,7 @@ struct HeldReply {
     bytes: usize,
     /// When the member started on the request. Set only for replies that wait for the gate.
     since: Mono,
+    request_offset: u64,
     reason: HoldReason,
 }
 
@@ -102,7 +105,7 @@ impl Replies {
     pub(crate) fn new() -> Self {
         let mut buf = ReplyBuf::new(Protocol::Resp2);
         buf.set_sharing(true);
-        Self { buf, written: 0, ready: 0, held: VecDeque::new(), has_gated: false, last_bytes: 0 }
+        Self { buf, written: 0, ready: 0, held: VecDeque::new(), has_gated: false, last_bytes: 0, request_offset: 0 }
     }
 
     /// Call before executing requests. Takes a pooled buffer if the last replies were large, as the next ones probably
@@ -130,7 +133,7 @@ impl Replies {
         match self.held.back_mut() {
             None => self.ready = self.buf.len(),
             Some(HeldReply { bytes: last, reason: HoldReason::Order, .. }) => *last = last.saturating_add(bytes),
-            Some(_) => self.held.push_back(HeldReply { bytes, since: Mono::ZERO, reason: HoldReason::Order }),
+            Some(_) => self.hold(bytes, Mono::ZERO, HoldReason::Order),
         }
     }
 
@@ -144,7 +147,7 @@ impl Replies {
         since: Mono,
     ) {
         let bytes = self.buf.len().saturating_sub(mark);
-        self.held.push_back(HeldReply { bytes, since, reason: HoldReason::Gate { ticket, after, source } });
+        self.hold(bytes, since, HoldReason::Gate { ticket, after, source });
         self.has_gated = true;
     }
 
@@ -162,13 +165,22 @@ impl Replies {
     /// Holds the bytes written since `mark` until the barrier opens and all earlier replies have been released.
     pub(crate) fn hold_for_barrier(&mut self, mark: usize, barrier: Barrier) {
         let bytes = self.buf.len().saturating_sub(mark);
-        self.held.push_back(HeldReply { bytes, since: Mono::ZERO, reason: HoldReason::Barrier(barrier) });
+        self.hold(bytes, Mono::ZERO, HoldReason::Barrier(barrier));
     }
 
     /// Reserves the next position in the reply order for the reply to a proxied request.
     pub(crate) fn hold_for_proxied(&mut self, proxied: Rc<ProxiedRequest>, silent: bool) {
-        let reason = HoldReason::Proxied { proxied, silent };
-        self.held.push_back(HeldReply { bytes: 0, since: Mono::ZERO, reason });
+        self.hold(0, Mono::ZERO, HoldReason::Proxied { proxied, silent });
+    }
+
+    #[inline]
+    fn hold(&mut self, bytes: usize, since: Mono, reason: HoldReason) {
+        self.held.push_back(HeldReply { bytes, since, request_offset: self.request_offset, reason });
+    }
+
+    /// The input offset of the first request whose reply is held.
+    pub(crate) fn first_held_offset(&self) -> Option<u64> {
+        self.held.front().map(|held| held.request_offset)
     }
 
     /// Resends the proxied requests that other members have not executed, in the client's order.

@@ -22,6 +22,7 @@ use crate::proxy::merge::Join;
 use crate::proxy::pool::{ClientSettings, Pool};
 use crate::proxy::proxied::{Caller, Constraints, Part, ProxiedRequest, Target};
 use crate::proxy::split;
+use crate::proxy::ticket::Written;
 use crate::routing::{ClientMode, Route, route, slot_of};
 use crate::state::registry::Client;
 use crate::state::thread::Thread;
@@ -51,11 +52,7 @@ pub(super) enum Transport {
 pub(crate) struct ProxyState {
     caller: Option<Rc<Caller>>,
     settings: Option<Rc<ClientSettings>>,
-    /// Whether the writes that the client's next WAIT has to cover went to more than one primary.
-    has_spread_writes: bool,
-    /// Whether the client has sent WAIT since its last write.
-    has_waited: bool,
-    last_written: Option<Slot>,
+    pub(crate) written: Written,
     /// Whether to close the connection after the reply to the current request.
     pub(crate) closes_after_reply: bool,
     /// Opens once the other members have registered the client's subscriptions. Later requests wait for it, because
@@ -78,9 +75,9 @@ impl ProxyState {
     /// Records the slot of a write, which the next WAIT has to cover.
     fn record_write(&mut self, topology: &Topology, slot: Slot) {
         let is_elsewhere = |last| topology.primary_of(last) != topology.primary_of(slot);
-        let ProxyState { has_spread_writes, has_waited, last_written, .. } = self;
-        let last = last_written.replace(slot);
-        *has_spread_writes = !std::mem::take(has_waited) && (*has_spread_writes || last.is_some_and(is_elsewhere));
+        let Written { last_slot, is_spread, has_waited } = &mut self.written;
+        let last = last_slot.replace(slot);
+        *is_spread = !std::mem::take(has_waited) && (*is_spread || last.is_some_and(is_elsewhere));
     }
 
     /// Whether requests are in flight.
@@ -134,7 +131,7 @@ pub(super) fn plan(call: Call<'_>, protocol: Protocol) -> Result<Option<PooledPl
     if session.peer.needs_proxy() {
         thread.shared.clock.record_use(now);
     }
-    session.proxy.has_waited |= matches!(spec.handler, Handler::Session(SessionCommand::Wait));
+    session.proxy.written.has_waited |= matches!(spec.handler, Handler::Session(SessionCommand::Wait));
     match transport {
         Transport::Refused(error) => Err(Diversion::Refuse(error)),
         Transport::NoOp => Err(Diversion::NoOp),
@@ -149,6 +146,9 @@ pub(super) fn plan(call: Call<'_>, protocol: Protocol) -> Result<Option<PooledPl
         }
         Transport::Pooled(..) if session.proxy.subscribe_barrier.as_ref().is_some_and(|it| !it.is_open()) => {
             Err(Diversion::Park)
+        }
+        Transport::Pooled(parts, _) if session.one_node.is_some() && spec.name == "info" => {
+            Ok(Some(PooledPlan { topology, parts, join: Join::ClusterInfo }))
         }
         Transport::Pooled(parts, join) => Ok(Some(PooledPlan { topology, parts, join })),
     }
@@ -303,21 +303,21 @@ fn stateful_transport(
     Some(match spec.handler {
         Handler::Session(SessionCommand::Exec) => session.exec_transport(thread)?,
         Handler::Session(SessionCommand::Wait)
-            if session.proxy.has_spread_writes && topology.is_some_and(|it| it.ring.settings.acks == Acks::Primary) =>
+            if session.proxy.written.is_spread && topology.is_some_and(|it| it.ring.settings.acks == Acks::Primary) =>
         {
             Transport::Refused(WAIT_SPANS_SHARDS)
         }
         Handler::Session(SessionCommand::Wait) => {
             // Every in-sync copy has all acknowledged writes, so the shard with the fewest copies gives the answer.
             let shards =
-                topology.iter().filter(|_| session.proxy.has_spread_writes).flat_map(|it| it.ring.shards.values());
+                topology.iter().filter(|_| session.proxy.written.is_spread).flat_map(|it| it.ring.shards.values());
             let weakest = shards.filter_map(|shard| Some((shard.in_sync.len(), shard.slots.first()?.first))).min();
-            let slot = db.slot().or(weakest.map(|(_, slot)| slot)).or(session.proxy.last_written);
+            let slot = db.slot().or(weakest.map(|(_, slot)| slot)).or(session.proxy.written.last_slot);
             Transport::Pinned(slot.unwrap_or(Slot::FIRST))
         }
         _ if session.is_queueing() => return None,
         // The state of an earlier WATCH was lost, so EXEC will fail anyway.
-        _ if session.forwarding.has_lost_watch() => Transport::NoOp,
+        _ if session.has_lost_watch() => Transport::NoOp,
         _ => match (slot_of(db, spec, args, true), session.forwarding.watched()) {
             (Ok(Some(slot)), watched) if watched.is_none_or(|watched| watched == slot) => Transport::Pinned(slot),
             _ => Transport::Refused(WATCH_CROSS_SLOT),
@@ -326,7 +326,7 @@ fn stateful_transport(
 }
 
 /// Whether a request can safely be executed twice.
-pub(super) fn is_repeatable(request @ TxnCommand { spec, .. }: TxnCommand<'_>) -> bool {
+pub(crate) fn is_repeatable(request @ TxnCommand { spec, .. }: TxnCommand<'_>) -> bool {
     let may_change = || [Flags::WRITE, Flags::SCRIPT, Flags::PUBSUB].into_iter().any(|flag| spec.flags.has(flag));
     spec.flags.has(Flags::READONLY) || !(may_change() || spec.name == "function" && request.changes_scripts())
 }

@@ -31,6 +31,7 @@ mod sync;
 mod tier;
 mod tracking;
 mod transaction;
+mod transfer;
 
 use std::rc::Rc;
 
@@ -110,7 +111,7 @@ impl<'a> Call<'a> {
                 self.session.identity.awaits_own_change = matches!(outcome, RequestOutcome::Parked);
                 return outcome;
             }
-            SessionCommand::Asking if !self.is_cluster_client() => reply.error(cluster::CLUSTER_MODE_OFF),
+            SessionCommand::Asking if !self.sees_cluster() => reply.error(cluster::CLUSTER_MODE_OFF),
             SessionCommand::Asking => reply.ok(),
             SessionCommand::Auth => hello::auth(&mut self, reply),
             SessionCommand::Bgsave => persistence::bgsave(&self, reply),
@@ -211,11 +212,15 @@ impl<'a> Call<'a> {
         self.thread.config.cluster_mode && !self.session.peer.at_proxy_port && !self.session.peer.is_forwarded
     }
 
+    /// Whether the client sees Redis Cluster: the real shards, or one node at its sidecar.
+    fn sees_cluster(&self) -> bool {
+        self.is_cluster_client() || self.session.one_node.is_some()
+    }
+
     fn closes_at_ping(&self) -> bool {
-        let library = || self.session.client.names.lock().lib_name.clone();
         (!self.thread.config.cluster_mode || self.session.peer.at_proxy_port)
             && !self.session.request.in_transaction
-            && self.topology().is_some_and(|topology| closes_at_ping(&topology, library().as_bytes()))
+            && closes_at_ping(self.thread, &self.session.client)
     }
 
     /// The argument at `index`; empty where there is none.

@@ -8,6 +8,7 @@ mod ahead;
 mod moving;
 mod request;
 mod rerun;
+mod sidecar;
 mod socket;
 mod source;
 mod transfer;
@@ -23,6 +24,7 @@ use std::time::Duration;
 use ringmaster_engine::ParseLimits;
 use ringmaster_replica::Mono;
 use ringmaster_ring::Slot;
+use ringmaster_runtime::env::boot_now;
 use ringmaster_script::is_on_fiber;
 use socket::Event;
 pub(crate) use socket::let_others_execute;
@@ -38,6 +40,7 @@ use crate::net::input::Input;
 use crate::net::stream::ClientStream;
 use crate::proxy::pinned::{self, ResumedConnection};
 use crate::proxy::pool::Pool;
+use crate::proxy::sidecar::{Handover, Sidecar};
 use crate::proxy::source::relay::IN_FLIGHT_MAX;
 use crate::proxy::upstream::ENDED;
 use crate::routing::redirect_loop::should_reconnect;
@@ -108,6 +111,10 @@ pub(crate) struct Connection {
     turns: u32,
     /// The last turn ended although there were more requests to execute.
     is_cut_short: bool,
+    sidecar: Option<Rc<Sidecar>>,
+    /// The forwarding member was told that this one is not the primary. Its subscriber still gets messages until this
+    /// time, while the next primary takes over.
+    pushes_until: Option<Mono>,
 }
 
 /// The state of the oldest request that was not executed yet.
@@ -186,6 +193,8 @@ impl Connection {
             is_input_closed: false,
             turns: 0,
             is_cut_short: false,
+            sidecar: None,
+            pushes_until: None,
         }
     }
 
@@ -219,8 +228,14 @@ impl Connection {
             }
             let is_halted = matches!(self.front, Front::Full | Front::Elsewhere(_));
             let is_input_closed = self.is_input_closed && !self.is_cut_short && !is_halted && !self.waits_briefly();
-            if (self.ending || is_input_closed) && self.replies.is_drained() {
+            if (self.ending || is_input_closed) && self.replies.is_drained() && !self.keeps_pushing() {
                 break;
+            }
+            if self.can_hand_over() {
+                match Box::pin(self.hand_over()).await {
+                    Handover::Stays | Handover::Carries => continue,
+                    Handover::Done => break,
+                }
             }
             let forward_to = match self.front {
                 Front::Elsewhere(slot) => Some(slot),
@@ -257,6 +272,9 @@ impl Connection {
             }
         }
         self.waiter.stop();
+        if let Some(greeting) = self.session.greeting.take() {
+            return self.continue_as_link(*greeting);
+        }
         if let Some(caller) = self.session.proxy.caller().filter(|caller| !caller.is_idle()) {
             Pool::of_thread().withdraw(caller);
         }
@@ -291,7 +309,9 @@ impl Connection {
     /// connection is closed and the client must reconnect. In cluster mode, the primary of `slot` executes only some
     /// requests, and then the connection is returned to be served here again.
     async fn forward(self: Box<Self>, slot: Option<Slot>) -> Option<Box<Self>> {
-        let Self { thread, stream, registration, mut session, input, mut replies, waiter, waits_until, .. } = *self;
+        let Self {
+            thread, stream, registration, mut session, input, mut replies, waiter, waits_until, sidecar, ..
+        } = *self;
         waiter.stop();
         registration.client.blocked.store(false, Ordering::Relaxed);
         let limits = limits(&thread, &session.identity);
@@ -305,7 +325,11 @@ impl Connection {
         if temporary.is_none() {
             // From now on the primary lists this client, under the same id.
             registration.client.is_unlisted.store(true, Ordering::Relaxed);
-            transfer.state.set_id(registration.client.id);
+            transfer.state.set_id(registration.client.public_id());
+        }
+        if let Some(sidecar) = &sidecar {
+            transfer.state.set_sidecar(sidecar.has_handed_over());
+            sidecar.mark_changed_if(std::mem::take(&mut session.is_changed));
         }
         let retained = temporary.is_some().then_some((session, replies));
         let pinned_thread = Rc::clone(&thread);
@@ -318,16 +342,25 @@ impl Connection {
             transfer,
             waits_until,
             temporary,
+            sidecar: sidecar.clone(),
         };
         let ResumedConnection { stream, registration, input, to_client, is_input_closed, waits_until, temporary } =
             pinned::run(parts).await?;
         let (mut session, mut replies) = retained?;
         session.end_forwarding(temporary);
+        session.is_changed |= watches;
         let mark = replies.mark();
         replies.buf().raw(&to_client);
         replies.hold_for_order(mark);
         let new = Self::new(thread, stream, registration);
-        Some(Box::new(Self { session, replies, input, is_input_closed, waits_until, ..new }))
+        Some(Box::new(Self { session, replies, input, is_input_closed, waits_until, sidecar, ..new }))
+    }
+
+    /// Whether a connection that executes no more requests stays open for its messages. If so, sets a timer.
+    fn keeps_pushing(&mut self) -> bool {
+        let Some(left) = self.pushes_until.map(|until| until.since(boot_now())) else { return false };
+        self.alarm = Some(Box::pin(tokio::time::sleep(left.saturating_add(ALARM_SLACK))));
+        !left.is_zero()
     }
 
     /// Checks whether a proxied client of a retired member should reconnect to another member now. If that is due
@@ -454,7 +487,7 @@ impl Connection {
         {
             // If the request was served, its reply comes before the invalidations that it caused.
             let moment = Moment::read();
-            self.end_block(wait.poll(moment.now), moment);
+            self.end_block(wait.poll(moment.now, false), moment);
         }
         let Self { thread, session, replies, .. } = self;
         let mark = replies.mark();
@@ -491,8 +524,8 @@ impl Connection {
         {
             return;
         }
-        if let Front::Blocked { wait, .. } = &self.front {
-            let status = wait.poll(moment.now);
+        if let Front::Blocked { len, wait } = &self.front {
+            let status = wait.poll(moment.now, self.must_withdraw(*len));
             if !self.end_block(status, moment) {
                 return;
             }
@@ -525,6 +558,8 @@ impl Connection {
             }
             match self.input.request() {
                 Ok(None) => return,
+                // A parked request may have started something, such as a change of the ring.
+                Ok(Some(_)) if self.sidecar.is_some() && !(was_parked && requests == 0) && self.must_stop() => return,
                 Ok(Some(_)) if self.session.turn.time > TURN_MAX => {
                     // Other connections go first.
                     self.is_cut_short = true;

@@ -46,7 +46,7 @@ pub(crate) async fn serve(thread: Rc<Thread>, tls: Arc<Tls>, socket: TcpStream, 
 pub(crate) async fn negotiate(tls: &Tls, socket: TcpStream, client: &Client) -> Option<ClientStream> {
     let opened = tokio::select! {
         biased;
-        () = close_requested(client) => return None,
+        () = client.close_requested() => return None,
         opened = open(tls, socket, client) => opened,
     };
     let stream = opened.inspect_err(|error| tls.record_failure(error, client.addr.effective()));
@@ -85,14 +85,6 @@ async fn reject_requests(mut stream: ClientStream) -> io::Result<()> {
         input.forget(None);
         stream.try_write(&replies)?;
     }
-}
-
-pub(super) async fn close_requested(client: &Client) {
-    std::future::poll_fn(|cx| {
-        client.register(cx.waker());
-        if client.should_close() { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }
-    })
-    .await;
 }
 
 /// Waits for the first byte. A client that sends nothing has no handshake timeout, just as when TLS is off.

@@ -7,6 +7,7 @@ mod ahead;
 mod binary;
 mod listing;
 mod replies;
+mod sidecar;
 mod socket;
 mod stats;
 
@@ -24,9 +25,13 @@ use ringmaster_engine::memcached::{
     Arrival, FrameLimits, Framer, LikelyKeys, Line, Listing, Operation, Request, ValueBlock, Words,
 };
 use ringmaster_ring::Database;
+use ringmaster_sidecar::frames::{GREETING, Greeting};
+pub(super) use sidecar::serve as serve_sidecar;
 
 use super::adapter::{Adapter, Disconnect, Refusal};
+use super::sidecar::Port;
 use crate::net::stream::ClientStream;
+use crate::proxy::sidecar::{Sidecar, greeting_in};
 use crate::state::registry::Registration;
 use crate::state::thread::Thread;
 
@@ -36,6 +41,7 @@ const VERSION: &str = "1.6.27";
 const UNAUTHENTICATED: FrameLimits = FrameLimits { line_bytes_max: 0, data_bytes_max: 16 << 10 };
 /// No further request is added to a batch while this many replies are pending.
 const PENDING_MAX: usize = 2_048;
+const GREETING_BYTES_MAX: usize = 128;
 
 pub(crate) const TOO_MANY: &[u8] = b"ERROR Too many open connections\r\n";
 pub(crate) const NEEDS_TLS: &[u8] = b"SERVER_ERROR this cluster needs TLS\r\n";
@@ -57,6 +63,10 @@ struct Connection {
     failure: Option<Vec<u8>>,
     refills: RefillTokens,
     output: Vec<u8>,
+    sidecar: Option<Rc<Sidecar>>,
+    /// How many bytes and batches of requests have left the input.
+    offset: u64,
+    batches: u64,
 }
 
 /// The keys of a multi-key request that are not in a batch yet.
@@ -90,31 +100,64 @@ pub(crate) async fn serve(
     registration: Registration,
     bucket: Option<(&str, Database)>,
 ) {
-    let timeout = Duration::from_millis(thread.config.memcached_timeout_ms);
-    let mut adapter = Adapter::new(Rc::clone(&thread), &registration.client, timeout);
-    if bucket.is_some_and(|(name, db)| !adapter.session.enter_bucket(name, db, &thread.shared.acl)) {
-        return;
-    }
-    let mut connection = Connection {
-        stream,
-        adapter,
-        port_owner: bucket.map(|(name, _)| name.to_owned()),
-        input: Vec::new(),
-        at: 0,
-        framer: Framer::default(),
-        retrieval: None,
-        pending: Vec::new(),
-        failure: None,
-        refills: RefillTokens::default(),
-        output: Vec::new(),
-    };
-    if let Ok(refusal) = connection.run().await {
-        thread.counters.protocol_errors().add(1);
-        super::ports::reject(connection.stream, &refusal).await;
+    let Some(mut connection) = Connection::new(&thread, stream, &registration, bucket) else { return };
+    match connection.read_greeting().await {
+        Ok(Some(greeting)) => {
+            let port = Port::Memcached(bucket.map(|(name, db)| (name.to_owned(), db)));
+            tokio::task::spawn_local(super::sidecar::serve(thread, connection.stream, registration, greeting, port));
+        }
+        Ok(None) => connection.serve().await,
+        Err(Disconnect) => {}
     }
 }
 
 impl Connection {
+    /// `None` if the bucket no longer exists.
+    fn new(
+        thread: &Rc<Thread>,
+        stream: ClientStream,
+        registration: &Registration,
+        bucket: Option<(&str, Database)>,
+    ) -> Option<Self> {
+        let timeout = Duration::from_millis(thread.config.memcached_timeout_ms);
+        let mut adapter = Adapter::new(Rc::clone(thread), &registration.client, timeout);
+        let is_in = bucket.is_none_or(|(name, db)| adapter.session.enter_bucket(name, db, &thread.shared.acl));
+        is_in.then(|| Self {
+            stream,
+            adapter,
+            port_owner: bucket.map(|(name, _)| name.to_owned()),
+            input: Vec::new(),
+            at: 0,
+            framer: Framer::default(),
+            retrieval: None,
+            pending: Vec::new(),
+            failure: None,
+            refills: RefillTokens::default(),
+            output: Vec::new(),
+            sidecar: None,
+            offset: 0,
+            batches: 0,
+        })
+    }
+
+    /// Reads the first input, and returns it if it is a sidecar's greeting.
+    async fn read_greeting(&mut self) -> Result<Option<Greeting>, Disconnect> {
+        let may_greet = |input: &[u8]| input.iter().zip(GREETING.as_bytes()).all(|(byte, expected)| byte == expected);
+        while may_greet(&self.input) && !self.input.contains(&b'\n') && self.input.len() < GREETING_BYTES_MAX {
+            self.read(1).await?;
+        }
+        let line = self.input.strip_suffix(b"\r\n").filter(|line| may_greet(line));
+        let Adapter { thread, session, .. } = &self.adapter;
+        Ok(line.and_then(|line| greeting_in(thread, &session.client, &Words(line).collect::<Vec<_>>())))
+    }
+
+    async fn serve(mut self) {
+        if let Ok(refusal) = self.run().await {
+            self.adapter.thread.counters.protocol_errors().add(1);
+            super::ports::reject(self.stream, &refusal).await;
+        }
+    }
+
     /// Runs the connection's loop. Returns `Ok` with the error reply if invalid input ends the connection.
     async fn run(&mut self) -> Result<Vec<u8>, Disconnect> {
         loop {
@@ -122,6 +165,7 @@ impl Connection {
             if !self.pending.is_empty() {
                 self.adapter.complete().await?;
                 self.write_replies().await?;
+                self.batches += 1;
             }
             match &next {
                 AfterBatch::LogIn(format, user, password) => self.log_in(*format, user, password).await?,
@@ -135,7 +179,10 @@ impl Connection {
             self.adapter.clear();
             self.write().await?;
             match next {
-                AfterBatch::Read(wanted) => self.read(wanted).await?,
+                AfterBatch::Read(wanted) => {
+                    self.checkpoint_or_move().await?;
+                    self.read(wanted).await?;
+                }
                 AfterBatch::Quit => return Err(Disconnect),
                 AfterBatch::Refuse(refusal) => return Ok(refusal),
                 // Yield to other connections.

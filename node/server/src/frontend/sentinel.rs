@@ -14,7 +14,6 @@ use ringmaster_engine::{ParseLimits, ParseStatus, Protocol, ReplyBuf, RequestPar
 use session::SentinelSession;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::handshake::close_requested;
 use super::http_api::socket::Socket;
 use crate::net::stream::ClientStream;
 use crate::state::registry::{Client, MemoryUsage, Registration};
@@ -33,7 +32,7 @@ pub(super) async fn serve(thread: Rc<Thread>, stream: ClientStream, registration
     let (Some(config), client) = (&thread.config.sentinel, &registration.client) else { return };
     let socket = Socket::new(stream, Rc::clone(&thread), Arc::clone(client));
     tokio::select! {
-        () = close_requested(client) => {}
+        () = client.close_requested() => {}
         _ = answer_all(SentinelSession::new(&thread, config, client), socket) => {}
     }
 }

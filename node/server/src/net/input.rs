@@ -56,6 +56,15 @@ pub(crate) struct Input {
     /// How many requests were consumed.
     consumed: u64,
     counted: CountProgress,
+    replaced: Replaced,
+}
+
+/// How [`Input::replace`] has made offsets differ from those in the bytes that the peer has sent.
+#[derive(Clone, Copy, Debug, Default)]
+struct Replaced {
+    /// The end of the last replaced request, and the same position in the peer's bytes.
+    end: u64,
+    sent_end: u64,
 }
 
 /// The progress of [`Input::count_waiting`] through the unexecuted requests.
@@ -97,6 +106,7 @@ impl Input {
             broken: None,
             consumed: 0,
             counted: CountProgress::default(),
+            replaced: Replaced::default(),
         }
     }
 
@@ -223,6 +233,18 @@ impl Input {
         let end = self.at.saturating_add(len).min(self.buf.len());
         self.buf.splice(self.at.min(end)..end, request.iter().copied());
         self.rewind(self.offset());
+        let sent_end = self.sent_offset(self.offset().saturating_add(len as u64)).unwrap_or(self.replaced.sent_end);
+        self.replaced = Replaced { end: self.offset().saturating_add(request.len() as u64), sent_end };
+    }
+
+    /// Converts an offset to one in the bytes that the peer has sent. `None` before the end of a replaced request.
+    pub(crate) fn sent_offset(&self, offset: u64) -> Option<u64> {
+        Some(offset.checked_sub(self.replaced.end)?.saturating_add(self.replaced.sent_end))
+    }
+
+    /// How many requests were consumed.
+    pub(crate) fn consumed(&self) -> u64 {
+        self.consumed
     }
 
     /// The number of complete requests that were read but not executed yet. Each byte is parsed only once, however
@@ -303,8 +325,8 @@ impl Input {
     /// Frees the buffers if they are empty.
     pub(crate) fn shrink(&mut self) {
         if self.buf.is_empty() && self.ahead.is_empty() && self.broken.is_none() {
-            let Self { base, read_bytes, last_request_bytes, consumed, .. } = *self;
-            *self = Self { base, read_bytes, last_request_bytes, consumed, ..Self::new() };
+            let Self { base, read_bytes, last_request_bytes, consumed, replaced, .. } = *self;
+            *self = Self { base, read_bytes, last_request_bytes, consumed, replaced, ..Self::new() };
         }
     }
 

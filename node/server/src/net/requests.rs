@@ -1,9 +1,11 @@
 //! Encodes requests in RESP, and counts the replies to expect.
 
+use serde::{Deserialize, Serialize};
+
 /// Enough for the header and the line ends of an argument.
 const FRAME_BYTES: usize = 16;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Requests {
     wire: Vec<u8>,
     replies: usize,

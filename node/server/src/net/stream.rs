@@ -1,4 +1,5 @@
-//! A client's byte stream, with or without TLS. Without TLS, each method only calls the socket.
+//! A client's byte stream: a socket, a TLS session, or a sidecar's [`Link`] over either. For a plain socket, each method
+//! only calls the socket.
 //!
 //! This module hides two ways in which TLS differs from a socket. First, decrypted bytes may be buffered while the
 //! socket is not readable. Every read therefore returns all of them, and only the handshake may leave some behind.
@@ -12,13 +13,16 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, BufRead, Read, Write};
 use std::net::Shutdown;
 use std::pin::{Pin, pin};
-use std::task::{Context, Poll};
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use rustls::{Connection, IoState};
 use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
+
+use super::link::Link;
 
 /// How many bytes are encrypted at a time. A connection whose socket is full holds these twice, as plaintext and as
 /// ciphertext.
@@ -40,6 +44,7 @@ thread_local! {
 pub(crate) enum ClientStream {
     Plain(TcpStream),
     Tls(Box<TlsStream>),
+    Sidecar(Rc<Link>),
 }
 
 #[derive(Debug)]
@@ -81,7 +86,11 @@ impl ClientStream {
     }
 
     pub(crate) fn is_over_tls(&self) -> bool {
-        matches!(self, Self::Tls(_))
+        match self {
+            Self::Plain(_) => false,
+            Self::Tls(_) => true,
+            Self::Sidecar(link) => link.is_over_tls(),
+        }
     }
 
     /// The stream's memory use besides its socket, in bytes.
@@ -89,21 +98,26 @@ impl ClientStream {
         match self {
             Self::Plain(_) => 0,
             Self::Tls(tls) => TLS_BYTES.saturating_add(tls.unsent.len),
+            Self::Sidecar(link) => link.held_bytes(),
         }
     }
 
-    fn socket(&self) -> &TcpStream {
+    /// `None` for a link, which is closed in its own way.
+    fn socket(&self) -> Option<&TcpStream> {
         match self {
-            Self::Plain(socket) => socket,
-            Self::Tls(tls) => &tls.socket,
+            Self::Plain(socket) => Some(socket),
+            Self::Tls(tls) => Some(&tls.socket),
+            Self::Sidecar(_) => None,
         }
     }
 
     #[inline]
     pub(crate) fn poll_read_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
+            Self::Plain(socket) => socket.poll_read_ready(cx),
             Self::Tls(tls) if tls.has_buffered => Poll::Ready(Ok(())),
-            _ => self.socket().poll_read_ready(cx),
+            Self::Tls(tls) => tls.socket.poll_read_ready(cx),
+            Self::Sidecar(link) => link.poll_read_ready(cx),
         }
     }
 
@@ -113,6 +127,7 @@ impl ClientStream {
         match self {
             Self::Plain(socket) => pin!(socket.read_buf(into)).poll(cx),
             Self::Tls(tls) => tls.poll_read(cx, into),
+            Self::Sidecar(link) => link.poll_read_buf(cx, into),
         }
     }
 
@@ -121,6 +136,7 @@ impl ClientStream {
         match self {
             Self::Plain(socket) => Pin::new(socket).poll_write(cx, bytes),
             Self::Tls(tls) => tls.poll_write(cx, bytes),
+            Self::Sidecar(_) => self.poll_write_parts(cx, std::iter::once(bytes)),
         }
     }
 
@@ -144,13 +160,21 @@ impl ClientStream {
                 }
                 tls.poll_write(cx, &chunk)
             }
+            Self::Sidecar(link) => {
+                ready!(link.poll_write_ready(cx))?;
+                Poll::Ready(link.try_write(parts))
+            }
         }
     }
 
     /// Whether the peer has closed its sending side, even if unread bytes are left.
     pub(crate) fn has_peer_closed(&self, cx: &mut Context<'_>) -> bool {
-        let ready = pin!(self.socket().ready(Interest::READABLE));
-        matches!(ready.poll(cx), Poll::Ready(Ok(ready)) if ready.is_read_closed())
+        if let Self::Sidecar(link) = self {
+            return link.has_peer_closed(cx);
+        }
+        self.socket().is_some_and(|socket| {
+            matches!(pin!(socket.ready(Interest::READABLE)).poll(cx), Poll::Ready(Ok(ready)) if ready.is_read_closed())
+        })
     }
 
     pub(crate) async fn readable(&self) -> io::Result<()> {
@@ -158,7 +182,12 @@ impl ClientStream {
     }
 
     pub(crate) async fn writable(&self) -> io::Result<()> {
-        self.socket().writable().await
+        poll_fn(|cx| match self {
+            Self::Plain(socket) => socket.poll_write_ready(cx),
+            Self::Tls(tls) => tls.socket.poll_write_ready(cx),
+            Self::Sidecar(link) => link.poll_write_ready(cx),
+        })
+        .await
     }
 
     pub(crate) fn try_read_buf(&mut self, into: &mut Vec<u8>) -> io::Result<usize> {
@@ -176,6 +205,7 @@ impl ClientStream {
                 let TlsStream { socket, session, has_buffered, .. } = &mut **tls;
                 receive(session, has_buffered, &mut TrySocket(socket), into)
             }
+            Self::Sidecar(link) => link.try_read_buf(into),
         }
     }
 
@@ -186,17 +216,18 @@ impl ClientStream {
                 let TlsStream { socket, session, unsent, .. } = &mut **tls;
                 send(session, unsent, &mut TrySocket(socket), bytes)
             }
+            Self::Sidecar(link) => link.try_write(std::iter::once(bytes)),
         }
     }
 
     /// Holds back the next write, so that it shares a packet with the FIN.
     pub(crate) fn cork(&self) {
-        let _best_effort = SockRef::from(self.socket()).set_tcp_cork(true);
+        let _best_effort = self.socket().map(|socket| SockRef::from(socket).set_tcp_cork(true));
     }
 
     /// Makes the close a TCP reset, so that the peer's next write fails. Bytes that are still unsent are lost.
     pub(crate) fn reset_on_close(&self) {
-        let _best_effort = SockRef::from(self.socket()).set_linger(Some(Duration::ZERO));
+        let _best_effort = self.socket().map(|socket| SockRef::from(socket).set_linger(Some(Duration::ZERO)));
     }
 
     /// Shuts down the sending side. The peer may continue to send.
@@ -205,13 +236,13 @@ impl ClientStream {
             tls.send_close_notify();
         }
         // This fails only if the peer has disconnected, which is detected elsewhere.
-        let _ = SockRef::from(self.socket()).shutdown(Shutdown::Write);
+        let _ = self.socket().map(|socket| SockRef::from(socket).shutdown(Shutdown::Write));
     }
 
     /// Reads and discards the input until the peer closes the connection.
     pub(crate) async fn discard_to_end(&self, chunk_bytes: usize) {
+        let Some(socket) = self.socket() else { return };
         let mut scratch = vec![0; chunk_bytes];
-        let socket = self.socket();
         while socket.readable().await.is_ok() {
             match socket.try_read(&mut scratch) {
                 Ok(0) => break,

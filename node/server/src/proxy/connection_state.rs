@@ -5,14 +5,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringmaster_engine::Protocol;
+use serde::{Deserialize, Serialize};
 
 use super::pool::Sharing;
 use crate::net::requests::Requests;
 use crate::state::acl::{Acl, DEFAULT};
-use crate::state::pubsub::Kind;
+use crate::state::pubsub::{Kind, Name, push_head, subscription_of};
 
-/// The single-valued settings, in the order in which they are replayed at the next member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// The single-valued settings, in the order in which they are replayed at the next member. Tickets hold their names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum Setting {
     Pooled,
     User,
@@ -28,10 +29,11 @@ enum Setting {
     Proxied,
     Writer,
     LostWatch,
+    Sidecar,
 }
 
 /// Which replies a client wants (CLIENT REPLY).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) enum ReplyMode {
     #[default]
     On,
@@ -43,7 +45,10 @@ pub(crate) enum ReplyMode {
 
 type Request = Vec<Vec<u8>>;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// The request by which a subscriber that has moved stops counting at the primary.
+pub(crate) const LEAVING: [&[u8]; 3] = [b"CLIENT", b"FORWARDED", b"LEAVING"];
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ConnectionState {
     /// The user that the client has authenticated as.
     user: Option<Vec<u8>>,
@@ -51,7 +56,9 @@ pub(crate) struct ConnectionState {
     settings: BTreeMap<Setting, Request>,
     /// All `CLIENT TRACKING ON` requests, since each may have added prefixes.
     tracking: Requests,
-    subscriptions: BTreeSet<(Kind, Box<[u8]>)>,
+    /// The `CLIENT CACHING` choice for the next command or transaction.
+    pub(crate) caching: Option<bool>,
+    subscriptions: BTreeSet<Name>,
     is_bound: bool,
 }
 
@@ -96,7 +103,8 @@ impl ConnectionState {
                     self.is_bound |= args.iter().any(|arg| arg.eq_ignore_ascii_case(b"redirect"));
                     self.tracking.add(args);
                 }
-                (b"tracking", _) => self.tracking = Requests::default(),
+                (b"tracking", _) => (self.tracking, self.caching) = (Requests::default(), None),
+                (b"caching", choice) => self.caching = Some(choice == b"yes"),
                 _ => {}
             },
             _ => {}
@@ -167,6 +175,44 @@ impl ConnectionState {
         }
     }
 
+    /// Tells the primary that the client has a sidecar, and whether it has already moved to another member.
+    pub(crate) fn set_sidecar(&mut self, is_leaving: bool) {
+        self.set(Setting::Sidecar, if is_leaving { &LEAVING } else { &[b"CLIENT", b"FORWARDED", b"SIDECAR"] });
+        if is_leaving {
+            self.settings.remove(&Setting::Id);
+        }
+    }
+
+    /// The user name and the password with which the client has authenticated.
+    pub(crate) fn credentials(&self) -> Option<(&[u8], &[u8])> {
+        match self.settings.get(&Setting::User)?.as_slice() {
+            [_, password] => Some((DEFAULT, password)),
+            [_, user, password] => Some((user, password)),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn subscriptions(&self) -> &BTreeSet<Name> {
+        &self.subscriptions
+    }
+
+    /// The requests by which the client has set this state, apart from its login.
+    pub(crate) fn own_requests(&self) -> Requests {
+        let mut requests = Requests::default();
+        let own = self.settings.range(Setting::Protocol..=Setting::Database);
+        own.for_each(|(_, request)| requests.add(&request.iter().map(Vec::as_slice).collect::<Vec<_>>()));
+        self.add_tracking(&mut requests);
+        self.subscriptions.iter().for_each(|(kind, name)| requests.add(&[kind.confirmations().0.as_bytes(), name]));
+        requests
+    }
+
+    fn add_tracking(&self, requests: &mut Requests) {
+        requests.append(self.tracking.clone());
+        if let Some(caching) = self.caching {
+            requests.add(&[b"CLIENT", b"CACHING", if caching { b"YES" } else { b"NO" }]);
+        }
+    }
+
     pub(crate) fn has_lost_watch(&self) -> bool {
         self.settings.contains_key(&Setting::LostWatch)
     }
@@ -184,17 +230,18 @@ impl ConnectionState {
         self.settings.insert(setting, args.iter().map(|arg| arg.to_vec()).collect());
     }
 
-    /// Sets the requests that enable the client's key tracking.
-    pub(crate) fn track(&mut self, requests: Requests) {
-        self.tracking = requests;
+    /// Sets the requests that enable the client's key tracking, and its choice for the next command.
+    pub(crate) fn track(&mut self, (requests, caching): (Requests, Option<bool>)) {
+        (self.tracking, self.caching) = (requests, caching);
     }
 
     pub(crate) fn subscribe(&mut self, kind: Kind, name: &[u8]) {
         self.subscriptions.insert((kind, name.into()));
     }
 
-    /// Records a message that confirms a subscribe or unsubscribe. Returns false for any other message.
-    pub(crate) fn confirm(&mut self, message: &[u8]) -> bool {
+    /// Records a message that confirms a subscribe or unsubscribe. Returns false for any other message. `ended` is
+    /// called with a subscription that has ended.
+    pub(crate) fn confirm(&mut self, message: &[u8], ended: impl FnOnce(Kind, &[u8])) -> bool {
         let Some((word, name)) = push_head(message) else { return false };
         let is = |confirmation: &str| confirmation.as_bytes() == word;
         let Some(kind) = Kind::ALL.into_iter().find(|kind| is(kind.confirmations().0) || is(kind.confirmations().1))
@@ -203,7 +250,10 @@ impl ConnectionState {
         };
         match name {
             Some(name) if is(kind.confirmations().0) => self.subscribe(kind, name),
-            Some(name) => drop(self.subscriptions.remove(&(kind, name.into()))),
+            Some(name) => {
+                self.subscriptions.remove(&(kind, name.into()));
+                ended(kind, name);
+            }
             None => {}
         }
         true
@@ -211,14 +261,7 @@ impl ConnectionState {
 
     /// Whether the client is still subscribed to a message's channel or pattern. True for other kinds of push.
     pub(crate) fn wants(&self, message: &[u8]) -> bool {
-        let Some((word, Some(name))) = push_head(message) else { return true };
-        let kind = match word {
-            b"message" => Kind::Channel,
-            b"pmessage" => Kind::Pattern,
-            b"smessage" => Kind::ShardChannel,
-            _ => return true,
-        };
-        self.subscriptions.contains(&(kind, name.into()))
+        subscription_of(message).is_none_or(|(kind, name)| self.subscriptions.contains(&(kind, name.into())))
     }
 
     /// Marks the connection as bound to its current primary: its state cannot be replayed at another member.
@@ -267,7 +310,7 @@ impl ConnectionState {
                 _ => requests.add(&request.iter().map(Vec::as_slice).collect::<Vec<_>>()),
             }
         }
-        requests.append(self.tracking.clone());
+        self.add_tracking(&mut requests);
         if is_introduced {
             requests.add(&[b"CLIENT", b"FORWARDED", b"LIVE"]);
         } else if marks {
@@ -285,22 +328,6 @@ impl ConnectionState {
         }
         requests
     }
-}
-
-/// The first word of a push, and the string after it if there is one.
-pub(crate) fn push_head(message: &[u8]) -> Option<(&[u8], Option<&[u8]>)> {
-    let line_end = |bytes: &[u8]| bytes.windows(2).position(|end| end == b"\r\n");
-    let string = |bytes: &[u8]| -> Option<(usize, usize)> {
-        let end = line_end(bytes)?;
-        let len = std::str::from_utf8(bytes.get(..end)?.strip_prefix(b"$")?).ok()?.parse().ok()?;
-        Some((end.saturating_add(2), len))
-    };
-    let first = message.get(line_end(message)?.saturating_add(2)..)?;
-    let (at, len) = string(first)?;
-    let word = first.get(at..at.saturating_add(len))?;
-    let second = first.get(at.saturating_add(len).saturating_add(2)..)?;
-    let name = string(second).and_then(|(at, len)| second.get(at..at.saturating_add(len)));
-    Some((word, name))
 }
 
 #[cfg(test)]
@@ -336,7 +363,7 @@ mod tests {
             (">3\r\n$12\r\nsunsubscribe\r\n$-1\r\n:0\r\n", true),
             (">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\na\r\n", false),
         ] {
-            assert_eq!(state.confirm(message.as_bytes()), is_confirmation, "{message}");
+            assert_eq!(state.confirm(message.as_bytes(), |_, _| {}), is_confirmation, "{message}");
         }
         assert!(state.is_subscribed());
         let wire = wire(&state);

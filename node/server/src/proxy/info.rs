@@ -44,6 +44,12 @@ pub(crate) fn of_every_member(text: &str) -> String {
     text.split_inclusive('\n').filter(counts).filter_map(without_writes).collect()
 }
 
+/// Makes a standalone server's text say that it is a node of Redis Cluster.
+pub(crate) fn in_cluster_mode(text: &str) -> String {
+    text.replace("\nredis_mode:standalone", "\nredis_mode:cluster")
+        .replace("\ncluster_enabled:0", "\ncluster_enabled:1")
+}
+
 /// The values that the primaries have for each name, and the names in the order of their first appearance.
 #[derive(Default)]
 struct Fields<'a> {

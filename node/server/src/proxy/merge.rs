@@ -6,7 +6,7 @@ use ringmaster_engine::{Merge, parse_int};
 use ringmaster_ring::frames::ReplyFramer;
 use ringmaster_runtime::env::boot_now;
 
-use super::info::{merge_info, of_every_member};
+use super::info::{in_cluster_mode, merge_info, of_every_member};
 
 /// How many log entries a request without a count returns.
 const LOG_ENTRIES: i64 = 10;
@@ -18,6 +18,8 @@ pub(crate) enum Join {
     /// For each reply, the positions of its elements.
     ByKey(Vec<Vec<usize>>),
     Newest(usize),
+    /// Like [`Merge::Info`], for a client that sees a cluster of one node.
+    ClusterInfo,
     /// Each reply is an EXEC's. For each queued command: the (reply, element) indices of its results, and how to merge
     /// them.
     Transaction(Vec<(Vec<(usize, usize)>, Join)>),
@@ -39,7 +41,7 @@ impl Join {
     pub(super) fn of_optional(&self, reply: Vec<u8>) -> Vec<u8> {
         match self {
             _ if reply.is_empty() || is_error(&reply) => Vec::new(),
-            Self::Plain(Merge::Info) => {
+            Self::Plain(Merge::Info) | Self::ClusterInfo => {
                 text_like(&reply, of_every_member(&String::from_utf8_lossy(text(&reply))).as_bytes())
             }
             _ => reply,
@@ -75,9 +77,13 @@ impl Join {
             (Self::Plain(Merge::Min), _) => all().min_by_key(|reply| number(reply)).unwrap_or(first).to_vec(),
             (Self::Plain(Merge::Concat), _) if are_arrays => array(&all().flat_map(elements).collect::<Vec<_>>()),
             (Self::Plain(Merge::Concat), _) => text_like(first, &all().map(text).collect::<Vec<_>>().concat()),
-            (Self::Plain(Merge::Info), _) => {
+            (Self::Plain(Merge::Info) | Self::ClusterInfo, _) => {
                 let texts: Vec<_> = all().map(|reply| String::from_utf8_lossy(text(reply))).collect();
-                text_like(first, merge_info(&texts.iter().map(|text| &**text).collect::<Vec<_>>()).as_bytes())
+                let merged = merge_info(&texts.iter().map(|text| &**text).collect::<Vec<_>>());
+                text_like(
+                    first,
+                    if let Self::ClusterInfo = self { in_cluster_mode(&merged) } else { merged }.as_bytes(),
+                )
             }
             (Self::Plain(Merge::Random), _) => {
                 let found: Vec<_> = all().filter(|reply| !matches!(*reply, b"$-1\r\n" | b"_\r\n")).collect();

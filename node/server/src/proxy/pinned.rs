@@ -23,6 +23,7 @@ mod effects;
 mod encryption;
 mod listening;
 mod overlap;
+mod sidecar;
 mod temp_forwarding;
 pub(crate) mod time_left;
 
@@ -37,7 +38,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use effects::{Effect, Request};
-use overlap::{Overlap, Sender};
+use overlap::Overlap;
 use ringmaster_engine::{ParseLimits, Protocol};
 use ringmaster_replica::Mono;
 use ringmaster_ring::{Feature, Holder, Shard, Slot};
@@ -48,15 +49,17 @@ use tokio::time::Sleep;
 
 use super::connection_state::{ConnectionState, ReplyMode};
 use super::introduction::Introduction;
+use super::sidecar::{Handover, Sidecar};
 use super::upstream::{
-    self, BACKLOG_BYTES_MAX, DIAL_TIMEOUT, Destination, READ_AHEAD_BYTES_MAX, REPLY_TIMEOUT, RETRY, Reply,
-    ReplyOptions, Upstream, UpstreamError, UpstreamEvent, free_if_empty, pass, sleep_or_pending, tls_to_members,
+    self, BACKLOG_BYTES_MAX, DIAL_TIMEOUT, Destination, READ_AHEAD_BYTES_MAX, RETRY, Reply, ReplyOptions, Upstream,
+    UpstreamError, UpstreamEvent, former_reply_timeout, free_if_empty, sleep_or_pending, tls_to_members,
 };
 use crate::net::input::Input;
 use crate::net::requests::Requests;
 use crate::net::stream::ClientStream;
 use crate::state::mail::encode;
 use crate::state::pubsub::Subscriptions;
+use crate::state::pubsub::duplicates::Sender;
 use crate::state::registry::{Client, MemoryUsage, Registration};
 use crate::state::retirement::{closes_with_reply, closes_with_reset, time_until_close};
 use crate::state::thread::Thread;
@@ -82,6 +85,7 @@ pub(crate) struct Parts {
     pub(crate) waits_until: Option<(u64, Option<Mono>)>,
     /// Set if the connection is pinned only temporarily. `None` with cluster mode off.
     pub(crate) temporary: Option<TempForwarding>,
+    pub(crate) sidecar: Option<Rc<Sidecar>>,
 }
 
 /// The session state that is transferred to the next member.
@@ -98,7 +102,7 @@ pub(crate) struct SessionTransfer {
 /// Forwards until either side closes the connection, or until this member resumes serving it. In that case, returns the
 /// connection.
 pub(crate) async fn run(parts: Parts) -> Option<ResumedConnection> {
-    let Parts { thread, stream, registration, input, limits, transfer, waits_until, mut temporary } = parts;
+    let Parts { thread, stream, registration, input, limits, transfer, waits_until, mut temporary, sidecar } = parts;
     let SessionTransfer { state, mode, begun, subscriptions } = transfer;
     let in_transaction = begun.replies() > 0;
     let watches = state.has_lost_watch() || temporary.as_ref().is_some_and(|temporary| temporary.watches);
@@ -137,12 +141,19 @@ pub(crate) async fn run(parts: Parts) -> Option<ResumedConnection> {
         reply_timeout: None,
         close_timer: None,
         temporary,
+        sidecar: sidecar.map(sidecar::WithSidecar::new),
     };
     forward.opaque =
         forward.state.is_subscribed() && !forward.thread.rings.newest().as_deref().is_some_and(marks_replies);
     forward.take_mail();
     let mut rings = forward.thread.shared.rings.get().cloned();
     while forward.turn().is_continue() {
+        if forward.can_hand_over() {
+            if Box::pin(forward.hand_over()).await == Handover::Done {
+                return None;
+            }
+            continue;
+        }
         let unread_bytes = forward.unread_bytes();
         let event = tokio::select! {
             is_to_close = poked(&forward.client) => {
@@ -151,7 +162,10 @@ pub(crate) async fn run(parts: Parts) -> Option<ResumedConnection> {
                 }
                 Event::Mail
             }
-            () = sleep_or_pending(&mut forward.reply_timeout) => return None,
+            () = sleep_or_pending(&mut forward.reply_timeout) => {
+                forward.abandon();
+                return None;
+            }
             () = sleep_or_pending(&mut forward.close_timer) => Event::Recheck,
             () = ring_changes(&mut rings) => Event::Recheck,
             ready = forward.stream.readable(), if forward.may_read() => Event::FromClient(ready),
@@ -238,6 +252,7 @@ struct PinnedConnection {
     close_timer: Option<Pin<Box<Sleep>>>,
     /// Set if the connection is pinned only temporarily. `None` with cluster mode off.
     temporary: Option<TempForwarding>,
+    sidecar: Option<sidecar::WithSidecar>,
 }
 
 impl PinnedConnection {
@@ -260,7 +275,10 @@ impl PinnedConnection {
             |upstream: &Upstream| primary.as_ref().is_some_and(|(holder, ..)| Some(*holder) != upstream.holder);
         if self.upstream.as_ref().is_some_and(is_former) {
             if self.unsent > self.answered {
-                self.reply_timeout.get_or_insert_with(|| Box::pin(tokio::time::sleep(REPLY_TIMEOUT)));
+                let (ring, former) =
+                    (topology.as_deref().map(|it| &*it.ring), self.upstream.as_ref().and_then(|it| it.holder));
+                self.reply_timeout
+                    .get_or_insert_with(|| Box::pin(tokio::time::sleep(former_reply_timeout(ring, former))));
             } else {
                 self.leave_primary(true)?;
             }
@@ -273,6 +291,7 @@ impl PinnedConnection {
             self.ending = true;
         }
         self.write();
+        self.checkpoint();
         if self.should_resume(primary.as_ref().map(|(holder, ..)| *holder), is_quiet) {
             return ControlFlow::Break(());
         }
@@ -288,8 +307,8 @@ impl PinnedConnection {
         self.record_memory();
         let done = is_quiet && self.to_client.is_empty();
         // If replies are not counted, only the primary knows when it has sent the last one. It then closes the
-        // connection.
-        let has_all = self.is_input_closed && !(self.opaque && self.upstream.is_some());
+        // connection. The same goes for messages that are carried to another member.
+        let has_all = self.is_input_closed && !((self.opaque || self.is_carrying()) && self.upstream.is_some());
         let is_between = self.input.unparsed() == 0;
         self.close_timer = None;
         // Keys were watched at a former primary, so no connection is left whose end would end this one.
@@ -322,6 +341,7 @@ impl PinnedConnection {
             }
         }
         self.send()?;
+        self.withdraw_if_moving();
         self.upstream.iter_mut().for_each(Upstream::flush);
         // At the proxy port, an EXEC later in the input needs the connection on which its keys are watched.
         let awaits_exec =
@@ -391,7 +411,7 @@ impl PinnedConnection {
             self.end_overlap();
             self.overlap = Some(Overlap::with(former, None));
         }
-        if is_greeted && self.state.tracks() && self.state.protocol() == Protocol::Resp3 {
+        if is_greeted && !self.is_carrying() && self.state.tracks() && self.state.protocol() == Protocol::Resp3 {
             // Changes during the switch of primaries are not reported, so invalidate the client's whole cache.
             self.to_client.extend_from_slice(&encode(|push| {
                 push.push(2);
@@ -484,7 +504,7 @@ impl PinnedConnection {
                 return ControlFlow::Break(());
             };
             let in_time = match request.effect {
-                Effect::Waits(until) => time_left::with_deadline(until, boot_now(), bytes, &self.limits),
+                Effect::Waits(Some(until)) => time_left::with_deadline(until, boot_now(), bytes, &self.limits),
                 _ => None,
             };
             requests.extend_from_slice(in_time.as_ref().map_or(bytes, Requests::wire));
@@ -507,7 +527,10 @@ impl PinnedConnection {
             // The primary closed the connection after its last reply, because this member had closed the sending side.
             UpstreamEvent::Closed if self.is_input_closed && self.temporary.is_none() => self.end_with_replies(),
             // The outcome of the unanswered requests is unknown.
-            UpstreamEvent::Closed if self.unsent > self.answered => return ControlFlow::Break(()),
+            UpstreamEvent::Closed if self.unsent > self.answered => {
+                self.abandon();
+                return ControlFlow::Break(());
+            }
             // The client reads too slowly, and has exceeded the primary's output buffer limit.
             UpstreamEvent::Closed if self.to_client.len() >= BACKLOG_BYTES_MAX => return ControlFlow::Break(()),
             UpstreamEvent::Closed if !self.sent.is_empty() && self.fail_temporary(Failure::Unreachable) => {}
@@ -543,13 +566,18 @@ impl PinnedConnection {
                 }
                 Ok(Some(Reply::Message(message))) => {
                     let is_greeted = upstream.is_greeted();
-                    if !self.state.confirm(&message) {
+                    if !self
+                        .state
+                        .confirm(&message, |kind, name| self.client.mail.carry.unsubscribe(Some((kind, name))))
+                    {
                         self.pass_message(Sender::Current, &message);
                     } else if is_greeted {
-                        pass(&message, false, self.protocol(), &mut self.to_client);
+                        self.write_push(&message);
+                        self.sidecar.iter_mut().for_each(sidecar::WithSidecar::record_confirmation);
                     }
                     // Drop the confirmation of a replayed subscription: the client has already received one.
                 }
+                Ok(Some(Reply::Withdrawn(request))) => self.take_back(&request),
                 Ok(Some(Reply::Moved)) if self.fail_temporary(Failure::NotPrimary) => return ControlFlow::Continue(()),
                 Ok(Some(Reply::Moved | Reply::Stalled)) => {
                     self.attempts = self.attempts.max(1);

@@ -21,7 +21,7 @@ use super::introduction::Introduction;
 use super::proxied::{Caller, Part, ProxiedRequest, SHARD_GONE, Target};
 use super::upstream::{
     self, DIAL_TIMEOUT, Destination, READ_AHEAD_BYTES_MAX, REPLY_TIMEOUT, RETRY, Reply, ReplyOptions, Upstream,
-    UpstreamError, UpstreamEvent, lacks_tls, sleep_or_pending, tls_to_members,
+    UpstreamError, UpstreamEvent, former_reply_timeout, lacks_tls, sleep_or_pending, tls_to_members,
 };
 use crate::net::requests::Requests;
 use crate::state::Shared;
@@ -365,8 +365,10 @@ async fn transfer(pool: &Pool, connection: &PooledConnection, upstream: Upstream
         let is_empty = connection.queue.borrow().is_empty();
         match (is_former, connection.sent.get()) {
             (true, 0) => return End::Obsolete,
-            // A former primary that is alive reports immediately which requests it has not executed.
-            (true, _) => drop(reply_timeout.get_or_insert_with(|| Box::pin(tokio::time::sleep(REPLY_TIMEOUT)))),
+            (true, _) => {
+                let timeout = || former_reply_timeout(shared.ring().as_deref(), connection.to);
+                reply_timeout.get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout())));
+            }
             // Admin requests need a timeout too: no ring change ends the wait for a member that holds no data.
             (false, _) if is_admin && !is_empty => {
                 let timeout =
@@ -426,8 +428,8 @@ async fn transfer(pool: &Pool, connection: &PooledConnection, upstream: Upstream
                         None => {}
                     }
                 }
-                // Pooled connections have no subscriptions and no tracking.
-                Ok(Some(Reply::Message(_))) => {}
+                // Pooled connections have no subscriptions, no tracking and no blocking requests.
+                Ok(Some(Reply::Message(_) | Reply::Withdrawn(_))) => {}
                 Ok(Some(Reply::Moved | Reply::Ended)) => return End::NotExecuted,
                 Ok(Some(Reply::Stalled)) => return End::Stalled,
                 Err(UpstreamError::Greeting(why)) => return End::Refused(why),

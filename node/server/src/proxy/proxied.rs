@@ -342,7 +342,9 @@ impl ProxiedRequest {
             PartReply::Received(reply) => std::mem::take(reply),
             PartReply::Unsent | PartReply::InFlight => Vec::new(),
         };
-        if let [only] = self.parts.as_slice() {
+        if let [only] = self.parts.as_slice()
+            && !matches!(self.join, Join::ClusterInfo)
+        {
             return take(only);
         }
         let replies: Vec<Vec<u8>> = self.parts.iter().map(take).filter(|reply| !reply.is_empty()).collect();

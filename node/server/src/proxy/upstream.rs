@@ -40,7 +40,12 @@ pub(crate) const TOO_LARGE: &[u8] = b"!8\r\nTOOLARGE\r\n";
 pub(crate) const ENDED: &[u8] = b"!5\r\nENDED\r\n";
 /// Starts a mark whose remaining bytes go to the client unchanged. An RDB file is sent in such marks, because it is not
 /// RESP.
-const RAW: &[u8] = b"RAW ";
+pub(crate) const RAW: &[u8] = b"RAW ";
+/// Starts a mark that takes the place of a blocked request's reply: the request was not executed, and no longer waits.
+/// Any remaining bytes are the request as it has to be sent again. Only a client with a sidecar gets it.
+pub(crate) const WITHDRAWN: &[u8] = b"WITHDRAWN ";
+/// Asks the primary to withdraw the blocked request before it. If that was answered, it is just an empty line.
+pub(crate) const WITHDRAW: &[u8] = b"\r\n";
 
 /// How many bytes of a client's requests are read while earlier requests are unanswered. Also how many are buffered for
 /// the primary at a time.
@@ -48,6 +53,8 @@ pub(crate) const READ_AHEAD_BYTES_MAX: usize = 1 << 20;
 /// How long to wait for a former primary's outstanding replies. If it is alive, it reports immediately which requests
 /// it has not executed.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same for a primary that has lost its role in a failover, and so has been silent already.
+const FAILED_REPLY_TIMEOUT: Duration = Duration::from_millis(250);
 /// The pause before a primary is tried again: it may not be up yet, or not know its role.
 pub(crate) const RETRY: Duration = Duration::from_millis(5);
 /// How long a member may take to accept a connection, including the TLS handshake.
@@ -66,6 +73,8 @@ pub(crate) struct Upstream {
     /// The primary marks replies and messages.
     pub(crate) marks: bool,
     pub(crate) is_over_tls: bool,
+    /// [`WITHDRAW`] was sent, and nothing was answered since.
+    pub(crate) is_withdrawing: bool,
     state: State,
     unwritten: Vec<u8>,
     is_finished: bool,
@@ -125,6 +134,8 @@ pub(crate) enum Reply {
     TooLarge,
     /// The client's connection must be closed.
     Ended,
+    /// See [`WITHDRAWN`].
+    Withdrawn(Vec<u8>),
 }
 
 /// How to pass replies on to the client.
@@ -180,6 +191,7 @@ impl Upstream {
             holder,
             marks,
             is_over_tls,
+            is_withdrawing: false,
             state: State::Dialling(Box::pin(dialling)),
             unwritten: greeting.wire().to_vec(),
             is_finished: false,
@@ -221,6 +233,15 @@ impl Upstream {
     /// The buffer for outgoing requests. `None` until the greeting is answered.
     pub(crate) fn requests(&mut self) -> Option<&mut Vec<u8>> {
         self.is_greeted().then_some(&mut self.unwritten)
+    }
+
+    /// Sends a request of this member's own, and drops its reply. No other request may be unanswered.
+    pub(crate) fn tell(&mut self, args: &[&[u8]]) {
+        let mut request = Requests::default();
+        request.add(args);
+        self.unwritten.extend_from_slice(request.wire());
+        self.duplicates = self.duplicates.saturating_add(1);
+        self.flush();
     }
 
     /// Writes as much as the socket accepts without blocking. [`event`] writes the rest, and reports a failure.
@@ -310,8 +331,9 @@ impl Upstream {
                 Frame::Mark if self.message == STALLED => break Some(Reply::Stalled),
                 Frame::Mark if self.message == TOO_LARGE => break Some(Reply::TooLarge),
                 Frame::Mark if self.message == ENDED => break Some(Reply::Ended),
-                Frame::Mark if raw_content(&self.message).is_some() => {
-                    to_client.extend_from_slice(raw_content(&self.message).unwrap_or_default())
+                Frame::Mark if let Some(bytes) = content_of(&self.message, RAW) => to_client.extend_from_slice(bytes),
+                Frame::Mark if let Some(request) = content_of(&self.message, WITHDRAWN) => {
+                    break Some(Reply::Withdrawn(request.to_vec()));
                 }
                 Frame::Message => break Some(Reply::Message(std::mem::take(&mut self.message))),
                 Frame::Greeting => self.count_greeting_reply(),
@@ -322,6 +344,7 @@ impl Upstream {
             }
         };
         self.taken = at;
+        self.is_withdrawing &= matches!(outcome, None | Some(Reply::Message(_)));
         if outcome.is_none() || at == self.unread.len() {
             self.unread.drain(..std::mem::take(&mut self.taken));
             free_if_empty(&mut self.unread);
@@ -337,13 +360,13 @@ impl Upstream {
     }
 }
 
-/// Wraps bytes in a [`RAW`] mark.
-pub(crate) fn raw_frame(bytes: &[u8]) -> Vec<u8> {
-    [format!("!{}\r\n", RAW.len() + bytes.len()).as_bytes(), RAW, bytes, b"\r\n"].concat()
+/// Wraps bytes in a mark that starts with `word`.
+pub(crate) fn mark_with(word: &[u8], bytes: &[u8]) -> Vec<u8> {
+    [format!("!{}\r\n", word.len() + bytes.len()).as_bytes(), word, bytes, b"\r\n"].concat()
 }
 
-fn raw_content(mark: &[u8]) -> Option<&[u8]> {
-    mark.splitn(2, |byte| *byte == b'\n').nth(1)?.strip_prefix(RAW)?.strip_suffix(b"\r\n")
+fn content_of<'a>(mark: &'a [u8], word: &[u8]) -> Option<&'a [u8]> {
+    mark.splitn(2, |byte| *byte == b'\n').nth(1)?.strip_prefix(word)?.strip_suffix(b"\r\n")
 }
 
 /// Frees a buffer that is empty and large.
@@ -355,7 +378,7 @@ pub(crate) fn free_if_empty(buffer: &mut Vec<u8>) {
 
 /// Appends a piece of a reply to `to_client`. The primary marks messages as pushes, even within replies. RESP2 has no
 /// push type, so there they become arrays.
-pub(crate) fn pass(piece: &[u8], is_text: bool, protocol: Protocol, to_client: &mut Vec<u8>) {
+fn pass(piece: &[u8], is_text: bool, protocol: Protocol, to_client: &mut Vec<u8>) {
     match piece {
         [b'>', rest @ ..] if !is_text && protocol == Protocol::Resp2 => {
             to_client.push(b'*');
@@ -440,6 +463,14 @@ pub(crate) fn tls_to_members(tls: Option<&Tls>, ring: &Ring, is_client_over_tls:
         TlsUse::Required => true,
     };
     tls.filter(|_| over_tls).map(|tls| tls.to_members.clone())
+}
+
+/// How long to wait for the outstanding replies of a member that is no longer the primary.
+pub(crate) fn former_reply_timeout(ring: Option<&Ring>, former: Option<Holder>) -> Duration {
+    let has_failed = |(ring, former): (&Ring, Holder)| {
+        ring.members.get(&former.member).is_some_and(|member| member.is_active()) && !ring.is_ready(former)
+    };
+    if ring.zip(former).is_some_and(has_failed) { FAILED_REPLY_TIMEOUT } else { REPLY_TIMEOUT }
 }
 
 pub(crate) async fn sleep_or_pending(sleep: &mut Option<Pin<Box<Sleep>>>) {

@@ -70,14 +70,17 @@ const QUIRKS: [(&str, Quirk); 14] = [
 
 impl Quirk {
     /// Whether the library that reports this name has the quirk.
-    pub(crate) fn affects(self, library: impl AsRef<[u8]>) -> bool {
+    fn affects(self, library: impl AsRef<[u8]>) -> bool {
         QUIRKS.iter().any(|(name, quirk)| *quirk == self && library.as_ref().starts_with(name.as_bytes()))
     }
 }
 
 impl Client {
-    /// Whether the client's library has `quirk`. Locks the client's names.
+    /// Whether the client's library has `quirk`, and no sidecar hides replacements from it. Locks the client's names.
     pub(crate) fn has_quirk(&self, quirk: Quirk) -> bool {
+        if self.can_move() {
+            return false;
+        }
         let names = self.names.lock();
         quirk.affects(&names.lib_name)
             || match quirk {

@@ -1,6 +1,8 @@
-//! Sums up the connected clients for INFO, in one pass.
+//! Sums up the connected clients for INFO and the status, in one pass.
 
 use std::sync::atomic::Ordering::Relaxed;
+
+use ringmaster_ring::ConnectionCounts;
 
 use super::registry::Client;
 
@@ -17,6 +19,7 @@ pub(crate) struct ClientTotals {
     pub(crate) largest_query_bytes: usize,
     pub(crate) largest_reply_bytes: usize,
     pub(crate) script_bytes: usize,
+    pub(crate) connections: ConnectionCounts,
 }
 
 impl ClientTotals {
@@ -33,6 +36,8 @@ impl ClientTotals {
             totals.largest_query_bytes = totals.largest_query_bytes.max(client.info.query_bytes.load(Relaxed));
             totals.largest_reply_bytes = totals.largest_reply_bytes.max(client.info.reply_bytes.load(Relaxed));
             totals.script_bytes += client.script_bytes();
+            totals.connections.with_sidecar += u64::from(client.can_move());
+            totals.connections.without_sidecar += u64::from(!client.has_sidecar() && !client.addr.is_forwarded());
         }
         totals
     }

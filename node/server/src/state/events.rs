@@ -130,8 +130,9 @@ impl Shared {
 impl PubSub {
     /// Sends a keyspace notification to this member's subscribers, and to those at the proxy ports of other members.
     fn notify(&self, namespace: Namespace, channel: &[u8], payload: &[u8]) {
-        self.send(namespace, Scope::Ring, channel, payload, |_| true);
-        let event = || Event::Notification { channel: channel.to_vec(), payload: payload.to_vec() };
+        let number = Some(self.next_number());
+        self.send(namespace, Scope::Ring, [channel, payload], number, |_| true);
+        let event = || Event::Notification { channel: channel.to_vec(), payload: payload.to_vec(), number };
         self.followers.send(namespace, Topic::Notifications, event);
     }
 }
@@ -157,8 +158,8 @@ impl Listeners for Shared {
         let _batch = Batch::begin(0);
         for (namespace, event) in events {
             match event {
-                Event::Notification { channel, payload } => {
-                    self.pubsub.send(namespace, Scope::Ring, &channel, &payload, is_proxied);
+                Event::Notification { channel, payload, number } => {
+                    self.pubsub.send(namespace, Scope::Ring, [&channel, &payload], number, is_proxied);
                 }
                 Event::Invalidation { key, writer } => {
                     self.tracking.invalidate(Audience { namespace, is_proxied: true }, key.as_deref(), writer);
@@ -169,7 +170,7 @@ impl Listeners for Shared {
 
     fn flush_client_caches(&self) {
         self.tracking.flush(|audience| audience.is_proxied);
-        self.pubsub.send(None, Scope::Ring, BARRIER_CHANNEL.as_bytes(), EVENTS_LOST.as_bytes(), is_proxied);
+        self.pubsub.send(None, Scope::Ring, [BARRIER_CHANNEL.as_bytes(), EVENTS_LOST.as_bytes()], None, is_proxied);
     }
 }
 

@@ -12,6 +12,8 @@ use parking_lot::Mutex;
 use ringmaster_engine::{Protocol, ReplyBuf};
 use ringmaster_runtime::feed::Namespace;
 
+use super::pubsub::carry::Carry;
+use super::pubsub::push::for_client;
 use super::registry::Client;
 use super::retirement::moving::MovingState;
 use super::tracking::Options;
@@ -31,6 +33,7 @@ pub(crate) struct Mail {
     pub(crate) tracking: Mutex<Option<Options>>,
     /// Set by `CLIENT MAINT_NOTIFICATIONS`.
     pub(crate) moving: MovingState,
+    pub(crate) carry: Carry,
 }
 
 impl Mail {
@@ -64,19 +67,29 @@ pub(crate) fn encode(write: impl FnOnce(&mut ReplyBuf)) -> Message {
 }
 
 fn write_push(message: &[u8], reply: &mut ReplyBuf) {
-    match (reply.protocol(), message) {
-        (Protocol::Resp2, [b'>', rest @ ..]) if !reply.marks_pushes() => {
-            reply.raw(b"*");
-            reply.raw(rest);
-        }
-        _ => reply.raw(message),
+    if reply.marks_pushes() {
+        return reply.raw(message);
     }
+    for_client(message, push_kind(reply.protocol()), |piece| reply.raw(piece));
+}
+
+/// The first byte of a push. RESP2 has no push type, so there it is an array.
+pub(crate) fn push_kind(protocol: Protocol) -> u8 {
+    if protocol == Protocol::Resp2 { b'*' } else { b'>' }
 }
 
 impl Client {
     /// Moves the queued messages into the replies, as pushes.
     pub(crate) fn take_mail(&self, reply: &mut ReplyBuf) {
-        self.take_messages().iter().for_each(|message| write_push(message, reply));
+        self.for_each_push(|message| write_push(message, reply));
+    }
+
+    /// Takes the pushes that the client gets now: carried ones, and then this member's own.
+    #[inline]
+    pub(crate) fn for_each_push(&self, mut write: impl FnMut(&[u8])) {
+        let carry = &self.mail.carry;
+        carry.take_due().iter().for_each(|message| write(message));
+        self.take_messages().iter().filter(|message| carry.admit(message)).for_each(|message| write(message));
     }
 
     /// Takes the queued messages.

@@ -37,6 +37,8 @@ pub struct ServeConfig {
     pub write_stall_ms_max: u64,
     /// Who may use DEBUG.
     pub debug_command: DebugCommand,
+    /// For tests: each connection that has a sidecar is moved after this many requests, and whenever it is idle.
+    pub moves_after_requests: Option<u64>,
 }
 
 impl Default for ServeConfig {
@@ -59,6 +61,7 @@ impl Default for ServeConfig {
             script_memory_bytes_max: 256 << 20,
             write_stall_ms_max: 60_000,
             debug_command: DebugCommand::No,
+            moves_after_requests: None,
         }
     }
 }

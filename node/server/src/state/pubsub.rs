@@ -4,15 +4,20 @@
 //! which the bucket shares with clients outside any bucket. Messages reach other members at most once, through the
 //! `Bus`.
 
+pub(crate) mod carry;
+pub(crate) mod duplicates;
 pub(crate) mod mirror;
+pub(crate) mod push;
 mod subscriptions;
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use mirror::{Mirror, Update};
 use parking_lot::RwLock;
+pub(crate) use push::{push_head, subscription_of};
 use ringmaster_engine::matches_glob;
 use ringmaster_ring::Buckets;
 use ringmaster_runtime::bus::{Message, Scope};
@@ -20,8 +25,13 @@ pub(crate) use ringmaster_runtime::feed::Kind;
 use ringmaster_runtime::feed::{Announcer, Followers, Namespace, Topic};
 pub(crate) use subscriptions::{Subscriptions, is_keyspace_channel};
 
-use super::mail::encode;
 use super::registry::Client;
+
+/// A subscription.
+pub(crate) type Name = (Kind, Box<[u8]>);
+/// Added to the id of a *leaving* subscriber: one that has moved to another member, and still gets its messages from
+/// this one for a moment. It does not count. If a channel has any, this is also added to its announced count.
+const LEAVING: u64 = 1 << 62;
 
 /// Subscribers by their client id.
 type Subscribers = BTreeMap<u64, Arc<Client>>;
@@ -34,6 +44,8 @@ pub(crate) struct PubSub {
     buckets: RwLock<BTreeMap<Vec<u8>, u8>>,
     /// A subscriber is closed when its unsent output exceeds this.
     backlog_bytes_max: AtomicUsize,
+    /// The number of the last message that was published here. It starts at random, so that members' numbers differ.
+    last_number: AtomicU64,
     pub(crate) announcer: Arc<Announcer>,
     pub(crate) followers: Followers,
     pub(crate) mirror: Mirror,
@@ -60,6 +72,7 @@ impl Default for PubSub {
             names: RwLock::default(),
             buckets: RwLock::default(),
             backlog_bytes_max: AtomicUsize::new(usize::MAX),
+            last_number: AtomicU64::new(rand::random()),
             announcer: Arc::default(),
             followers: Followers::default(),
             mirror: Mirror::default(),
@@ -72,6 +85,14 @@ impl PubSub {
         self.backlog_bytes_max.store(backlog_bytes_max, Ordering::Relaxed);
     }
 
+    pub(crate) fn backlog_bytes_max(&self) -> usize {
+        self.backlog_bytes_max.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn next_number(&self) -> u64 {
+        self.last_number.fetch_add(1, Ordering::Relaxed)
+    }
+
     pub(crate) fn set_buckets(&self, buckets: &Buckets) {
         let sharing = buckets.buckets.iter().filter(|(name, _)| has_shared_channels(name));
         *self.buckets.write() = sharing.map(|(name, bucket)| (name.clone().into_bytes(), bucket.db)).collect();
@@ -81,7 +102,7 @@ impl PubSub {
     pub(crate) fn message(&self, namespace: Namespace, scope: Scope, channel: &[u8], payload: &[u8]) -> Message {
         let has_proxy_subscriber = |namespace| {
             self.followers.want(namespace, Topic::ShardMessages)
-                && (self.remote_subscribers(namespace, Kind::ShardChannel, channel) > 0
+                && (self.sum_announced(namespace, Kind::ShardChannel, channel, |announced| announced.min(1)) > 0
                     || !self.followers.is_complete(namespace, Kind::ShardChannel))
         };
         Message {
@@ -89,6 +110,7 @@ impl PubSub {
             // understand.
             bucket: namespace.filter(|_| self.bucket_sharing(channel) != namespace),
             leaves_shard: scope == Scope::Shard && self.audience(namespace, channel).any(has_proxy_subscriber),
+            number: Some(self.next_number()),
             ..Message::new(scope, channel, payload)
         }
     }
@@ -100,8 +122,9 @@ impl PubSub {
     }
 
     fn deliver_now(&self, message: &Message) -> usize {
-        let Message { scope, bucket, channel, payload, leaves_shard: _ } = message;
-        self.audience(*bucket, channel).map(|namespace| self.send(namespace, *scope, channel, payload, |_| true)).sum()
+        let Message { scope, bucket, channel, payload, number, leaves_shard: _ } = message;
+        let send = |namespace| self.send(namespace, *scope, [channel, payload], *number, |_| true);
+        self.audience(*bucket, channel).map(send).sum()
     }
 
     /// Sends a message to selected subscribers of one namespace at this member.
@@ -109,12 +132,12 @@ impl PubSub {
         &self,
         namespace: Namespace,
         scope: Scope,
-        channel: &[u8],
-        payload: &[u8],
+        body @ [channel, _]: [&[u8]; 2],
+        number: Option<u64>,
         select: impl Fn(&Client) -> bool,
     ) -> usize {
         self.sum_matches(namespace, scope, channel, |subscribers, head| {
-            self.send_all(subscribers, head, [channel, payload], &select)
+            self.send_all(subscribers, head, body, number, &select)
         })
     }
 
@@ -123,13 +146,13 @@ impl PubSub {
         let names = self.names.read();
         let channels = names.iter().filter(|((_, kind), _)| *kind == Kind::Channel);
         for subscribers in channels.filter_map(|(_, names)| names.get(channel)) {
-            self.send_all(subscribers, &[b"message"], [channel, payload], |_| true);
+            self.send_all(subscribers, &[b"message"], [channel, payload], None, |_| true);
         }
     }
 
     /// The number of deliveries that a message will have.
     pub(crate) fn receivers(&self, view: View, message: &Message) -> usize {
-        let local = |namespace| self.sum_matches(namespace, message.scope, &message.channel, |found, _| found.len());
+        let local = |namespace| self.sum_matches(namespace, message.scope, &message.channel, |found, _| count(found));
         self.audience(message.bucket, &message.channel).map(local).sum::<usize>() + self.remote_receivers(view, message)
     }
 
@@ -144,7 +167,7 @@ impl PubSub {
             total += self.remote_subscribers(namespace, Kind::Channel, channel);
             self.followers.visit(namespace, Kind::Pattern, |counts| {
                 let matching = counts.iter().filter(|(pattern, _)| matches_glob(pattern, channel));
-                total += matching.map(|(_, count)| count).sum::<usize>();
+                total += matching.map(|(_, announced)| counted(*announced)).sum::<usize>();
             });
         }
         total
@@ -164,9 +187,14 @@ impl PubSub {
                     found.insert(Box::from(name));
                 }
             };
-            self.names.read().get(&(namespace, kind)).into_iter().flatten().for_each(|(name, _)| add(name));
+            let names = self.names.read();
+            let local = names.get(&(namespace, kind)).into_iter().flatten();
+            local.filter(|(_, subscribers)| count(subscribers) > 0).for_each(|(name, _)| add(name));
+            drop(names);
             if view.is_global {
-                self.followers.visit(namespace, kind, |counts| counts.keys().for_each(|name| add(name)));
+                self.followers.visit(namespace, kind, |counts| {
+                    counts.iter().filter(|(_, announced)| counted(**announced) > 0).for_each(|(name, _)| add(name));
+                });
             }
         }
         found
@@ -178,16 +206,21 @@ impl PubSub {
     }
 
     pub(crate) fn subscribers(&self, view: View, kind: Kind, name: &[u8]) -> usize {
-        let count = |namespace| {
-            let local = self.names.read().get(&(namespace, kind)).and_then(|names| names.get(name)).map(BTreeMap::len);
+        let in_namespace = |namespace| {
+            let local = self.names.read().get(&(namespace, kind)).and_then(|names| names.get(name)).map(count);
             local.unwrap_or(0) + if view.is_global { self.remote_subscribers(namespace, kind, name) } else { 0 }
         };
-        self.audience(view.namespace, name).map(count).sum()
+        self.audience(view.namespace, name).map(in_namespace).sum()
     }
 
     fn remote_subscribers(&self, namespace: Namespace, kind: Kind, name: &[u8]) -> usize {
+        self.sum_announced(namespace, kind, name, counted)
+    }
+
+    /// Adds up a `value` of the count that each other member has announced for a channel or pattern.
+    fn sum_announced(&self, namespace: Namespace, kind: Kind, name: &[u8], value: impl Fn(usize) -> usize) -> usize {
         let mut total = 0;
-        self.followers.visit(namespace, kind, |counts| total += counts.get(name).copied().unwrap_or(0));
+        self.followers.visit(namespace, kind, |counts| total += counts.get(name).copied().map_or(0, &value));
         total
     }
 
@@ -224,13 +257,18 @@ impl PubSub {
             + matching.map(|(pattern, subscribers)| visit(subscribers, &[b"pmessage", pattern])).sum::<usize>()
     }
 
-    fn send_all(&self, to: &Subscribers, head: &[&[u8]], body: [&[u8]; 2], select: impl Fn(&Client) -> bool) -> usize {
-        let push = encode(|push| {
-            push.push(head.len() + body.len());
-            head.iter().chain(&body).for_each(|part| push.bulk(part));
-        });
-        let bytes_max = self.backlog_bytes_max.load(Ordering::Relaxed);
-        to.values().filter(|client| select(client) && client.send(&push, bytes_max)).count()
+    fn send_all(
+        &self,
+        to: &Subscribers,
+        head: &[&[u8]],
+        body: [&[u8]; 2],
+        number: Option<u64>,
+        select: impl Fn(&Client) -> bool,
+    ) -> usize {
+        let [plain, numbered] = [None, number].map(|number| LazyCell::new(move || push::message(head, body, number)));
+        let bytes_max = self.backlog_bytes_max();
+        let send = |client: &Client| client.send(if client.has_sidecar() { &numbered } else { &plain }, bytes_max);
+        to.iter().filter(|(id, client)| select(client) && send(client) && **id < LEAVING).count()
     }
 
     fn change(&self, group: (Namespace, Kind), name: &[u8], announce: bool, change: impl FnOnce(&mut Subscribers)) {
@@ -240,12 +278,23 @@ impl PubSub {
         change(subscribers);
         self.mirror.update(|| Update::Name(group.1, name.into()));
         if announce {
-            self.announcer.set_count(group.0, group.1, name, subscribers.len());
+            let (staying, has_leaving) = (count(subscribers), subscribers.range(LEAVING..).next().is_some());
+            self.announcer.set_count(group.0, group.1, name, staying + if has_leaving { LEAVING as usize } else { 0 });
         }
         if subscribers.is_empty() {
             names.remove(name);
         }
     }
+}
+
+/// How many subscribers are not leaving.
+fn count(subscribers: &Subscribers) -> usize {
+    subscribers.len() - subscribers.range(LEAVING..).count()
+}
+
+/// The same for a count that another member has announced.
+fn counted(announced: usize) -> usize {
+    announced % LEAVING as usize
 }
 
 /// Whether a bucket shares the channels that begin with its name and a colon.

@@ -9,6 +9,7 @@ use std::fmt::{self, Write as _};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU16, AtomicU64, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, OnceLock};
+use std::task::Poll;
 use std::time::Duration;
 
 use futures::task::AtomicWaker;
@@ -267,6 +268,10 @@ pub(crate) struct Client {
     /// The connection is pooled, or the primary has a connection of its own for this client. `CLIENT LIST` omits it
     /// with cluster mode off, and for a bucket.
     pub(crate) is_unlisted: AtomicBool,
+    /// The client has a sidecar, at this member or at the one that forwards its requests.
+    pub(crate) has_sidecar: AtomicBool,
+    /// The client's sidecar can move it to another member, so a retired member need not close its connection.
+    pub(crate) can_move: AtomicBool,
     /// Another member forwards this client's requests, so it does not count against `maxclients`.
     is_limit_exempt: AtomicBool,
     pub(crate) info: ClientInfo,
@@ -388,6 +393,8 @@ impl Client {
             certified_names: OnceLock::new(),
             at_proxy_port: AtomicBool::new(false),
             is_unlisted: AtomicBool::new(false),
+            has_sidecar: AtomicBool::new(false),
+            can_move: AtomicBool::new(false),
             is_limit_exempt: AtomicBool::new(false),
             info: ClientInfo {
                 db: AtomicU8::new(0),
@@ -416,6 +423,14 @@ impl Client {
         }
     }
 
+    pub(crate) fn has_sidecar(&self) -> bool {
+        self.has_sidecar.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn can_move(&self) -> bool {
+        self.can_move.load(Ordering::Relaxed)
+    }
+
     /// Asks the connection to close, whatever it is doing.
     pub(crate) fn request_close(&self) {
         self.close.store(true, Ordering::SeqCst);
@@ -424,6 +439,15 @@ impl Client {
 
     pub(crate) fn should_close(&self) -> bool {
         self.close.load(Ordering::SeqCst)
+    }
+
+    /// Completes once the connection must be closed.
+    pub(crate) async fn close_requested(&self) {
+        std::future::poll_fn(|cx| {
+            self.register(cx.waker());
+            if self.should_close() { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
     }
 
     /// Registers the waker of the connection's task, replacing any earlier one.

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use ringmaster_replica::Mono;
-use ringmaster_ring::Settings;
+use ringmaster_ring::{MemberId, Ring, Settings};
 use ringmaster_runtime::env::boot_now;
 
 use super::Shared;
@@ -75,6 +75,8 @@ pub(crate) struct Retirement {
     quick: Mutex<Option<QuickLinger>>,
     /// The member is about to exit, and redirects its subscribers (`last_call.rs`).
     pub(super) is_last_call: AtomicBool,
+    /// The member is retired or terminating, and another one can take the clients that have a sidecar.
+    moves_clients: AtomicBool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -87,6 +89,12 @@ struct QuickLinger {
 impl Retirement {
     /// Records when the ring first showed this member as retired, and the ring's current linger settings.
     pub(crate) fn update(&self, thread: &Thread, topology: &Topology, now: Mono) {
+        let ring = &topology.ring;
+        let moves_clients = ring.members.get(&topology.me).is_some_and(|me| me.leaving || !me.is_active())
+            && ring.members.keys().any(|member| takes_clients(ring, *member));
+        if self.moves_clients.swap(moves_clients, Ordering::Relaxed) != moves_clients {
+            thread.shared.registry.all().iter().filter(|client| client.has_sidecar()).for_each(|client| client.poke());
+        }
         if !topology.is_retired() {
             return;
         }
@@ -97,6 +105,11 @@ impl Retirement {
             cluster_mode: thread.config.cluster_mode,
             is_address_kept: is_address_kept(thread, topology),
         });
+    }
+
+    /// Whether sidecars should move their clients to another member.
+    pub(crate) fn moves_clients(&self) -> bool {
+        self.moves_clients.load(Ordering::Relaxed)
     }
 
     /// For how long this member has been retired.
@@ -113,6 +126,11 @@ impl Retirement {
             && !client.at_proxy_port.load(Ordering::Relaxed)
             && client.has_quirk(Quirk::KeepsStaleTopology)
     }
+}
+
+/// Whether sidecars may move connections to a member: it is in sync, and stays.
+pub(crate) fn takes_clients(ring: &Ring, id: MemberId) -> bool {
+    ring.members.get(&id).is_some_and(|member| member.shard.is_some() && !member.leaving) && ring.is_advertised(id)
 }
 
 /// Whether the address that clients use for this member will lead to another member once this one is gone.
@@ -146,7 +164,7 @@ impl Shared {
 fn fails_if_closed(client: &Client, cluster_mode: bool, now_ms: u64) -> bool {
     let sees_one_server = !cluster_mode || client.at_proxy_port.load(Ordering::Relaxed);
     let misses_a_close = if sees_one_server { Quirk::ChecksByPing } else { Quirk::GivesUpAtRedirect };
-    client.blocked.load(Ordering::Relaxed)
+    client.blocked.load(Ordering::Relaxed) && !client.mail.carry.is_leaving()
         || client.info.multi.load(Ordering::Relaxed) >= 0
         || client.info.watched.load(Ordering::Relaxed) > 0
         || client.stalled_ms(now_ms) > 0
@@ -154,9 +172,9 @@ fn fails_if_closed(client: &Client, cluster_mode: bool, now_ms: u64) -> bool {
 }
 
 /// How much longer a forwarded connection stays open if its client is between requests and remains silent. `None` if
-/// the member is not retired.
+/// the member is not retired, or the client's sidecar will move it.
 pub(crate) fn time_until_close(thread: &Thread, client: &Client) -> Option<Duration> {
-    let topology = thread.rings.newest().filter(|topology| topology.is_retired())?;
+    let topology = thread.rings.newest().filter(|topology| topology.is_retired() && !client.can_move())?;
     let (shared, now) = (&thread.shared, boot_now());
     let schedule = Schedule::of(&topology.ring.settings, client);
     Some(close_delay(
@@ -169,8 +187,8 @@ pub(crate) fn time_until_close(thread: &Thread, client: &Client) -> Option<Durat
 /// Whether a retired member answers a PING by closing the connection, with cluster mode off. Jedis pools check
 /// connections with PING, and replace those that fail. Otherwise Jedis notices a lost connection only when a request
 /// fails.
-pub(crate) fn closes_at_ping(topology: &Topology, library: &[u8]) -> bool {
-    topology.is_retired() && Quirk::ChecksByPing.affects(library)
+pub(crate) fn closes_at_ping(thread: &Thread, client: &Client) -> bool {
+    thread.rings.newest().is_some_and(|topology| topology.is_retired()) && client.has_quirk(Quirk::ChecksByPing)
 }
 
 /// Whether a retired member closes a connection together with its last pending reply.

@@ -27,6 +27,10 @@ impl ClientStats for Shared {
         self.tls.as_ref().map_or(0, |_| self.registry.recent_over_tls(within_ms) as u64)
     }
 
+    fn connections(&self) -> ringmaster_ring::ConnectionCounts {
+        self.registry.totals().connections
+    }
+
     fn last_use_ms(&self) -> Option<u64> {
         self.last_needed_ms()
     }
@@ -98,6 +102,11 @@ impl ClientStats for Shared {
             ("keyspace_hits", "Keys that were read and found", keyspace_hits),
             ("keyspace_misses", "Keys that were read and not found", keyspace_misses),
             ("clients_evicted", "Connections closed because clients held too much together", self.registry.evicted()),
+            (
+                "sidecar_sessions_refused",
+                "Connections that a sidecar offered, and that could not continue",
+                self.refused_sessions.load(Ordering::Relaxed),
+            ),
         ];
         let counters = counters.into_iter().chain(self.tls.iter().flat_map(|tls| tls.counters()));
         let counters = counters.map(|(name, help, value)| Sample { name, help, value: SampleValue::Counter(value) });

@@ -63,6 +63,7 @@ pub struct World {
     pub environment: Environment,
     /// The number of TLS clients that each member reports.
     pub clients_over_tls: u64,
+    pub connections: ringmaster_ring::ConnectionCounts,
     /// Nodes whose members respond neither to the operator nor to other members.
     pub unreachable_nodes: BTreeSet<String>,
     /// Nodes on which nothing updates the readiness of pods, as before Kubernetes notices that a node is lost.
@@ -182,6 +183,7 @@ impl World {
             addresses: BTreeMap::new(),
             environment: Environment::default(),
             clients_over_tls: 0,
+            connections: ringmaster_ring::ConnectionCounts::default(),
             unreachable_nodes: BTreeSet::new(),
             silent_kubelets: BTreeSet::new(),
             pods_per_node: usize::MAX,
@@ -553,6 +555,7 @@ impl World {
             terminating: self.workloads[&id].pod.as_ref().is_some_and(Pod::is_deleting),
             disk_full: false,
             clients_over_tls: self.clients_over_tls,
+            connections: self.connections,
             former_boot: process.former_boot,
             electorates: (self.level_of(id) > FeatureLevel::FIRST).then(|| self.electorates(process)),
             imports: self.imports_of(holder),

@@ -113,6 +113,9 @@ const HELP: &[&str] = &[
 /// - `CLIENT FORWARDED REPLAY user address proof`: the requests up to `CLIENT FORWARDED LIVE` repeat the client's
 ///   settings. They need no permission, since the client may have made them as another user.
 /// - `CLIENT FORWARDED LOSTWATCH`: the client has watched keys at a former primary.
+/// - `CLIENT FORWARDED SIDECAR`: the client has a sidecar. Its messages are numbered, and its blocked requests can be
+///   withdrawn.
+/// - `CLIENT FORWARDED LEAVING`: that client has moved to another member, so its subscriptions do not count.
 fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let shared = call.shared();
     // Read the version first, so that a concurrent change of users causes another lookup.
@@ -154,6 +157,13 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
         } else if let Some(id) = parse(call.arg(3)).filter(|_| call.arg(2).eq_ignore_ascii_case(b"id")) {
             shared.registry.keep_id(&call.session.client, id);
         }
+    }
+    let is_leaving = call.arg(2).eq_ignore_ascii_case(b"leaving");
+    if call.session.peer.is_replaying && (is_leaving || call.arg(2).eq_ignore_ascii_case(b"sidecar")) {
+        call.session.client.has_sidecar.store(true, Ordering::Relaxed);
+    }
+    if is_leaving && call.session.client.has_sidecar() && call.session.peer.marks_replies {
+        call.session.leave();
     }
     if call.arg(2).eq_ignore_ascii_case(b"lostwatch") {
         call.session.lose_watch();

@@ -5,7 +5,9 @@
 
 mod slot_stats;
 
-use ringmaster_engine::{LaneBusy, ReplyBuf, text_of};
+use std::rc::Rc;
+
+use ringmaster_engine::{LaneBusy, ReplyBuf, Routing, text_of};
 use ringmaster_ring::{MemberId, Position, Slot};
 
 use super::{Call, client, parse, shards};
@@ -14,10 +16,13 @@ use crate::state::tls::Tls;
 use crate::state::topology::Topology;
 
 pub(super) fn cluster(call: &Call<'_>, reply: &mut ReplyBuf) {
-    let tls = call.thread.tls_of(&call.session.client);
+    let tls = call.thread.tls_of(&call.session.client).filter(|_| call.session.one_node.is_none());
     match call.subcommand().as_str() {
         "KEYSLOT" => reply.integer(call.session.db.slot_of(call.arg(2)).number().into()),
-        _ if !call.is_cluster_client() => reply.error(CLUSTER_MODE_OFF),
+        _ if !call.sees_cluster() => reply.error(CLUSTER_MODE_OFF),
+        "COUNTKEYSINSLOT" | "GETKEYSINSLOT" | "SLOT-STATS" if !call.is_cluster_client() => {
+            reply.error(Routing::ONE_MEMBER);
+        }
         "COUNTKEYSINSLOT" => match slot(call.arg(2)) {
             Some(slot) => match call.shared().engine.count_keys_in_slot(call.session.db, slot) {
                 Ok(keys) => reply.integer(i64::try_from(keys).unwrap_or(i64::MAX)),
@@ -78,8 +83,14 @@ const HELP: &[&str] = &[
     "SLOTS",
 ];
 
+/// The cluster as this client is shown it.
+fn shown(call: &Call<'_>) -> Option<Rc<Topology>> {
+    let topology = call.topology()?;
+    Some(call.session.one_node.as_deref().map(|at| Rc::new(topology.as_one_node(*at))).unwrap_or(topology))
+}
+
 fn with_ring(call: &Call<'_>, reply: &mut ReplyBuf, write: impl FnOnce(&Topology, &mut ReplyBuf)) {
-    match call.topology() {
+    match shown(call) {
         Some(topology) => match call.session.db.slot() {
             Some(slot) => write(&topology.narrowed_to(slot), reply),
             None => write(&topology, reply),
@@ -123,7 +134,7 @@ fn replicas(topology: &Topology, tls: Option<&Tls>, node_id: &[u8], reply: &mut 
 }
 
 fn info(call: &Call<'_>) -> String {
-    let topology = call.topology();
+    let topology = shown(call);
     let ring = topology.as_ref().map(|topology| &topology.ring);
     let assigned =
         topology.as_ref().map_or(0, |topology| Slot::all().filter(|s| topology.owner_of(*s).is_some()).count());

@@ -113,7 +113,7 @@ fn write_server_info(call: &Call<'_>, protocol: Protocol, reply: &mut ReplyBuf) 
     reply.integer(if protocol == Protocol::Resp3 { 3 } else { 2 });
     reply.bulk(b"id");
     reply.integer(id_of(&call.session.client));
-    text(reply, "mode", if call.is_cluster_client() { "cluster" } else { "standalone" });
+    text(reply, "mode", if call.sees_cluster() { "cluster" } else { "standalone" });
     text(reply, "role", if call.is_master() || call.session.peer.needs_proxy() { "master" } else { "replica" });
     reply.bulk(b"modules");
     reply.array(0);
@@ -130,7 +130,7 @@ fn authenticate(call: &mut Call<'_>, user: &[u8], password: &[u8]) -> Option<&'s
     if let Some(found) = acl.authenticate(user, password) {
         // Keep the credentials even if this member needs none: while a password is being rolled out, the member that
         // requests are forwarded to may already require it.
-        let keeps_credentials = !call.thread.config.cluster_mode;
+        let keeps_credentials = !call.thread.config.cluster_mode || call.session.client.has_sidecar();
         call.session.log_in((found, version), keeps_credentials.then(|| (user.to_vec(), password.to_vec())));
         return None;
     }

@@ -94,6 +94,7 @@ impl Session {
     }
 
     pub(crate) fn end_subscriptions(&mut self) {
+        self.client.mail.carry.unsubscribe(None);
         self.subscriptions = None;
     }
 
@@ -159,8 +160,9 @@ pub(super) fn subscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -
         return RequestOutcome::Close;
     }
     let is_primary = call.is_master();
-    if !call.thread.config.cluster_mode && !is_primary && call.args.iter().skip(1).any(|name| is_keyspace_channel(name))
-    {
+    // A session that is restored from a ticket is forwarded with all of its subscriptions afterwards.
+    let needs_primary = !call.thread.config.cluster_mode && !is_primary && !call.session.peer.is_replaying;
+    if needs_primary && call.args.iter().skip(1).any(|name| is_keyspace_channel(name)) {
         return Diversion::elsewhere(call.thread, call.session, None, Access::Write).apply(call.thread, reply);
     }
     let session = &mut *call.session;
@@ -234,6 +236,7 @@ fn remove(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) {
             // Messages that were published before the unsubscribe must precede its confirmation.
             session.client.take_mail(reply);
         }
+        session.client.mail.carry.unsubscribe(Some((kind, &name)));
         confirm(confirmation, Some(&name), subscriptions.count(kind), reply);
     }
 }

@@ -97,7 +97,8 @@ pub(super) fn wait(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     }
     let has_used_pool =
         call.session.peer.is_proxied || !call.thread.config.cluster_mode && call.session.proxy.caller().is_some();
-    if has_used_pool || call.session.peer.is_forwarded && call.session.last_write.is_none() {
+    let may_have_moved = call.session.peer.is_forwarded || call.session.client.has_sidecar();
+    if has_used_pool || may_have_moved && call.session.last_write.is_none() {
         // WAIT must also cover the client's writes at earlier primaries and over pooled connections. A serving primary
         // has all of them in its log, so wait for the end of the log.
         let (gate, log) = (&call.shared().gate, call.shared().engine.log());

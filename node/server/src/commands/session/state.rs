@@ -1,5 +1,6 @@
 //! The state of one client connection, in parts with one job each. The commands that change a part are in other files.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -9,21 +10,22 @@ use ringmaster_replica::Ticket;
 use ringmaster_ring::{Database, Seq};
 use ringmaster_runtime::bus::Message;
 use ringmaster_runtime::feed::{Barrier, Interest};
+use ringmaster_sidecar::frames::Greeting;
 
 use super::following::FollowingState;
 use super::permission::Identity;
 use super::{Transaction, sync, tracking, transaction};
 use crate::commands::proxying::ProxyState;
-use crate::proxy::connection_state::{ConnectionState, ReplyMode};
-use crate::proxy::pinned::{ForwardingState, SessionTransfer};
+use crate::proxy::connection_state::ReplyMode;
+use crate::proxy::pinned::ForwardingState;
 use crate::proxy::pool::Sharing;
 use crate::state::acl::{Acl, AclFileRequest};
 use crate::state::buckets::RateTurn;
 use crate::state::flush::{Flush, PendingFlush};
 use crate::state::monitors::MonitorGuard;
 use crate::state::outbox::Due;
-use crate::state::pubsub::{Kind, Subscriptions};
-use crate::state::registry::{Client, Names};
+use crate::state::pubsub::Subscriptions;
+use crate::state::registry::Client;
 use crate::state::retirement::moving::Notifications;
 use crate::state::ring_config::Proposal;
 
@@ -64,6 +66,12 @@ pub(crate) struct Session {
     pub(super) watched: transaction::WatchedKeys,
     /// With a disk tier: the values that were read from disk for the current requests.
     pub(super) fetches: Option<Fetches>,
+    /// The connection's first request was a sidecar's greeting, so it continues as a link.
+    pub(crate) greeting: Option<Box<Greeting>>,
+    /// For a cluster client with a sidecar: the address of the one node that it sees.
+    pub(crate) one_node: Option<Box<SocketAddr>>,
+    /// A request may have changed the state that a ticket holds.
+    pub(crate) is_changed: bool,
 }
 
 /// How the client reaches this member: directly, at the proxy port, or through another member.
@@ -185,6 +193,9 @@ impl Session {
             transaction: None,
             watched: transaction::WatchedKeys::default(),
             fetches: None,
+            greeting: None,
+            one_node: None,
+            is_changed: false,
         }
     }
 
@@ -240,65 +251,10 @@ impl Session {
             && self.reply_mode == ReplyMode::On
     }
 
-    /// The state that another member needs to execute this client's requests from now on. `None` if the state cannot be
-    /// transferred: the target of redirected invalidations is connected to this member, or the other member cannot be
-    /// told that the client's watched keys may have changed.
-    pub(crate) fn export_state(&mut self, protocol: Protocol, can_lose_watch: bool) -> Option<SessionTransfer> {
-        // A monitor sees the commands of this member, so it cannot be transferred either.
-        if self.is_watching() && !can_lose_watch || self.monitoring.is_some() {
-            return None;
-        }
-        let mut state = ConnectionState::default();
-        state.set_lost_watch(self.is_watching());
-        if self.peer.at_proxy_port {
-            state.set_proxied(self.writer);
-        }
-        if let Some((user, password)) = self.identity.credentials() {
-            state.record(&[b"AUTH", user, password]);
-        }
-        if self.identity.has_authenticated() {
-            state.set_user(self.identity.full_user_name());
-        }
-        if protocol == Protocol::Resp3 {
-            state.record(&[b"HELLO", b"3"]);
-        }
-        if self.db.number() > 0 {
-            state.record(&[b"SELECT", self.db.number().to_string().as_bytes()]);
-        }
-        let Names { user: _, name, lib_name, lib_ver } = self.client.names.lock().clone();
-        let names: [(&[&[u8]], String); 3] = [
-            (&[b"CLIENT", b"SETNAME"], name),
-            (&[b"CLIENT", b"SETINFO", b"lib-name"], lib_name),
-            (&[b"CLIENT", b"SETINFO", b"lib-ver"], lib_ver),
-        ];
-        for (words, name) in names.iter().filter(|(_, name)| !name.is_empty()) {
-            state.record(&[*words, &[name.as_bytes()][..]].concat());
-        }
-        if self.client.is_no_evict() {
-            state.record(&[b"CLIENT", b"NO-EVICT", b"ON"]);
-        }
-        if !self.touches {
-            state.record(&[b"CLIENT", b"NO-TOUCH", b"ON"]);
-        }
-        let begun = self.transaction.as_ref().map(|transaction| transaction.as_requests()).unwrap_or_default();
-        if self.peer.at_proxy_port {
-            // This member continues to serve the client's subscriptions and tracking.
-            return Some(SessionTransfer { state, mode: self.reply_mode, begun, subscriptions: None });
-        }
-        if let Some(tracked) = &self.tracked {
-            state.track(tracked.as_requests()?);
-        }
-        for kind in Kind::ALL {
-            let names = self.subscriptions.iter().flat_map(|subscriptions| subscriptions.names(kind));
-            names.for_each(|name| state.subscribe(kind, &name));
-        }
-        Some(SessionTransfer { state, mode: self.reply_mode, begun, subscriptions: self.subscriptions.take() })
-    }
-
     /// RESET: returns the session to the state of a new connection.
     pub(super) fn reset(&mut self, acl: &Acl, reply: &mut ReplyBuf) {
         drop(self.discard());
-        self.subscriptions = None;
+        self.end_subscriptions();
         self.tracked = None;
         self.monitoring = None;
         self.set_protocol(Protocol::Resp2, reply);

@@ -42,14 +42,10 @@ impl Drop for TrackingState {
 }
 
 impl TrackingState {
-    /// The requests that set up the same tracking on another member. `None` with REDIRECT, whose target is connected to
-    /// this member.
-    pub(super) fn as_requests(&self) -> Option<Requests> {
-        let mut requests = self.setup_requests.clone();
-        if let Some(caching) = self.caching {
-            requests.add(&[b"CLIENT", b"CACHING", if caching { b"YES" } else { b"NO" }]);
-        }
-        self.tracker.options.redirect.is_none().then_some(requests)
+    /// The requests that set up the same tracking on another member, and the choice for the next command. `None` with
+    /// REDIRECT, whose target is connected to this member.
+    pub(super) fn export(&self) -> Option<(Requests, Option<bool>)> {
+        self.tracker.options.redirect.is_none().then(|| (self.setup_requests.clone(), self.caching))
     }
 }
 
@@ -167,7 +163,7 @@ fn set_tracking(call: &mut Call<'_>, on: bool, interest: Option<Interest>, reply
         })
     });
     tracked.tracker = tracker;
-    if !call.thread.config.cluster_mode {
+    if !call.thread.config.cluster_mode || call.session.client.has_sidecar() {
         tracked.setup_requests.add(call.args);
     }
     reply.ok();

@@ -128,6 +128,11 @@ impl Session {
         !self.watched.keys.is_empty() || self.watched.is_at_source || self.watched.is_lost
     }
 
+    /// Whether the client has watched keys whose changes can no longer be detected.
+    pub(crate) fn has_lost_watch(&self) -> bool {
+        self.watched.is_lost || self.forwarding.has_lost_watch()
+    }
+
     /// Makes the next EXEC return null, unless UNWATCH comes first.
     pub(super) fn lose_watch(&mut self) {
         self.watched.is_lost = true;
@@ -150,6 +155,10 @@ impl Transaction {
         requests.add(&[b"MULTI"]);
         self.queued(&self.args()).iter().for_each(|queued| requests.add(queued.args));
         requests
+    }
+
+    pub(super) fn is_refused(&self) -> bool {
+        self.refused
     }
 
     /// Whether the transaction can be forwarded while the connection stays on this member.

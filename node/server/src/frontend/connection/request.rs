@@ -12,8 +12,9 @@ use crate::commands::dispatch;
 use crate::commands::moment::Moment;
 use crate::commands::pending::RerunSource;
 use crate::commands::session::{RequestOutcome, RerunKind};
+use crate::net::link::OVERLAP;
 use crate::proxy::connection_state::ReplyMode;
-use crate::proxy::upstream::TOO_LARGE;
+use crate::proxy::upstream::{NOT_PRIMARY, TOO_LARGE};
 use crate::state::flush::PendingFlush;
 use crate::state::thread::Thread;
 
@@ -33,6 +34,7 @@ impl Connection {
             .is_none_or(|(offset, until)| offset != input.offset() || until.is_none_or(|until| moment.now < until));
         session.request.has_blocked = waits_until.is_some_and(|(offset, _)| offset == input.offset());
         let mark = replies.mark();
+        replies.request_offset = input.offset();
         let (mode, db) = (session.reply_mode, session.db);
         let located = input.located();
         (session.request.bytes, session.request.follows_gated_reply) = (len, replies.awaits_gate());
@@ -60,7 +62,11 @@ impl Connection {
             thread.counters.longest_writes.record(since, moment.now);
             self.write_parked_since = None;
         }
-        self.ending |= matches!(outcome, RequestOutcome::Close);
+        if matches!(outcome, RequestOutcome::Close) {
+            self.ending = true;
+            let is_returned = session.is_subscribed() && replies.buf().as_bytes().get(mark..) == Some(NOT_PRIMARY);
+            self.pushes_until = is_returned.then(|| moment.now.plus(2 * OVERLAP));
+        }
         if let Some(flush) = session.request.flushed.take()
             && thread.config.cluster_mode
             && let RequestOutcome::Gated { ticket, after, .. } = outcome

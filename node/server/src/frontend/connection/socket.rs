@@ -27,6 +27,9 @@ impl Connection {
                 true
             }
         };
+        if self.sidecar.is_some() {
+            self.checkpoint();
+        }
         if has_room && self.waits_for_room() {
             return Poll::Ready(Event::Ready);
         }
@@ -75,7 +78,7 @@ impl Connection {
         // A retired member closes a proxied client's connection only while no reply is pending.
         let may_close =
             self.session.peer.needs_proxy() && self.thread.rings.newest().is_some_and(|ring| ring.is_retired());
-        self.ending || self.follows_primary || self.is_input_closed || is_halted || may_close
+        self.ending || self.follows_primary || self.is_input_closed || is_halted || may_close || self.is_moving()
     }
 
     /// Whether replies to executed requests must still be sent after the end of the input: the peer may have closed

@@ -13,7 +13,7 @@ use ringmaster_engine::export::ExportError;
 use ringmaster_runtime::control_plane::ExportEvent;
 
 use super::Connection;
-use crate::proxy::upstream::{ENDED, raw_frame};
+use crate::proxy::upstream::{ENDED, RAW, mark_with};
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -62,7 +62,7 @@ impl Connection {
 
     async fn send_raw(&mut self, bytes: &[u8]) -> io::Result<()> {
         if self.session.peer.marks_replies {
-            self.write_all(&raw_frame(bytes)).await
+            self.write_all(&mark_with(RAW, bytes)).await
         } else {
             self.write_all(bytes).await
         }

@@ -47,7 +47,8 @@ impl Connection {
                 self.front = Front::Blocked { len, wait };
                 return false;
             }
-            WaitStatus::Retry => {
+            WaitStatus::Withdrawn if self.session.peer.marks_replies => return self.give_back(len, &wait),
+            WaitStatus::Retry | WaitStatus::Withdrawn => {
                 self.replace_with_resolved(len, &wait);
                 return true;
             }
@@ -58,6 +59,10 @@ impl Connection {
                 return true;
             }
             WaitStatus::Unblocked => self.replies.buf().error(UNBLOCKED_BY_CLIENT),
+            // The forwarding member would send the request to the next primary in its original form.
+            WaitStatus::Elsewhere if self.is_for_sidecar() && self.input.unparsed() == len => {
+                return self.give_back(len, &wait);
+            }
             WaitStatus::Elsewhere => match wait.redirect(&self.thread, &self.session, self.replies.buf()) {
                 RequestOutcome::Parked | RequestOutcome::Forward(_) => {
                     self.replace_with_resolved(len, &wait);

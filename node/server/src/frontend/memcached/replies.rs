@@ -78,7 +78,7 @@ pub(super) struct RefillTokens {
 }
 
 impl RefillTokens {
-    fn insert(&mut self, key: Vec<u8>, token: &[u8]) {
+    pub(super) fn insert(&mut self, key: Vec<u8>, token: &[u8]) {
         self.count += 1;
         self.tokens.insert(key, (self.count, token.to_vec()));
         if self.tokens.len() > REFILLS_MAX {
@@ -89,6 +89,11 @@ impl RefillTokens {
 
     pub(super) fn take(&mut self, key: &[u8]) -> Option<Vec<u8>> {
         self.tokens.remove(key).map(|(_, token)| token)
+    }
+
+    /// Each key with its token.
+    pub(super) fn all(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
+        self.tokens.iter().map(|(key, (_, token))| (key.clone(), token.clone())).collect()
     }
 
     pub(super) fn held_bytes(&self) -> usize {

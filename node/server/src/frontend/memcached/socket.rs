@@ -20,6 +20,7 @@ impl Connection {
     pub(super) async fn read(&mut self, wanted_bytes: usize) -> Result<(), Disconnect> {
         let (thread, client) = (std::rc::Rc::clone(&self.adapter.thread), Arc::clone(&self.adapter.session.client));
         let last_read = self.input.len();
+        self.offset += self.at as u64;
         self.input.drain(..std::mem::take(&mut self.at));
         let is_idle = self.input.is_empty();
         if client.take_poke() && client.take_shrink_request() && is_idle {

@@ -9,7 +9,8 @@ use ringmaster_engine::{CommandSpec, Flags, Handler, Protocol, lookup};
 use ringmaster_replica::Mono;
 use ringmaster_runtime::env::boot_now;
 
-use super::time_left::end_of_wait;
+use super::sidecar::WithSidecar;
+use super::time_left::{end_of_wait, timeout_of};
 use super::{PinnedConnection, SENT_MAX};
 use crate::net::requests::Requests;
 use crate::proxy::connection_state::{ConnectionState, ReplyMode};
@@ -37,8 +38,8 @@ pub(super) enum Effect {
     SetsState(Vec<Vec<u8>>),
     Resets,
     Quits,
-    /// The request may block until this deadline.
-    Waits(Mono),
+    /// The request may block, until a deadline or for ever.
+    Waits(Option<Mono>),
     /// CLIENT REPLY OFF or SKIP. It is not forwarded: this member drops the replies itself, so that it can still count
     /// them.
     Silences(ReplyMode),
@@ -52,11 +53,14 @@ impl PinnedConnection {
             self.input.parse_ahead(&self.limits);
             match self.input.request() {
                 Ok(None) => break,
-                Ok(Some(_)) if !self.continues_forwarding() => break,
+                Ok(Some(_)) if self.waits_for_sidecar() || !self.continues_forwarding() => break,
                 Ok(Some(len)) => {
                     match self.classify(marks, *now) {
                         None => {}
-                        Some(Effect::Silences(mode)) => self.mode = mode,
+                        Some(Effect::Silences(mode)) => {
+                            self.mode = mode;
+                            self.sidecar.iter_mut().for_each(WithSidecar::record_silence);
+                        }
                         Some(effect) => {
                             self.is_queueing = match effect {
                                 Effect::BeginsTransaction => true,
@@ -105,6 +109,7 @@ impl PinnedConnection {
             b"monitor" => {
                 // MONITOR shows the commands of this particular primary.
                 self.state.bind();
+                self.sidecar.iter().for_each(WithSidecar::record_change);
                 Effect::Nothing
             }
             name if ConnectionState::is_affected_by(name) => {
@@ -116,9 +121,11 @@ impl PinnedConnection {
             }
             _ => {
                 self.opaque |= !marks && spec.is_some_and(has_no_reply);
+                let can_block =
+                    |spec: &&CommandSpec| spec.flags.has(Flags::BLOCKING) || spec.flags.has(Flags::WAIT_OPTION);
                 let may_wait =
-                    spec.is_some_and(|spec| spec.flags.has(Flags::BLOCKING) || spec.flags.has(Flags::WAIT_OPTION));
-                may_wait.then(|| self.end_of_wait()).flatten().map_or(Effect::Nothing, Effect::Waits)
+                    spec.filter(can_block).is_some() && timeout_of(&self.input.args().collect::<Vec<_>>()).is_some();
+                if may_wait && !self.is_queueing { Effect::Waits(self.end_of_wait()) } else { Effect::Nothing }
             }
         })
     }
@@ -182,8 +189,7 @@ impl PinnedConnection {
     }
 
     fn closes_at_ping(&self) -> bool {
-        self.temporary.is_none()
-            && self.thread.rings.newest().is_some_and(|topology| closes_at_ping(&topology, self.state.library()))
+        self.temporary.is_none() && closes_at_ping(&self.thread, &self.client)
     }
 
     /// Records a reply to the oldest unanswered request.
@@ -193,7 +199,10 @@ impl PinnedConnection {
         }
         let Some(request) = self.sent.get_mut(self.answered) else { return };
         let effect = std::mem::replace(&mut request.effect, Effect::Nothing);
-        let mut ends = false;
+        let (mut ends, keeps_caching) = (false, matches!(effect, Effect::SetsState(_)));
+        if let Some(sidecar) = &mut self.sidecar {
+            sidecar.record_reply(&effect, is_error && self.in_transaction);
+        }
         match effect {
             Effect::BeginsTransaction if is_error => self.is_queueing &= self.in_transaction,
             _ if is_error && !matches!(effect, Effect::EndsTransaction) => {}
@@ -214,6 +223,10 @@ impl PinnedConnection {
                 ends = true;
                 self.watches = false;
                 self.state = ConnectionState::default();
+                if self.sidecar.is_some() {
+                    self.state.set_sidecar(false);
+                }
+                self.client.mail.carry.unsubscribe(None);
                 self.client.mail.moving.set(Notifications::Off);
             }
             Effect::Quits => self.ending = true,
@@ -223,6 +236,7 @@ impl PinnedConnection {
             self.answered = self.answered.saturating_add(1);
             return;
         }
+        self.state.caching.take_if(|_| !keeps_caching);
         self.sent.drain(..=self.answered);
         self.unsent = self.unsent.saturating_sub(self.answered.saturating_add(1));
         self.answered = 0;

@@ -5,10 +5,13 @@
 
 use ringmaster_engine::Flags;
 
-use super::overlap::{Overlap, Sender};
+use super::overlap::Overlap;
 use super::{PinnedConnection, Protocol};
-use crate::proxy::connection_state::push_head;
-use crate::proxy::upstream::{Reply, ReplyOptions, Upstream, UpstreamEvent, pass};
+use crate::proxy::upstream::{Reply, ReplyOptions, Upstream, UpstreamEvent};
+use crate::state::mail::push_kind;
+use crate::state::pubsub::duplicates::Sender;
+use crate::state::pubsub::push::for_client;
+use crate::state::pubsub::push_head;
 
 impl PinnedConnection {
     /// Delivers a message to the client, unless the other primary has already delivered it or will do so.
@@ -19,12 +22,37 @@ impl PinnedConnection {
         }
         match sender {
             // The current primary sends its messages between replies, and knows which subscriptions have ended.
-            Sender::Current => pass(message, false, self.protocol(), &mut self.to_client),
+            Sender::Current => {
+                self.take_carried();
+                if self.client.mail.carry.admit(message) {
+                    self.write_push(message);
+                }
+            }
             Sender::Former => self.pass_between_replies(message.to_vec()),
         }
     }
 
+    /// Writes a push for the client, or unchanged for the member that the client has moved to.
+    pub(super) fn write_push(&mut self, message: &[u8]) {
+        match self.is_carrying() {
+            true => self.to_client.extend_from_slice(message),
+            false => for_client(message, push_kind(self.protocol()), |piece| self.to_client.extend_from_slice(piece)),
+        }
+    }
+
+    /// Delivers the messages that a sidecar has carried here from the client's former member.
+    fn take_carried(&mut self) {
+        self.client.mail.carry.take_due().into_iter().for_each(|message| self.queue_message(message));
+    }
+
     fn pass_between_replies(&mut self, message: Vec<u8>) {
+        self.take_carried();
+        if self.client.mail.carry.admit(&message) {
+            self.queue_message(message);
+        }
+    }
+
+    fn queue_message(&mut self, message: Vec<u8>) {
         self.message_bytes = self.message_bytes.saturating_add(message.len());
         self.messages.push_back(message);
         self.pass_waiting_messages();
@@ -35,12 +63,11 @@ impl PinnedConnection {
         if self.messages.is_empty() || self.upstream.as_ref().is_some_and(Upstream::is_amid_reply) {
             return;
         }
-        let protocol = self.protocol();
         self.message_bytes = 0;
         for message in std::mem::take(&mut self.messages) {
             // The request that was just answered may have ended the subscription.
             if self.state.wants(&message) {
-                pass(&message, false, protocol, &mut self.to_client);
+                self.write_push(&message);
             }
         }
     }
@@ -79,7 +106,7 @@ impl PinnedConnection {
 
     /// Delivers the pushes that this member has queued for the client, which is still subscribed here.
     pub(super) fn take_mail(&mut self) {
-        let protocol = self.protocol();
+        let kind = push_kind(self.protocol());
         if let Some(temporary) = self.temporary.as_mut().filter(|temporary| temporary.is_dedicated) {
             // An invalidation must not overtake the reply that it concerns, so pushes wait until this member resumes
             // serving the connection. The exception is a blocking request, which may never end.
@@ -88,13 +115,14 @@ impl PinnedConnection {
             if self.upstream.as_ref().is_some_and(Upstream::is_amid_reply) {
                 return;
             }
-            for message in self.client.take_messages() {
-                let is_invalidation = matches!(push_head(&message), Some((b"invalidate", _)));
+            self.client.for_each_push(|message| {
+                let is_invalidation = matches!(push_head(message), Some((b"invalidate", _)));
                 temporary.was_overtaken |= is_invalidation && command.flags.has(Flags::READONLY);
-                pass(&message, false, protocol, &mut self.to_client);
-            }
+                for_client(message, kind, |piece| self.to_client.extend_from_slice(piece));
+            });
             return;
         }
+        self.take_carried();
         for message in self.client.take_messages() {
             if self.overlap.as_ref().is_some_and(|overlap| overlap.here.is_some()) {
                 self.pass_message(Sender::Former, &message);

@@ -1,55 +1,27 @@
 //! Deduplicates messages while a subscriber moves to the next primary. To miss nothing, it receives from both members
 //! for a while.
 //!
-//! Members relay published messages to each other, so both send the same ones, at slightly different times. [`Overlap`]
-//! owns the connection to the former primary, and tracks the messages that only one of the two has sent. The client
-//! gets the former primary's messages as they arrive, and afterwards those that only the current primary has sent.
+//! [`Overlap`] owns the connection to the former primary, and the time for which it is read.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::collections::VecDeque;
 use std::pin::Pin;
-use std::time::Duration;
 
 use ringmaster_replica::Mono;
 use ringmaster_runtime::env::boot_now;
 use tokio::time::Sleep;
 
-use crate::proxy::connection_state::push_head;
+use crate::net::link::OVERLAP;
 use crate::proxy::upstream::Upstream;
-use crate::state::pubsub::{Subscriptions, is_keyspace_channel};
-
-/// How long the former primary is still read after the next one has the subscriptions. It is also the longest delay
-/// between the two members' copies of a message, which is normally a few milliseconds.
-const OVERLAP: Duration = Duration::from_secs(1);
-
-/// The primary that sent a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Sender {
-    Former,
-    Current,
-}
+use crate::state::pubsub::duplicates::{Duplicates, Sender};
+use crate::state::pubsub::{Subscriptions, is_keyspace_channel, subscription_of};
 
 #[derive(Default)]
 pub(super) struct Overlap {
     pub(super) upstream: Option<Upstream>,
     /// This member itself was the primary, and the client is still subscribed here.
     pub(super) here: Option<Box<Subscriptions>>,
-    /// The messages that the former primary sent first, by hash.
-    ahead: BTreeMap<u64, Vec<EarlyMessage>>,
-    /// The messages that the current primary has sent and the former one has not yet.
-    held: VecDeque<Vec<u8>>,
-    held_bytes: usize,
+    duplicates: Duplicates,
     pub(super) ends: Option<Pin<Box<Sleep>>>,
-    /// The former primary is no longer read.
-    is_over: bool,
-}
-
-/// A message that the former primary sent before the current one did.
-struct EarlyMessage {
-    sent: Mono,
-    /// When the current primary sent the same message. It never does if the message was published before it had the
-    /// subscription.
-    repeated: Option<Mono>,
 }
 
 impl Overlap {
@@ -59,7 +31,7 @@ impl Overlap {
 
     /// Called before dialling the next primary, which will not repeat any earlier message.
     pub(super) fn begin(&mut self) {
-        self.ahead.clear();
+        self.duplicates.restart();
         self.ends = None;
     }
 
@@ -71,18 +43,14 @@ impl Overlap {
     /// Stops reading from the former primary, and returns the held messages that it has not sent. A second call returns
     /// `None`, which means that deduplication is over.
     pub(super) fn end(&mut self) -> Option<VecDeque<Vec<u8>>> {
-        if self.is_over {
-            return None;
-        }
-        (self.upstream, self.here, self.is_over) = (None, None, true);
-        self.ends = Some(Box::pin(tokio::time::sleep(OVERLAP)));
-        self.held_bytes = 0;
-        Some(std::mem::take(&mut self.held))
+        let held = self.duplicates.end()?;
+        (self.upstream, self.here, self.ends) = (None, None, Some(Box::pin(tokio::time::sleep(OVERLAP))));
+        Some(held)
     }
 
     /// The memory use of the connection to the former primary and of the held messages.
     pub(super) fn held_bytes(&self) -> usize {
-        self.upstream.as_ref().map_or(0, Upstream::held_bytes).saturating_add(self.held_bytes)
+        self.upstream.as_ref().map_or(0, Upstream::held_bytes).saturating_add(self.duplicates.held_bytes())
     }
 
     /// Records a message, and returns whether to deliver it to the client now.
@@ -91,58 +59,19 @@ impl Overlap {
     }
 
     fn should_deliver_at(&mut self, now: Mono, sender: Sender, message: &[u8]) -> bool {
-        if !is_published(message) {
-            return true;
-        }
-        let mut hasher = DefaultHasher::new();
-        message.hash(&mut hasher);
-        let hash = hasher.finish();
-        if sender == Sender::Former {
-            match self.held.iter().position(|held| held == message) {
-                Some(at) => {
-                    self.held.remove(at);
-                    self.held_bytes = self.held_bytes.saturating_sub(message.len());
-                }
-                None => record_sent(self.ahead.entry(hash).or_default(), now),
-            }
-            return true;
-        }
-        let mut ahead = self.ahead.get_mut(&hash).into_iter().flatten().rev();
-        // Match the latest copy first: an earlier one may never be repeated.
-        if let Some(first) = ahead.find(|first| first.repeated.is_none() && now.since(first.sent) <= OVERLAP) {
-            first.repeated = Some(now);
-            return false;
-        }
-        if self.is_over {
-            return true;
-        }
-        self.held_bytes = self.held_bytes.saturating_add(message.len());
-        self.held.push_back(message.to_vec());
-        false
-    }
-}
-
-/// Records a message from the former primary. `ahead` has the earlier messages with the same content.
-fn record_sent(ahead: &mut Vec<EarlyMessage>, now: Mono) {
-    // If the current primary has just sent the same content, it was a copy of this message, and not of a much older
-    // one.
-    let nearer = |first: &&mut EarlyMessage| first.repeated.is_some_and(|at| now.since(at) < at.since(first.sent));
-    match ahead.iter_mut().rev().find(nearer) {
-        Some(first) => first.repeated = None,
-        None => ahead.push(EarlyMessage { sent: now, repeated: None }),
+        !is_published(message) || self.duplicates.should_deliver(now, sender, message)
     }
 }
 
 /// Whether every member sends this message. Keyspace notifications come from the primary alone.
 fn is_published(message: &[u8]) -> bool {
-    match push_head(message) {
-        Some((b"message" | b"pmessage" | b"smessage", Some(name))) => !is_keyspace_channel(name),
-        _ => false,
-    }
+    subscription_of(message).is_some_and(|(_, name)| !is_keyspace_channel(name))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::Sender::{Current, Former};
     use super::*;
 

@@ -410,16 +410,16 @@ impl PinnedConnection {
             upstream,
             state,
             watches,
+            mut waits_until,
             ..
         } = self;
         let mut temporary = temporary.filter(|temporary| temporary.resumes)?;
         temporary.watches = watches;
         temporary.connection = upstream.and_then(|mut upstream| upstream.suspend().then_some((upstream, state)));
-        let mut waits_until = None;
         if let Some(first) = sent.front() {
             input.rewind(first.offset);
             if let Effect::Waits(until) = first.effect {
-                waits_until = Some((first.offset, Some(until)));
+                waits_until = Some((first.offset, until));
             }
         }
         Some(ResumedConnection { stream, registration, input, to_client, is_input_closed, waits_until, temporary })

@@ -35,7 +35,7 @@ pub(super) fn end_of_wait(args: &[&[u8]], now: Mono) -> Option<Mono> {
 }
 
 /// Rewrites the encoded `request` so that it times out at `until`. Returns `None` if it does not block.
-pub(super) fn with_deadline(until: Mono, now: Mono, request: &[u8], limits: &ParseLimits) -> Option<Requests> {
+pub(crate) fn with_deadline(until: Mono, now: Mono, request: &[u8], limits: &ParseLimits) -> Option<Requests> {
     let mut parser = RequestParser::new();
     let Ok(ParseStatus::Complete { .. }) = parser.advance(request, limits) else { return None };
     let mut args: Vec<&[u8]> = parser.args(request).collect();

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use ringmaster_runtime::bus::Message;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-use super::{Arc, Client, Kind, PubSub, View};
+use super::{Arc, Client, Kind, PubSub, View, counted};
 
 const DEFERRED_BYTES_MAX: usize = 32 << 20;
 
@@ -110,15 +110,13 @@ impl PubSub {
             Kind::ShardChannel => &[b"smessage"],
         };
         if let Some(subscribers) = self.names.read().get(&(None, kind)).and_then(|names| names.get(name)) {
-            self.send_all(subscribers, head, body, select);
+            self.send_all(subscribers, head, body, None, select);
         }
     }
 
     /// How many subscribers of a channel the source does not count, because it sees each member as one subscriber.
     pub(crate) fn uncounted(&self, kind: Kind, channel: &[u8]) -> usize {
-        let mut total = self.subscribers(View { namespace: None, is_global: false }, kind, channel).saturating_sub(1);
-        self.followers
-            .visit(None, kind, |counts| total += counts.get(channel).map_or(0, |count| count.saturating_sub(1)));
-        total
+        let local = self.subscribers(View { namespace: None, is_global: false }, kind, channel).saturating_sub(1);
+        local + self.sum_announced(None, kind, channel, |announced| counted(announced).saturating_sub(1))
     }
 }

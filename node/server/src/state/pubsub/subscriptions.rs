@@ -6,15 +6,15 @@ use std::sync::atomic::Ordering;
 
 use ringmaster_runtime::feed::{Barrier, Interest, Namespace, Topic};
 
-use super::{Kind, PubSub};
+use super::{Kind, LEAVING, Name, PubSub};
 use crate::state::registry::Client;
-
-type Name = (Kind, Box<[u8]>);
 
 /// One connection's subscriptions. They end when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Subscriptions {
     client: Arc<Client>,
+    /// The client's key among the subscribers of each name.
+    id: u64,
     all: Arc<PubSub>,
     namespace: Namespace,
     /// Other members count these subscriptions. With cluster mode off, all subscribers are at the primary anyway.
@@ -37,6 +37,7 @@ const SUBSCRIPTION_BYTES: usize = 128;
 impl Subscriptions {
     pub(crate) fn new(client: Arc<Client>, all: Arc<PubSub>, namespace: Namespace, is_announced: bool) -> Self {
         Self {
+            id: client.id + if client.mail.carry.is_leaving() { LEAVING } else { 0 },
             client,
             all,
             namespace,
@@ -78,7 +79,7 @@ impl Subscriptions {
         if self.mine.insert((kind, name.into()), interest).is_none() {
             self.name_bytes += name.len();
             self.all.change((self.namespace, kind), name, self.is_announced, |subscribers| {
-                subscribers.insert(self.client.id, Arc::clone(&self.client));
+                subscribers.insert(self.id, Arc::clone(&self.client));
             });
             self.change_count(kind, |count| count + 1);
         }
@@ -88,9 +89,21 @@ impl Subscriptions {
         if self.mine.remove(&(kind, name.into())).is_some() {
             self.name_bytes -= name.len();
             self.all.change((self.namespace, kind), name, self.is_announced, |subscribers| {
-                subscribers.remove(&self.client.id);
+                subscribers.remove(&self.id);
             });
             self.change_count(kind, |count| count - 1);
+        }
+    }
+
+    /// Stops counting the client as a subscriber, because it is moving to another member. It still gets its messages.
+    pub(crate) fn leave(&mut self) {
+        let (id, leaving) = (self.client.id, self.client.id + LEAVING);
+        self.id = leaving;
+        for (kind, name) in self.mine.keys() {
+            self.all.change((self.namespace, *kind), name, self.is_announced, |subscribers| {
+                subscribers.remove(&id);
+                subscribers.insert(leaving, Arc::clone(&self.client));
+            });
         }
     }
 

@@ -85,7 +85,7 @@ pub(crate) fn push_before(
     }
     let sets_no_state = !matches!(command.handler, Handler::Session(_)) || command.flags.has(Flags::SCRIPT);
     let is_due = retired.min(Duration::from_millis(client.age_ms(shared.clock.ms_of(now)))) >= DUE_AFTER;
-    if !(is_free && sets_no_state && is_due && notifications.are_safe_for(client)) {
+    if !(is_free && sets_no_state && is_due && !client.can_move() && notifications.are_safe_for(client)) {
         return None;
     }
     *notifications = Notifications::Off;

@@ -51,7 +51,7 @@ impl Session {
     /// How EXEC is sent to the primaries. `None` if its reply is already known.
     pub(in crate::commands) fn exec_transport(&self, thread: &Thread) -> Option<Transport> {
         let transaction = self.transaction.as_ref()?;
-        if transaction.refused || self.proxy_error(thread, transaction).is_some() || self.forwarding.has_lost_watch() {
+        if transaction.refused || self.proxy_error(thread, transaction).is_some() || self.has_lost_watch() {
             return None;
         }
         let args = transaction.args();

@@ -1,0 +1,182 @@
+//! Accepts a sidecar's link after its greeting, and runs the session or the watch that it is for (ADR 0050).
+
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use ringmaster_ring::{Database, Holder, Ring};
+use ringmaster_runtime::env::wall_now_ms;
+use ringmaster_sidecar::frames::{Begin, Greeting, Kind, Purpose};
+
+use super::connection::Connection;
+use super::memcached;
+use crate::net::link::Link;
+use crate::net::stream::ClientStream;
+use crate::proxy::sidecar::Sidecar;
+use crate::proxy::ticket::{Signer, Ticket, TicketError};
+use crate::state::registry::{Client, MemoryUsage, Registration};
+use crate::state::retirement::takes_clients;
+use crate::state::ring_config;
+use crate::state::thread::Thread;
+use crate::state::topology::ring_changes;
+
+/// How often a watch gets a frame.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The protocol of the port at which a link has arrived.
+pub(super) enum Port {
+    Resp,
+    /// With the name and the database of the bucket, if the port is an open bucket's.
+    Memcached(Option<(String, Database)>),
+}
+
+/// What a session starts with.
+pub(super) struct Start {
+    pub(super) thread: Rc<Thread>,
+    pub(super) stream: ClientStream,
+    pub(super) registration: Registration,
+    pub(super) sidecar: Rc<Sidecar>,
+    /// The address at which the application reaches the sidecar.
+    pub(super) address: SocketAddr,
+    pub(super) ticket: Option<Box<Ticket>>,
+    /// The first input. A lost member may have executed its first `doubtful_bytes`.
+    pub(super) input: Vec<u8>,
+    pub(super) doubtful_bytes: usize,
+}
+
+/// The future is boxed, because a connection starts it and it starts a connection.
+pub(super) fn serve(
+    thread: Rc<Thread>,
+    stream: ClientStream,
+    registration: Registration,
+    greeting @ Greeting { purpose, .. }: Greeting,
+    port: Port,
+) -> Pin<Box<dyn Future<Output = ()>>> {
+    Box::pin(async move {
+        let is_wanted = |ring: &Ring| purpose == Purpose::Serve || takes_clients(ring, thread.shared.holder.member);
+        if !thread.rings.newest().is_some_and(|topology| is_wanted(&topology.ring)) {
+            return;
+        }
+        registration.client.has_sidecar.store(true, Ordering::Relaxed);
+        let link = Rc::new(Link::new(stream));
+        link.send(Kind::Welcome, &thread.shared.holder.boot.0.to_be_bytes());
+        if purpose == Purpose::Watch {
+            return Box::pin(watch(&thread, &link, &registration.client)).await;
+        }
+        let client = Arc::clone(&registration.client);
+        let is_ended = run_session(&thread, &link, registration, greeting, port).await.unwrap_or_else(|error| {
+            thread.shared.refused_sessions.fetch_add(1, Ordering::Relaxed);
+            tracing::debug!(client = %client.addr, %error, "a sidecar's session is not resumed");
+            true
+        });
+        if is_ended {
+            link.send(Kind::End, &[]);
+        }
+        if let Some(link) = Rc::into_inner(link) {
+            Box::pin(link.close()).await;
+        }
+    })
+}
+
+/// Returns whether the application's connection has to be closed.
+async fn run_session(
+    thread: &Rc<Thread>,
+    link: &Rc<Link>,
+    registration: Registration,
+    Greeting { purpose, address }: Greeting,
+    port: Port,
+) -> Result<bool, TicketError> {
+    let client = Arc::clone(&registration.client);
+    let Some(payload) = receive(thread, link, &client, |cx| link.poll_begin(cx)).await else { return Ok(false) };
+    let Begin { doubtful_bytes, has_former, ticket } = Begin::parse(&payload).ok_or(TicketError::Forged)?;
+    let port_name = match &port {
+        Port::Resp => "resp".to_owned(),
+        Port::Memcached(bucket) => format!("memcached {}", bucket.as_ref().map_or("", |(name, _)| name)),
+    };
+    let signer = Signer::of(thread, &port_name).ok_or(TicketError::Forged)?;
+    let mut ticket = (!ticket.is_empty()).then(|| signer.verify(ticket, wall_now_ms()).map(Box::new)).transpose()?;
+    drop(payload);
+    let (mut stream, mut input) = (ClientStream::Sidecar(Rc::clone(link)), Vec::new());
+    while input.len() < doubtful_bytes {
+        let read = |cx: &mut Context<'_>| {
+            stream.poll_read_buf(cx, &mut input).map(|read| read.ok().filter(|count| *count > 0))
+        };
+        if receive(thread, link, &client, read).await.is_none() {
+            return Ok(false);
+        }
+    }
+    if let Some(ticket) = &mut ticket {
+        // A member that is leaving would exchange it for a new one at once, and so extend it without end.
+        ticket.is_move &= purpose == Purpose::Move;
+        ring_config::apply_newest(thread);
+        thread.shared.registry.keep_id(&client, ticket.client_id);
+    }
+    let parts = (Rc::clone(link), Rc::clone(thread), client);
+    let sidecar = Rc::new(Sidecar::new(parts, port_name, ticket.as_deref(), has_former));
+    let (thread, for_session) = (Rc::clone(thread), Rc::clone(&sidecar));
+    let start = Start { thread, stream, registration, sidecar: for_session, address, ticket, input, doubtful_bytes };
+    let mut session: Pin<Box<dyn Future<Output = _>>> = match port {
+        Port::Resp => Box::pin(Connection::serve_sidecar(start)),
+        Port::Memcached(bucket) => Box::pin(memcached::serve_sidecar(start, bucket)),
+    };
+    poll_fn(|cx| {
+        let polled = session.as_mut().poll(cx);
+        if polled.is_pending() {
+            sidecar.poll(cx);
+        }
+        polled
+    })
+    .await?;
+    Ok(!sidecar.is_abandoned())
+}
+
+/// Polls `read` until it has a result, or until the link must be closed. Meanwhile the link is flushed, and counts as
+/// its client's memory.
+async fn receive<T>(
+    thread: &Thread,
+    link: &Link,
+    client: &Client,
+    mut read: impl FnMut(&mut Context<'_>) -> Poll<Option<T>>,
+) -> Option<T> {
+    let mut closed = pin!(client.close_requested());
+    poll_fn(|cx| {
+        let polled = read(cx);
+        client.record_memory(MemoryUsage { total: link.held_bytes(), ..MemoryUsage::default() });
+        thread.shared.registry.enforce_memory_limit(thread.limits().memory_bytes_max);
+        let is_broken = matches!(link.poll_flush(cx), Poll::Ready(Err(_)));
+        if is_broken || closed.as_mut().poll(cx).is_ready() { Poll::Ready(None) } else { polled }
+    })
+    .await
+}
+
+/// Tells a sidecar which processes serve clients, for as long as this member is one that stays.
+async fn watch(thread: &Thread, link: &Link, client: &Client) {
+    client.is_unlisted.store(true, Ordering::Relaxed);
+    let (mut rings, mut sent) = (thread.shared.rings.get().cloned(), None);
+    while let Some(topology) = thread.rings.newest().filter(|it| takes_clients(&it.ring, thread.shared.holder.member)) {
+        let is_new = sent.replace(topology.ring.epoch) != Some(topology.ring.epoch);
+        link.send(Kind::Members, &if is_new { serving_processes(&topology.ring) } else { Vec::new() });
+        drop(topology);
+        client.record_end_of_wait(thread.shared.clock.now_ms());
+        if receive(thread, link, client, |cx| link.poll_flush(cx).map(Result::ok)).await.is_none() {
+            return;
+        }
+        tokio::select! {
+            () = ring_changes(&mut rings) => {}
+            () = tokio::time::sleep(HEARTBEAT_INTERVAL) => {}
+        }
+    }
+}
+
+/// The boot IDs of the members that are in sync, and of retired ones, whose clients are moving.
+fn serving_processes(ring: &Ring) -> Vec<u8> {
+    let processes = ring.members.iter().filter_map(|(id, member)| Some((*id, member, member.boot()?)));
+    let serving =
+        processes.filter(|&(id, member, boot)| !member.is_active() || ring.is_ready(Holder { member: id, boot }));
+    serving.flat_map(|(.., boot)| boot.0.to_be_bytes()).collect()
+}

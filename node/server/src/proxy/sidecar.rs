@@ -1,0 +1,348 @@
+//! A session whose client has a sidecar: when it gets a new ticket, and when it moves to another member (ADR 0050).
+//!
+//! The loop that serves the connection knows the session's state. It reports each point at which its output ends with a
+//! whole reply ([`Sidecar::checkpoint`]), and asks before each request whether to stop for a move.
+
+use std::cell::RefCell;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Context;
+use std::time::Duration;
+
+use ringmaster_engine::ParseLimits;
+use ringmaster_replica::Mono;
+use ringmaster_ring::Feature;
+use ringmaster_runtime::env::{boot_now, wall_now_ms};
+use ringmaster_sidecar::frames::{Greeting, Kind};
+use tokio::time::{Instant, Sleep};
+
+use super::pinned::time_left::with_deadline;
+use super::ticket::{self, Signer, Snapshot, Ticket};
+use crate::net::input::Input;
+use crate::net::link::{Link, News, OVERLAP};
+use crate::state::registry::Client;
+use crate::state::thread::Thread;
+
+/// How often a connection is woken while something is due later.
+const TICK: Duration = Duration::from_millis(250);
+/// How long a move waits for the EXEC of a client that watches keys.
+const WATCH_PATIENCE: Duration = Duration::from_secs(3);
+/// A session that could not be moved is tried again after this time. A large ticket is renewed at most this often,
+/// unless the client has sent a quarter of its size since.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const SMALL_TICKET_BYTES: usize = 1 << 10;
+/// A former member that carries nothing for this long, and does not end its link, counts as lost.
+const CARRY_TIMEOUT: Duration = Duration::from_secs(3);
+/// In tests that move every connection: how long an idle one stays.
+const TEST_IDLE_MS: u64 = 500;
+
+pub(crate) struct Sidecar {
+    link: Rc<Link>,
+    thread: Rc<Thread>,
+    client: Arc<Client>,
+    /// The kind of port, to which tickets are bound.
+    port: String,
+    state: RefCell<State>,
+}
+
+struct State {
+    /// When the member sent `Move`.
+    asked: Option<Mono>,
+    /// No move starts before this time.
+    stays_until: Mono,
+    ties: Ties,
+    /// The session's state may differ from that in the last ticket.
+    is_changed: bool,
+    issued: Option<Issued>,
+    /// The former member waits for `Release`.
+    owes_release: bool,
+    merge: Merge,
+    is_abandoned: bool,
+    timer: Pin<Box<Sleep>>,
+    is_ticking: bool,
+}
+
+/// The last attempt to issue a ticket.
+#[derive(Clone, Copy)]
+struct Issued {
+    at: Mono,
+    offset: u64,
+    /// `None` if the session cannot be resumed.
+    bytes: Option<usize>,
+    is_transient: bool,
+}
+
+/// How far the merging of the former member's messages has come.
+#[derive(Clone, Copy)]
+enum Merge {
+    Over,
+    Carrying { until: Mono },
+    DroppingCopies { until: Mono },
+}
+
+/// The state for which a move waits a moment.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Ties {
+    pub(crate) is_watching: bool,
+    pub(crate) is_subscribed: bool,
+}
+
+/// What became of a handover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Handover {
+    /// The session cannot move, and is served as before.
+    Stays,
+    /// Only messages are written from now on. No input arrives, and its end is the signal to stop.
+    Carries,
+    Done,
+}
+
+impl Sidecar {
+    /// `ticket` is the one with which the session has begun, and `has_former` says whether messages are carried to it.
+    pub(crate) fn new(
+        (link, thread, client): (Rc<Link>, Rc<Thread>, Arc<Client>),
+        port: String,
+        ticket: Option<&Ticket>,
+        has_former: bool,
+    ) -> Self {
+        let carried =
+            ticket.filter(|ticket| has_former && ticket.is_move && !ticket.snapshot.state.subscriptions().is_empty());
+        if let Some(Ticket { snapshot, delivered, .. }) = carried {
+            client.mail.carry.begin_merge(snapshot.state.subscriptions().clone(), delivered);
+        }
+        if thread.config.moves_after_requests.is_some() {
+            client.mail.carry.record_deliveries();
+        }
+        client.can_move.store(true, Ordering::Relaxed);
+        let state = State {
+            asked: None,
+            stays_until: Mono::ZERO,
+            ties: Ties::default(),
+            is_changed: ticket.is_some(),
+            issued: None,
+            owes_release: has_former,
+            merge: carried.map_or(Merge::Over, |_| Merge::Carrying { until: boot_now().plus(CARRY_TIMEOUT) }),
+            is_abandoned: false,
+            timer: Box::pin(tokio::time::sleep(ticket::LIFETIME / 2)),
+            is_ticking: false,
+        };
+        Self { link, thread, client, port, state: RefCell::new(state) }
+    }
+
+    /// Acts on the sidecar's frames and on timers, and flushes the link. Call it after each poll of the connection.
+    pub(crate) fn poll(&self, cx: &mut Context<'_>) {
+        let state = &mut *self.state.borrow_mut();
+        let News { is_ready, carried, has_carry_ended } = self.link.take_news();
+        if is_ready || !carried.is_empty() || has_carry_ended {
+            self.merge(state, &carried, has_carry_ended);
+            self.client.poke();
+        }
+        if self.thread.shared.retirement.moves_clients() && !self.client.mail.carry.is_merging() {
+            self.ask(state);
+        }
+        loop {
+            let is_busy = state.asked.is_some() || state.is_changed || !matches!(state.merge, Merge::Over);
+            if !state.is_ticking && (is_busy || self.thread.config.moves_after_requests.is_some()) {
+                state.is_ticking = true;
+                state.timer.as_mut().reset(Instant::now() + TICK);
+            }
+            if state.timer.as_mut().poll(cx).is_pending() {
+                break;
+            }
+            self.tick(state);
+        }
+        // A failure shows when the link is read.
+        drop(self.link.poll_flush(cx));
+    }
+
+    /// Records whether a request may have changed the session's state.
+    pub(crate) fn mark_changed_if(&self, is_changed: bool) {
+        self.state.borrow_mut().is_changed |= is_changed;
+    }
+
+    /// Records that the output so far ends with a whole reply, and answers the input up to `offset`. `snapshot` is
+    /// `None` if the state at that offset is not known, and returns `None` if it cannot be transferred.
+    pub(crate) fn checkpoint(&self, offset: u64, snapshot: Option<impl FnOnce() -> Option<Snapshot>>) {
+        let state = &mut *self.state.borrow_mut();
+        if self.link.has_handed_over() {
+            return;
+        }
+        state.is_changed |= state.issued.is_some_and(|issued| issued.is_transient && issued.offset != offset);
+        if !state.is_changed {
+            if state.issued.is_none_or(|issued| issued.bytes.is_some()) {
+                self.link.acknowledge(offset, None);
+            }
+            return;
+        }
+        let now = boot_now();
+        let Some(snapshot) = snapshot.filter(|_| state.issued.is_none_or(|issued| issued.may_renew(now, offset)))
+        else {
+            return;
+        };
+        let snapshot = snapshot();
+        let is_transient = snapshot.as_ref().is_some_and(Snapshot::is_transient);
+        let ticket = snapshot.and_then(|snapshot| self.sign(snapshot, false));
+        state.is_changed = false;
+        state.issued = Some(Issued { at: now, offset, bytes: ticket.as_ref().map(Vec::len), is_transient });
+        if let Some(ticket) = ticket {
+            self.link.acknowledge(offset, Some(&ticket));
+        }
+    }
+
+    /// Records that this member receives the client's messages, so that the former one can stop soon.
+    pub(crate) fn release_former(&self) {
+        if std::mem::take(&mut self.state.borrow_mut().owes_release) {
+            self.link.send(Kind::Release, &[]);
+        }
+    }
+
+    /// Whether to start no further request, because the session is about to move. `executed` is the number of requests
+    /// so far, if another one has arrived. Without `ties`, the last ones hold.
+    pub(crate) fn must_stop(&self, ties: Option<Ties>, executed: Option<u64>) -> bool {
+        let state = &mut *self.state.borrow_mut();
+        state.ties = ties.unwrap_or(state.ties);
+        if let Some(requests_max) = self.thread.config.moves_after_requests
+            && !self.thread.shared.retirement.moves_clients()
+        {
+            return self.stops_for_test(state, executed.is_some_and(|executed| executed >= requests_max));
+        }
+        let Some(asked) = state.asked.filter(|_| self.link.is_ready() && !self.link.has_handed_over()) else {
+            return false;
+        };
+        // The ticket lists a subscriber's messages since `asked`, for a next member that lags behind.
+        let Ties { is_watching, is_subscribed } = state.ties;
+        let patience = [(is_watching, WATCH_PATIENCE), (is_subscribed, OVERLAP)].into_iter().find(|(holds, _)| *holds);
+        boot_now() >= asked.plus(patience.map_or(Duration::ZERO, |(_, patience)| patience)).max(state.stays_until)
+    }
+
+    /// Whether the sidecar has opened its link to the next member.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.link.is_ready()
+    }
+
+    pub(crate) fn has_handed_over(&self) -> bool {
+        self.link.has_handed_over()
+    }
+
+    /// The ticket for a move. If there is none, the session stays, and is closed like one without a sidecar.
+    pub(crate) fn ticket_for_move(&self, snapshot: Option<Snapshot>) -> Option<Vec<u8>> {
+        let ticket = snapshot.and_then(|snapshot| self.sign(snapshot, true));
+        self.client.can_move.store(ticket.is_some(), Ordering::Relaxed);
+        match ticket {
+            Some(_) => self.client.mail.carry.leave(),
+            None => self.state.borrow_mut().stays_until = boot_now().plus(RETRY_INTERVAL),
+        }
+        ticket
+    }
+
+    /// Hands the session over, with the input that was not executed. Every started request must be answered.
+    pub(crate) async fn hand_over(&self, ticket: &[u8], unexecuted: &[u8]) -> Handover {
+        self.client.is_unlisted.store(true, Ordering::Relaxed);
+        let is_returned = tokio::select! {
+            returned = self.link.hand_over(ticket, unexecuted) => returned.is_ok(),
+            () = self.client.close_requested() => false,
+        };
+        if is_returned && self.state.borrow().ties.is_subscribed { Handover::Carries } else { Handover::Done }
+    }
+
+    /// Lets the link end without `End`, so that the sidecar offers the session to another member.
+    pub(crate) fn abandon(&self) {
+        self.state.borrow_mut().is_abandoned = true;
+    }
+
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.state.borrow().is_abandoned
+    }
+
+    fn ask(&self, state: &mut State) {
+        if state.asked.is_none() {
+            state.asked = Some(boot_now());
+            self.client.mail.carry.record_deliveries();
+            self.link.send(Kind::Move, &[]);
+        }
+    }
+
+    /// Stops at once, and only then asks the sidecar, so that a test knows where in a pipeline the session moves.
+    #[cold]
+    fn stops_for_test(&self, state: &mut State, has_had_enough: bool) -> bool {
+        let now = boot_now();
+        let is_due = has_had_enough || self.client.idle_ms(self.thread.shared.clock.ms_of(now)) >= TEST_IDLE_MS;
+        let is_tied = state.ties.is_watching || self.client.mail.carry.is_merging() || now < state.stays_until;
+        let stops = is_due && !is_tied && !self.link.is_closed() && !self.link.has_handed_over();
+        if stops {
+            self.ask(state);
+        }
+        stops
+    }
+
+    fn merge(&self, state: &mut State, carried: &[u8], has_ended: bool) {
+        let Merge::Carrying { until } = &mut state.merge else { return };
+        let (carry, now) = (&self.client.mail.carry, boot_now());
+        if !carry.receive(carried).is_ok_and(|bytes| bytes <= self.thread.shared.pubsub.backlog_bytes_max()) {
+            self.client.request_close();
+        }
+        if !carried.is_empty() || state.owes_release {
+            *until = now.plus(CARRY_TIMEOUT);
+        }
+        if has_ended || now >= *until {
+            carry.end_carry();
+            state.merge = Merge::DroppingCopies { until: now.plus(OVERLAP) };
+        }
+    }
+
+    fn tick(&self, state: &mut State) {
+        let now = boot_now();
+        self.merge(state, &[], false);
+        if matches!(state.merge, Merge::DroppingCopies { until } if now >= until) {
+            self.client.mail.carry.end_merge();
+            state.merge = Merge::Over;
+        }
+        let age = state.issued.map_or(Duration::ZERO, |issued| now.since(issued.at));
+        state.is_changed |= age >= ticket::LIFETIME / 2;
+        state.is_ticking = false;
+        state.timer.as_mut().reset(Instant::now() + (ticket::LIFETIME / 2).saturating_sub(age).max(TICK));
+        self.client.poke();
+    }
+
+    fn sign(&self, snapshot: Snapshot, is_move: bool) -> Option<Vec<u8>> {
+        let delivered = if is_move { self.client.mail.carry.delivered() } else { Vec::new() };
+        let ticket =
+            Ticket { issued_ms: wall_now_ms(), is_move, client_id: self.client.public_id(), snapshot, delivered };
+        Signer::of(&self.thread, &self.port)?.sign(&ticket)
+    }
+}
+
+impl Issued {
+    fn may_renew(self, now: Mono, offset: u64) -> bool {
+        let input_bytes = usize::try_from(offset.saturating_sub(self.offset)).unwrap_or(usize::MAX);
+        let is_cheap = |bytes: usize| bytes <= SMALL_TICKET_BYTES.max(input_bytes.saturating_mul(4));
+        self.bytes.is_some_and(is_cheap) || now.since(self.at) >= RETRY_INTERVAL
+    }
+}
+
+/// The greeting in the words of a connection's first line, if it is one and this member does not refuse sidecars.
+pub(crate) fn greeting_in(thread: &Thread, client: &Client, words: &[&[u8]]) -> Option<Greeting> {
+    let is_supported = thread.shared.secrets.is_some()
+        && thread.rings.newest().is_none_or(|topology| topology.ring.has(Feature::Sidecars));
+    Greeting::parse(words).filter(|_| is_supported && !client.has_sidecar())
+}
+
+/// Takes the input that was not executed. If its first request has blocked until the deadline in `waits_until`, that
+/// request's timeout is replaced by the time that is left.
+pub(crate) fn take_unexecuted(
+    input: &mut Input,
+    waits_until: Option<(u64, Option<Mono>)>,
+    limits: &ParseLimits,
+) -> Vec<u8> {
+    input.parse_ahead(limits);
+    if let (Some((offset, Some(until))), Ok(Some(len))) = (waits_until, input.request())
+        && offset == input.offset()
+        && let Some(request) = input.kept_from(offset).and_then(|bytes| with_deadline(until, boot_now(), bytes, limits))
+    {
+        input.replace(len, request.wire());
+    }
+    let input = std::mem::replace(input, Input::new());
+    input.kept_from(input.offset()).unwrap_or_default().to_vec()
+}
