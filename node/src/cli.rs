@@ -1,4 +1,4 @@
-//! The command line, which starts a member, a standalone server or a health check.
+//! The command line, which starts a member, a standalone server, a sidecar or a health check.
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -8,6 +8,7 @@ use clap::Parser;
 use crate::health::Health;
 use crate::options::{Options, OptionsError};
 use crate::run::run_member;
+use crate::sidecar::Sidecar;
 use crate::standalone::{self, Standalone, TemporaryFiles};
 
 const INVALID_OPTION: u8 = 2;
@@ -25,6 +26,10 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
         Some("health") => {
             let checked = Health::parse_from(args.iter().skip(1)).check();
             return checked.map_or_else(|error| fail(&error, ExitCode::FAILURE), |()| ExitCode::SUCCESS);
+        }
+        Some("sidecar") => {
+            let served = Sidecar::parse_from(args.iter().skip(1)).run();
+            return served.unwrap_or_else(|error| fail(&error, ExitCode::FAILURE));
         }
         Some("standalone") => Standalone::parse_from(args.iter().skip(1)).into_options(&mut files),
         _ => match Options::read(args.into_iter()) {

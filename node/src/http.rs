@@ -139,9 +139,11 @@ fn why_not_ready(ring: Option<&Ring>, holder: Holder) -> String {
 }
 
 async fn metrics(State(http): State<HttpState>) -> Result<Response, Response> {
-    let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    let text = http.blocking(Reporter::metrics).await?;
-    Ok(([(header::CONTENT_TYPE, content_type)], text).into_response())
+    http.blocking(Reporter::metrics).await.map(metrics_response)
+}
+
+pub(crate) fn metrics_response(text: String) -> Response {
+    ([(header::CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text).into_response()
 }
 
 /// Returns the ring. Only callers with the ring's secret get the users and their password hashes.

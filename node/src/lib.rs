@@ -11,6 +11,7 @@ mod memory_monitor;
 mod metrics;
 mod options;
 mod run;
+mod sidecar;
 mod standalone;
 mod status;
 

@@ -20,17 +20,30 @@ use ringmaster_ring::{CompressionUse, HitCurve, StorageCause};
 use ringmaster_runtime::stats::{CommandTotals, Sample, SampleValue, TimeHistogram};
 
 pub(crate) fn text(samples: Vec<Sample>, check: &CheckCounters, labelled: LabelledMetrics) -> String {
-    let mut registry = Registry::with_prefix("ringmaster");
+    let mut registry = registry_of("ringmaster", samples);
+    register_check(&mut registry, check);
+    registry.register_collector(Box::new(labelled));
+    encoded(&registry)
+}
+
+pub(crate) fn of_sidecar(samples: Vec<Sample>) -> String {
+    encoded(&registry_of("ringmaster_sidecar", samples))
+}
+
+fn registry_of(prefix: &'static str, samples: Vec<Sample>) -> Registry {
+    let mut registry = Registry::with_prefix(prefix);
     for Sample { name, help, value } in samples {
         match value {
             SampleValue::Counter(value) => registry.register(name, help, ConstCounter::new(value)),
             SampleValue::Gauge(value) => registry.register(name, help, ConstGauge::new(value)),
         }
     }
-    register_check(&mut registry, check);
-    registry.register_collector(Box::new(labelled));
+    registry
+}
+
+fn encoded(registry: &Registry) -> String {
     let mut text = String::new();
-    if let Err(error) = encode(&mut text, &registry) {
+    if let Err(error) = encode(&mut text, registry) {
         tracing::error!(%error, "metrics could not be encoded");
     }
     text

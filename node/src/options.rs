@@ -26,6 +26,7 @@ pub(crate) const HTTP_PORT: u16 = 8379;
 /// `cli.rs` recognizes these before the options are parsed.
 const COMMANDS: &str = "Commands:
   standalone  Run one server without Kubernetes, for development and tests
+  sidecar     Keep an application's connections open while members are replaced
   health      Check whether the server on this host is ready";
 
 /// Runs one member of a Ringmaster cache cluster, which serves Redis clients and replicates its shard.

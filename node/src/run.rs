@@ -20,6 +20,7 @@ use ringmaster_ring::{Address, BootId, FeatureLevel, Generation, Holder};
 use ringmaster_runtime::env::{DirectoryLocks, Env, RealDisk, RealEnv, wall_now_ms};
 use ringmaster_runtime::heap::collect_on_request;
 use ringmaster_runtime::lazy_free::{self, LazyFree};
+use ringmaster_runtime::log::{self, LogFormat};
 use ringmaster_runtime::memory::cgroup;
 use ringmaster_runtime::memory::{self, Size, defrag};
 use ringmaster_runtime::threads::{Threads, idle};
@@ -81,22 +82,27 @@ fn check_pod() -> Result<(), String> {
     }
 }
 
+/// Starts logging. If `filter` is invalid, prints why and returns the exit status.
+pub(crate) fn install_log(filter: &str, format: LogFormat) -> Result<(), ExitCode> {
+    let filter = tracing_subscriber::EnvFilter::try_new(log::in_all_crates(filter)).map_err(|error| {
+        eprintln!("error: --log {filter}: {error}");
+        ExitCode::from(2)
+    })?;
+    // Use colours only on a terminal: in a file, their codes are noise.
+    let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(std::io::stderr().is_terminal());
+    format.install(log.with_writer(std::io::stderr));
+    Ok(())
+}
+
 /// Runs a member until it may exit.
 pub(crate) fn run_member(options: Options) -> ExitCode {
-    let filter = match tracing_subscriber::EnvFilter::try_new(ringmaster_runtime::log::in_all_crates(&options.log)) {
-        Ok(filter) => filter,
-        Err(error) => {
-            eprintln!("error: --log {}: {error}", options.log);
-            return ExitCode::from(2);
-        }
-    };
+    if let Err(status) = install_log(&options.log, options.log_format) {
+        return status;
+    }
     if let (None, Err(why)) = (&options.standalone, check_pod()) {
         eprintln!("error: {why}");
         return ExitCode::FAILURE;
     }
-    // Use colours only on a terminal: in a file, their codes are noise.
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(std::io::stderr().is_terminal());
-    options.log_format.install(log.with_writer(std::io::stderr));
     raise_file_limit();
     // Only the main thread can take over the memory of threads that have exited, so the memory monitor runs on the main
     // thread.
@@ -175,13 +181,13 @@ struct Member {
 }
 
 /// The signals that ask the process to shut down. A signal stays pending until it is polled.
-struct Signals {
-    terminate: Signal,
-    interrupt: Signal,
+pub(crate) struct Signals {
+    pub(crate) terminate: Signal,
+    pub(crate) interrupt: Signal,
 }
 
 impl Signals {
-    fn listen() -> std::io::Result<Self> {
+    pub(crate) fn listen() -> std::io::Result<Self> {
         Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
     }
 }
@@ -498,6 +504,9 @@ fn member_config(options: &Options) -> MemberConfig {
     }
 }
 
+/// For tests: see [`ServeConfig::moves_after_requests`].
+const MOVES_VARIABLE: &str = "RINGMASTER_TEST_MOVES_AFTER_REQUESTS";
+
 fn serve_config(options: &Options) -> ServeConfig {
     let mut limits = options.client_limits();
     limits.connections_max = connections_max(limits.connections_max, options.cluster_mode);
@@ -517,6 +526,7 @@ fn serve_config(options: &Options) -> ServeConfig {
         cluster_mode: options.cluster_mode,
         debug_command: options.enable_debug_command,
         sentinel: options.sentinel.clone(),
+        moves_after_requests: std::env::var(MOVES_VARIABLE).ok().and_then(|requests| requests.parse().ok()),
         ..ServeConfig::default()
     }
 }

@@ -117,6 +117,12 @@ impl Reporter {
                 "What the data may occupy; 0 for no limit",
                 self.engine().limits.maxmemory_bytes() as f64,
             ),
+            gauge("clients_with_sidecar", "Connections through a sidecar", status.connections.with_sidecar as f64),
+            gauge(
+                "clients_without_sidecar",
+                "Other connections of applications",
+                status.connections.without_sidecar as f64,
+            ),
             gauge("in_sync", "1 if the ring has this process in sync", one_if(status.in_sync)),
             gauge("primary", "1 if it is the primary of its shard", one_if(status.role == Role::Primary)),
             gauge("serves", "1 if it is primary and would execute a write now", one_if(status.serves)),
