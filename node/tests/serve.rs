@@ -38,6 +38,8 @@ mod scripts;
 mod session;
 mod shared_settings;
 mod shared_users;
+mod sidecar_losses;
+mod sidecar_moves;
 mod stable_addresses;
 mod statistics;
 mod tls;

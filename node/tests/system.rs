@@ -14,6 +14,7 @@ mod pod;
 mod process;
 mod recover;
 mod retired;
+mod sidecar;
 mod standalone;
 mod storage;
 mod tls;

@@ -66,7 +66,9 @@ class Playground:
         self, program: str | Path, port: int, *arguments: str, manifest: str = "", variables: Mapping[str, str] = {}
     ) -> None:
         self.program, self._scratch = Path(program), tempfile.mkdtemp(prefix="playground-")
-        self.environment = {**os.environ, **variables, "TMPDIR": self._scratch, "XDG_RUNTIME_DIR": self._scratch}
+        folders = {"TMPDIR": self._scratch, "XDG_RUNTIME_DIR": self._scratch}
+        # Its ports stand for a Service. A test that wants a sidecar starts the real one.
+        self.environment = {**os.environ, "RINGMASTER_PLAYGROUND_NO_SIDECAR": "true", **variables, **folders}
         if manifest:
             file = Path(self._scratch, "cluster.yaml")
             file.write_text(manifest)

@@ -1,4 +1,5 @@
-//! What tests and benchmarks share. Of the workspace, it depends only on the ring, so it is seldom rebuilt.
+//! What tests and benchmarks share. Of the workspace, it depends only on the ring and the sidecar,
+//! so it is seldom rebuilt.
 
 #![allow(clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
@@ -6,4 +7,5 @@ pub mod http;
 pub mod playground;
 pub mod ports;
 pub mod process;
+pub mod sidecar;
 pub mod wait;

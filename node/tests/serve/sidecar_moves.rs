@@ -1,0 +1,253 @@
+//! Tests that a sidecar's connections survive when their member leaves, with all their state.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::time::{Duration, Instant};
+
+use ringmaster_node::ClientStats;
+use ringmaster_ring::{Acks, Command, ConnectionCounts, FeatureLevel, Holder, MemberId, Ring, Settings, ShardId};
+use ringmaster_testkit::sidecar::Sidecar;
+
+use super::harness::{Client, until};
+use super::memcached::Memcached;
+use crate::support::cluster::{InProcessCluster, Member, SHAPE, Shape};
+
+/// Member 1 is the primary.
+pub const ONE_SERVER: Shape = Shape { shards: 1, members: 4, cluster_mode: false, long_timeouts: true, ..SHAPE };
+/// From the replica where connections begin: to the primary, to a replica, and to another replica.
+const HOPS: [u32; 3] = [1, 3, 4];
+
+/// A cluster, and a sidecar whose Service leads to one member at a time.
+pub struct Site {
+    pub sidecar: Sidecar,
+    pub cluster: InProcessCluster,
+    at: MemberId,
+    service: Arc<AtomicU16>,
+    port_of: fn(&Member) -> u16,
+}
+
+impl Site {
+    pub fn new(shape: Shape, port_of: fn(&Member) -> u16) -> Self {
+        let (cluster, service) = (InProcessCluster::new("sidecar", shape), Arc::<AtomicU16>::default());
+        let port = Arc::clone(&service);
+        let sidecar = Sidecar::start(move || Some(port.load(Ordering::SeqCst)), None);
+        let mut site = Self { sidecar, cluster, at: MemberId(0), service, port_of };
+        site.route_to(2);
+        assert_eq!(site.direct().ask("DEL warm"), "0");
+        site
+    }
+
+    pub fn member(&self, id: u32) -> &Member {
+        &self.cluster.members[id as usize - 1]
+    }
+
+    pub fn route_to(&mut self, member: u32) {
+        self.at = MemberId(member);
+        self.service.store((self.port_of)(self.member(member)), Ordering::SeqCst);
+    }
+
+    pub fn connect(&self) -> Client {
+        Client::connect(self.sidecar.port)
+    }
+
+    /// A connection without the sidecar.
+    pub fn direct(&self) -> Client {
+        Client::connect(self.cluster.primary_of(ShardId(0)).proxy_port())
+    }
+
+    /// Lets the current member leave, and waits until all connections have moved to `next`.
+    fn move_to(&mut self, next: u32) {
+        let (counters, member) = (Arc::clone(&self.sidecar.counters), self.at);
+        let moved = counters.moved.load(Ordering::SeqCst) + counters.open.load(Ordering::SeqCst);
+        self.route_to(next);
+        let leave = |ring: &Ring| Command::Leave(Holder { member, boot: ring.members[&member].boot().unwrap() });
+        self.cluster.propose_until("a member leaves", |ring| ring.members[&member].leaving, leave);
+        until("all connections have moved", || counters.moved.load(Ordering::SeqCst) == moved);
+    }
+}
+
+pub fn ask_all(client: &mut Client, requests: &str) -> String {
+    requests.split('|').map(|request| client.ask(request)).collect::<Vec<_>>().join("|")
+}
+
+#[test]
+fn a_connection_keeps_its_user_settings_and_open_transaction() {
+    let mut site = Site::new(ONE_SERVER, Member::port);
+    let mut admin = site.direct();
+    assert_eq!(admin.ask("ACL SETUSER ann on >first ~* &* +@all"), "OK");
+    let mut client = site.connect();
+    until("the user is known", || client.ask("HELLO 3 AUTH ann first SETNAME shop").contains("proto 3"));
+    let id = client.ask("CLIENT ID");
+    assert_eq!(client.ask("SELECT 3"), "OK");
+    assert_eq!(admin.ask("ACL SETUSER ann resetpass >second"), "OK");
+    let mut refused = site.connect();
+    for (count, next) in (1..).zip(HOPS) {
+        assert_eq!(ask_all(&mut client, "MULTI|INCR n"), "OK|QUEUED");
+        assert!(ask_all(&mut refused, "MULTI|GET").starts_with("OK|-ERR wrong number"));
+        site.move_to(next);
+        assert_eq!(ask_all(&mut client, "ACL WHOAMI|EXEC"), format!("QUEUED|[{count} ann]"));
+        assert_eq!(ask_all(&mut client, "CLIENT GETNAME|CLIENT ID"), format!("shop|{id}"));
+        assert!(client.ask("CLIENT INFO").contains("resp=3"));
+        assert!(refused.ask("EXEC").starts_with("-EXECABORT"));
+    }
+    assert_eq!(ask_all(&mut admin, "GET n|SELECT 3|GET n"), "nil|OK|3");
+    until("only the last member counts them", || {
+        site.member(4).shared().connections() == ConnectionCounts { with_sidecar: 2, without_sidecar: 0 }
+            && site.member(1).shared().connections() == ConnectionCounts { with_sidecar: 0, without_sidecar: 1 }
+    });
+}
+
+#[test]
+fn each_request_of_a_long_pipeline_runs_once_and_a_half_close_arrives() {
+    let mut site = Site::new(ONE_SERVER, Member::port);
+    let (mut client, is_over) = (site.connect(), AtomicBool::new(false));
+    assert_eq!(client.ask("PING"), "PONG");
+    let mut writer = Client::over(client.stream.try_clone().unwrap());
+    let value = "v".repeat(100_000);
+    std::thread::scope(|scope| {
+        let sent = scope.spawn(|| {
+            let batch = format!("*3\r\n$3\r\nSET\r\n$1\r\nv\r\n$100000\r\n{value}\r\n{}", "INCR n\r\n".repeat(50));
+            let mut count = 0;
+            while !is_over.load(Ordering::SeqCst) {
+                writer.send_bytes(batch.as_bytes());
+                count += 50;
+                std::thread::sleep(Duration::from_millis(5));
+            }
+            writer.send("ECHO end").half_close();
+            count
+        });
+        let received = scope.spawn(|| {
+            let replies = std::iter::repeat_with(|| client.reply()).take_while(|reply| reply != "end");
+            let counts = replies.filter(|reply| reply != "OK").zip(1_usize..);
+            let count = counts.inspect(|(reply, count)| assert_eq!(*reply, count.to_string())).count();
+            client.expect_eof();
+            count
+        });
+        HOPS.into_iter().for_each(|next| site.move_to(next));
+        is_over.store(true, Ordering::SeqCst);
+        assert_eq!(sent.join().unwrap(), received.join().unwrap());
+    });
+}
+
+#[test]
+fn blocked_commands_move_with_their_position_and_their_remaining_time() {
+    let mut site = Site::new(ONE_SERVER, Member::port);
+    let mut direct = site.direct();
+    let [mut worker, mut reader, mut patient] = [(); 3].map(|()| site.connect());
+    let began = Instant::now();
+    patient.send("BLPOP never 3");
+    for next in HOPS {
+        worker.send("BRPOP jobs 0").send("ECHO next");
+        reader.send("XREAD BLOCK 0 STREAMS events $");
+        worker.expect_silence();
+        until("the reader waits", || direct.ask("CLIENT LIST").contains("cmd=xread"));
+        reader.expect_silence();
+        site.move_to(next);
+        assert_eq!(ask_all(&mut direct, &format!("XADD events {next}-0 a b|LPUSH jobs {next}")), format!("{next}-0|1"));
+        assert_eq!([worker.reply(), worker.reply()], [format!("[jobs {next}]"), "next".to_owned()]);
+        assert_eq!(reader.reply(), format!("[[events [[{next}-0 [a b]]]]]"));
+    }
+    assert_eq!(patient.reply(), "nil");
+    assert!(began.elapsed() >= Duration::from_secs(3));
+}
+
+#[test]
+fn subscribers_get_each_message_once_and_in_order() {
+    for shape in [ONE_SERVER, Shape { shards: 2, members: 2, cluster_mode: true, ..ONE_SERVER }] {
+        let mut site = Site::new(shape, Member::port);
+        let (mut publisher, is_over) = (site.direct(), AtomicBool::new(false));
+        let mut subscribers = ["SUBSCRIBE news", "PSUBSCRIBE n*", "SSUBSCRIBE news"].map(|request| {
+            let mut subscriber = site.connect();
+            assert!(subscriber.ask(request).ends_with(" 1]"));
+            subscriber
+        });
+        let count = std::thread::scope(|scope| {
+            let published = scope.spawn(|| {
+                let numbers = (0..).take_while(|_| !is_over.load(Ordering::SeqCst));
+                // Each text is published twice, so that equal messages meet at a move.
+                let publish =
+                    |number: u32| ask_all(&mut publisher, &format!("PUBLISH news {0}|SPUBLISH news {0}", number / 2));
+                numbers.inspect(|_| std::thread::sleep(Duration::from_millis(1))).map(publish).count()
+            });
+            HOPS.into_iter().for_each(|next| site.move_to(next));
+            until("the former members are done", || site.member(3).shared().connections().with_sidecar == 0);
+            is_over.store(true, Ordering::SeqCst);
+            published.join().unwrap()
+        });
+        for subscriber in &mut subscribers {
+            for number in 0..count {
+                let message = subscriber.reply();
+                assert!(message.ends_with(&format!(" news {}]", number / 2)), "{message} is not number {number}");
+            }
+            assert_eq!(subscriber.ask("PING"), "[pong ]");
+        }
+    }
+}
+
+#[test]
+fn a_watch_or_a_tracked_key_is_never_silently_lost() {
+    let mut site = Site::new(ONE_SERVER, Member::port);
+    let (mut watcher, mut tracker) = (site.connect(), site.connect());
+    assert!(ask_all(&mut tracker, "HELLO 3|CLIENT TRACKING ON").ends_with("|OK"));
+    for next in HOPS {
+        assert_eq!([watcher.ask("WATCH k"), tracker.ask("EXISTS t")], ["OK", "0"]);
+        site.move_to(next);
+        assert_eq!(ask_all(&mut watcher, "MULTI|SET k 1|EXEC"), "OK|QUEUED|nil");
+        assert_eq!([tracker.reply(), tracker.ask("EXISTS t")], ["[invalidate nil]", "0"]);
+        assert_eq!(ask_all(&mut site.direct(), "SET t 1|DEL t"), "OK|1");
+        assert_eq!(tracker.reply(), "[invalidate [t]]");
+    }
+}
+
+#[test]
+fn a_client_of_several_shards_can_block_after_it_has_lost_a_watch() {
+    let mut site = Site::new(Shape { long_timeouts: true, ..SHAPE }, Member::port);
+    let mut client = site.connect();
+    assert_eq!(client.ask("WATCH a"), "OK");
+    site.move_to(1);
+    assert_eq!(ask_all(&mut client, "BLPOP a 0.01|BLPOP b 0.01|MULTI|SET a 1|EXEC"), "nil|nil|OK|QUEUED|nil");
+}
+
+#[test]
+fn wait_covers_the_writes_before_a_move() {
+    let mut site = Site::new(Shape { long_timeouts: true, ..SHAPE }, Member::port);
+    let configure = |ring: &Ring| Command::Configure {
+        if_version: ring.settings_version,
+        settings: Settings { acks: Acks::Primary, ..ring.settings.clone() },
+    };
+    site.cluster.propose_until("new settings", |ring| ring.settings.acks == Acks::Primary, configure);
+    let mut client = site.connect();
+    assert_eq!(ask_all(&mut client, "SET a 1|SET b 2"), "OK|OK");
+    site.move_to(1);
+    assert!(client.ask("WAIT 1 0").starts_with("-ERR"), "these writes span shards");
+}
+
+#[test]
+fn a_memcached_client_moves_in_the_middle_of_a_value() {
+    let mut site = Site::new(ONE_SERVER, |member| member.serving().memcached_port().unwrap());
+    let mut client = Memcached::connect(site.sidecar.port);
+    assert_eq!(client.ask("set n 0 0 1|0"), "STORED");
+    for (count, next) in (1..).zip(HOPS) {
+        client.send("set k 0 0 4|a");
+        site.move_to(next);
+        assert_eq!(client.ask("b|incr n 1|get k"), format!("STORED|{count}|VALUE k 0 4|a|b|END"));
+    }
+}
+
+#[test]
+fn a_cluster_client_sees_one_node_at_the_sidecar() {
+    let site = Site::new(SHAPE, Member::port);
+    let (mut client, port) = (site.connect(), site.sidecar.port);
+    assert!(client.ask("CLUSTER SLOTS").starts_with(&format!("[[0 16383 [127.0.0.1 {port} ")));
+    let nodes = client.ask("CLUSTER NODES");
+    assert!(nodes.lines().count() == 1 && nodes.contains(&format!(" 127.0.0.1:{port}@")), "{nodes}");
+    assert_eq!(ask_all(&mut client, "SET a 1|SET b 2|MGET a b|DBSIZE"), "OK|OK|[1 2]|2");
+}
+
+#[test]
+fn members_without_support_get_plain_bytes() {
+    let site = Site::new(Shape { level: FeatureLevel(14), ..ONE_SERVER }, Member::port);
+    let mut client = site.connect();
+    assert_eq!(ask_all(&mut client, "SET a 1|GET a"), "OK|1");
+    assert_eq!(site.sidecar.counters.plain.load(Ordering::SeqCst), 1);
+}

@@ -1,0 +1,34 @@
+//! Runs the sidecar's relay in this process, on a thread of its own.
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use ringmaster_sidecar::{Counters, Target};
+use rustls::ClientConfig;
+use tokio::sync::{oneshot, watch};
+
+/// Makes members move a sidecar's connection after this many requests, and whenever it is idle for half a second.
+pub const CONSTANT_MOVES: (&str, &str) = ("RINGMASTER_TEST_MOVES_AFTER_REQUESTS", "5");
+
+/// Dropping this value closes its port and its connections.
+pub struct Sidecar {
+    pub port: u16,
+    pub counters: Arc<Counters>,
+    _stop: oneshot::Sender<()>,
+}
+
+impl Sidecar {
+    /// `service` stands for the Service: for each dial, it chooses a port at 127.0.0.1.
+    pub fn start(service: impl Fn() -> Option<u16> + Send + Sync + 'static, tls: Option<Arc<ClientConfig>>) -> Self {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let listener = runtime.block_on(async { ringmaster_sidecar::listen((Ipv4Addr::LOCALHOST, 0).into()) });
+        let listener = listener.expect("a free port");
+        let port = listener.local_addr().expect("an address").port();
+        let address = Box::new(move || service().map(|port| format!("127.0.0.1:{port}")));
+        let target = Target { address, tls: tls.map(|config| watch::channel(config).1), is_plain: false };
+        let (counters, (_stop, stopped)) = (Arc::<Counters>::default(), oneshot::channel());
+        runtime.spawn(ringmaster_sidecar::serve(vec![listener], target, Arc::clone(&counters)));
+        std::thread::spawn(move || runtime.block_on(stopped));
+        Self { port, counters, _stop }
+    }
+}
