@@ -91,6 +91,9 @@ pub(crate) struct Playground {
     /// used.
     #[arg(long, default_value_t = 7_000)]
     port: u16,
+    /// Let the ports behave like a Service without a sidecar, so that a connection ends with its member.
+    #[arg(long, env = "RINGMASTER_PLAYGROUND_NO_SIDECAR")]
+    no_sidecar: bool,
     /// Serve the operator's metrics at this address, for example 127.0.0.1:8080. Members serve their own metrics
     /// at the ports that `ringmaster playground status` shows.
     #[arg(long, value_name = "ADDRESS")]
@@ -196,7 +199,9 @@ pub(crate) fn node(args: Vec<OsString>) -> ExitCode {
     ringmaster_node::run(std::iter::once(OsString::from("ringmaster-node")).chain(args))
 }
 
-async fn play(Playground { file, import, tls, port, metrics, command: _ }: Playground) -> anyhow::Result<()> {
+async fn play(
+    Playground { file, import, tls, port, no_sidecar, metrics, command: _ }: Playground,
+) -> anyhow::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     ringmaster_node::raise_file_limit();
     if let files @ ..FILES_MIN = ringmaster_node::env::open_files_limit() {
@@ -212,7 +217,7 @@ async fn play(Playground { file, import, tls, port, metrics, command: _ }: Playg
     let mut buckets = buckets::PlaygroundBuckets::of(&manifest)?;
     let mut backups = backups::PlaygroundBackups::of(&manifest);
     let mut job = RestoreJob::of(&manifest, import.origin.is_some())?;
-    let mut world = World::new(manifest, &tls, port)?;
+    let mut world = World::new(manifest, &tls, port, !no_sidecar)?;
     let view = loopback::listen(port.saturating_add(PAGE_PORT_OFFSET)).and_then(|listener| {
         world.page_port = Some(listener.local_addr()?.port());
         Ok(LivePage::serve(listener, Box::new(|| Box::pin(backups::top(TopOptions::DEFAULT))))?)

@@ -127,6 +127,24 @@ fn members_of_a_cordoned_node_are_replaced_under_writes_without_an_error() {
 }
 
 #[test]
+fn a_connection_to_the_proxy_port_outlives_every_member() {
+    let playground = Playground::start_from(
+        "{apiVersion: cache.ringmaster.dev/v1alpha1, kind: CacheCluster, metadata: {name: pair}, spec: {shards: 1, copies: 2, maintenance: {lingerSeconds: 2}}}",
+    );
+    playground.wait_for_every_copy();
+    let proxy_port = playground.status().ports.proxy.unwrap();
+    let mut connection = redis::Client::open(("127.0.0.1", proxy_port)).unwrap().get_connection().unwrap();
+    redis::cmd("MULTI").exec(&mut connection).unwrap();
+    for old in playground.members().iter().filter(|member| member.shard.is_some()) {
+        redis::cmd("INCR").arg("count").exec(&mut connection).unwrap();
+        playground.run(&["cordon", &old.node]);
+        playground.wait("a member has ended", |members| members.iter().all(|member| member.name != old.name));
+        playground.run(&["uncordon", &old.node]);
+    }
+    assert_eq!(redis::cmd("EXEC").query(&mut connection), Ok([1, 2]));
+}
+
+#[test]
 fn the_address_serves_while_no_spare_has_room() {
     let playground = Playground::start();
     playground.wait_for_every_copy();

@@ -42,7 +42,7 @@ pub(crate) fn port_forward(options: &PortForward) -> anyhow::Result<()> {
 /// Fails if the cluster is unreachable at the start. Later failures are reported and retried.
 async fn serve(options: &PortForward) -> anyhow::Result<()> {
     let client = client().await?;
-    let proxy = LocalProxy::open_as_relay(options.port)?;
+    let proxy = LocalProxy::open(options.port, true)?;
     let mut forwards = Forwards::default();
     let mut refresh = async || {
         proxy.route_to(Some(forwards.update(&read(&client, &options.target).await?).await?));

@@ -64,15 +64,16 @@ pub(super) struct World {
 }
 
 impl World {
-    pub(super) fn new(manifest: Documents, tls: &[PathBuf], port: u16) -> anyhow::Result<Self> {
-        let client_proxy = LocalProxy::open(port)?;
+    pub(super) fn new(manifest: Documents, tls: &[PathBuf], port: u16, has_sidecar: bool) -> anyhow::Result<Self> {
+        // Cluster clients are shown the members, and connect to them directly.
+        let client_proxy = LocalProxy::open(port, has_sidecar && !manifest.cluster.spec.cluster_mode)?;
         // One below the client port, like 6378 on Kubernetes.
-        let all_shards = LocalProxy::open(port.saturating_sub(1))?;
+        let all_shards = LocalProxy::open(port.saturating_sub(1), has_sidecar)?;
         // Not 11211 and 8080, where developers often run their own servers.
-        let memcached = LocalProxy::open(port.saturating_sub(2))?;
-        let http_api = LocalProxy::open(port.saturating_sub(3))?;
+        let memcached = LocalProxy::open(port.saturating_sub(2), has_sidecar)?;
+        let http_api = LocalProxy::open(port.saturating_sub(3), false)?;
         let sentinel = manifest.cluster.spec.sentinel.as_ref();
-        let sentinel = sentinel.map(|_| LocalProxy::open(port.saturating_sub(4))).transpose()?;
+        let sentinel = sentinel.map(|_| LocalProxy::open(port.saturating_sub(4), false)).transpose()?;
         let folder = std::env::temp_dir().join(format!("ringmaster-playground-{}", std::process::id()));
         private_folder(&folder)?;
         let token: [u8; 32] = rand::thread_rng().r#gen();
