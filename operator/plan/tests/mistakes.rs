@@ -116,6 +116,19 @@ fn a_primary_that_cannot_sync_its_spare_hands_over_first() {
 }
 
 #[test]
+fn a_primary_whose_replica_stays_hands_over_before_its_spare_has_started() {
+    let mut world = settled_on(&NODES, PAIR);
+    let primary = world.ring.as_ref().unwrap().shards[&ShardId(0)].primary.member;
+    let node = world.node_of(primary).unwrap().to_owned();
+    world.fill_quota();
+    world.cordon(&node, true);
+    world.run(6);
+    let ring = world.ring.as_ref().unwrap();
+    assert!(ring.spare_of(primary).is_some_and(|(spare, _)| !ring.is_advertised(spare)));
+    assert!(!ring.is_primary(primary) && ring.is_advertised(primary));
+}
+
+#[test]
 fn a_bad_image_is_rolled_back_in_place() {
     let mut world = World::settled("{shards: 1, copies: 2, maintenance: {onNoRoom: ReplaceInPlace}}");
     world.fill_quota();

@@ -5,7 +5,6 @@ script:
   - !settle 60
   - !refuse-pods true
   - !delete-pod 1
-  - !turns 5
   - !hand-over 2
   - !turns 20
   - !kill-pod 1

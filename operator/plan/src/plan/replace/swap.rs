@@ -45,7 +45,7 @@ impl<'a> Swap<'a> {
             return self.cancel(&cancellation.why(self), draft);
         }
         if !view.is_in_sync(ring, spare_id) {
-            return self.unblock_sync(draft).unwrap_or_else(|| self.wait_for_sync(draft));
+            return self.hand_over_early(draft).unwrap_or_else(|| self.wait_for_sync(draft));
         }
         if self.is_spare_worse() {
             return format!("the data of {} to equal its primary's", view.name(spare_id));
@@ -81,14 +81,17 @@ impl<'a> Swap<'a> {
         waiting_for(view, spare_id, spare)
     }
 
-    /// A script that never ends keeps its keys locked, so the primary cannot send them to its spare. A handover
-    /// discards the script, and is due anyway. Returns what the replacement waits for.
-    fn unblock_sync(&self, draft: &mut Draft) -> Option<String> {
+    /// Hands over to a replica that stays, without waiting for the spare, so that clients are redirected meanwhile.
+    /// Returns what the replacement waits for.
+    ///
+    /// A handover restarts a full sync, so a running one is interrupted only if it has stalled. A script that never
+    /// ends causes that by keeping its keys locked, and the handover discards the script.
+    fn hand_over_early(&self, draft: &mut Draft) -> Option<String> {
         let Self { view, ring, member_id, spare_id, .. } = *self;
         let (id, shard) = ring.shard_of_member(member_id).filter(|(_, shard)| shard.primary.member == member_id)?;
-        let is_blocked =
-            view.status(spare_id)?.sync.is_some() && reasons::is_stalled(view, ring, spare_id, SYNC_BLOCKED_S);
-        match is_blocked.then(|| successor::of_primary(view, ring, id, shard, spare_id))? {
+        let is_syncing = view.status(spare_id).is_some_and(|status| status.sync.is_some());
+        let is_due = !is_syncing || reasons::is_stalled(view, ring, spare_id, SYNC_BLOCKED_S);
+        match (is_due && view.is_serving(ring, id)).then(|| successor::of_primary(view, ring, id, shard, spare_id))? {
             Successor::Ready(replica) if replica != spare_id => Some(self.hand_to(replica, (id, shard), draft)),
             Successor::Ready(_) | Successor::Pending(_) => None,
         }
