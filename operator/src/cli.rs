@@ -14,6 +14,7 @@ mod redis_cli;
 mod report;
 #[cfg(feature = "node")]
 mod run;
+mod sidecar;
 mod status;
 mod top;
 mod view;
@@ -37,6 +38,7 @@ pub(crate) use redis_cli::{RedisCli, redis_cli};
 pub(crate) use report::report;
 #[cfg(feature = "node")]
 pub(crate) use run::{Run, run};
+pub(crate) use sidecar::{Sidecar, sidecar};
 pub(crate) use status::{Status, status};
 pub(crate) use top::{Top, top};
 pub(crate) use view::{ViewOptions, view};

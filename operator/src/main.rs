@@ -56,6 +56,10 @@ enum Command {
     Cli(cli::RedisCli),
     /// Forward a local port to all shards of a cluster. Forwarding continues while members are replaced.
     PortForward(cli::PortForward),
+    /// Print a patch that adds a sidecar to an application, so that its connections survive the replacement of members.
+    ///
+    /// Example: `kubectl patch deployment web --patch "$(kubectl ringmaster sidecar sessions)"`.
+    Sidecar(cli::Sidecar),
     /// Print a diagnostic report about a cluster, for troubleshooting. It contains no Secrets.
     Report(cli::Target),
     /// Recover a cluster from its surviving copies after it has permanently lost quorum.
@@ -112,6 +116,7 @@ fn main() -> ExitCode {
         Command::Promote(options) => cli::promote(options),
         Command::Cli(options) => cli::redis_cli(options),
         Command::PortForward(options) => cli::port_forward(&options),
+        Command::Sidecar(options) => cli::sidecar(&options),
         Command::Report(target) => cli::report(&target),
         Command::Recover(options) => cli::recover(options),
         Command::Backup(options) => cli::backup(options),

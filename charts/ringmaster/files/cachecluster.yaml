@@ -1331,7 +1331,9 @@ spec:
                 description: Internal. The last spec that was accepted, as JSON. Repairs and drains continue from it while `spec` is refused.
                 type: string
               binding:
-                description: The connection Secret, with `host`, `port`, `uri` and, if clients need them, `username` and `password`.
+                description: |-
+                  The connection Secret, with `host`, `port`, `uri`, `sidecar-host`, `sidecar-uri` and, if clients need them,
+                  `username` and `password`.
                 nullable: true
                 properties:
                   name:
@@ -1449,6 +1451,21 @@ spec:
                   - type
                   type: object
                 type: array
+              connections:
+                description: The applications' open connections. The counts are updated once they are off by more than a tenth.
+                nullable: true
+                properties:
+                  withSidecar:
+                    default: 0
+                    description: The connections through a sidecar, which survive the replacement of their member.
+                    format: int32
+                    type: integer
+                  withoutSidecar:
+                    default: 0
+                    description: All other connections.
+                    format: int32
+                    type: integer
+                type: object
               copies:
                 default:
                   fewest: 0

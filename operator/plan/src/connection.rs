@@ -16,6 +16,8 @@ use crate::{Observed, names};
 
 /// The entries that are absent if clients need no password.
 pub const LOGIN_KEYS: [&str; 2] = ["username", "password"];
+/// Where an application reaches its sidecar.
+const SIDECAR_HOST: &str = "127.0.0.1";
 /// All but the unreserved characters of a URI.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
@@ -98,7 +100,17 @@ pub(crate) fn secret(metadata: ObjectMeta, cluster: &CacheCluster, host: &str, l
     let user_info =
         login.map(|(user, password)| format!("{user}:{}@", percent_encode(password, ESCAPED))).unwrap_or_default();
     let uri = format!("{}://{user_info}{host}:{port}", if needs_tls { "rediss" } else { "redis" });
-    let entries = [("type", "redis"), ("provider", names::MANAGER), ("host", host), ("port", &port), ("uri", &uri)];
+    // A sidecar adds TLS itself.
+    let sidecar_uri = format!("redis://{user_info}{SIDECAR_HOST}:{port}");
+    let entries = [
+        ("type", "redis"),
+        ("provider", names::MANAGER),
+        ("host", host),
+        ("port", &port),
+        ("uri", &uri),
+        ("sidecar-host", SIDECAR_HOST),
+        ("sidecar-uri", &sidecar_uri),
+    ];
     let login = login.into_iter().flat_map(|(user, password)| LOGIN_KEYS.into_iter().zip([user.as_bytes(), password]));
     let entries = entries.into_iter().map(|(key, value)| (key, value.as_bytes())).chain(login);
     Secret {

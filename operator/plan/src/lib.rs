@@ -17,6 +17,7 @@ pub mod observed;
 pub mod persistence;
 mod plan;
 mod quantity;
+pub mod sidecar;
 pub mod spec;
 mod template;
 mod window;

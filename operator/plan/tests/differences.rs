@@ -113,11 +113,10 @@ fn a_drain_ends_with_correct_copies_although_the_replica_and_the_spare_differ() 
     let primary = shard(&world).primary;
     let node = world.node_of(primary.member).unwrap().to_owned();
     world.cordon(&node, true);
+    run_until(&mut world, |world| ring(world).spare_of(primary.member).is_some());
+    let replica = record_check(&mut world, true).replica;
     run_until(&mut world, |world| shard(world).in_sync.len() == 3);
     let spare = record_check(&mut world, true);
-    let (&member, &boot) = shard(&world).in_sync.iter().find(|(id, _)| **id != primary.member).unwrap();
-    let replica = Holder { member, boot };
-    world.execute(&Step::Propose(Command::RecordCheck(CheckResult { replica, ..spare }))).unwrap();
     world.settle(300);
     assert!([primary, replica, spare.replica].iter().all(|copy| !shard(&world).has_in_sync(*copy)));
     assert_eq!((differ_reason(&world), world.fewest_copies), (None, 2));

@@ -102,3 +102,15 @@ fn a_backup_is_healthy_only_once_it_is_complete() {
     });
     assert_eq!(true_conditions, ["Reconciling", "Stalled", "Complete"]);
 }
+
+#[test]
+fn the_status_counts_connections_but_ignores_small_changes() {
+    let mut world = World::settled("{shards: 1, copies: 3}");
+    assert_eq!(world.cluster.status.as_ref().unwrap().connections, None);
+    for (at_each_member, reported) in [(100, 300), (105, 300), (120, 360), (0, 0)] {
+        world.connections = ringmaster_ring::ConnectionCounts { with_sidecar: at_each_member, without_sidecar: 1 };
+        world.run(2);
+        let count = world.cluster.status.as_ref().unwrap().connections.unwrap();
+        assert_eq!((count.with_sidecar, count.without_sidecar), (reported, 3));
+    }
+}

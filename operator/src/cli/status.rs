@@ -6,7 +6,7 @@ use std::io::Write as _;
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, Client, ResourceExt};
 use ringmaster_controller::{certificate, reconcile};
-use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus};
+use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, ConnectionCount};
 use ringmaster_plan::{Bytes, Timestamp};
 use ringmaster_ring::{MemberId, MemberStatus};
 use serde_json::Value;
@@ -97,6 +97,9 @@ fn overview(
             "Compression: the data would need {} times as much memory without it.\n\n",
             status.compression_ratio
         );
+    }
+    if let Some(ConnectionCount { with_sidecar, without_sidecar }) = status.connections {
+        text += &format!("Connections: {with_sidecar} with a sidecar, {without_sidecar} without.\n\n");
     }
     text += &Traffic::of(statuses).to_string();
     text += &describe_progress(&status);

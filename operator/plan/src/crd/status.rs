@@ -31,7 +31,8 @@ pub struct CacheClusterStatus {
     /// `Stalled` (only while True): summaries for deployment tools such as Flux. `CopiesDiffer` (only while True): a
     /// copy's data differs from its primary's.
     pub conditions: Vec<Condition>,
-    /// The connection Secret, with `host`, `port`, `uri` and, if clients need them, `username` and `password`.
+    /// The connection Secret, with `host`, `port`, `uri`, `sidecar-host`, `sidecar-uri` and, if clients need them,
+    /// `username` and `password`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub binding: Option<LocalObjectReference>,
     /// The image that new members are created from. It changes when the canary of a new image passes.
@@ -61,6 +62,9 @@ pub struct CacheClusterStatus {
     pub copies: CopyCount,
     /// The desired and serving number of shards.
     pub shards: ShardCount,
+    /// The applications' open connections. The counts are updated once they are off by more than a tenth.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub connections: Option<ConnectionCount>,
     /// All members, including those that are starting or leaving.
     pub members: Vec<MemberReport>,
     /// The replacements that are in progress or pending.
@@ -104,6 +108,16 @@ pub struct CopyCount {
     pub fewest: i32,
     /// `fewest` and `wanted` for display, for example `2/2`.
     pub summary: String,
+}
+
+/// The applications' open connections.
+#[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ConnectionCount {
+    /// The connections through a sidecar, which survive the replacement of their member.
+    pub with_sidecar: i32,
+    /// All other connections.
+    pub without_sidecar: i32,
 }
 
 /// The desired and serving number of shards.

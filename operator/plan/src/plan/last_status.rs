@@ -8,7 +8,7 @@ use ringmaster_ring::{FeatureLevel, Generation, MemberId, RingEpoch};
 
 use super::backups::RESTORED;
 use super::view::{NOT_FORMED, NOT_SERVING};
-use crate::crd::{CacheCluster, CanaryReport, FollowStatus, MemberReport, Stage, StallReport};
+use crate::crd::{CacheCluster, CanaryReport, ConnectionCount, FollowStatus, MemberReport, Stage, StallReport};
 use crate::{Timestamp, names};
 
 #[derive(Clone, Copy, Debug)]
@@ -22,6 +22,11 @@ pub(super) struct LastStatus<'a> {
 impl<'a> LastStatus<'a> {
     pub(super) fn new(cluster: &'a CacheCluster, has_bootstrap_record: bool, now: Timestamp) -> Self {
         Self { cluster, has_bootstrap_record, now }
+    }
+
+    /// The connections that were last reported. If the status is lost, the current ones are reported.
+    pub(super) fn connections(&self) -> Option<ConnectionCount> {
+        self.cluster.status.as_ref()?.connections
     }
 
     /// Since when a member has been absent. If the status is lost, the member gets another `repairAfterSeconds` to come

@@ -6,7 +6,7 @@ pub(super) mod standstill;
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
-use ringmaster_ring::{CompressionUse, Generation, Member, MemberId, Ring, Shard, ShardId, VoterId};
+use ringmaster_ring::{CompressionUse, ConnectionCounts, Generation, Member, MemberId, Ring, Shard, ShardId, VoterId};
 
 use super::draft::{Blocker, Draft};
 use super::last_status::LastStatus;
@@ -16,7 +16,8 @@ use super::view::{NO_RING, NOT_FORMED, NOT_SERVING, View, replaced_by};
 use super::{backups, differences, disks, following, health, loss, placement, reasons, recovery, shards, stale};
 use crate::counted;
 use crate::crd::{
-    CacheClusterStatus, CopyCount, MemberCondition, MemberReport, MemberRole, ReplacementReport, ShardCount,
+    CacheClusterStatus, ConnectionCount, CopyCount, MemberCondition, MemberReport, MemberRole, ReplacementReport,
+    ShardCount,
 };
 use crate::names::{self, PEER_PORT};
 use crate::{Bytes, Timestamp};
@@ -67,6 +68,7 @@ pub(super) fn report(view: &View<'_>, draft: &Draft) -> CacheClusterStatus {
         },
         moves: view.ring.map(|ring| migrations::report(view, ring)).unwrap_or_default(),
         stalls: draft.stalls.clone(),
+        connections: connections(view),
         members,
         follow: following::report(view),
         import_warnings: backups::import_warnings(view),
@@ -124,6 +126,19 @@ fn summarize(conditions: &[Condition]) -> (String, String) {
         .or_else(|| has(differences::COPIES_DIFFER, "True"))
         .or_else(|| conditions.iter().find(|condition| condition.type_ == "Progressing"));
     first.map(|condition| (condition.reason.clone(), condition.message.clone())).unwrap_or_default()
+}
+
+/// `None` while there are none. A count is kept while it is nearly right, since each change is a write to the API server.
+fn connections(view: &View<'_>) -> Option<ConnectionCount> {
+    let sum = |count: fn(&ConnectionCounts) -> u64, last: i32| {
+        let all = view.observed.statuses.values().map(|status| count(&status.connections));
+        let now = i32::try_from(all.fold(0, u64::saturating_add)).unwrap_or(i32::MAX);
+        if now.abs_diff(last) <= now.unsigned_abs() / 10 { last } else { now }
+    };
+    let last = view.last_status.connections().unwrap_or_default();
+    let with_sidecar = sum(|counts| counts.with_sidecar, last.with_sidecar);
+    let without_sidecar = sum(|counts| counts.without_sidecar, last.without_sidecar);
+    Some(ConnectionCount { with_sidecar, without_sidecar }).filter(|count| *count != ConnectionCount::default())
 }
 
 /// The ratio over the primaries that have reported.

@@ -57,6 +57,7 @@ async fn the_secret_follows_the_password_and_tls_and_keeps_what_others_added() {
     put_foreign(&api, PASSWORD, "\np@s/ é%\r\nnext\n");
     set_auth(&api, &context, json!({"passwordSecret": {"name": "sessions-password"}})).await;
     assert_eq!(entry(&api, CONNECTION, "uri").unwrap(), "rediss://default:p%40s%2F%20%C3%A9%25@sessions.shop.svc:6379");
+    assert_eq!(entry(&api, CONNECTION, "sidecar-uri").unwrap(), "redis://default:p%40s%2F%20%C3%A9%25@127.0.0.1:6379");
     assert_eq!(entry(&api, CONNECTION, "extra").unwrap(), "x");
     set_auth(&api, &context, json!({"passwordSecret": {"name": "misspelled"}})).await;
     assert_eq!(entry(&api, CONNECTION, "password").unwrap(), "p@s/ é%");

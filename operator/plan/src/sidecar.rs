@@ -1,0 +1,113 @@
+//! Builds what an application's pod needs in order to reach a cluster or a bucket through a sidecar (ADR 0050).
+//!
+//! The chart's `sidecar-injection.yaml` builds the same container.
+
+use k8s_openapi::api::core::v1::{
+    ConfigMapProjection, Container, ContainerPort, HTTPGetAction, KeyToPath, PodSpec, Probe, ProjectedVolumeSource,
+    ResourceRequirements, SeccompProfile, SecretProjection, SecurityContext, Volume, VolumeMount, VolumeProjection,
+};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use kube::ResourceExt;
+use ringmaster_ring::{MEMCACHED_PORT, SIDECAR_HTTP_PORT};
+
+use crate::build::restricted_container;
+use crate::crd::CacheCluster;
+use crate::names::{CLIENT_PORT, PROXY_PORT};
+
+/// The name of the container, of its port, and of its volume.
+const NAME: &str = "ringmaster";
+const TLS_FOLDER: &str = "/etc/ringmaster/tls";
+
+/// What a sidecar connects to.
+#[derive(Debug)]
+pub struct Upstream<'a> {
+    pub cluster: &'a CacheCluster,
+    pub bucket: Option<&'a str>,
+    /// Where the trusted `ca.crt` is taken from: the ConfigMap, or else this Secret, or else the cluster's own.
+    pub ca_config_map: Option<&'a str>,
+    /// It may also hold a client certificate.
+    pub tls_secret: Option<&'a str>,
+}
+
+/// The fields to merge into the application's pod.
+#[must_use]
+pub fn pod_fields(upstream: &Upstream<'_>, image: &str) -> PodSpec {
+    let Upstream { cluster, bucket, .. } = *upstream;
+    let service = bucket.map_or_else(|| cluster.name_any(), str::to_owned);
+    let host = format!("{service}.{}.svc", cluster.namespace().unwrap_or_default());
+    let ports = [
+        Some(CLIENT_PORT),
+        bucket.is_none().then_some(PROXY_PORT),
+        (bucket.is_some() || cluster.spec.memcached).then_some(MEMCACHED_PORT),
+    ];
+    let routes = ports.into_iter().flatten().map(|port| format!("{host}:{port}"));
+    let volume = tls_volume(upstream);
+    let tls = volume.as_ref().map(|_| format!("--tls={TLS_FOLDER}"));
+    let mount = VolumeMount { name: NAME.to_owned(), mount_path: TLS_FOLDER.to_owned(), ..VolumeMount::default() };
+    let container = Container {
+        args: Some(std::iter::once("sidecar".to_owned()).chain(tls).chain(routes).collect()),
+        volume_mounts: volume.as_ref().map(|_| vec![mount]),
+        ..container(image)
+    };
+    PodSpec {
+        init_containers: Some(vec![container]),
+        volumes: volume.map(|volume| vec![volume]),
+        image_pull_secrets: Some(cluster.spec.image_pull_secrets.clone()).filter(|secrets| !secrets.is_empty()),
+        ..PodSpec::default()
+    }
+}
+
+/// It has no liveness probe and no CPU limit: a restart or a pause would hit every connection of the pod.
+fn container(image: &str) -> Container {
+    let port = i32::from(SIDECAR_HTTP_PORT);
+    let ready = HTTPGetAction { path: Some("/readyz".to_owned()), port: IntOrString::Int(port), ..Default::default() };
+    let amounts = |all: &[(&str, &str)]| {
+        Some(all.iter().map(|&(resource, amount)| (resource.to_owned(), Quantity(amount.to_owned()))).collect())
+    };
+    let seccomp_profile = Some(SeccompProfile { type_: "RuntimeDefault".to_owned(), localhost_profile: None });
+    Container {
+        name: NAME.to_owned(),
+        image: Some(image.to_owned()),
+        restart_policy: Some("Always".to_owned()),
+        ports: Some(vec![ContainerPort { name: Some(NAME.to_owned()), container_port: port, ..Default::default() }]),
+        startup_probe: Some(Probe {
+            http_get: Some(ready),
+            period_seconds: Some(1),
+            failure_threshold: Some(60),
+            ..Probe::default()
+        }),
+        resources: Some(ResourceRequirements {
+            requests: amounts(&[("cpu", "50m"), ("memory", "16Mi")]),
+            limits: amounts(&[("memory", "256Mi")]),
+            claims: None,
+        }),
+        security_context: Some(SecurityContext { seccomp_profile, ..restricted_container() }),
+        ..Container::default()
+    }
+}
+
+/// The volume is projected, because a second patch replaces its sources whole. It never has the members' key.
+fn tls_volume(&Upstream { cluster, ca_config_map, tls_secret, .. }: &Upstream<'_>) -> Option<Volume> {
+    let own = cluster.spec.tls.as_ref().map(|tls| tls.secret_name.as_str())?;
+    let only = |keys: &[&str]| {
+        Some(keys.iter().map(|&key| KeyToPath { key: key.to_owned(), path: key.to_owned(), mode: None }).collect())
+    };
+    let config_map = ca_config_map.map(|name| VolumeProjection {
+        config_map: Some(ConfigMapProjection { name: name.to_owned(), items: only(&["ca.crt"]), optional: None }),
+        ..VolumeProjection::default()
+    });
+    let secret = match (tls_secret, ca_config_map) {
+        (Some(name), Some(_)) => Some((name, only(&["tls.crt", "tls.key"]))),
+        (Some(name), None) => Some((name, None)),
+        (None, Some(_)) => None,
+        (None, None) => Some((own, only(&["ca.crt"]))),
+    };
+    let secret = secret.map(|(name, items)| VolumeProjection {
+        secret: Some(SecretProjection { name: name.to_owned(), items, optional: None }),
+        ..VolumeProjection::default()
+    });
+    let projected =
+        ProjectedVolumeSource { sources: Some(config_map.into_iter().chain(secret).collect()), default_mode: None };
+    Some(Volume { name: NAME.to_owned(), projected: Some(projected), ..Volume::default() })
+}

@@ -1,0 +1,153 @@
+//! `ringmaster sidecar`: prints the patch that gives an application's pods a sidecar.
+
+use anyhow::{Context as _, ensure};
+use clap::Args;
+use k8s_openapi::api::core::v1::Secret;
+use kube::{Api, Client, ResourceExt};
+use ringmaster_controller::reconcile;
+use ringmaster_plan::crd::{CacheBucket, CacheCluster, Tls};
+use ringmaster_plan::sidecar::{Upstream, pod_fields};
+use ringmaster_ring::Feature;
+use serde_json::json;
+
+use super::{Target, blocking, client, read};
+
+#[derive(Debug, Args)]
+pub(crate) struct Sidecar {
+    /// The name of a CacheCluster or a CacheBucket.
+    name: String,
+    /// Its namespace. Default: the namespace of the current context.
+    #[arg(long, short)]
+    namespace: Option<String>,
+    /// The sidecar's image. Default: the image of the cluster's members.
+    #[arg(long)]
+    image: Option<String>,
+    /// A ConfigMap in the application's namespace with the trusted `ca.crt`. Default: the `ca.crt` of --tls-secret, or
+    /// else of the Secret in the cluster's `spec.tls`.
+    #[arg(long, value_name = "CONFIG_MAP")]
+    ca_config_map: Option<String>,
+    /// A Secret in the application's namespace with a client certificate's `tls.crt` and `tls.key`, or a `ca.crt`, or both.
+    #[arg(long, value_name = "SECRET")]
+    tls_secret: Option<String>,
+}
+
+pub(crate) fn sidecar(options: &Sidecar) -> anyhow::Result<()> {
+    blocking(async {
+        let client = client().await?;
+        let (cluster, is_bucket) = find(&client, options).await?;
+        let patch = patch(&cluster, is_bucket, options)?;
+        if options.ca_config_map.is_none() && options.tls_secret.is_none() {
+            check_authorities(&client, &cluster).await?;
+        }
+        print!("{patch}");
+        Ok(())
+    })
+}
+
+/// The cluster, and whether the name is that of one of its buckets.
+async fn find(client: &Client, Sidecar { name, namespace, .. }: &Sidecar) -> anyhow::Result<(CacheCluster, bool)> {
+    let namespace = namespace.as_deref().unwrap_or(client.default_namespace());
+    if let Some(cluster) = reconcile::read(client, namespace, name).await? {
+        return Ok((cluster, false));
+    }
+    let buckets: Api<CacheBucket> = Api::namespaced(client.clone(), namespace);
+    let bucket = reconcile::with_timeout("get cachebucket", buckets.get_opt(name)).await?;
+    let bucket =
+        bucket.with_context(|| format!("there is no CacheCluster or CacheBucket {name} in namespace {namespace}"))?;
+    Ok((read(client, &Target { name: bucket.spec.cluster, namespace: Some(namespace.to_owned()) }).await?, true))
+}
+
+/// Fails if the application's pods would wait for a `ca.crt` that the cluster's Secret lacks.
+async fn check_authorities(client: &Client, cluster: &CacheCluster) -> anyhow::Result<()> {
+    let Some(Tls { secret_name, .. }) = &cluster.spec.tls else { return Ok(()) };
+    let secrets: Api<Secret> = Api::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
+    // A user who may not read the Secret still gets the patch.
+    let Ok(secret) = reconcile::with_timeout("get secret", secrets.get(secret_name)).await else { return Ok(()) };
+    ensure!(
+        secret.data.is_some_and(|data| data.contains_key("ca.crt")),
+        "the Secret {secret_name} has no ca.crt: name a ConfigMap that has it with --ca-config-map"
+    );
+    Ok(())
+}
+
+fn patch(cluster: &CacheCluster, is_bucket: bool, options: &Sidecar) -> anyhow::Result<String> {
+    let Sidecar { name, image, .. } = options;
+    let (ca_config_map, tls_secret) = (options.ca_config_map.as_deref(), options.tls_secret.as_deref());
+    ensure!(
+        tls_secret.is_some() || !cluster.spec.tls.as_ref().is_some_and(Tls::requires_client_certificates),
+        "{name} requires client certificates: name the application's Secret with --tls-secret"
+    );
+    ensure!(
+        tls_secret.or(ca_config_map).is_none() || cluster.spec.tls.is_some(),
+        "{name} does not use TLS: it has no spec.tls"
+    );
+    let status = cluster.status.clone().unwrap_or_default();
+    let level = status.feature_level.with_context(|| format!("{name} has not started yet: wait until it is Ready"));
+    let image = match image {
+        Some(image) => image,
+        None if level? >= Feature::Sidecars.level().0.into() => &status.image,
+        None => {
+            anyhow::bail!("the members' image has no sidecar: upgrade the cluster, or name a newer one with --image")
+        }
+    };
+    let upstream = Upstream { cluster, bucket: is_bucket.then_some(name), ca_config_map, tls_secret };
+    let mut fields = serde_json::to_value(pod_fields(&upstream, image))?;
+    // The type always has this field, and an empty list would replace the application's containers.
+    fields.as_object_mut().and_then(|fields| fields.remove("containers"));
+    Ok(serde_yaml::to_string(&json!({"spec": {"template": {"spec": fields}}}))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Command, FromArgMatches};
+    use serde_json::Value;
+
+    use super::*;
+
+    fn pod(mut spec: Value, level: u32, arguments: &str) -> Result<Value, String> {
+        (spec["shards"], spec["copies"]) = (json!(1), json!(2));
+        let status = json!({"image": "node:2", "featureLevel": level});
+        let cluster = json!({"metadata": {"name": "main", "namespace": "shop"}, "spec": spec, "status": status});
+        let matches =
+            Sidecar::augment_args(Command::new("sidecar")).no_binary_name(true).get_matches_from(arguments.split(' '));
+        let options = Sidecar::from_arg_matches(&matches).unwrap();
+        let text = patch(&serde_json::from_value(cluster).unwrap(), options.name != "main", &options);
+        Ok(serde_yaml::from_str::<Value>(&text.map_err(|why| why.to_string())?).unwrap()["spec"]["template"]["spec"]
+            .take())
+    }
+
+    #[test]
+    fn the_patch_relays_the_ports_of_the_service() {
+        let plain = pod(json!({}), 15, "main").unwrap();
+        assert_eq!(plain.as_object().unwrap().keys().collect::<Vec<_>>(), ["initContainers"]);
+        assert_eq!(plain["initContainers"][0]["args"], json!(["sidecar", "main.shop.svc:6379", "main.shop.svc:6378"]));
+        let bucket = pod(json!({"tls": {"secretName": "own"}}), 15, "carts").unwrap();
+        let args = json!(["sidecar", "--tls=/etc/ringmaster/tls", "carts.shop.svc:6379", "carts.shop.svc:11211"]);
+        assert_eq!(bucket["initContainers"][0]["args"], args);
+    }
+
+    #[test]
+    fn the_members_key_is_never_mounted() {
+        let items = |keys: &[&str]| Value::from_iter(keys.iter().map(|key| json!({"key": key, "path": key})));
+        let trusted = json!({"configMap": {"name": "trust", "items": items(&["ca.crt"])}});
+        for (arguments, sources) in [
+            ("main", json!([{"secret": {"name": "own", "items": items(&["ca.crt"])}}])),
+            ("main --tls-secret app", json!([{"secret": {"name": "app"}}])),
+            ("main --ca-config-map trust", json!([trusted])),
+            (
+                "main --ca-config-map trust --tls-secret app",
+                json!([trusted, {"secret": {"name": "app", "items": items(&["tls.crt", "tls.key"])}}]),
+            ),
+        ] {
+            let pod = pod(json!({"tls": {"secretName": "own"}}), 15, arguments).unwrap();
+            assert_eq!(pod["volumes"][0]["projected"]["sources"], sources, "{arguments}");
+        }
+    }
+
+    #[test]
+    fn a_sidecar_that_could_not_work_is_not_printed() {
+        assert!(pod(json!({}), 14, "main").unwrap_err().contains("--image"));
+        let mutual = json!({"tls": {"secretName": "own", "clientCertificates": {"caSecretName": "ca"}}});
+        assert!(pod(mutual, 15, "main").unwrap_err().contains("--tls-secret"));
+    }
+}
