@@ -55,6 +55,13 @@ deletionProtection:
   # release's policies cover all namespaces.
   enabled: true
 
+sidecarInjection:
+  # -- Install a MutatingAdmissionPolicy that adds the sidecar to new pods with the label `ringmaster.dev/sidecar`, in the
+  # watched namespaces. It needs Kubernetes 1.36, or 1.34 with that beta feature enabled.
+  enabled: false
+  # -- The image of injected sidecars. If empty, the default node image is used.
+  image: ""
+
 rbac:
   # -- Create the operator's roles and bindings. With `false`, you must grant the permissions in `templates/rbac.yaml`.
   create: true
