@@ -15,6 +15,7 @@ use ringmaster_plan::build::MemberMemory;
 use ringmaster_ring::{Feature, MemberId, Ring};
 use ringmaster_testkit::http;
 use ringmaster_testkit::playground::{Options, Playground, Ports, Process, SKIP_WAITS};
+use ringmaster_testkit::sidecar::CONSTANT_MOVES;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use tokio_rustls::TlsConnector;
 
@@ -22,6 +23,7 @@ use crate::request::words;
 use crate::scans::Scans;
 use crate::scenario::Scenario;
 use crate::session::write;
+use crate::sidecars::Sidecars;
 
 /// A request or a wait that takes longer than this has hung. No fault of a round lasts a tenth as long.
 pub const HANG_TIMEOUT: Duration = Duration::from_secs(120);
@@ -37,7 +39,9 @@ pub struct Cluster {
     /// The memory limit that the operator would give a member's container.
     pub limit_bytes: u64,
     pub scans: Scans,
-    topology: Mutex<Arc<Topology>>,
+    /// `None` in rounds without sidecars, and for members that do not support them.
+    pub sidecars: Option<Sidecars>,
+    topology: Arc<Mutex<Arc<Topology>>>,
     tls: Option<Arc<ClientConfig>>,
 }
 
@@ -60,13 +64,14 @@ impl Cluster {
         let limit_bytes = limit_bytes(scenario.cluster())?;
         // Members read the limit as they would in a pod. The monitor enforces it.
         std::fs::write(directory.join("memory.max"), limit_bytes.to_string())?;
-        let variables = [
+        let mut variables = vec![
             ("RINGMASTER_CGROUP_DIR", directory.to_str().context("the round's directory is not UTF-8")?),
             SKIP_WAITS,
             ("RINGMASTER_TEST_HOOKS", "1"),
             ("RINGMASTER_TEST_EAGER_COMPRESSION", "1"),
         ];
-        let identity = rcgen::generate_simple_self_signed([TLS_NAME.to_owned()])?;
+        variables.extend(scenario.moves_connections.then_some(CONSTANT_MOVES));
+        let identity = rcgen::generate_simple_self_signed([TLS_NAME.to_owned(), "127.0.0.1".to_owned()])?;
         let certificate = identity.cert.pem();
         let tls = ringmaster_tls::Authorities::parse(certificate.as_bytes())?.client_config()?.with_no_client_auth();
         let manifest = scenario.manifest(&certificate, &identity.signing_key.serialize_pem());
@@ -75,10 +80,14 @@ impl Cluster {
         for bucket in &scenario.tenants[1..] {
             playground.wait_for_line(&format!("Bucket {}: ", bucket.name))?;
         }
+        let (topology, tls) =
+            (Arc::new(Mutex::new(Topology::read(&playground)?)), scenario.has_tls.then(|| Arc::new(tls)));
+        let has_sidecars = scenario.has_sidecars && topology.lock().ring.has(Feature::Sidecars);
         Ok(Self {
             ports: playground.status()?.ports,
-            topology: Mutex::new(Topology::read(&playground)?),
-            tls: scenario.has_tls.then(|| Arc::new(tls)),
+            sidecars: has_sidecars.then(|| Sidecars::start(&topology, tls.as_ref())),
+            topology,
+            tls,
             directory: directory.to_owned(),
             scans: Scans::default(),
             scenario,
@@ -122,7 +131,8 @@ impl Cluster {
         socket.set_read_timeout(Some(HANG_TIMEOUT))?;
         socket.set_write_timeout(Some(HANG_TIMEOUT))?;
         let plain = socket.try_clone()?;
-        let stream: Box<dyn Stream> = match &self.tls {
+        let is_sidecar = self.sidecars.as_ref().is_some_and(|sidecars| sidecars.listen_at(port));
+        let stream: Box<dyn Stream> = match self.tls.as_ref().filter(|_| !is_sidecar) {
             Some(tls) => {
                 Box::new(StreamOwned::new(ClientConnection::new(Arc::clone(tls), TLS_NAME.try_into()?)?, plain))
             }

@@ -25,6 +25,7 @@ mod round;
 mod scans;
 mod scenario;
 mod session;
+mod sidecars;
 mod sweep;
 mod workloads;
 
@@ -47,6 +48,9 @@ struct Options {
     /// Compress in every round, instead of in a third of them.
     #[arg(long)]
     compression: bool,
+    /// Use sidecars in every round, instead of in half of them, and move each connection every few requests.
+    #[arg(long)]
+    sidecars: bool,
     /// Continue after a round with findings.
     #[arg(long)]
     keep_going: bool,
@@ -75,7 +79,7 @@ fn main() -> anyhow::Result<()> {
     let deadline = Instant::now() + Duration::from_secs(options.seconds);
     let (mut passed, mut failed) = (0, Vec::new());
     for seed in u64::from(options.seed.unwrap_or_else(rand::random)).. {
-        let scenario = Scenario::generate(seed, options.compression);
+        let scenario = Scenario::generate(seed, options.compression, options.sidecars);
         println!("seed {seed}: {scenario}");
         let directory = std::path::absolute(options.out.join(format!("seed-{seed}")))?;
         match round::run(scenario, options.program.as_deref(), &directory) {

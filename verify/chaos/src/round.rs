@@ -67,8 +67,9 @@ pub fn run(scenario: Scenario, program: Option<&Path>, directory: &Path) -> anyh
     let findings = round.findings.into_inner();
     ensure!(findings.is_empty(), "{}\nEvents:\n{}", findings.join("\n"), history.tail());
     Ok(format!(
-        "{}; renames, moves, copies and swaps: {}; peak memory {} of {} MiB; {} s",
+        "{}{}; renames, moves, copies and swaps: {}; peak memory {} of {} MiB; {} s",
         workloads::summary(&clients),
+        cluster.sidecars.as_ref().map(|sidecars| format!("; {sidecars}")).unwrap_or_default(),
         cluster.scans,
         monitor.peak_bytes() >> 20,
         cluster.limit_bytes >> 20,

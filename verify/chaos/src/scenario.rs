@@ -11,6 +11,8 @@ use crate::events::Event;
 
 pub const NAME: &str = "chaos";
 pub const ALTERED_KEY: &str = "altered";
+pub const PAUSE_MAX: Duration = Duration::from_millis(PAUSE_MS_MAX);
+const PAUSE_MS_MAX: u64 = 2_500;
 const API_VERSION: &str = "cache.ringmaster.dev/v1alpha1";
 const MEMORY_BYTES: usize = 48 << 20;
 const TIER_BYTES: usize = 64 << 20;
@@ -39,6 +41,9 @@ pub struct Scenario {
     pub has_tls: bool,
     /// Whether every string is compressed, with a new dictionary every few seconds.
     pub compresses: bool,
+    /// Whether most clients connect through sidecars, and whether members then move their connections all the time.
+    pub has_sidecars: bool,
+    pub moves_connections: bool,
     /// Whether the round corrupts the value of [`ALTERED_KEY`] on one copy.
     pub alters_a_copy: bool,
     /// Whether the round ends with the loss of a shard's last in-sync copy, under `onDataLoss: ResumeStale`.
@@ -97,7 +102,7 @@ pub fn pick<T: Copy>(rng: &mut impl Rng, choices: &[T]) -> T {
 }
 
 impl Scenario {
-    pub fn generate(seed: u64, must_compress: bool) -> Self {
+    pub fn generate(seed: u64, must_compress: bool, must_move: bool) -> Self {
         let rng = &mut StdRng::seed_from_u64(seed);
         let cluster_mode = rng.gen_ratio(3, 4);
         let sync = pick(rng, &[None, None, Some("everySecond"), Some("always"), Some("always")]);
@@ -112,6 +117,8 @@ impl Scenario {
             sync,
             has_tier: sync.is_some() && rng.gen_ratio(1, 3),
             compresses: false,
+            has_sidecars: false,
+            moves_connections: false,
             alters_a_copy: false,
             loses_last_copy: false,
             successor_shards: None,
@@ -143,6 +150,8 @@ impl Scenario {
             && sync.is_none()
             && scenario.successor_shards.is_none()
             && scenario.tenants[0].full_at_bytes.is_none();
+        scenario.has_sidecars = rng.gen_ratio(1, 2) || must_move;
+        scenario.moves_connections = scenario.has_sidecars && rng.r#gen() || must_move;
         scenario
     }
 
@@ -188,10 +197,10 @@ impl Scenario {
                     Event::Scale { shards }
                 }
                 9..13 if self.copies > 1 || self.is_durable() => Event::Kill { target },
-                13..17 => Event::Pause { target, duration: Duration::from_millis(rng.gen_range(100..2_500)) },
+                13..17 => Event::Pause { target, duration: Duration::from_millis(rng.gen_range(100..PAUSE_MS_MAX)) },
                 17..19 if self.is_durable() => Event::PowerCut,
                 19..22 if self.copies > 1 => {
-                    Event::CutOff { target, duration: Duration::from_millis(rng.gen_range(100..2_500)) }
+                    Event::CutOff { target, duration: Duration::from_millis(rng.gen_range(100..PAUSE_MS_MAX)) }
                 }
                 _ => continue,
             };
@@ -283,6 +292,8 @@ impl fmt::Display for Scenario {
             (self.has_tls, "TLS"),
             (self.has_tier, "tier"),
             (self.compresses, "compression"),
+            (self.has_sidecars, "sidecars"),
+            (self.moves_connections, "constant moves"),
             (self.alters_a_copy, "altered copy"),
             (self.loses_last_copy, "last copy lost"),
             (self.successor_shards.is_some(), "migration"),

@@ -12,7 +12,7 @@ use ringmaster_differential::target::{Command, encode};
 use ringmaster_engine::Protocol;
 use ringmaster_ring::{Shard, Slot};
 
-use crate::cluster::{Connection, HANG_TIMEOUT, Topology, unless_disconnected, wait_for};
+use crate::cluster::{Cluster, Connection, HANG_TIMEOUT, Topology, unless_disconnected, wait_for};
 use crate::history::{short_list, short_reply};
 use crate::request::{Outcome, Request, words};
 use crate::scenario::NAME;
@@ -23,9 +23,9 @@ const BACKOFF: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Route {
-    /// The client port: of each key's primary in cluster mode, and otherwise of any copy.
+    /// The client port: of a sidecar, or of each key's primary in cluster mode, or else of any copy.
     ClientPort,
-    /// The proxy port of any copy.
+    /// The proxy port of a sidecar, or else of any copy.
     ProxyPort,
     /// The proxy port of the in-sync copy with this index, modulo their number.
     Copy(usize),
@@ -70,7 +70,8 @@ impl<'a> Session<'a> {
 
     /// Whether the session has one connection per shard, so that requests are ordered only within a slot.
     pub fn is_cluster_client(&self) -> bool {
-        self.client.cluster.scenario.cluster_mode && matches!(self.route, Route::ClientPort | Route::Replica)
+        let Cluster { scenario, sidecars, .. } = self.client.cluster;
+        scenario.cluster_mode && (self.route == Route::Replica || self.route == Route::ClientPort && sidecars.is_none())
     }
 
     /// The slot of all keys, if the tenant is a bucket on one shard.
@@ -198,6 +199,8 @@ impl<'a> Session<'a> {
             (None, Route::Sentinel) => {
                 unless_disconnected(cluster.ports.sentinel.map_or(Ok(None), ask_sentinel))?.flatten()
             }
+            (None, Route::ClientPort) if let Some(sidecars) = &cluster.sidecars => Some(sidecars.client.port),
+            (None, Route::ProxyPort) if let Some(sidecars) = &cluster.sidecars => Some(sidecars.proxy.port),
             (None, Route::ProxyPort) => self.topology.any_copy().map(|process| process.proxy_port),
             (None, Route::Copy(index)) => self.topology.copy(index).map(|process| process.proxy_port),
             (None, _) => self.topology.any_copy().map(|process| process.client_port),

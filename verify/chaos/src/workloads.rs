@@ -30,7 +30,7 @@ pub use registers::Registers;
 use crate::cluster::Cluster;
 use crate::history::History;
 use crate::request::{Outcome, request};
-use crate::scenario::{Tenant, pick};
+use crate::scenario::{PAUSE_MAX, Tenant, pick};
 use crate::session::{Route, Session};
 
 /// A request that a crashed member had forwarded may still be executed this long after its shard serves again.
@@ -163,7 +163,9 @@ impl Client<'_> {
 
     /// Waits until requests that are in doubt can no longer take effect.
     fn wait_out_in_flight_requests(&self) -> anyhow::Result<()> {
-        for pause in [IN_FLIGHT_TIME, Duration::ZERO] {
+        // A sidecar gives up on a paused member, which may execute the request once it runs again.
+        let paused = if self.cluster.sidecars.is_some() { PAUSE_MAX } else { Duration::ZERO };
+        for pause in [paused + IN_FLIGHT_TIME, Duration::ZERO] {
             self.proxy_session().retry(&request!("DBSIZE"))?;
             std::thread::sleep(pause);
         }

@@ -3,7 +3,7 @@
 //! Owns the processes, and a thread that proposes handovers as the operator would: over HTTP, with the ring's token.
 
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use ringmaster_engine::Protocol;
 use ringmaster_ring::{Command, Holder, Shard, ShardChange, ShardId};
-use ringmaster_testkit::playground::{Options, Playground};
+use ringmaster_testkit::playground::{Options, Playground, Process};
+use ringmaster_testkit::sidecar::{CONSTANT_MOVES, Sidecar};
 
 use crate::cluster_client::ClusterClient;
 use crate::target::Endpoint;
@@ -38,6 +39,7 @@ pub struct Cluster {
     playground: Arc<Playground>,
     handovers: Arc<Handovers>,
     proposer: Option<JoinHandle<()>>,
+    pub sidecar: Option<Sidecar>,
     first_epoch: u64,
 }
 
@@ -66,7 +68,7 @@ impl Handovers {
 }
 
 impl Cluster {
-    pub fn start(program: Option<&Path>, route: Route, compresses: bool) -> anyhow::Result<Self> {
+    pub fn start(program: Option<&Path>, route: Route, compresses: bool, has_sidecar: bool) -> anyhow::Result<Self> {
         let (shards, copies) = if route == Route::Proxy { (3, 1) } else { (1, 2) };
         let cluster_mode = route != Route::Replica;
         let mut spec = serde_json::json!({
@@ -83,16 +85,17 @@ impl Cluster {
         if compresses {
             spec["spec"]["memory"]["compression"] = "Zstd".into();
         }
-        let eager = [("RINGMASTER_TEST_EAGER_COMPRESSION", "1")];
-        let options = Options { program, manifest: Some(&spec.to_string()), variables: &eager, ..Options::default() };
+        let variables = &[("RINGMASTER_TEST_EAGER_COMPRESSION", "1"), CONSTANT_MOVES];
+        let options = Options { program, manifest: Some(&spec.to_string()), variables, ..Options::default() };
         let playground = Arc::new(Playground::start(options)?);
         let handovers = Arc::<Handovers>::default();
-        let mut cluster = Self { route, playground, handovers, proposer: None, first_epoch: 0 };
+        let mut cluster = Self { route, playground, handovers, proposer: None, sidecar: None, first_epoch: 0 };
         let started_at = Instant::now();
         while cluster.shard()?.in_sync.len() < copies {
             anyhow::ensure!(started_at.elapsed() < START_TIMEOUT, "no copy comes in sync");
             std::thread::sleep(POLL_INTERVAL);
         }
+        cluster.sidecar = has_sidecar.then(|| cluster.start_sidecar()).transpose()?;
         cluster.first_epoch = cluster.shard()?.epoch.0;
         let (playground, handovers) = (Arc::clone(&cluster.playground), Arc::clone(&cluster.handovers));
         cluster.proposer = (route == Route::Handovers)
@@ -100,10 +103,12 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// The endpoint for a client without cluster support: the replica, or the proxy port of the member that `seed`
-    /// selects.
+    /// The endpoint for a client without cluster support: the sidecar, the replica, or the proxy port of the member that
+    /// `seed` selects.
     pub fn endpoint(&self, seed: u64) -> anyhow::Result<Endpoint> {
-        let port = if self.route == Route::Proxy {
+        let port = if let Some(sidecar) = &self.sidecar {
+            sidecar.port
+        } else if self.route == Route::Proxy {
             let processes = self.playground.processes();
             processes[usize::try_from(seed)? % processes.len()].proxy_port
         } else {
@@ -159,6 +164,16 @@ impl Cluster {
                 false
             }
         }
+    }
+
+    /// The sidecar dials the copies in turn.
+    fn start_sidecar(&self) -> anyhow::Result<Sidecar> {
+        let ring = self.playground.ring()?;
+        let is_copy = |process: &Process| ring.shard_of_member(process.member).is_some();
+        let copies = self.playground.processes().into_iter().filter(is_copy);
+        let port = |process: Process| if self.route == Route::Proxy { process.proxy_port } else { process.client_port };
+        let (ports, turn) = (Vec::from_iter(copies.map(port)), AtomicUsize::new(0));
+        Ok(Sidecar::start(move || Some(ports[turn.fetch_add(1, Ordering::Relaxed) % ports.len()]), None))
     }
 
     fn shard(&self) -> anyhow::Result<Shard> {

@@ -27,6 +27,7 @@ mod valkey;
 
 use std::ops::Range;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use clap::Parser;
@@ -61,6 +62,9 @@ struct Options {
     /// Also compares the counters and keyspace notifications of each step. Steps are not pipelined then.
     #[arg(long)]
     effects: bool,
+    /// Connects through a sidecar, whose connection moves to another member every few requests. Not with `handovers`.
+    #[arg(long, requires = "cluster", conflicts_with = "effects")]
+    sidecar: bool,
     /// Compresses every string, and keeps replacing the dictionary.
     #[arg(long, conflicts_with = "ringmaster")]
     compression: bool,
@@ -102,7 +106,7 @@ fn main() -> anyhow::Result<()> {
     let templates = Templates::parse(grammar::TEMPLATES, in_cluster)?;
     let cluster = options
         .cluster
-        .map(|route| Cluster::start(options.program.as_deref(), route, options.compression))
+        .map(|route| Cluster::start(options.program.as_deref(), route, options.compression, options.sidecar))
         .transpose()?;
     let mut tally = Tally::new(options.show, options.about.clone());
     let has_large_values = options.only.as_ref().is_none_or(|only| only.split(',').any(|one| one == "large"));
@@ -119,6 +123,11 @@ fn main() -> anyhow::Result<()> {
     tally.print(started.elapsed());
     let mut failed = tally.has_differences() || tally.is_empty();
     if let Some(cluster) = cluster {
+        if let Some(sidecar) = &cluster.sidecar {
+            let moves = sidecar.counters.moved.load(Ordering::Relaxed);
+            println!("{moves} moves of a connection");
+            failed |= moves == 0;
+        }
         failed |= cluster.route == Route::Handovers && !cluster.report();
     } else if !options.effects {
         let missing = coverage::report(&mut reference, &tally.by_name, &tally.in_scripts)?;

@@ -12,7 +12,8 @@ pub fn reuse_or_connect(client: &Client<'_>, cached: &mut Option<Connection>) ->
     }
     let topology = client.cluster.topology();
     let Some(process) = topology.any_copy() else { return Ok(None) };
-    let mut connection = client.cluster.connect(process.memcached_port)?;
+    let port = client.cluster.sidecars.as_ref().map_or(process.memcached_port, |sidecars| sidecars.memcached.port);
+    let mut connection = client.cluster.connect(port)?;
     let reply = exchange_line(&mut connection, &set("login", &format!("{0} {0}", client.tenant.name)))?;
     Ok((reply == "STORED").then_some(connection))
 }
