@@ -34,6 +34,9 @@ kubeadmConfigPatches:
       audit-log-path: /audit/audit.log
       # One file for a whole run: a rotated one would be missing in a count.
       audit-log-maxsize: "4096"
+      # For the injection of sidecars. It is off by default before Kubernetes 1.36.
+      feature-gates: MutatingAdmissionPolicy=true
+      runtime-config: admissionregistration.k8s.io/v1beta1=true
     extraVolumes:
     - { name: audit, hostPath: /audit, mountPath: /audit, pathType: Directory }
   controllerManager:

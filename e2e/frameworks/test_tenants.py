@@ -122,8 +122,8 @@ class Tenant:
         assert runs.total() - len(runs) <= reconnects * 4 * os.cpu_count(), f"{queue}: {runs.most_common(5)}"
         print(f"{queue} of {self.name}: {len(runs)} jobs")
 
-    def end(self, names):
-        for name in names:
+    def end(self, names=None):
+        for name in names or self.programs:
             self.programs[name].end()
 
 
@@ -151,7 +151,7 @@ def tenants(shared, tmp_path):
     tenants = [Tenant(secret(shared, name, service.port), tmp_path) for name in ("shop", "blog")]
     yield tenants
     for tenant in tenants:
-        tenant.end(tenant.programs)
+        tenant.end()
     service.end()
 
 

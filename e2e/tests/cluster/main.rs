@@ -33,6 +33,7 @@ mod resources;
 mod s3;
 mod scale;
 mod service;
+mod sidecar;
 mod smallest;
 mod specs;
 mod standalone;
