@@ -131,11 +131,12 @@ fn a_connection_to_the_proxy_port_outlives_every_member() {
     let playground = Playground::start_from(
         "{apiVersion: cache.ringmaster.dev/v1alpha1, kind: CacheCluster, metadata: {name: pair}, spec: {shards: 1, copies: 2, maintenance: {lingerSeconds: 2}}}",
     );
-    playground.wait_for_every_copy();
+    let is_copy = |member: &&Member| member.shard.is_some() && member.state == "InSync";
+    let members = playground.wait("two copies", |members| members.iter().filter(is_copy).count() == 2);
     let proxy_port = playground.status().ports.proxy.unwrap();
     let mut connection = redis::Client::open(("127.0.0.1", proxy_port)).unwrap().get_connection().unwrap();
     redis::cmd("MULTI").exec(&mut connection).unwrap();
-    for old in playground.members().iter().filter(|member| member.shard.is_some()) {
+    for old in members.iter().filter(is_copy) {
         redis::cmd("INCR").arg("count").exec(&mut connection).unwrap();
         playground.run(&["cordon", &old.node]);
         playground.wait("a member has ended", |members| members.iter().all(|member| member.name != old.name));
