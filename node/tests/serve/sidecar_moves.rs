@@ -235,6 +235,25 @@ fn a_memcached_client_moves_in_the_middle_of_a_value() {
 }
 
 #[test]
+fn a_retired_member_is_needed_until_its_idle_connections_have_moved() {
+    let mut site = Site::new(ONE_SERVER, Member::port);
+    site.cluster.until("three voters", |ring| ring.voters.len() == 3);
+    let ring = site.cluster.ring();
+    let is_free = |id: &u32| ring.members[&MemberId(*id)].voter().is_none_or(|voter| !ring.voters.contains(&voter));
+    let id = (2..=4).find(is_free).unwrap();
+    site.route_to(id);
+    let (mut client, member) = (site.connect(), MemberId(id));
+    assert_eq!(client.ask("PING"), "PONG");
+    let retire = |ring: &Ring| Command::Retire { member, if_version: ring.members[&member].version };
+    site.cluster.propose_until("a retirement", |ring| !ring.members[&member].is_active(), retire);
+    client.expect_silence();
+    until("it is needed", || site.member(id).shared().last_use_ms() == Some(0));
+    site.route_to(1);
+    until("it is no longer needed", || site.member(id).shared().last_use_ms() != Some(0));
+    assert_eq!(client.ask("PING"), "PONG");
+}
+
+#[test]
 fn a_cluster_client_sees_one_node_at_the_sidecar() {
     let site = Site::new(SHAPE, Member::port);
     let (mut client, port) = (site.connect(), site.sidecar.port);

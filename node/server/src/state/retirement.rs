@@ -33,6 +33,8 @@ pub(crate) const SHORTEST_PAUSE_MS: u64 = 20;
 const PIPELINE_CHUNK_BYTES: usize = 6_000;
 /// After this time a former primary no longer forwards cluster clients' requests, so a close cannot lose a reply.
 const ONLY_REDIRECTS_AFTER: Duration = Duration::from_secs(17);
+/// How long a retired member waits for sidecars to move their connections, however short its lingering is.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A client's pauses between requests.
 #[derive(Clone, Copy, Debug)]
@@ -148,8 +150,14 @@ fn is_address_kept(thread: &Thread, topology: &Topology) -> bool {
 impl Shared {
     /// How long ago a client last needed this member, in ms. Normally that is the time since the last command. If the
     /// member may exit before `linger_s` has passed, a silent client that would fail at the exit also counts, for up to
-    /// `linger_s`.
+    /// `linger_s`. So does a connection that its sidecar has yet to move.
     pub(crate) fn last_needed_ms(&self) -> Option<u64> {
+        if self.retirement.moves_clients()
+            && self.retirement.elapsed(boot_now()).is_some_and(|retired| retired < MOVE_TIMEOUT)
+            && self.registry.totals().connections.with_sidecar > 0
+        {
+            return Some(0);
+        }
         let (used_ms, quick) = (self.last_use_ms(), *self.retirement.quick.lock());
         let Some((quick, since)) = quick.zip(self.retirement.since.get()) else { return used_ms };
         let silent_ms = boot_now().ms_since(*since).min(used_ms.unwrap_or(u64::MAX));
