@@ -141,13 +141,16 @@ def test_libraries_notice_nothing(mode, rounds, start_playground, started, tmp_p
     workers.go_on()
     assert publisher.is_alive()
     publisher.end()
+    sidecar.check()
     for name, listener in listeners.items():
-        until(lambda listener=listener: listener.said[-1] == str(publisher.count), f"{name} misses the last message")
-        assert listener.said == [str(number) for number in range(int(listener.said[0]), publisher.count + 1)], name
+        until(lambda listener=listener: str(publisher.count) in listener.said, f"{name} misses the last message")
+        heard = [int(line) for line in listener.said]
+        # ActionCable passes messages to a pool of threads.
+        heard = sorted(heard) if name == "ActionCable" else heard
+        assert heard == list(range(heard[0], publisher.count + 1)), name
     for name, one in [*listeners.items(), *timed.items(), *workers.items()]:
         assert not one.crashes and not [line for line in one.said if line.startswith("!")], name
     workers.judge({})
-    sidecar.check()
 
 
 def test_frameworks_in_buckets_notice_nothing(rounds, start_playground, started, tmp_path):
