@@ -247,9 +247,9 @@ fn a_retired_member_is_needed_until_its_idle_connections_have_moved() {
     let retire = |ring: &Ring| Command::Retire { member, if_version: ring.members[&member].version };
     site.cluster.propose_until("a retirement", |ring| !ring.members[&member].is_active(), retire);
     client.expect_silence();
-    until("it is needed", || site.member(id).shared().last_use_ms() == Some(0));
+    until("it is needed", || ClientStats::last_use_ms(site.member(id).shared()) == Some(0));
     site.route_to(1);
-    until("it is no longer needed", || site.member(id).shared().last_use_ms() != Some(0));
+    until("it is no longer needed", || ClientStats::last_use_ms(site.member(id).shared()) != Some(0));
     assert_eq!(client.ask("PING"), "PONG");
 }
 
