@@ -333,7 +333,7 @@ fn a_thread_runs_four_scripts_at_once_and_a_fifth_gets_busy() {
 fn a_script_that_has_written_is_not_killed_and_its_effects_are_one_record() {
     let node = one_thread(50);
     let (mut looping, mut other) = (node.connect(), node.connect());
-    let body: &[u8] = b"redis.call('SET', KEYS[1], 1) for i = 1, 3e7 do end return redis.call('INCR', KEYS[1])";
+    let body: &[u8] = b"redis.call('SET', KEYS[1], 1) for i = 1, 1e8 do end return redis.call('INCR', KEYS[1])";
     looping.send_args(&[b"EVAL", body, b"1", b"b"]).expect_silence();
     assert!(other.ask("SCRIPT KILL").starts_with("-UNKILLABLE "));
     assert_eq!(other.ask("SET 2 1"), "OK");
