@@ -33,20 +33,30 @@ fn memory(world: &World, kind: &str) -> Vec<Value> {
 }
 
 #[test]
-fn the_smallest_pair_requests_384_mebibytes_and_keeps_its_limits() {
+fn the_smallest_pair_requests_184_mebibytes_and_keeps_its_limits() {
     let mut world = new_pair(SMALLEST);
     world.settle(100);
-    assert_eq!(memory(&world, "requests"), ["168Mi", "168Mi", "48Mi"]);
+    assert_eq!(memory(&world, "requests"), ["68Mi", "68Mi", "48Mi"]);
     assert_eq!(memory(&world, "limits"), ["276Mi", "276Mi", "256Mi"]);
-    for (max, request) in [("64Mi", "316Mi"), ("256Mi", "640Mi"), ("1Gi", "1600Mi")] {
+}
+
+#[test]
+fn a_member_requests_its_data_headroom_log_and_program() {
+    for (max, log_mib, request, limit) in
+        [("64Mi", 16, "128Mi", "400Mi"), ("128Mi", 32, "224Mi", "480Mi"), ("1Gi", 64, "1376Mi", "1600Mi")]
+    {
         let pod = template(&format!("memory: {{max: {max}}}"), COPY);
-        assert_eq!(pod["spec"]["containers"][0]["resources"]["requests"]["memory"], request);
+        let container = &pod["spec"]["containers"][0];
+        assert_eq!(container["resources"]["requests"]["memory"], request);
+        assert_eq!(container["resources"]["limits"]["memory"], limit);
+        let log = json!({"name": "RINGMASTER_LOG_BYTES_MAX", "value": (log_mib << 20).to_string()});
+        assert!(container["env"].as_array().unwrap().contains(&log), "{max}");
     }
 }
 
 #[test]
 fn a_custom_image_gets_smaller_requests_once_the_ring_shows_support_but_no_member_is_replaced_for_that() {
-    for (level, spare_request) in [(Feature::Backups.level(), "276Mi"), (FeatureLevel::SUPPORTED, "168Mi")] {
+    for (level, spare_request) in [(Feature::Backups.level(), "276Mi"), (FeatureLevel::SUPPORTED, "68Mi")] {
         let mut world = new_pair(&format!("{SMALLEST}, image: other"));
         world.level = level;
         world.settle(100);

@@ -8,6 +8,7 @@ use crate::plan::NewMember;
 
 pub(super) const MEMORY_MAX: &str = "--memory-max=";
 pub(super) const CLIENT_MEMORY: &str = "RINGMASTER_CLIENT_MEMORY";
+pub(super) const LOG_SIZE: &str = "RINGMASTER_LOG_BYTES_MAX";
 
 #[must_use]
 pub fn member_arguments(spec: &Spec, new: &NewMember) -> Vec<String> {
@@ -37,7 +38,9 @@ pub fn member_arguments(spec: &Spec, new: &NewMember) -> Vec<String> {
 pub fn member_environment(spec: &Spec, new: &NewMember) -> Vec<(&'static str, String)> {
     let spec = new.spec(spec);
     // A witness has no data that clients could ask for.
-    let clients = new.shard.map(|_| (CLIENT_MEMORY, memory(spec, new).client_buffers.0.to_string()));
+    let memory = new.shard.map(|_| memory(spec, new));
+    let sizes = memory.into_iter().flat_map(|it| [(LOG_SIZE, it.log_size()), (CLIENT_MEMORY, it.client_buffers)]);
+    let sizes = sizes.map(|(name, bytes)| (name, bytes.0.to_string()));
     let sync = spec.persistence.as_ref().filter(|_| new.shard.is_some()).map(|persistence| match persistence.sync {
         StorageSync::EverySecond => "every-second",
         StorageSync::Always => "always",
@@ -47,7 +50,7 @@ pub fn member_environment(spec: &Spec, new: &NewMember) -> Vec<(&'static str, St
     let lasts = spec.volumes().map(|_| ("RINGMASTER_STORAGE_LASTS", true.to_string()));
     let tier = spec.tier().filter(|_| new.shard.is_some());
     let tier = tier.map(|size| ("RINGMASTER_STORAGE_TIER_SIZE", size.0.to_string()));
-    clients.into_iter().chain(sync).chain(lasts).chain(tier).collect()
+    sizes.chain(sync).chain(lasts).chain(tier).collect()
 }
 
 fn policy(policy: EvictionPolicy) -> String {

@@ -4,7 +4,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use serde_json::{Value, json};
 
 use super::MemberMemory;
-use super::arguments::{CLIENT_MEMORY, MEMORY_MAX};
+use super::arguments::{CLIENT_MEMORY, LOG_SIZE, MEMORY_MAX};
 use super::stateful_set::{BESIDE_DATA, CONTAINER, GRACE_S, grace_s};
 use crate::{Bytes, Spec, names};
 
@@ -30,7 +30,8 @@ pub fn resized_stateful_set(spec: &Spec, set: &StatefulSet, limit: Option<Bytes>
     };
     let arguments: Vec<String> = arguments.map(resized).collect();
     let memory = MemberMemory::for_spec(spec, spec.memory_max);
-    let environment = [(BESIDE_DATA, memory.beside_data()), (CLIENT_MEMORY, memory.client_buffers)];
+    let environment =
+        [(BESIDE_DATA, memory.beside_data()), (LOG_SIZE, memory.log_size()), (CLIENT_MEMORY, memory.client_buffers)];
     let environment = environment.map(|(name, bytes)| json!({"name": name, "value": bytes.0.to_string()}));
     let resources = resources(spec, limit, guards_memory);
     let container = json!({"name": CONTAINER, "args": arguments, "env": environment, "resources": resources});

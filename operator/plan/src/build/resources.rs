@@ -11,8 +11,11 @@ use crate::{Bytes, NewMember, Spec};
 /// The most that the process may use in addition to data, log and client buffers. Only very large values and messages
 /// need all of it.
 const PROCESS: u64 = 128 << 20;
-/// The memory request for the process itself is this amount plus half of the data size, up to [`PROCESS`].
-const PROCESS_REQUEST_MIN: u64 = 12 << 20;
+/// What the process holds in addition to data and log, with the buffers of ordinary clients.
+const PROCESS_REQUEST: u64 = 32 << 20;
+/// The log takes a quarter of the data size, within these bounds. The limit always has room for the largest.
+const LOG_MIN: u64 = 16 << 20;
+const LOG_MAX: u64 = 64 << 20;
 const WITNESS_MEMORY_REQUEST: Bytes = Bytes(48 << 20);
 const WITNESS_MILLICORES: u64 = 100;
 /// A witness may lead the ring, so it gets more CPU when its request is also its limit.
@@ -32,7 +35,7 @@ pub struct MemberMemory {
     pub data: Bytes,
     /// A replica evicts nothing by itself, so it has to hold whatever its primary holds at any time.
     pub copy_headroom: Bytes,
-    /// The replication log that replicas and spares read.
+    /// Room for the replication log that replicas and spares read.
     pub log: Bytes,
     /// Shared by all clients: requests, unread replies and scripts.
     pub client_buffers: Bytes,
@@ -48,7 +51,7 @@ impl MemberMemory {
         Self {
             data,
             copy_headroom: Bytes(data.0 / 4),
-            log: Bytes(64 << 20),
+            log: Bytes(LOG_MAX),
             client_buffers: client_buffers.unwrap_or(Bytes((data.0 / 8).max(CLIENT_BUFFERS_MIN))),
             process: Bytes(PROCESS),
         }
@@ -66,8 +69,13 @@ impl MemberMemory {
         self.sum().round_up_to_mebibytes()
     }
 
-    /// The memory request, which covers steady-state use. An image that does not guard its memory limit may fragment up
-    /// to the limit, so it requests all of it.
+    /// The size that the member's log is given.
+    pub(super) fn log_size(self) -> Bytes {
+        Bytes((self.data.0 / 4).clamp(LOG_MIN, LOG_MAX))
+    }
+
+    /// The memory request: what a full member holds, without bursts of its clients. An image that does not guard its
+    /// memory limit may fragment up to the limit, so it requests all of it.
     pub(super) fn request(self, spec: &Spec, guards_memory: bool) -> Bytes {
         if !guards_memory || is_guaranteed(spec) {
             return self.limit();
@@ -75,8 +83,8 @@ impl MemberMemory {
         if self.data == Bytes(0) {
             return WITNESS_MEMORY_REQUEST;
         }
-        let for_peaks = PROCESS.saturating_sub(PROCESS_REQUEST_MIN + self.data.0 / 2);
-        Self { process: Bytes(self.process.0.saturating_sub(for_peaks)), ..self }.limit()
+        let process = Bytes(self.process.0.saturating_sub(PROCESS - PROCESS_REQUEST));
+        Self { log: self.log_size(), client_buffers: Bytes(0), process, ..self }.limit()
     }
 
     pub(super) fn beside_data(self) -> Bytes {

@@ -121,6 +121,8 @@ spec:
           value: '9379'
         - name: RINGMASTER_MEMORY_BESIDE_DATA
           value: '335544320'
+        - name: RINGMASTER_LOG_BYTES_MAX
+          value: '67108864'
         - name: RINGMASTER_CLIENT_MEMORY
           value: '134217728'
         image: ringmaster-node:1
@@ -162,7 +164,7 @@ spec:
             memory: 1600Mi
           requests:
             cpu: 100m
-            memory: 1600Mi
+            memory: 1376Mi
         securityContext:
           allowPrivilegeEscalation: false
           capabilities:
