@@ -51,7 +51,7 @@ use crate::feed;
 use crate::peer::{Identity, Peer, Pool, ProposalOutcome, Purpose, Request, Response, accept, serve_connection};
 use crate::replication::{Bandwidth, follow, import_slots, serve_slots, serve_stream};
 
-/// How often the two state machines, `MemberCore` and `LeaderCore`, get a timer tick.
+/// How often the two state machines, `MemberCore` and `LeaderCore`, get a timer tick, unless the member is idle.
 const TICK: Duration = Duration::from_millis(20);
 
 /// A member's startup configuration.
@@ -351,7 +351,15 @@ impl<E: Env> Control<E> {
     async fn tick(self: Arc<Self>) {
         let (engine, mut data_before, mut last_check) = (self.driver.engine(), None, busy::LastCheck::default());
         loop {
-            self.driver.next_tick(TICK, !self.has_vote()).await;
+            let for_ring = || self.consensus.sleep_max().min(self.lead_sleep_max());
+            let sleep = self.driver.tick_delay(TICK, || if self.has_vote() { for_ring() } else { Duration::MAX });
+            self.consensus.record_sleep(sleep.saturating_sub(TICK));
+            tokio::select! {
+                biased;
+                () = self.driver.next_tick(sleep, TICK) => {}
+                // An idle follower ticks when its thread is awake anyway.
+                () = self.consensus.next_heartbeat(), if sleep > TICK => {}
+            }
             let data = (engine.log().end(), engine.used_bytes());
             if data_before.replace(data) != Some(data) {
                 idle::record_activity();

@@ -172,6 +172,15 @@ impl LeaderCore {
         dead.map(|id| grants.end(*id).max(since.plus(lease))).filter(|at| *at > now).min()
     }
 
+    /// How long this voter can do without a tick, unless it gets another input. A leader has nothing to time while the
+    /// replicas monitor all primaries, but must not mistake its sleep for a pause.
+    #[must_use]
+    pub fn sleep_max(&self, now: Mono) -> Duration {
+        let (Some(leadership), Some(ring)) = (&self.leadership, &self.ring) else { return Duration::MAX };
+        let is_at_rest = leadership.proposals.is_empty() && leadership.watch.trusts_all(now);
+        if is_at_rest { millis(ring.settings.failover_after_ms) / 4 } else { Duration::ZERO }
+    }
+
     fn begin(&mut self, now: Mono, out: &mut Vec<LeadOutput>) {
         // A restart within the same Raft term counts as a new election, because the leases granted before it are no
         // longer known.

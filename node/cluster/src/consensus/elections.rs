@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use ringmaster_replica::{Gaps, Mono};
 use ringmaster_ring::VoterId;
 use ringmaster_runtime::env::Env;
+use tokio::sync::Notify;
 
 use super::LogId;
 use super::ring::{Consensus, Leadership, RaftTiming};
@@ -49,6 +50,7 @@ pub(super) struct Elections {
     is_resigning: AtomicBool,
     /// A round of [`Consensus::stand_in_for_heartbeats`] is in progress.
     is_confirming: AtomicBool,
+    heartbeats: Notify,
 }
 
 #[derive(Debug)]
@@ -68,6 +70,8 @@ struct Timers {
     is_canvassing: bool,
     /// When this process last checked whether to start an election, and whether that check was late.
     checked_at: Mono,
+    /// How much longer than usual this process meant to sleep since then.
+    extra_sleep: Duration,
     was_late: bool,
 }
 
@@ -114,6 +118,7 @@ impl Elections {
             next_at: now,
             is_canvassing: false,
             checked_at: now,
+            extra_sleep: Duration::ZERO,
             was_late: false,
         };
         let timeout = lease + Duration::from_millis(timing.election_ms_min);
@@ -125,6 +130,7 @@ impl Elections {
             timers: Mutex::new(timers),
             is_resigning: AtomicBool::new(false),
             is_confirming: AtomicBool::new(false),
+            heartbeats: Notify::new(),
         };
         elections.rearm(now, random);
         elections
@@ -146,6 +152,7 @@ impl Elections {
     pub(super) fn record_append_done(&self, now: Mono) {
         let mut timers = self.timers.lock();
         timers.log_at = timers.log_at.max(now);
+        self.heartbeats.notify_waiters();
     }
 
     /// Records that this voter cast a vote, possibly for itself. Resets the timers, so that the candidate has time to
@@ -192,7 +199,7 @@ impl Elections {
     /// does not wait for the timeout.
     fn begin_canvass(&self, is_sole_voter: bool, now: Mono) -> Option<Canvass> {
         let mut timers = self.timers.lock();
-        let is_late = now.since(timers.checked_at) > self.lease / 2;
+        let is_late = now.since(timers.checked_at) > self.lease / 2 + timers.extra_sleep;
         if is_late && !timers.was_late {
             // This process was paused, so messages from the leader may still be waiting to be read.
             timers.next_at = timers.next_at.max(now.plus(self.lease));
@@ -208,6 +215,17 @@ impl Elections {
         let begins = !timers.is_canvassing && (is_sole_voter || is_first || now >= timers.next_at && is_silent);
         timers.is_canvassing |= begins;
         begins.then_some(Canvass { last_contact: timers.any_at, leader_is_gone: is_first })
+    }
+
+    /// The time until a follower may have to start a pre-vote.
+    fn until_timeout(&self, now: Mono) -> Duration {
+        let timers = self.timers.lock();
+        if timers.gone.is_some() { Duration::ZERO } else { timers.any_at.plus(self.timeout).since(now) }
+    }
+
+    /// A leader asks for confirmations once no majority has answered for this long.
+    fn stand_in_after(&self) -> Duration {
+        self.lease * 2 / 3
     }
 
     fn is_silent_since(&self, last_contact: Mono) -> bool {
@@ -253,11 +271,32 @@ impl<E: Env> Consensus<E> {
         }
     }
 
+    /// How long this voter can do without [`Self::poll_elections`].
+    #[must_use]
+    pub fn sleep_max(&self) -> Duration {
+        let (now, state) = (self.env.now(), self.raft.metrics().borrow().state);
+        match state {
+            ServerState::Follower => self.elections.until_timeout(now),
+            ServerState::Leader => self.majority_answered_at().plus(self.elections.stand_in_after()).since(now),
+            ServerState::Learner | ServerState::Candidate | ServerState::Shutdown => Duration::ZERO,
+        }
+    }
+
+    /// Completes when this voter has processed the leader's next heartbeat or entries.
+    pub async fn next_heartbeat(&self) {
+        self.elections.heartbeats.notified().await;
+    }
+
+    /// Announces that the next poll comes this much later than usual, so that it does not count as a pause.
+    pub fn record_sleep(&self, extra: Duration) {
+        self.elections.timers.lock().extra_sleep = extra;
+    }
+
     /// Raft sends no heartbeats while the leader waits for its disk or resigns. The leader then asks the voters to
     /// confirm its leadership instead, before they would be willing to elect another leader.
     fn stand_in_for_heartbeats(&self) {
         if let Leadership::Leading { term } = self.leadership()
-            && !self.majority_has_answered(self.elections.lease * 2 / 3)
+            && !self.majority_has_answered(self.elections.stand_in_after())
             && !self.elections.is_confirming.swap(true, Ordering::AcqRel)
         {
             let consensus = self.clone();
@@ -406,6 +445,19 @@ mod tests {
         elections.rearm(at(1_000), 0);
         let always_late = (1_000..2_000).step_by(100).find(|ms| elections.begin_canvass(false, at(*ms)).is_some());
         assert_eq!(always_late, Some(1_200), "one that is always late stands, too");
+    }
+
+    #[test]
+    fn an_idle_voter_sleeps_until_its_timeout_and_is_not_late_for_that() {
+        let elections = Elections::new(TIMING, at(0), 0);
+        elections.record_append(at(60));
+        assert_eq!(first_canvass(&elections, 0..180), None);
+        assert_eq!(elections.until_timeout(at(160)), Duration::from_millis(100));
+        elections.timers.lock().extra_sleep = Duration::from_millis(80);
+        assert_eq!(first_canvass(&elections, 260..1_000), Some(260));
+        elections.record_append(at(300));
+        elections.record_leader_gone(0, at(310));
+        assert_eq!(elections.until_timeout(at(310)), Duration::ZERO);
     }
 
     #[test]

@@ -366,10 +366,11 @@ impl<E: Env> Consensus<E> {
         self.store.is_full()
     }
 
-    /// Pauses Raft's tick while the disk is full, so that ticks do not pile up, and while this process has no vote.
-    /// Call this periodically.
+    /// Pauses Raft's tick while the disk is full, so that ticks do not pile up, and while this process follows a
+    /// leader or has no vote: only a leader acts on them. Call this periodically.
     pub fn update_ticking(&self) {
-        let runs = !self.is_disk_full() && !self.is_learner();
+        let state = self.raft.metrics().borrow().state;
+        let runs = !self.is_disk_full() && !self.is_learner() && state != ServerState::Follower;
         self.ticks.send_if_modified(|ran| std::mem::replace(ran, runs) != runs);
     }
 
@@ -576,10 +577,21 @@ impl<E: Env> Consensus<E> {
     }
 
     pub(super) fn majority_has_answered(&self, within: Duration) -> bool {
+        let at = self.majority_answered_at();
+        at > Mono::ZERO && self.env.now() < at.plus(within)
+    }
+
+    /// The latest time since which a majority of every configuration has answered. Zero if none has.
+    pub(super) fn majority_answered_at(&self) -> Mono {
         let stored = Arc::clone(&self.raft.metrics().borrow().membership_config);
-        let membership = stored.membership();
-        let alive = membership.voter_ids().filter(|id| self.has_answered(VoterId(*id), within)).collect();
-        is_quorum(membership.get_joint_config(), &alive)
+        let (replies, now) = (self.last_replies.lock(), self.env.now());
+        let of_majority = |voters: &BTreeSet<u64>| {
+            let reply = |id: &u64| if *id == self.voter.0 { Some(now) } else { replies.get(&VoterId(*id)).copied() };
+            let mut times: Vec<Mono> = voters.iter().filter_map(reply).collect();
+            times.sort_unstable();
+            times.into_iter().nth_back(voters.len() / 2).unwrap_or(Mono::ZERO)
+        };
+        stored.membership().get_joint_config().iter().map(of_majority).min().unwrap_or(now)
     }
 
     /// A leader counts as leading once it has applied all entries that its log held when it began to lead.

@@ -56,6 +56,7 @@ impl<E: Env> Control<E> {
     pub(super) async fn watch_leadership(self: Arc<Self>) {
         let mut leadership = Some(self.consensus.leadership());
         while let Some(known) = leadership {
+            self.driver.resume_ticks();
             match known {
                 Leadership::Leading { term } => {
                     tracing::info!(term, "this member leads the ring");
@@ -102,9 +103,18 @@ impl<E: Env> Control<E> {
         }
     }
 
+    /// How long the leader core can do without a tick.
+    pub(super) fn lead_sleep_max(&self) -> Duration {
+        self.leader.core.lock().sleep_max(self.env.now())
+    }
+
     fn lead(self: &Arc<Self>, input: LeadInput) {
-        let mut outputs = Vec::new();
-        self.leader.core.lock().handle(input, self.env.now(), &mut outputs);
+        let (mut outputs, now) = (Vec::new(), self.env.now());
+        let may_end_rest = matches!(input, LeadInput::Ring(_) | LeadInput::Suspected(_));
+        self.leader.core.lock().handle(input, now, &mut outputs);
+        if may_end_rest && self.lead_sleep_max().is_zero() {
+            self.driver.resume_ticks();
+        }
         for output in outputs {
             self.perform_lead_output(output);
         }

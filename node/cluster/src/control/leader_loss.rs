@@ -32,7 +32,8 @@ impl<E: Env> Control<E> {
                     let ring = self.view.ring();
                     let turn = ring.map_or(0, |ring| election_rank(&ring, self.consensus.voter(), peer.member));
                     tracing::info!(member = %peer.member, "the process that led the ring is gone");
-                    return self.consensus.record_leader_gone(turn);
+                    self.consensus.record_leader_gone(turn);
+                    return self.driver.resume_ticks();
                 }
                 ProbeReport::Silent => self.env.sleep(PAUSE).await,
             }

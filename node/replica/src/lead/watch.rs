@@ -225,6 +225,11 @@ impl FailureDetector {
         targets.into_iter().map(|(member, _)| member).collect()
     }
 
+    /// Whether the leader monitors no primary itself.
+    pub(super) fn trusts_all(&self, now: Mono) -> bool {
+        self.primaries.values().all(|watched| watched.is_trusted(now))
+    }
+
     /// Whether the primary of the shard is to be replaced.
     pub(super) fn is_dead(&self, shard: ShardId, ring: &Ring, now: Mono, timeouts: Timeouts) -> bool {
         self.primaries

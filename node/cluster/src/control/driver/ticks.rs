@@ -64,14 +64,25 @@ pub(super) fn is_routine_output(output: &Output) -> bool {
 }
 
 impl<E: Env> Driver<E> {
-    /// Sleeps for `period`, or until the core's next deadline. With `may_idle`, an idle member sleeps longer.
-    pub(crate) async fn next_tick(&self, period: Duration, may_idle: bool) {
+    /// The time until the next tick: `period`, or less if the core has a deadline. An idle member waits longer, as far
+    /// as `sleep_max` allows.
+    pub(crate) fn tick_delay(&self, period: Duration, sleep_max: impl FnOnce() -> Duration) -> Duration {
         let now = self.env.now();
         let due = self.inspect(|core| core.next_deadline(now)).flatten().map_or(Duration::MAX, |at| at.since(now));
-        if may_idle && self.activity.is_idle(now) {
-            within(&self.env, due.min(IDLE_TICK), self.activity.resumed.notified()).await;
+        due.min(if self.activity.is_idle(now) { sleep_max().min(IDLE_TICK).max(period) } else { period })
+    }
+
+    /// Sleeps for `delay`. Activity ends a sleep that is longer than `period`.
+    pub(crate) async fn next_tick(&self, delay: Duration, period: Duration) {
+        if delay > period {
+            within(&self.env, delay, self.activity.resumed.notified()).await;
         } else {
-            self.env.sleep(due.min(period)).await;
+            self.env.sleep(delay).await;
         }
+    }
+
+    /// Makes an idle member tick now, and at its usual period for a while.
+    pub(crate) fn resume_ticks(&self) {
+        self.activity.record(self.env.now());
     }
 }
