@@ -244,12 +244,12 @@ fn has_brace(key: &[u8]) -> bool {
     const ONES: u64 = u64::from_ne_bytes([1; 8]);
     const TOPS: u64 = u64::from_ne_bytes([0x80; 8]);
     const BRACES: u64 = u64::from_ne_bytes([b'{'; 8]);
-    let (words, rest) = key.as_chunks::<8>();
-    let found = words.iter().fold(0, |found, word| {
+    let Some(last) = key.last_chunk::<8>() else { return key.contains(&b'{') };
+    let has_brace = |word: &[u8; 8]| {
         let zero_where_brace = u64::from_ne_bytes(*word) ^ BRACES;
-        found | zero_where_brace.wrapping_sub(ONES) & !zero_where_brace & TOPS
-    });
-    found != 0 || rest.contains(&b'{')
+        zero_where_brace.wrapping_sub(ONES) & !zero_where_brace & TOPS != 0
+    };
+    has_brace(last) || key.as_chunks().0.iter().any(has_brace)
 }
 
 /// CRC16 XMODEM (polynomial 0x1021, initial value 0), eight bytes at a time. One table for each distance from the end
@@ -257,8 +257,7 @@ fn has_brace(key: &[u8]) -> bool {
 fn crc16(bytes: &[u8]) -> u16 {
     let [last, t1, t2, t3, t4, t5, t6, t7] = &CRC16_TABLES;
     let of = |table: &[u16; 256], byte: u8| table.get(usize::from(byte)).copied().unwrap_or(0);
-    let (words, rest) = bytes.as_chunks::<8>();
-    let crc = words.iter().fold(0u16, |crc, [a, b, c, d, e, f, g, h]| {
+    let add_word = |crc: u16, [a, b, c, d, e, f, g, h]: &[u8; 8]| {
         let [high, low] = crc.to_be_bytes();
         of(t7, high ^ a)
             ^ of(t6, low ^ b)
@@ -268,11 +267,15 @@ fn crc16(bytes: &[u8]) -> u16 {
             ^ of(t2, *f)
             ^ of(t1, *g)
             ^ of(last, *h)
-    });
-    rest.iter().fold(crc, |crc, &byte| {
-        let [high, _] = crc.to_be_bytes();
-        (crc << 8) ^ of(last, high ^ byte)
-    })
+    };
+    // Leading zeros do not change the sum, so they fill up the first word.
+    let (head, words) = bytes.as_rchunks::<8>();
+    let first = match bytes.first_chunk() {
+        _ if head.is_empty() => return words.iter().fold(0, add_word),
+        Some(first) => u64::from_be_bytes(*first) >> (64 - 8 * head.len()),
+        None => head.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)),
+    };
+    words.iter().fold(add_word(0, &first.to_be_bytes()), add_word)
 }
 
 /// `CRC16_TABLES[n][byte]` is what `byte` adds to the sum when `n` other bytes follow it.
@@ -335,5 +338,8 @@ mod tests {
         assert_eq!(slot("foo{{bar}}zap"), slot("{bar"));
         assert_eq!(slot("foo{bar}{zap}"), slot("bar"));
         assert_ne!(slot("foo{}{bar}"), slot("bar"));
+        for (before, after) in (0..20).flat_map(|before| (0..20).map(move |after| (before, after))) {
+            assert_eq!(slot(&format!("{}{{a}}{}", "x".repeat(before), "y".repeat(after))), slot("a"));
+        }
     }
 }

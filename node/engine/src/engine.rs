@@ -68,7 +68,7 @@ use crate::log::ShardLog;
 use crate::permit::{Access, Permit};
 use crate::resp::ReplyBuf;
 use crate::slots::{SlotState, SlotStates};
-use crate::table::{CommandSpec, Flags, Handler};
+use crate::table::{CommandSpec, Flags, Handler, Keys};
 use crate::time::UnixMs;
 
 pub(crate) use blocking::WaitSpec;
@@ -89,7 +89,7 @@ pub use import::Imports;
 pub use inspect::Fingerprint;
 pub(crate) use lane_locks::LaneGuard;
 pub use lane_locks::LaneLocks;
-use lanes::Lanes;
+use lanes::{Lanes, LockedLanes};
 pub use maintenance::ExpiryCycle;
 pub use memory_limits::MemoryLimits;
 pub use observe::{Cause, ChangeNotifier, KeyChange, KeyChanges};
@@ -338,10 +338,14 @@ impl Engine {
         reply: &mut ReplyBuf,
         condition: impl FnOnce(&Txn<'_>) -> bool,
     ) -> ExecOutcome {
-        let mut txn = match self.prepare(slot, spec, args, ctx, reply) {
-            Ok(txn) => txn,
+        let only_key = || first_key.filter(|key| matches!(spec.keys, Keys::FIRST) && key.db == ctx.db);
+        let mut txn = match self.lock_for(slot.or_else(|| Some(only_key()?.slot)), spec, args, ctx, reply) {
+            Ok((first, others)) => Txn::with(self, first, others, ctx),
             Err(outcome) => return outcome,
         };
+        if !txn.request_access_for(spec) {
+            return ExecOutcome::NotPermitted;
+        }
         txn.slot = slot;
         if let (Some(location), [_, key, ..]) = (first_key, args) {
             txn.cache_key(key, location);
@@ -349,35 +353,36 @@ impl Engine {
         if condition(&txn) && self.try_run(spec, args, &mut txn, reply) {
             return self.finish(&mut txn);
         }
-        self.defer(txn)
+        self.defer(&mut txn)
     }
 
     /// Ends an execution that will be retried later. It has changed nothing, but may have evicted keys.
-    fn defer(&self, txn: Txn<'_>) -> ExecOutcome {
-        let has_evicted = txn.appended;
-        drop(txn);
-        if has_evicted {
+    fn defer(&self, txn: &mut Txn<'_>) -> ExecOutcome {
+        txn.unlock();
+        if txn.appended {
             self.log.notify();
         }
         ExecOutcome::NotPermitted
     }
 
     /// Computes the slot and the hash of a key once, for every later use.
+    #[inline]
     #[must_use]
     pub fn locate(&self, db: Database, key: &[u8]) -> KeyLocation {
         KeyLocation { db, slot: db.slot_of(key), hash: self.seed.hash_key(db, key) }
     }
 
-    /// Checks a command's arity and subcommand, locks its lanes, and asks the gate for permission to run it.
+    /// Checks a command's arity and subcommand, and locks its lanes. The caller builds the [`Txn`], which is too large
+    /// to be moved for each request.
     #[inline(always)]
-    fn prepare<'e>(
-        &'e self,
+    fn lock_for(
+        &self,
         slot: Option<Slot>,
         spec: &CommandSpec,
         args: &[&[u8]],
-        ctx: &Ctx<'e>,
+        ctx: &Ctx<'_>,
         reply: &mut ReplyBuf,
-    ) -> Result<Txn<'e>, ExecOutcome> {
+    ) -> Result<LockedLanes<'_>, ExecOutcome> {
         let refused = |reply: &mut ReplyBuf, error: &CommandError| {
             reply.error(&error.to_string());
             ExecOutcome::Replied { after: Seq(0), wrote: false }
@@ -394,11 +399,7 @@ impl Engine {
             Some(slot) => Lanes::One(lane_of(slot)),
             None => self.lanes_of(ctx.db, spec, args).unwrap_or_else(|_| Lanes::all()),
         };
-        let mut txn = self.begin_unless_busy(lanes, ctx).map_err(|LaneBusy| ExecOutcome::NotPermitted)?;
-        match access_of(spec) {
-            Some(access) if txn.holds_lanes() && !txn.request_access(access) => Err(ExecOutcome::NotPermitted),
-            _ => Ok(txn),
-        }
+        self.lock_unless_busy(lanes, ctx).map_err(|LaneBusy| ExecOutcome::NotPermitted)
     }
 
     /// Runs `read` in an execution that holds no lane, so that it can lock one lane at a time with
@@ -422,6 +423,7 @@ impl Engine {
     }
 
     /// Runs a command. Returns whether it was permitted. If so, the reply is in the buffer; it may be an error.
+    #[inline(always)]
     fn try_run(&self, spec: &CommandSpec, args: &[&[u8]], txn: &mut Txn<'_>, reply: &mut ReplyBuf) -> bool {
         let start = reply.len();
         txn.can_defer = true;
@@ -533,7 +535,7 @@ impl Engine {
         };
         let stubs = match room.and_then(load) {
             Ok(stubs) => stubs,
-            Err(CommandError::NotPermitted) => return self.defer(txn),
+            Err(CommandError::NotPermitted) => return self.defer(&mut txn),
             Err(error) => {
                 reply.error(&format!("EXECABORT Transaction discarded because of: {error}"));
                 return self.finish(&mut txn);
@@ -591,7 +593,7 @@ impl Engine {
     }
 
     /// Appends the record, unlocks the lanes, and only then wakes the replication streams.
-    #[inline]
+    #[inline(always)]
     fn finish(&self, txn: &mut Txn<'_>) -> ExecOutcome {
         let (after, wrote) = txn.commit();
         if txn.has_ready_keys() {
@@ -625,6 +627,14 @@ impl Engine {
     }
 }
 
+impl Txn<'_> {
+    /// Asks the gate for permission to run a command in the held lanes.
+    #[inline(always)]
+    fn request_access_for(&mut self, spec: &CommandSpec) -> bool {
+        access_of(spec).is_none_or(|access| !self.holds_lanes() || self.request_access(access))
+    }
+}
+
 /// The access that a command needs. `None` for a command that touches no data, such as ECHO.
 fn access_of(spec: &CommandSpec) -> Option<Access> {
     if spec.flags.has(Flags::WRITE) || (spec.flags.has(Flags::SCRIPT) && !spec.flags.has(Flags::READONLY)) {
@@ -634,6 +644,7 @@ fn access_of(spec: &CommandSpec) -> Option<Access> {
     }
 }
 
+#[inline(always)]
 fn run(spec: &CommandSpec, args: &[&[u8]], txn: &mut Txn<'_>, reply: &mut ReplyBuf) -> Result<(), CommandError> {
     txn.begin_command(spec.name);
     let Handler::Data(command) = spec.handler else { return Err(CommandError::NotData(spec.name)) };

@@ -373,6 +373,11 @@ impl<'a> Iterator for Effects<'a> {
 }
 
 impl<'a> Effects<'a> {
+    /// Whether no effect is left.
+    pub(crate) fn is_done(&self) -> bool {
+        self.rest.is_empty() && self.bad.is_none()
+    }
+
     /// Whether the next effect [adds an element](Change::adds_element) to the key of the last one.
     #[inline]
     pub(crate) fn continues_elements(&self) -> bool {

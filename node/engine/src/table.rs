@@ -265,6 +265,11 @@ impl Flags {
     }
 }
 
+impl Keys {
+    /// The keys of most commands: the first argument alone.
+    pub const FIRST: Self = Self::Range { first: 1, last: 1, step: 1 };
+}
+
 /// The reason why a request's keys cannot be determined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeysError {
@@ -462,13 +467,12 @@ pub fn commands() -> impl ExactSizeIterator<Item = &'static CommandSpec> {
 /// Finds a command by name, ignoring case.
 #[must_use]
 pub fn lookup(name: &[u8]) -> Option<&'static CommandSpec> {
-    let mut at = name_hash(name);
+    let word = name_word(name);
+    let mut at = name_hash(word);
     loop {
-        let index = INDEX.get(at & (INDEX_SIZE - 1)).copied().flatten()?;
-        let spec = rows::ROWS.get(usize::from(index))?;
+        let (own_word, spec) = INDEX.get(at & (INDEX_SIZE - 1)).copied().flatten()?;
         let own = spec.name.as_bytes();
-        // Compare byte by byte, because `eq_ignore_ascii_case` is optimized for longer strings than command names.
-        if own.len() == name.len() && own.iter().zip(name).all(|(own, byte)| *own == byte.to_ascii_lowercase()) {
+        if own_word == word && own.len() == name.len() && (name.len() <= 8 || own.eq_ignore_ascii_case(name)) {
             return Some(spec);
         }
         at = at.wrapping_add(1);
@@ -479,29 +483,30 @@ pub fn lookup(name: &[u8]) -> Option<&'static CommandSpec> {
 /// need one probe.
 const INDEX_SIZE: usize = 2048;
 
-static INDEX: LazyLock<Vec<Option<u16>>> = LazyLock::new(|| {
-    let mut index = vec![None; INDEX_SIZE];
-    for (number, spec) in rows::ROWS.iter().enumerate() {
-        let mut at = name_hash(spec.name.as_bytes());
+static INDEX: LazyLock<[Option<(u64, &CommandSpec)>; INDEX_SIZE]> = LazyLock::new(|| {
+    let mut index = [None; INDEX_SIZE];
+    for spec in rows::ROWS.iter() {
+        let word = name_word(spec.name.as_bytes());
+        let mut at = name_hash(word);
         while let Some(Some(_)) = index.get(at & (INDEX_SIZE - 1)) {
             at = at.wrapping_add(1);
         }
         if let Some(cell) = index.get_mut(at & (INDEX_SIZE - 1)) {
-            *cell = u16::try_from(number).ok();
+            *cell = Some((word, spec));
         }
     }
     index
 });
 
-/// A case-insensitive Fibonacci hash of the name's first and last eight bytes. The index holds only a small, fixed set
-/// of names, so clients cannot cause collisions in it.
-fn name_hash(name: &[u8]) -> usize {
-    const LOWER_CASE: u64 = u64::from_ne_bytes([0x20; 8]);
-    let word = match (name.first_chunk::<8>(), name.last_chunk::<8>()) {
-        (Some(first), Some(last)) => u64::from_le_bytes(*first) ^ u64::from_le_bytes(*last).rotate_left(24),
-        _ => name.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)),
-    };
-    ((word | LOWER_CASE).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as usize
+/// The last eight bytes of a name, in lower case.
+fn name_word(name: &[u8]) -> u64 {
+    let last = name.last_chunk::<8>().map_or(name, |last| last);
+    last.iter().fold(0, |word, byte| word << 8 | u64::from(byte.to_ascii_lowercase()))
+}
+
+/// A Fibonacci hash. The index holds only a small, fixed set of names, so clients cannot cause collisions in it.
+fn name_hash(word: u64) -> usize {
+    (word.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as usize
 }
 
 #[cfg(test)]

@@ -185,6 +185,7 @@ impl Default for Gate {
 impl Gate {
     /// Takes a ticket for a command that is about to run. If the role changes before the command runs, its reply is
     /// withheld or it runs again.
+    #[inline]
     #[must_use]
     pub fn ticket(&self, access: Access) -> Ticket {
         let role = PackedRole(self.role.load(Ordering::Acquire));
@@ -201,6 +202,7 @@ impl Gate {
 
     /// Whether a command may run. Call this while holding the command's lanes: then, once the I/O driver has locked and
     /// released every lane, no command is still running under an earlier state.
+    #[inline]
     #[must_use]
     pub fn may_execute(&self, access: Access, now: Mono) -> Admission {
         let role = PackedRole(self.role.load(Ordering::Acquire));
@@ -374,6 +376,7 @@ impl GateSnapshot {
     }
 
     /// Like [`Gate::answer`], at the time of this snapshot.
+    #[inline(always)]
     #[must_use]
     pub fn answer(&self, ticket: &Ticket, after: Seq) -> Answer {
         use TicketKind::{LeasedRead, Read, ReplicaRead, Write};

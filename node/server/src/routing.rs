@@ -16,6 +16,7 @@ pub(crate) struct CrossSlot;
 /// The slot of a request's keys. `None` if there are no keys, if cluster mode is off, or if the arguments are invalid,
 /// which the engine then reports. In a single-shard bucket, commands on all keys and scripts without keys use the
 /// bucket's slot.
+#[inline]
 pub(crate) fn slot_of(
     db: Database,
     spec: &CommandSpec,

@@ -53,8 +53,12 @@ impl Engine {
         self.execute_if(slot, first_key, (spec, args), ctx, reply, |txn| {
             // All memcached reads but the plain `get` may show a CAS value or hand out a refill token.
             let shows_marks = spec.name == "mc.get" && args.get(2).is_some_and(|line| *line != b"get");
-            spec.keys_of(args).is_ok_and(|mut keys| keys.all(|key| txn.is_same_at_all_copies(key, shows_marks)))
-                && !txn.is_slow_read(spec, args)
+            let is_same = |key| txn.is_same_at_all_copies(key, shows_marks);
+            let are_same = match args {
+                [_, key, ..] if matches!(spec.keys, Keys::FIRST) => is_same(key),
+                _ => spec.keys_of(args).is_ok_and(|mut keys| keys.all(is_same)),
+            };
+            are_same && !txn.is_slow_read(spec, args)
         })
     }
 }

@@ -220,12 +220,15 @@ impl Engine {
         new_waiter: impl FnOnce(&[&[u8]]) -> Arc<Waiter>,
     ) -> BlockingOutcome {
         let start = reply.len();
-        let mut txn = match self.prepare(None, spec, args, ctx, reply) {
-            Ok(txn) => txn,
+        let mut txn = match self.lock_for(None, spec, args, ctx, reply) {
+            Ok((first, others)) => Txn::with(self, first, others, ctx),
             Err(outcome) => return BlockingOutcome::Done(outcome),
         };
+        if !txn.request_access_for(spec) {
+            return BlockingOutcome::Done(ExecOutcome::NotPermitted);
+        }
         if !self.try_run(spec, args, &mut txn, reply) {
-            return BlockingOutcome::Done(self.defer(txn));
+            return BlockingOutcome::Done(self.defer(&mut txn));
         }
         let Some(wait) = txn.wait.take() else { return BlockingOutcome::Done(self.finish(&mut txn)) };
         reply.truncate(start);

@@ -66,7 +66,7 @@ impl LaneLocks {
     }
 
     /// Waits for a lane, unless a suspended script holds it.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn lock_unless_busy(&self, number: usize) -> Result<LaneGuard<'_>, LaneBusy> {
         match self.mutexes.get(number).ok_or(LaneBusy)?.try_lock() {
             Ok(guard) => Ok(LaneGuard::new(&self.totals, number, guard)),

@@ -15,6 +15,9 @@ pub(super) enum Lanes {
     Many(Vec<usize>),
 }
 
+/// The guard of the lowest lane, and those of the others.
+pub(super) type LockedLanes<'e> = (Option<LaneGuard<'e>>, Vec<LaneGuard<'e>>);
+
 impl Lanes {
     pub(super) fn all() -> Self {
         Self::Many((0..LANE_COUNT).collect())
@@ -65,21 +68,24 @@ impl Engine {
         }
     }
 
-    /// Locks all of these lanes, or none. An execution that needs every lane gets `LaneBusy` while any slot is parked
-    /// (paused for a migration).
-    #[inline(always)]
+    /// Begins an execution that holds these lanes.
     pub(super) fn begin_unless_busy<'e>(&'e self, lanes: Lanes, ctx: &Ctx<'e>) -> Result<Txn<'e>, LaneBusy> {
-        self.set_now(ctx.now);
-        if let Lanes::One(number) = lanes {
-            let lane = self.lanes.lock_unless_busy(number)?;
-            return Ok(Txn::with(self, Some(lane), Vec::new(), ctx));
-        }
-        let (first, others) = self.lock_several(lanes)?;
+        let (first, others) = self.lock_unless_busy(lanes, ctx)?;
         Ok(Txn::with(self, first, others, ctx))
     }
 
-    /// Returns the guard of the lowest lane, and those of the others.
-    fn lock_several(&self, lanes: Lanes) -> Result<(Option<LaneGuard<'_>>, Vec<LaneGuard<'_>>), LaneBusy> {
+    /// Locks all of these lanes, or none. An execution that needs every lane gets `LaneBusy` while any slot is parked
+    /// (paused for a migration).
+    #[inline(always)]
+    pub(super) fn lock_unless_busy(&self, lanes: Lanes, ctx: &Ctx<'_>) -> Result<LockedLanes<'_>, LaneBusy> {
+        self.set_now(ctx.now);
+        match lanes {
+            Lanes::One(number) => Ok((Some(self.lanes.lock_unless_busy(number)?), Vec::new())),
+            lanes => self.lock_several(lanes),
+        }
+    }
+
+    fn lock_several(&self, lanes: Lanes) -> Result<LockedLanes<'_>, LaneBusy> {
         let mut numbers = lanes.numbers();
         let first = numbers.next().map(|number| self.lanes.lock_unless_busy(number)).transpose()?;
         let mut others = Vec::with_capacity(numbers.size_hint().0);

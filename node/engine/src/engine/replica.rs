@@ -16,6 +16,13 @@ use crate::time::UnixMs;
 /// Applying this many effects of a record takes at most a few milliseconds, unless one of them is itself large.
 const EFFECTS_PER_STEP: usize = 4_096;
 
+/// The key that a record's first effect changes. Most records have no other effect.
+#[derive(Clone, Copy)]
+struct FirstKey<'c> {
+    key: Key<'c>,
+    is_only_effect: bool,
+}
+
 impl Engine {
     /// Applies a batch of the primary's records in order, and adds them to the log. The batch must start right after
     /// the log's end.
@@ -35,25 +42,28 @@ impl Engine {
             return Err(BadRecord::Count { first: first.0, last: last.0, found });
         }
         self.between_batches(|| {
-            let (mut rest, mut seq) = (&bytes[..], first);
-            while let Some((content, tail)) = record::split_frame(rest) {
-                if ((seq.0 - first.0) as usize).is_multiple_of(PREFETCH_MAX) && !tail.is_empty() {
-                    self.prefetch(self.first_keys(rest));
+            let frames = std::iter::successors(record::split_frame(bytes), |(_, tail)| record::split_frame(tail));
+            let mut records = frames.map(|(content, _)| (content, self.first_key(content)));
+            let (mut group, mut seq) = (Vec::with_capacity(PREFETCH_MAX.min(found as usize)), first);
+            while seq <= last {
+                group.extend(records.by_ref().take(PREFETCH_MAX));
+                if group.len() > 1 {
+                    let keys = group.iter().filter_map(|(_, first)| Some(first.as_ref()?.key));
+                    self.prefetch(keys.map(|Key { db, slot, hash, .. }| KeyLocation { db, slot, hash }));
                 }
-                self.apply_content(content, seq)?;
-                (rest, seq) = (tail, seq.next());
+                for (content, first) in group.drain(..) {
+                    self.apply_content(content, first, seq)?;
+                    seq = seq.next();
+                }
             }
             self.log.adopt(batch)
         })
     }
 
-    /// Locates the first key of each of the next few records.
-    fn first_keys(&self, records: &[u8]) -> impl Iterator<Item = KeyLocation> {
-        let frames = std::iter::successors(record::split_frame(records), |(_, tail)| record::split_frame(tail));
-        frames.take(PREFETCH_MAX).filter_map(|(content, _)| match record::effects(content).next()? {
-            Ok(Effect::Keyed { db, key, .. }) => Some(self.locate(db, key)),
-            _ => None,
-        })
+    fn first_key<'c>(&self, content: &'c [u8]) -> Option<FirstKey<'c>> {
+        let mut effects = record::effects(content);
+        let Ok(Effect::Keyed { db, key, .. }) = effects.next()? else { return None };
+        Some(FirstKey { key: Key::new(self.seed, db, key), is_only_effect: effects.is_done() })
     }
 
     /// Runs `work` while no batch is being applied. In the middle of a batch the data is ahead of the log's end, so a
@@ -65,7 +75,7 @@ impl Engine {
 
     /// Applies a chunk that [`scan_chunk`](Self::scan_chunk) wrote.
     pub fn apply_chunk(&self, chunk: &[u8]) -> Result<(), BadRecord> {
-        self.apply_content(chunk, Seq(0))
+        self.apply_content(chunk, None, Seq(0))
     }
 
     /// Completes a full sync. The data now reflects all records up to `end`, so every read of it waits until `end` is
@@ -83,10 +93,14 @@ impl Engine {
 
     /// Applies one record's effects while holding every lane that they touch. The effects are decoded twice instead of
     /// being collected, because one record may contain millions.
-    fn apply_content(&self, content: &[u8], seq: Seq) -> Result<(), BadRecord> {
+    fn apply_content<'c>(&self, content: &'c [u8], first: Option<FirstKey<'c>>, seq: Seq) -> Result<(), BadRecord> {
+        let numbers = match first {
+            Some(FirstKey { key, is_only_effect: true }) => Lanes::One(lane_of(key.slot)),
+            _ => lanes_of(content)?,
+        };
         // Nearly every record has one lane, which needs no allocation.
         let (mut one, mut many);
-        let lanes: &mut [LaneGuard<'_>] = match lanes_of(content)? {
+        let lanes: &mut [LaneGuard<'_>] = match numbers {
             Lanes::One(number) => {
                 one = self.lanes.lock(number);
                 one.as_mut_slice()
@@ -99,7 +113,8 @@ impl Engine {
             }
         };
         self.work.set_computing(true);
-        let applied = self.apply_effects(content, lanes, self.notifier.is_on().then_some(seq));
+        let reported_after = self.notifier.is_on().then_some(seq);
+        let applied = self.apply_located(content, first.map(|first| first.key), lanes, reported_after);
         self.work.set_computing(false);
         applied?;
         lanes.iter_mut().for_each(|lane| {
@@ -112,22 +127,32 @@ impl Engine {
 
     /// Applies the effects in a record's content to the held `lanes`. Reports them to observers with `reported_after`, if that is given.
     /// The last effect may leave deferred work, so the lanes must catch up before the caller accesses a key.
-    pub(super) fn apply_effects<'c>(
+    pub(super) fn apply_effects(
+        &self,
+        content: &[u8],
+        lanes: &mut [LaneGuard<'_>],
+        reported_after: Option<Seq>,
+    ) -> Result<(), BadRecord> {
+        self.apply_located(content, None, lanes, reported_after)
+    }
+
+    /// Like [`Self::apply_effects`]. `previous` is the key of the first effect, if it was located already.
+    fn apply_located<'c>(
         &self,
         content: &'c [u8],
+        mut previous: Option<Key<'c>>,
         lanes: &mut [LaneGuard<'_>],
         mut reported_after: Option<Seq>,
     ) -> Result<(), BadRecord> {
         let now = self.now();
         let is_long = content.len() > LONG_RECORD_BYTES;
-        let mut previous: Option<Key<'_>> = None;
         let mut locate = |db, key: &'c [u8]| {
             let same = previous.filter(|previous| std::ptr::eq(previous.bytes, key));
             *previous.insert(same.unwrap_or_else(|| Key::new(self.seed, db, key)))
         };
         let (mut effects, mut has_deferred, mut growth) = (record::effects(content), false, Growth::default());
         for number in 0_usize.. {
-            let Some(effect) = effects.next() else { break };
+            let Some(effect) = (!effects.is_done()).then(|| effects.next()).flatten() else { break };
             if std::mem::take(&mut has_deferred) {
                 lanes.iter_mut().for_each(|lane| _ = lane.catch_up());
             }

@@ -456,11 +456,10 @@ impl<'e> Txn<'e> {
     }
 
     /// Unlocks the lanes. Changes that were not committed get no record.
-    #[inline]
+    #[inline(always)]
     pub(super) fn unlock(&mut self) {
-        if let Some(first) = &mut self.first
-            && !first.record.is_empty()
-        {
+        let Some(first) = &mut self.first else { return };
+        if !first.record.is_empty() {
             first.record.clear();
         }
         self.first = None;

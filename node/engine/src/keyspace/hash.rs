@@ -35,7 +35,10 @@ pub(crate) fn sip<const C: usize, const D: usize>([k0, k1]: [u64; 2], bytes: &[u
     for word in words {
         absorb::<C>(&mut v, u64::from_le_bytes(*word));
     }
-    let last = rest.iter().rev().fold(0, |word, &byte| word << 8 | u64::from(byte));
+    let last = match bytes.last_chunk() {
+        Some(last) => u64::from_le_bytes(*last).unbounded_shr(64 - 8 * rest.len() as u32),
+        None => rest.iter().rev().fold(0, |word, &byte| word << 8 | u64::from(byte)),
+    };
     absorb::<C>(&mut v, last | (bytes.len() as u64) << 56);
     let [_, _, v2, _] = &mut v;
     *v2 ^= 0xff;

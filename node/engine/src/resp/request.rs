@@ -272,6 +272,7 @@ fn is_http(line: &[u8]) -> bool {
 /// Fast path that parses a whole request in one call: appends the ranges of its arguments, and returns its length. It
 /// handles only complete arrays with short arguments. For anything else it returns `None`, and the caller uses a
 /// [`RequestParser`].
+#[inline]
 pub fn short_request(buf: &[u8], limits: &ParseLimits, ranges: &mut Vec<Range<usize>>) -> Option<usize> {
     let known = ranges.len();
     let (count, mut at) = short_length(buf, 0, b'*').filter(|(count, _)| *count <= limits.args_max)?;
@@ -290,6 +291,7 @@ pub fn short_request(buf: &[u8], limits: &ParseLimits, ranges: &mut Vec<Range<us
 }
 
 /// Parses a complete length line of up to three digits. Returns the length, and where the next line begins.
+#[inline(always)]
 fn short_length(buf: &[u8], at: usize, kind: u8) -> Option<(usize, usize)> {
     let (&first, line) = buf.get(at..)?.split_first()?;
     let digit = |byte: &u8| usize::from(byte - b'0');

@@ -24,7 +24,7 @@ const CONTAINER: Flags = Flags::CONTAINER;
 const ANYTIME: Flags = Flags::LOADING.and(Flags::STALE);
 
 const NO_KEYS: Keys = Keys::None;
-const ONE_KEY: Keys = Keys::Range { first: 1, last: 1, step: 1 };
+const ONE_KEY: Keys = Keys::FIRST;
 const TWO_KEYS: Keys = Keys::Range { first: 1, last: 2, step: 1 };
 const ALL_KEYS: Keys = Keys::Range { first: 1, last: -1, step: 1 };
 /// All arguments except the first are keys.

@@ -12,10 +12,8 @@ use crate::routing::{CROSS_SLOT, is_own_slot, slot_of};
 use crate::state::flush::{self, Flush};
 use crate::state::thread::Thread;
 
-/// The keys of most commands: the first argument alone.
-const ONE_KEY_FIRST: Keys = Keys::Range { first: 1, last: 1, step: 1 };
-
 /// Executes a data command, or routes it to the member that serves it. Also used to execute a request again.
+#[inline(always)]
 pub(crate) fn execute_data(
     thread: &Thread,
     session: &mut Session,
@@ -39,7 +37,7 @@ pub(crate) fn execute_data(
     // An earlier request of the pipeline may have entered or left a bucket since the key was located.
     let located = located.filter(|located| located.db() == session.db);
     let slot = match located {
-        Some(located) if cluster_mode && spec.keys == ONE_KEY_FIRST => Ok(Some(located.slot())),
+        Some(located) if cluster_mode && matches!(spec.keys, Keys::FIRST) => Ok(Some(located.slot())),
         _ => slot_of(session.db, spec, args, cluster_mode),
     };
     let Ok(slot) = slot else { return Diversion::Refuse(CROSS_SLOT).apply(thread, reply) };

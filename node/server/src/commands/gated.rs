@@ -49,7 +49,7 @@ impl From<ExecOutcome> for GatedOutcome {
 }
 
 /// Runs `execute` in the engine, if the gate permits it once the lanes are locked.
-#[inline]
+#[inline(always)]
 pub(crate) fn run_gated(
     thread: &Thread,
     session: &mut Session,
@@ -63,7 +63,7 @@ pub(crate) fn run_gated(
 }
 
 /// Like [`run_gated`], but `execute` may also change the session.
-#[inline]
+#[inline(always)]
 pub(crate) fn run_gated_with_session(
     thread: &Thread,
     session: &mut Session,

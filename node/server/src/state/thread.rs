@@ -34,6 +34,7 @@ pub(crate) struct Thread {
 
 impl Thread {
     /// The current client limits.
+    #[inline]
     pub(crate) fn limits(&self) -> ClientLimits {
         self.cached_limits.of(&self.shared.limits)
     }

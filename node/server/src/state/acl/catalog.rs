@@ -60,11 +60,13 @@ impl CommandId {
     #[inline]
     pub(crate) fn of_request(spec: &'static CommandSpec, args: &[&[u8]]) -> Self {
         let command = Self::of_command(spec);
-        let Some(given) = args.get(1).filter(|_| spec.flags.has(Flags::CONTAINER)) else { return command };
-        command
-            .subcommands()
-            .find(|id| id.subcommand().is_some_and(|name| given.eq_ignore_ascii_case(name.as_bytes())))
-            .unwrap_or(command)
+        let given = args.get(1).filter(|_| spec.flags.has(Flags::CONTAINER));
+        given.and_then(|given| command.find_subcommand(given)).unwrap_or(command)
+    }
+
+    #[inline(never)]
+    fn find_subcommand(self, given: &[u8]) -> Option<Self> {
+        self.subcommands().find(|id| id.subcommand().is_some_and(|name| given.eq_ignore_ascii_case(name.as_bytes())))
     }
 
     fn of_command(spec: &'static CommandSpec) -> Self {
@@ -76,8 +78,7 @@ impl CommandId {
         let Some((container, subcommand)) = name.split_once('|') else {
             return lookup(name.as_bytes()).map(Self::of_command);
         };
-        let container = Self::of_command(lookup(container.as_bytes())?);
-        container.subcommands().find(|id| id.subcommand().is_some_and(|name| name.eq_ignore_ascii_case(subcommand)))
+        Self::of_command(lookup(container.as_bytes())?).find_subcommand(subcommand.as_bytes())
     }
 
     fn subcommand(self) -> Option<&'static str> {
