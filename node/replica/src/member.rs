@@ -231,7 +231,12 @@ impl MemberCore {
         match input {
             Input::Ring(ring) => self.on_ring(ring, now),
             Input::Tick => {}
-            Input::LogEnd(end) => self.on_log_end(end),
+            Input::LogEnd(end) => {
+                self.on_log_end(end);
+                if self.await_acks(now) {
+                    return;
+                }
+            }
             Input::LeaseGranted { ask, prev_over, is_long } => {
                 if let Some(terms) = self.lease_terms() {
                     self.lease.on_granted(ask, prev_over, is_long, now, terms);
@@ -282,7 +287,10 @@ impl MemberCore {
                 }
             }
             Input::Records { stream, epoch, entry_epoch, first, last, committed } => {
-                self.on_records(stream, epoch, entry_epoch, (first, last), committed, now, out);
+                // `Applied` follows, and takes the steps that these records allow.
+                if self.on_records(stream, epoch, entry_epoch, (first, last), committed, now, out) {
+                    return;
+                }
             }
             Input::Heartbeat { stream, epoch, end, committed } => {
                 self.on_heartbeat(stream, epoch, end, committed, now, out);
@@ -330,6 +338,19 @@ impl MemberCore {
         if self.executing || self.draining {
             self.log.end = self.log.end.max(end);
         }
+    }
+
+    /// Starts the replicas' timeouts if new records cannot commit before another acknowledgement. Returns whether it
+    /// did: nothing else depends on such records, so that acknowledgement or a tick takes the other steps.
+    fn await_acks(&mut self, now: Mono) -> bool {
+        let shard = self.view.as_ref().and_then(|ring| ring.shards.get(&self.shard_id));
+        let (Some(shard), Some(progress)) = (shard, &mut self.progress) else { return false };
+        let holds_back = |replica| progress.acked(replica).unwrap_or_default() <= progress.committed;
+        let awaits = self.executing && progress.needed(self.me, shard).any(holds_back);
+        if awaits {
+            progress.start_ack_timers(self.log.end, now);
+        }
+        awaits
     }
 
     /// Takes every step that the current state allows, and publishes the new gate state.

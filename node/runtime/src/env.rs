@@ -96,6 +96,7 @@ pub async fn within<E: Env, T>(env: &E, timeout: Duration, future: impl Future<O
     tokio::select! {
         biased;
         value = future => Some(value),
-        () = env.sleep(timeout) => None,
+        // A future that is ready needs no timer, and no reading of the clock.
+        () = async { env.sleep(timeout).await } => None,
     }
 }

@@ -105,8 +105,7 @@ impl<E: Env> Checker<E> {
     }
 
     /// Reports the last result if necessary, and returns whether a step is due. `end` is the end of the log.
-    pub(super) fn poll(&mut self, epoch: ShardEpoch, end: Seq) -> bool {
-        let now = self.driver.env().now();
+    pub(super) fn poll(&mut self, epoch: ShardEpoch, end: Seq, now: Mono) -> bool {
         if let Some((differs, _)) = self.unreported.take_if(|(_, due_at)| now >= *due_at)
             && self.driver.report_check(self.replica, epoch, differs)
         {

@@ -138,7 +138,7 @@ impl<E: Env> Session<E> {
             let is_large_record = payload.len() >= BACKLOG_BYTES
                 && matches!(frame, PrimaryFrame::Records { first, last, .. } if first == last);
             unacknowledged_bytes += if is_large_record { payload.len() } else { 0 };
-            let hints = feed.poll(self.driver.env(), self.driver.engine());
+            let hints = feed.poll(self.driver.env(), self.driver.engine(), self.driver.env().now());
             self.receive(frame, payload).await?;
             hints.into_iter().for_each(|hints| self.driver.reply(id, ReplicaFrame::Hints(hints.into())));
             // Acknowledgements are sent between two frames. Without a backlog the next read yields, and a yield here

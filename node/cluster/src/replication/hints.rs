@@ -23,8 +23,7 @@ pub(super) struct HintFeed {
 
 impl HintFeed {
     /// The batches to send now.
-    pub(super) fn poll(&mut self, env: &impl Env, engine: &Engine) -> Vec<Bytes> {
-        let now = env.now();
+    pub(super) fn poll(&mut self, env: &impl Env, engine: &Engine, now: Mono) -> Vec<Bytes> {
         if self.due_at.is_some_and(|due_at| now < due_at) {
             return Vec::new();
         }

@@ -318,7 +318,7 @@ impl<E: Env> Sender<E> {
         loop {
             if scan.is_between_chunks() {
                 self.handle_orders().await?;
-                self.send_hints().await?;
+                self.send_hints(self.driver.env().now()).await?;
                 if self.driver.env().now() >= heartbeat_at {
                     self.heartbeat().await?;
                     heartbeat_at = self.driver.env().now().plus(HEARTBEAT);
@@ -384,12 +384,13 @@ impl<E: Env> Sender<E> {
             let awaits_commit = is_idle || self.awaited_commit > self.sent_committed;
             let moved = OptionFuture::from(awaits_commit.then(|| self.driver.next_commit()));
             self.send_log_through(end).await?;
-            self.send_hints().await?;
+            let now = env.now();
+            self.send_hints(now).await?;
             if self.awaited_commit.min(self.driver.committed()) > self.sent_committed {
                 self.heartbeat().await?;
             }
             self.to.flush().await.map_err(FrameError::from)?;
-            if self.checker.poll(self.epoch, end) {
+            if self.checker.poll(self.epoch, end, now) {
                 self.send_probe().await?;
             }
             if is_idle && self.driver.committed() > self.sent_committed {
@@ -419,8 +420,8 @@ impl<E: Env> Sender<E> {
         }
     }
 
-    async fn send_hints(&mut self) -> Result<(), StreamError> {
-        for hints in self.hints.poll(self.driver.env(), self.driver.engine()) {
+    async fn send_hints(&mut self, now: Mono) -> Result<(), StreamError> {
+        for hints in self.hints.poll(self.driver.env(), self.driver.engine(), now) {
             self.send(&PrimaryFrame::Hints, &hints).await?;
         }
         Ok(())

@@ -147,6 +147,7 @@ impl MemberCore {
         }
     }
 
+    /// Returns whether the records are to be applied.
     #[allow(clippy::too_many_arguments, reason = "the fields of one message")]
     pub(super) fn on_records(
         &mut self,
@@ -157,17 +158,19 @@ impl MemberCore {
         committed: Seq,
         now: Mono,
         out: &mut Vec<Output>,
-    ) {
+    ) -> bool {
         let whole = self.log.data == Data::Whole;
         let fits = whole && entry_epoch <= epoch && self.log.continues_with(entry_epoch, first, last);
-        let Some(stream) = self.follow.on_message(id, now) else { return };
+        let Some(stream) = self.follow.on_message(id, now) else { return false };
         if stream.stage != Stage::Following || !stream.allows_epoch(epoch) || !fits {
-            return self.abort_stream(now, out);
+            self.abort_stream(now, out);
+            return false;
         }
         stream.primary_end = stream.primary_end.max(last);
         self.primary_mark = self.primary_mark.max(committed);
         self.log.allow(entry_epoch, first, last);
         out.push(Output::Apply { stream: id, first, last });
+        true
     }
 
     pub(super) fn on_heartbeat(

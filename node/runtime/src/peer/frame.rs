@@ -10,6 +10,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 pub const FRAME_BYTES_MAX: usize = 64 << 20;
 /// Up to this much of a body is copied after its header, so that a short frame takes one write.
 const COPIED_BYTES_MAX: usize = 16 << 10;
+/// The frames of a write and of its acknowledgement fit into this.
+const SHORT_FRAME_BYTES: usize = 64;
 
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
@@ -50,7 +52,9 @@ pub fn encode_frame(message: &impl Serialize) -> Result<Vec<u8>, FrameError> {
 
 /// Encodes the start of a frame in which `following_bytes` more bytes come after `message`.
 fn encode_head(message: &impl Serialize, following_bytes: usize) -> Result<Vec<u8>, FrameError> {
-    let mut bytes = postcard::to_extend(message, vec![0; 4])?;
+    let mut bytes = Vec::with_capacity(SHORT_FRAME_BYTES);
+    bytes.extend_from_slice(&[0; 4]);
+    let mut bytes = postcard::to_extend(message, bytes)?;
     let length = bytes.len() - 4 + following_bytes;
     let prefix = u32::try_from(length).ok().filter(|_| length <= FRAME_BYTES_MAX);
     let prefix = prefix.ok_or(FrameError::TooLong { bytes: length })?;

@@ -455,15 +455,19 @@ impl Connection {
                 self.replies.resend_proxied(&self.thread);
             }
             ring_config::apply_if_new(&self.thread);
-            let moment = Moment::read();
-            self.settle(moment)?;
+            let mut moment = Moment::read();
+            let mut status = self.settle(moment)?;
+            let has_work = !matches!(self.front, Front::Free) || self.input.unparsed() > 0;
             self.execute(moment);
             if holds_mail && !matches!(self.front, Front::Elsewhere(_)) {
                 self.client().poke();
             }
             let was_behind_gate = matches!(self.front, Front::Parked) && self.replies.awaits_gate();
-            // Read the clock again: a lease may have expired during execution.
-            let status = self.settle(moment.refreshed())?;
+            if has_work {
+                // Read the clock again: a lease may have expired during execution.
+                moment = moment.refreshed();
+                status = self.settle(moment)?;
+            }
             self.input.forget(self.replies.input_needed_from());
             self.input.trim_presized();
             self.check_sizes()?;
@@ -474,7 +478,7 @@ impl Connection {
             if was_behind_gate && !self.replies.awaits_gate() {
                 continue;
             }
-            if !self.prepare_to_wait(status) {
+            if !self.prepare_to_wait(status, moment.now) {
                 return ControlFlow::Continue(());
             }
         }

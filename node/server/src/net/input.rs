@@ -136,6 +136,9 @@ impl Input {
         let count_max = if limits.authenticated { AHEAD_MAX } else { 1 };
         while self.ahead.len() < count_max {
             let rest = self.buf.get(self.at.saturating_add(self.ahead_bytes)..).unwrap_or_default();
+            if rest.is_empty() {
+                break;
+            }
             let known = self.ranges.len();
             if !self.parser.is_mid_request()
                 && let Some(len) = short_request(rest, limits, &mut self.ranges)

@@ -7,7 +7,8 @@ impl Connection {
     /// Parses the available input. If it holds several requests, prefetches their keys and returns true.
     pub(super) fn parse_ahead(&mut self) -> bool {
         self.session.clear_fetches();
-        let are_several = self.input.parse_ahead(&limits(&self.thread, &self.session.identity));
+        let are_several =
+            self.input.unparsed() > 0 && self.input.parse_ahead(&limits(&self.thread, &self.session.identity));
         if are_several && !self.session.peer.at_proxy_port {
             self.locate_ahead();
             self.thread.shared.engine.prefetch_requests(self.input.located_ahead(), self.input.elements_ahead());

@@ -193,9 +193,9 @@ impl Connection {
         }
     }
 
-    /// Registers what this connection waits for with the thread's waiters. Returns true if the connection was not
-    /// registered before: it may then have missed a change of the gate, and must check everything once more.
-    pub(super) fn prepare_to_wait(&mut self, status: HoldStatus) -> bool {
+    /// Registers what this connection waits for with the thread's waiters. Returns true if the connection may have
+    /// missed a change of the gate before it was registered, and so must check everything once more.
+    pub(super) fn prepare_to_wait(&mut self, status: HoldStatus, now: Mono) -> bool {
         let parked = matches!(self.front, Front::Parked | Front::Elsewhere(_));
         let until = match status {
             HoldStatus::Void(_) => WaitCondition::Changed,
@@ -214,7 +214,8 @@ impl Connection {
         self.thread.waiters.wait(&self.waiter, until, write_since);
         self.client().blocked.store(true, Ordering::Relaxed);
         self.waits = true;
-        !was_registered
+        let still_waits = |ticket, after| self.thread.shared.gate.answer(&ticket, after, now) == Answer::Wait;
+        !was_registered && !matches!(until, WaitCondition::Answered(ticket, after) if still_waits(ticket, after))
     }
 }
 
