@@ -198,6 +198,7 @@ impl SlotStates {
     }
 
     /// The slots of a lane whose keys are visible to clients: those that the shard owns, even if paused for migration.
+    #[inline]
     pub(crate) fn own_in(&self, lane: usize) -> LaneSlots {
         LaneSlots(self.own.get(lane).map_or(0, |own| own.load(Ordering::Relaxed)))
     }

@@ -62,11 +62,15 @@ impl Engine {
     /// How many keys a database has in the slots that the shard owns. Keys that have expired but were not deleted yet
     /// count, too (as in DBSIZE).
     pub fn dbsize(&self, db: Database) -> u64 {
-        self.counts_by_lane(db).map(|(_, counts)| u64::from(counts.keys)).sum()
+        let by_lane = || self.counts_by_lane(db).map(|(_, counts)| u64::from(counts.keys)).sum();
+        self.published_total(db).map_or_else(by_lane, |(keys, ..)| keys)
     }
 
     /// The [`dbsize`](Self::dbsize) of each database that a client in `db` can select. Locks no lane twice.
     pub fn sibling_sizes(&self, db: Database) -> Vec<(Database, u64)> {
+        if let Some(sizes) = db.siblings().map(|db| Some((db, self.published_total(db)?.0))).collect() {
+            return sizes;
+        }
         let mut sizes: Vec<_> = db.siblings().map(|db| (db, 0)).collect();
         for number in lanes_of(db) {
             let mut locked = None;
@@ -88,7 +92,8 @@ impl Engine {
 
     /// How many keys of a database have an expiry in the slots that the shard owns.
     pub fn volatile_count_in(&self, db: Database) -> u64 {
-        self.counts_by_lane(db).map(|(_, counts)| u64::from(counts.volatile)).sum()
+        let by_lane = || self.counts_by_lane(db).map(|(_, counts)| u64::from(counts.volatile)).sum();
+        self.published_total(db).map_or_else(by_lane, |(_, volatile, _)| volatile)
     }
 
     /// An estimate of the mean TTL of a database's keys that have an expiry. 0 if the sample has no such key.
@@ -136,6 +141,12 @@ impl Engine {
         self.lanes.published_counts().get(number, db, self.slots.own_in(number))
     }
 
+    /// Like [`Self::published_counts`], for all lanes: the keys, those with an expiry, and the latest record.
+    fn published_total(&self, db: Database) -> Option<(u64, u64, Seq)> {
+        let counts = self.lanes.published_counts();
+        if counts.was_never_used(db) { Some((0, 0, Seq(0))) } else { counts.total(db, |lane| self.slots.own_in(lane)) }
+    }
+
     /// A database's keys in the owned slots of each lane. Skips a lane whose lock is needed, but busy.
     fn counts_by_lane(&self, db: Database) -> impl Iterator<Item = (usize, KeyCounts)> {
         lanes_of(db).filter_map(move |number| {
@@ -170,6 +181,11 @@ impl Txn<'_> {
 
     /// How many keys the selected database has in the owned slots.
     pub(crate) fn key_count(&mut self) -> Result<usize, CommandError> {
+        if let Some((keys, _, seq)) = self.may_read_published().then(|| self.engine.published_total(self.db)).flatten()
+        {
+            self.visited_seq = self.visited_seq.max(seq);
+            return self.check_visit().map(|()| keys as usize);
+        }
         Ok(self.keys_by_lane()?.into_iter().map(|count| count as usize).sum())
     }
 

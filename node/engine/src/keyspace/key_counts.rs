@@ -1,12 +1,12 @@
 //! A lane's key counts for databases 0 to 15, and the copy of them that other threads read without locking the lane.
 
 use std::ops::{Add, Sub};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 
 use ringmaster_ring::{DATABASES, Database, Seq};
 
 use super::layout::{SLOT_WORDS, word_and_bit};
-use super::{CandidateSlots, LANE_COUNT, Lane, SLOTS_PER_LANE, SlotTable};
+use super::{CandidateSlots, LANE_COUNT, Lane, SLOTS_PER_LANE, SlotTable, is_bucket};
 use crate::slots::LaneSlots;
 
 type ByDatabase<T> = [T; DATABASES as usize];
@@ -108,6 +108,8 @@ pub(crate) struct PublishedCounts {
     lanes: Box<[LaneCounts; LANE_COUNT]>,
     /// The slots whose shared table is not empty, one bit each in slot order.
     slots: Box<[AtomicU64; SLOT_WORDS]>,
+    /// One bit for each database whose counts have ever been published.
+    used: AtomicU16,
 }
 
 #[derive(Debug, Default)]
@@ -123,7 +125,12 @@ struct LaneCounts {
 impl PublishedCounts {
     pub(crate) fn new() -> Self {
         let lanes = Box::new(std::array::from_fn(|_| LaneCounts::default()));
-        Self { lanes, slots: Box::new([const { AtomicU64::new(0) }; SLOT_WORDS]) }
+        Self { lanes, slots: Box::new([const { AtomicU64::new(0) }; SLOT_WORDS]), used: AtomicU16::new(0) }
+    }
+
+    /// Whether one of the databases 0 to 15 is certain to be empty.
+    pub(crate) fn was_never_used(&self, db: Database) -> bool {
+        !is_bucket(db) && self.used.load(Ordering::Acquire) & 1 << db.number() == 0
     }
 
     /// The counts of a database in the slots `among` of a lane, and the record that must be committed before a client
@@ -151,6 +158,19 @@ impl PublishedCounts {
         (foreign == 0).then_some((counts, Seq(seq)))
     }
 
+    /// The sum of what [`get`](Self::get) gives for all lanes: the keys, those with an expiry, and the latest record.
+    pub(crate) fn total(&self, db: Database, among: impl Fn(usize) -> LaneSlots) -> Option<(u64, u64, Seq)> {
+        let (mut keys, mut volatile, mut seq, mut foreign) = (0, 0, 0, 0);
+        for (number, lane) in self.lanes.iter().enumerate() {
+            let occupied = lane.occupied.load(Ordering::Acquire);
+            let packed = lane.by_db.get(index_of(db))?.load(Ordering::Acquire);
+            foreign |= (occupied | lane.occupied.load(Ordering::Acquire)) & !among(number).bits();
+            (keys, volatile) = (keys + u64::from(packed as u32), volatile + (packed >> u32::BITS));
+            seq = seq.max(lane.seq.load(Ordering::Relaxed));
+        }
+        (foreign == 0).then_some((keys, volatile, Seq(seq)))
+    }
+
     /// The slots that may have keys of the databases 0 to 15, and the record that must be committed before a client
     /// learns that the others have none.
     pub(crate) fn slots_with_keys(&self) -> (CandidateSlots, Seq) {
@@ -168,6 +188,9 @@ impl PublishedCounts {
         let (before, after) = (published.occupied.load(Ordering::Relaxed), lane.counts.occupied.bits());
         published.occupied.store(before | after, Ordering::Relaxed);
         let mut unpublished = std::mem::take(&mut lane.counts.unpublished);
+        if unpublished & !self.used.load(Ordering::Relaxed) != 0 {
+            self.used.fetch_or(unpublished, Ordering::Release);
+        }
         while let Some(packed) = published.by_db.get(unpublished.trailing_zeros() as usize) {
             let db = Database::from_byte(unpublished.trailing_zeros() as u8);
             let KeyCounts { keys, volatile } = lane.visible_counts(db);

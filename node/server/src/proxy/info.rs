@@ -20,9 +20,26 @@ const GREATEST: &str = "loading aof_enabled rdb_bgsave_in_progress active_defrag
 /// Status values that any other value overrides, so that a problem in one shard is visible.
 const HEALTHY: [&str; 3] = ["ok", "none", "Writing"];
 /// The starts of the lines that count for every member, not only for primaries.
-const OF_EVERY_MEMBER: &str = "connected_clients: total_connections_received: rejected_connections: total_commands_processed: \
-    instantaneous_ops_per_sec: keyspace_hits: keyspace_misses: total_error_replies: replica_reads: cmdstat_ errorstat_ \
-    memcached_";
+const OF_EVERY_MEMBER: [&str; 12] = [
+    "connected_clients:",
+    "total_connections_received:",
+    "rejected_connections:",
+    "total_commands_processed:",
+    "instantaneous_ops_per_sec:",
+    "keyspace_hits:",
+    "keyspace_misses:",
+    "total_error_replies:",
+    "replica_reads:",
+    "cmdstat_",
+    "errorstat_",
+    "memcached_",
+];
+
+/// Whether the arguments of an `INFO` select a section, which is shown `by_default` if there are none.
+pub(crate) fn is_selected(requested: &[&[u8]], section: &str, by_default: bool) -> bool {
+    let names = |name: &str| requested.iter().any(|requested| requested.eq_ignore_ascii_case(name.as_bytes()));
+    by_default && (requested.is_empty() || names("default")) || names(section) || names("all") || names("everything")
+}
 
 /// Removes the fields that count only for primaries from a member's text.
 pub(crate) fn of_every_member(text: &str) -> String {
@@ -30,8 +47,7 @@ pub(crate) fn of_every_member(text: &str) -> String {
         let command = name.strip_prefix("cmdstat_").and_then(|rest| lookup(rest.split('|').next()?.as_bytes()));
         command.is_some_and(|spec| spec.flags.has(Flags::WRITE) || spec.flags.has(Flags::SCRIPT))
     };
-    let counts =
-        |line: &&str| line.starts_with(['#', '\r']) || OF_EVERY_MEMBER.split(' ').any(|it| line.starts_with(it));
+    let counts = |line: &&str| line.starts_with(['#', '\r']) || OF_EVERY_MEMBER.iter().any(|it| line.starts_with(it));
     // The writes that a replica has executed are from its time as a primary. Monitors of writes must not see them come
     // and go with it. But it rejects malformed and forbidden writes itself.
     let without_writes = |line: &str| match line.split_once(':') {
@@ -64,16 +80,41 @@ pub(crate) fn merge_info(texts: &[&str]) -> String {
     }
     let sections = texts.iter().flat_map(|text| text.split("\r\n\r\n")).filter(|section| !section.is_empty());
     let sections = Fields::of(sections.map(|section| section.split_once("\r\n").unwrap_or((section, ""))));
-    let merged = sections.names.iter().map(|title| {
-        let bodies = sections.get(title).iter().take(if PROCESS_SECTIONS.contains(title) { 1 } else { usize::MAX });
-        let fields = Fields::of(bodies.flat_map(|body| body.lines()).filter_map(|line| line.split_once(':')));
-        let mut names = fields.names.clone();
-        if *title == "# Keyspace" {
-            names.sort_by_key(|name| (name.len(), *name));
+    let mut merged = String::with_capacity(texts.iter().map(|text| text.len()).max().unwrap_or(0) * 9 / 8);
+    for title in &sections.names {
+        merged.extend([if merged.is_empty() { "" } else { "\r\n" }, title, "\r\n"]);
+        match sections.get(title) {
+            [first, others @ ..] if !others.is_empty() && !PROCESS_SECTIONS.contains(title) => {
+                merge_section(first, others, *title == "# Keyspace", &mut merged);
+            }
+            [first, ..] if !first.is_empty() => merged.extend([first.trim_end_matches("\r\n"), "\r\n"]),
+            _ => {}
         }
-        names.iter().fold(format!("{title}\r\n"), |text, name| text + name + ":" + &fields.merge(name) + "\r\n")
-    });
-    merged.collect::<Vec<_>>().join("\r\n")
+    }
+    merged
+}
+
+/// Appends the merged lines of a section. A replica contributes to few of them, and the rest are only copied.
+fn merge_section<'a>(first: &'a str, others: &[&'a str], is_sorted: bool, merged: &mut String) {
+    let pairs = |body: &'a str| body.lines().filter_map(|line| line.split_once(':'));
+    let (mut lines, mut fields) = (Vec::new(), Fields::of(others.iter().copied().flat_map(pairs)));
+    for (name, value) in pairs(first) {
+        fields.values.get_mut(name).into_iter().for_each(|values| values.insert(0, value));
+        lines.push((name, value));
+    }
+    let known = lines.len();
+    for name in &fields.names {
+        if !lines.iter().take(known).any(|(known, _)| known == name) {
+            lines.push((name, ""));
+        }
+    }
+    if is_sorted {
+        lines.sort_by_key(|(name, _)| (name.len(), *name));
+    }
+    for (name, value) in lines {
+        let of_several = fields.values.contains_key(name).then(|| fields.merge(name));
+        merged.extend([name, ":", of_several.as_deref().unwrap_or(value), "\r\n"]);
+    }
 }
 
 impl<'a> Fields<'a> {

@@ -4,15 +4,16 @@ use ringmaster_engine::{Handler, Merge, Routing, SessionCommand, TxnCommand};
 use ringmaster_ring::{Holder, Ring};
 
 use super::{Transport, is_repeatable};
+use crate::proxy::info::is_selected;
 use crate::proxy::merge::Join;
 use crate::proxy::pool::is_in_sync;
 use crate::proxy::proxied::{Part, Target};
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
 
-/// The sections of INFO, and the names for several of them, to which replicas contribute.
-const COUNTING_SECTIONS: [&str; 8] =
-    ["all", "clients", "commandstats", "default", "errorstats", "everything", "memcached", "stats"];
+/// The sections of INFO to which replicas contribute, and whether they are shown when none is named.
+const COUNTING_SECTIONS: [(&str, bool); 5] =
+    [("clients", true), ("stats", true), ("commandstats", false), ("errorstats", true), ("memcached", false)];
 
 /// Sends a request to this member and to all others that may have clients. `None` if there are no others.
 pub(super) fn to_all(thread: &Thread, ring: &Ring, request: TxnCommand<'_>, merge: Merge) -> Option<Transport> {
@@ -32,29 +33,32 @@ pub(super) fn to_all(thread: &Thread, ring: &Ring, request: TxnCommand<'_>, merg
 /// clients too, and answer reads.
 pub(super) fn add_statistics(topology: &Topology, request: TxnCommand<'_>, transport: Transport) -> Transport {
     match (transport, merge_of_statistics(request)) {
-        (Transport::Pooled(mut parts, _), Some(merge)) => {
+        (Transport::Pooled(mut parts, _), Some((merge, args))) => {
             let member_of = |part: &Part| part.target.member().or_else(|| topology.primary_of(part.slot_by(None)?));
             let reached: Vec<Holder> = parts.iter().filter_map(member_of).collect();
             let others = topology.counting_members().filter(|member| !reached.contains(member));
-            parts.extend(others.map(|member| Part::new(Target::Optional(member), request.args, true)));
+            parts.extend(others.map(|member| Part::new(Target::Optional(member), &args, true)));
             Transport::Pooled(parts, Join::of(merge, request.args))
         }
         (transport, _) => transport,
     }
 }
 
-/// How to merge the replies to a request about statistics. `None` for any other request.
-fn merge_of_statistics(TxnCommand { spec, args }: TxnCommand<'_>) -> Option<Merge> {
-    let counts = |section: &&[u8]| COUNTING_SECTIONS.iter().any(|name| section.eq_ignore_ascii_case(name.as_bytes()));
-    let is_about_statistics = match (spec.handler, args) {
-        (Handler::Session(SessionCommand::Info), [_, sections @ ..]) => {
-            sections.is_empty() || sections.iter().any(counts)
+/// How to merge the replies to a request about statistics, and the request for members that are not primaries. `None`
+/// for any other request.
+fn merge_of_statistics<'a>(TxnCommand { spec, args }: TxnCommand<'a>) -> Option<(Merge, Vec<&'a [u8]>)> {
+    let for_others = match (spec.handler, args) {
+        (Handler::Session(SessionCommand::Info), [info, requested @ ..]) => {
+            let sections =
+                COUNTING_SECTIONS.iter().filter(|(name, by_default)| is_selected(requested, name, *by_default));
+            let args: Vec<&[u8]> = std::iter::once(*info).chain(sections.map(|(name, _)| name.as_bytes())).collect();
+            (args.len() > 1).then_some(args)?
         }
-        (Handler::Session(SessionCommand::Commandlog | SessionCommand::Slowlog), _) => true,
-        _ => false,
+        (Handler::Session(SessionCommand::Commandlog | SessionCommand::Slowlog), _) => args.to_vec(),
+        _ => return None,
     };
-    match is_about_statistics.then(|| spec.routing(args))? {
-        Some(Routing::AllShards(merge)) => Some(merge),
+    match spec.routing(args) {
+        Some(Routing::AllShards(merge)) => Some((merge, for_others)),
         _ => None,
     }
 }

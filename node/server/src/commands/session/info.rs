@@ -11,6 +11,7 @@ use ringmaster_ring::{CompressionUse, Database};
 use ringmaster_runtime::memory::defrag;
 
 use super::{Call, client_filter, replication};
+use crate::proxy::info::is_selected;
 use crate::state::pubsub::Kind;
 use crate::state::stats::human;
 use crate::state::{REDIS_VERSION, config, process};
@@ -92,20 +93,11 @@ impl Lines {
 
 /// `INFO [section…]`, where `all`, `everything` and `default` each select several sections.
 pub(super) fn info(call: &Call<'_>, reply: &mut ReplyBuf) {
-    let requested: Vec<String> =
-        call.args_from(1).iter().map(|name| String::from_utf8_lossy(name).to_ascii_lowercase()).collect();
-    let is_selected = |name: &str, by_default: bool| {
-        (requested.is_empty() && by_default)
-            || requested.iter().any(|requested| match requested.as_str() {
-                "all" | "everything" => true,
-                "default" => by_default,
-                requested => requested == name,
-            })
-    };
+    let requested = call.args_from(1);
     let mut lines = Lines(String::with_capacity(8 << 10));
     let sections: &[_] = if call.session.identity.bucket().is_some() { &BUCKET_SECTIONS } else { &SECTIONS };
     for &(name, title, by_default, section) in sections {
-        if is_selected(name, by_default) {
+        if is_selected(requested, name, by_default) {
             if !lines.0.is_empty() {
                 lines.0.push_str("\r\n");
             }
@@ -113,7 +105,9 @@ pub(super) fn info(call: &Call<'_>, reply: &mut ReplyBuf) {
             section(call, &mut lines);
         }
     }
-    if requested.first().is_some_and(|name| name == "follow") && call.session.identity.bucket().is_none() {
+    if requested.first().is_some_and(|name| name.eq_ignore_ascii_case(b"follow"))
+        && call.session.identity.bucket().is_none()
+    {
         follow(call, &mut lines);
     }
     reply.verbatim("txt", lines.0.as_bytes());
@@ -282,9 +276,10 @@ fn stats(call: &Call<'_>, lines: &mut Lines) {
     lines.add("active_defrag_hits", defrag::stats().moved);
     lines.add("total_error_replies", totals.errors);
     lines.add("acl_access_denied_auth", totals.auth_failures);
-    for (name, reason) in [("cmd", "command"), ("key", "key"), ("channel", "channel"), ("db", "database")] {
-        lines.add(&format!("acl_access_denied_{name}"), shared.stats.denials(reason));
-    }
+    lines.add("acl_access_denied_cmd", shared.stats.denials("command"));
+    lines.add("acl_access_denied_key", shared.stats.denials("key"));
+    lines.add("acl_access_denied_channel", shared.stats.denials("channel"));
+    lines.add("acl_access_denied_db", shared.stats.denials("database"));
     lines.add("client_output_buffer_limit_disconnections", totals.slow_readers);
     // Fields that only Ringmaster has.
     lines.add("moved_replies", totals.moved);
@@ -347,16 +342,13 @@ fn keyspace(call: &Call<'_>, lines: &mut Lines) {
         // Counting keys locks every lane, and the calling script holds some.
         return;
     }
-    for (db, keys) in engine.sibling_sizes(call.session.db) {
+    for (db, keys) in engine.sibling_sizes(call.session.db).into_iter().filter(|(_, keys)| *keys > 0) {
         database(call, &format!("db{}", db.number()), (db, keys), lines);
     }
 }
 
-/// Adds the keyspace line of a database, unless it is empty.
+/// Adds the keyspace line of a database.
 fn database(call: &Call<'_>, name: &str, (db, keys): (Database, u64), lines: &mut Lines) {
-    if keys == 0 {
-        return;
-    }
     let engine = &call.shared().engine;
     // Other clients may write between the two counts, so cap the second.
     let expires = engine.volatile_count_in(db).min(keys);
