@@ -32,6 +32,8 @@ struct Row {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Entry {
     Primary,
+    /// The primary, where each batch of writes is followed by `WAIT 1 0`.
+    PrimaryWithWait,
     Replica,
     /// Half of the connections go to each member of a pair, as through its Service.
     Both,
@@ -46,7 +48,8 @@ const fn row(name: &'static str, topology: Topology, entry: Entry, user: Option<
 }
 
 const BASELINE: Row = row(BASELINE_NAME, Topology::Valkey, Entry::Primary, None);
-const ROWS: [Row; 10] = [
+const ROWS: [Row; 11] = [
+    row("Valkey with `WAIT 1`", Topology::Valkey, Entry::PrimaryWithWait, None),
     row("primary of 1 × 2", Topology::OneShard, Entry::Primary, None),
     row("primary of 1 × 2, before", Topology::OneShardBefore, Entry::Primary, None),
     row("replica of 1 × 2", Topology::OneShard, Entry::Replica, None),
@@ -104,6 +107,7 @@ fn measure(bench: &Bench<'_>, targets: &[Target<'_>], column: &Column) -> anyhow
         // HTTP clients do not pipeline.
         Entry::Http => column.depth == 1,
         Entry::Both => column.clients > 1,
+        Entry::PrimaryWithWait => column.request == Request::Set,
         _ => true,
     });
     let sized = targets.map(|target| Ok((target, target.warm_up(column).context(target.row.name)?)));
@@ -198,11 +202,18 @@ impl Target<'_> {
     fn start_clients(&self, entry: Entry, column: &Column, requests: usize, round: usize) -> anyhow::Result<Child> {
         let (port, load) = (self.deployment.port(entry)?, self.load(column.request));
         let mut command = Command::new(&self.bench.programs.valkey_benchmark);
-        command.args(["-h", "127.0.0.1", "-p", &port.to_string(), "-q", "-t", &load.request.name()]);
+        command.args(["-h", "127.0.0.1", "-p", &port.to_string(), "-q", "--seed", &(round + 1).to_string()]);
         command.args(["-r", &load.keys.to_string(), "-d", &load.value_bytes.to_string()]);
-        command.args(["-c", &column.clients.to_string(), "-P", &column.depth.to_string()]);
-        command.args(["-n", &requests.to_string(), "--seed", &(round + 1).to_string()]);
+        command.args(["-c", &column.clients.to_string()]);
         command.args(self.row.user.iter().flat_map(|user| ["--user", user, "-a", PASSWORD]));
+        let depth = column.depth.to_string();
+        if entry == Entry::PrimaryWithWait {
+            // Each WAIT counts as a request there.
+            command.args(["-n", &(requests + requests / column.depth).to_string(), "--", &depth]);
+            command.args(["SET", "key:__rand_int__", "__data__", ";", "WAIT", "1", "0"]);
+        } else {
+            command.args(["-n", &requests.to_string(), "-P", &depth, "-t", &load.request.name()]);
+        }
         Ok(command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?)
     }
 }

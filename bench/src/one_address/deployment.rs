@@ -98,6 +98,7 @@ impl Deployment {
     }
 
     pub(super) fn port(&self, entry: Entry) -> anyhow::Result<u16> {
+        let entry = if entry == Entry::PrimaryWithWait { Entry::Primary } else { entry };
         self.entries.iter().find(|(other, _)| *other == entry).map(|(_, port)| *port).context("no such port")
     }
 
