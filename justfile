@@ -19,6 +19,10 @@ lint:
 lint-scripts:
     ./ci/lint-scripts
 
+# Instructions and system calls per request, beside the newest release.
+counts *args:
+    ci/counts {{args}}
+
 # A thousand seeds of the simulation.
 sim seeds="0..1000":
     cargo run --release -p ringmaster-sim -- --seeds {{seeds}}
