@@ -132,8 +132,9 @@ impl<'a, P: Fn() + Copy> Matcher<'a, P> {
     /// Counts the leading bytes of `text` that are in `class`, or that are outside of it if `is_member` is false.
     #[inline]
     fn span(&mut self, class: &[u8], is_member: bool, text: &[u8]) -> usize {
-        // A set can be long, so each test against one is counted. Other classes are counted once for each part.
-        let part_len = if class.len() > 2 { 1 } else { STEPS_PER_POLL };
+        // Each test against a long set is counted. Other classes are counted once for each part.
+        const SHORT_BYTES: usize = 32;
+        let part_len = if class.len() > SHORT_BYTES { 1 } else { STEPS_PER_POLL / SHORT_BYTES };
         // The caller has scanned the class, even if the text is empty.
         self.count_steps(class.len());
         let mut len = 0;
