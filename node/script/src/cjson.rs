@@ -1,13 +1,14 @@
 //! The `cjson` library, compatible with lua-cjson. Decoding is in `json_parser`.
+//!
+//! Its functions own nothing that needs dropping while they use Lua's stack: see `arguments`.
 
-use std::cell::Cell;
 use std::io::Write;
 use std::rc::Rc;
 
-use mlua::{Function, Lua, Result, Table, Value};
+use mlua::{Function, Lua, Result, Table};
 use ringmaster_engine::{parse_int, write_double};
 
-use crate::arguments::{Arguments, Failure, function, single};
+use crate::arguments::{self, Arguments, Call, Failure, Functions};
 use crate::interpreter::State;
 use crate::json_parser;
 use crate::values::{self, Item};
@@ -58,110 +59,110 @@ impl Default for Settings {
     }
 }
 
+const FUNCTIONS: Functions<Settings> = &[
+    (c"new", new),
+    (c"encode", encode_argument),
+    (c"decode", decode_argument),
+    (c"encode_max_depth", |call| number_setting(call, i32::MAX as usize, |s| &mut s.encode_depth_max)),
+    (c"decode_max_depth", |call| number_setting(call, i32::MAX as usize, |s| &mut s.decode_depth_max)),
+    (c"encode_number_precision", |call| number_setting(call, 16, |s| &mut s.number_precision)),
+    (c"encode_invalid_numbers", |call| switch_setting(call, true, |s| &mut s.encode_invalid_numbers)),
+    (c"decode_invalid_numbers", |call| switch_setting(call, false, |s| &mut s.decode_invalid_numbers)),
+    (c"encode_keep_buffer", |call| switch_setting(call, false, |s| &mut s.encode_keep_buffer)),
+    (c"encode_sparse_array", sparse_settings),
+];
+
 pub(crate) fn library(lua: &Lua, state: &Rc<State>) -> Result<Table> {
-    let cjson = lua.create_table()?;
-    let settings = Rc::new(Cell::new(Settings::default()));
-    let shared = Rc::clone(state);
-    cjson.set("new", lua.create_function(move |lua, ()| library(lua, &shared))?)?;
-    let (encoding, shared) = (Rc::clone(&settings), Rc::clone(state));
-    let encode = move |lua: &Lua, args: &Arguments<'_>| {
-        let (settings, mut out) = (encoding.get(), Output::new(lua, &shared));
-        values::read(lua, sole_argument(args)?, |value| encode(value, &settings, 0, &mut out))?;
-        Ok(single(Value::String(lua.create_string(&*out)?)))
-    };
-    cjson.set("encode", function(lua, encode)?)?;
-    let (decoding, shared) = (Rc::clone(&settings), Rc::clone(state));
-    let decode = move |lua: &Lua, args: &Arguments<'_>| {
-        sole_argument(args)?;
-        let text = args.string(1)?;
-        let settings = decoding.get();
-        let invalid_numbers = settings.decode_invalid_numbers == Switch::On;
-        json_parser::parse(lua, &shared, &text.as_bytes(), settings.decode_depth_max.min(DEPTH_MAX), invalid_numbers)
-    };
-    cjson.set("decode", function(lua, decode)?)?;
-    cjson.set("null", Value::NULL)?;
-    cjson.set("_NAME", "cjson")?;
-    cjson.set("_VERSION", "2.1.0")?;
-    add_number_setting(lua, &cjson, &settings, ("encode_max_depth", i32::MAX as usize), |s| &mut s.encode_depth_max)?;
-    add_number_setting(lua, &cjson, &settings, ("decode_max_depth", i32::MAX as usize), |s| &mut s.decode_depth_max)?;
-    add_number_setting(lua, &cjson, &settings, ("encode_number_precision", 16), |s| &mut s.number_precision)?;
-    cjson.set("encode_invalid_numbers", switch_setting(lua, &settings, true, |s| &mut s.encode_invalid_numbers)?)?;
-    cjson.set("decode_invalid_numbers", switch_setting(lua, &settings, false, |s| &mut s.decode_invalid_numbers)?)?;
-    cjson.set("encode_keep_buffer", switch_setting(lua, &settings, false, |s| &mut s.encode_keep_buffer)?)?;
-    let sparse = Rc::clone(&settings);
-    let sparse = move |_: &Lua, (convert, ratio, safe): (Option<bool>, Option<usize>, Option<usize>)| {
-        let mut changed = sparse.get();
-        changed.sparse_as_object = convert.unwrap_or(changed.sparse_as_object);
-        changed.sparse_ratio = ratio.unwrap_or(changed.sparse_ratio);
-        changed.sparse_safe = safe.unwrap_or(changed.sparse_safe);
-        sparse.set(changed);
-        Ok((changed.sparse_as_object, changed.sparse_ratio, changed.sparse_safe))
-    };
-    cjson.set("encode_sparse_array", lua.create_function(sparse)?)?;
-    Ok(cjson)
+    arguments::open(lua, state, FUNCTIONS)?.get::<Function>("new")?.call(())
 }
 
-fn sole_argument<'a>(args: &'a Arguments<'_>) -> JsonResult<&'a Value> {
+fn new(call: &mut Call<'_, Settings>) -> JsonResult<()> {
+    call.push_library(FUNCTIONS)?;
+    for (name, text) in [("null", None), ("_NAME", Some("cjson")), ("_VERSION", Some("2.1.0"))] {
+        call.results.text(name.as_bytes())?;
+        match text {
+            Some(text) => call.results.text(text.as_bytes())?,
+            None => call.results.null()?,
+        }
+        call.results.set_field();
+    }
+    Ok(())
+}
+
+fn encode_argument(call: &mut Call<'_, Settings>) -> JsonResult<()> {
+    let (settings, (args, results, mut out)) = (call.settings.get(), call.with_buffer());
+    encode(sole_argument(args)?, &settings, 0, &mut out)?;
+    results.text(&out)
+}
+
+fn decode_argument(call: &mut Call<'_, Settings>) -> JsonResult<()> {
+    let (settings, (args, results, mut buffer)) = (call.settings.get(), call.with_buffer());
+    sole_argument(args)?;
+    let invalid_numbers = settings.decode_invalid_numbers == Switch::On;
+    json_parser::parse(results, &mut buffer, args.string(1)?, settings.decode_depth_max.min(DEPTH_MAX), invalid_numbers)
+}
+
+fn sole_argument(args: &Arguments) -> JsonResult<Item<'_>> {
     args.value(1).filter(|_| args.len() == 1).ok_or_else(|| Failure::Argument(1, "expected 1 argument".into()))
 }
 
-/// Registers the function `name`, which sets a numeric setting if it gets an argument, and returns the setting's value.
-fn add_number_setting(
-    lua: &Lua,
-    cjson: &Table,
-    settings: &Rc<Cell<Settings>>,
-    (name, max): (&str, usize),
-    field: fn(&mut Settings) -> &mut usize,
-) -> Result<()> {
-    let settings = Rc::clone(settings);
-    let function = function(lua, move |_, args| {
-        let mut changed = settings.get();
-        if !matches!(args.value(1), None | Some(Value::Nil)) {
-            let value = usize::try_from(args.integer(1)?).ok().filter(|value| (1..=max).contains(value));
-            let range_error = || Failure::Argument(1, format!("expected integer between 1 and {max}"));
-            *field(&mut changed) = value.ok_or_else(range_error)?;
-        }
-        settings.set(changed);
-        Ok(single(Value::Number(*field(&mut changed) as f64)))
-    })?;
-    cjson.set(name, function)
+/// Sets a numeric setting if there is an argument, and returns the setting's value.
+fn number_setting(call: &mut Call<'_, Settings>, max: usize, field: fn(&mut Settings) -> &mut usize) -> JsonResult<()> {
+    let mut changed = call.settings.get();
+    if call.args.has(1) {
+        let value = usize::try_from(call.args.integer(1)?).ok().filter(|value| (1..=max).contains(value));
+        let range_error = || Failure::Argument(1, format!("expected integer between 1 and {max}"));
+        *field(&mut changed) = value.ok_or_else(range_error)?;
+    }
+    call.settings.set(changed);
+    call.results.number(*field(&mut changed) as f64)
 }
 
-/// Creates a function that sets a switch if it gets an argument, and returns the switch's value.
+/// Sets a switch if there is an argument, and returns the switch's value.
 fn switch_setting(
-    lua: &Lua,
-    settings: &Rc<Cell<Settings>>,
+    call: &mut Call<'_, Settings>,
     allows_null: bool,
     field: fn(&mut Settings) -> &mut Switch,
-) -> Result<Function> {
-    let settings = Rc::clone(settings);
-    function(lua, move |lua, args| {
-        if args.len() > 1 {
-            return Err(Failure::Argument(2, "found too many arguments".into()));
-        }
-        let mut changed = settings.get();
-        let value = match args.value(1) {
-            None | Some(Value::Nil) => *field(&mut changed),
-            Some(Value::Boolean(false)) => Switch::Off,
-            Some(Value::Boolean(true)) => Switch::On,
-            Some(_) => match args.string(1)?.to_string_lossy().as_str() {
-                "off" => Switch::Off,
-                "on" => Switch::On,
-                "null" if allows_null => Switch::Null,
-                other => return Err(Failure::Argument(1, format!("invalid option '{other}'"))),
-            },
-        };
-        *field(&mut changed) = value;
-        settings.set(changed);
-        Ok(single(match value {
-            Switch::Null => Value::String(lua.create_string("null")?),
-            _ => Value::Boolean(value == Switch::On),
-        }))
-    })
+) -> JsonResult<()> {
+    if call.args.len() > 1 {
+        return Err(Failure::Argument(2, "found too many arguments".into()));
+    }
+    let mut changed = call.settings.get();
+    let value = match call.args.value(1) {
+        None | Some(Item::Nil) => *field(&mut changed),
+        Some(Item::Boolean(false)) => Switch::Off,
+        Some(Item::Boolean(true)) => Switch::On,
+        Some(_) => match call.args.string(1)? {
+            b"off" => Switch::Off,
+            b"on" => Switch::On,
+            b"null" if allows_null => Switch::Null,
+            other => return Err(Failure::Argument(1, format!("invalid option '{}'", String::from_utf8_lossy(other)))),
+        },
+    };
+    *field(&mut changed) = value;
+    call.settings.set(changed);
+    match value {
+        Switch::Null => call.results.text(b"null"),
+        _ => call.results.boolean(value == Switch::On),
+    }
 }
 
-/// Runs inside [`values::read`], so neither this function nor those that it calls may hold a value that needs dropping
-/// while they read a table.
+/// Sets those of the three settings for sparse arrays that have an argument, and returns all three.
+fn sparse_settings(call: &mut Call<'_, Settings>) -> JsonResult<()> {
+    let mut changed = call.settings.get();
+    if call.args.has(1) {
+        changed.sparse_as_object = !matches!(call.args.value(1), Some(Item::Boolean(false)));
+    }
+    for (number, field) in [(2, &mut changed.sparse_ratio), (3, &mut changed.sparse_safe)] {
+        let value = usize::try_from(call.args.integer_or(number, *field as i64)?);
+        *field = value.map_err(|_| Failure::Argument(number, "out of range".into()))?;
+    }
+    call.settings.set(changed);
+    call.results.boolean(changed.sparse_as_object)?;
+    call.results.number(changed.sparse_ratio as f64)?;
+    call.results.number(changed.sparse_safe as f64)
+}
+
 fn encode(value: Item<'_>, settings: &Settings, depth: usize, out: &mut Output<'_>) -> JsonResult<()> {
     out.begin_value()?;
     match value {

@@ -1,12 +1,12 @@
 //! The `cmsgpack` library: MessagePack, compatible with lua-cmsgpack.
 //!
-//! `pack` and `unpack` run inside the protected calls of `values`, so they own nothing that needs dropping.
+//! Its functions own nothing that needs dropping while they use Lua's stack: see `arguments`.
 
 use std::rc::Rc;
 
-use mlua::{Lua, MultiValue, Result, Table, Value};
+use mlua::{Lua, Result, Table};
 
-use crate::arguments::{Arguments, Failure, function, single};
+use crate::arguments::{self, Call, Failure, Functions};
 use crate::interpreter::State;
 use crate::values::{self, Builder, Item};
 use crate::work::Output;
@@ -18,38 +18,33 @@ const DEPTH_MAX: usize = 16;
 /// The whole numbers that are encoded as integers: those of an `i64`.
 const INTEGERS: std::ops::Range<f64> = i64::MIN as f64..-(i64::MIN as f64);
 
+const FUNCTIONS: Functions = &[
+    (c"pack", pack_arguments),
+    (c"unpack", |call| unpack_some(call, 0, 0)),
+    (c"unpack_limit", |call| unpack_some(call, call.args.integer(2)?, call.args.integer_or(3, 0)?)),
+    (c"unpack_one", |call| unpack_some(call, 1, call.args.integer_or(2, 0)?)),
+];
+
 pub(crate) fn library(lua: &Lua, state: &Rc<State>) -> Result<Table> {
-    let cmsgpack = lua.create_table()?;
-    let shared = Rc::clone(state);
-    let pack = move |lua: &Lua, args: &Arguments<'_>| {
-        if args.len() == 0 {
-            return Err(Failure::Argument(0, "MessagePack pack needs input.".into()));
-        }
-        let mut out = Output::new(lua, &shared);
-        args.values().try_for_each(|value| values::read(lua, value, |value| pack(value, 0, &mut out)))?;
-        Ok(single(Value::String(lua.create_string(&*out)?)))
-    };
-    cmsgpack.set("pack", function(lua, pack)?)?;
-    let shared = Rc::clone(state);
-    cmsgpack.set("unpack", function(lua, move |lua, args| unpack_some(lua, &shared, args, 0, 0))?)?;
-    let shared = Rc::clone(state);
-    let limited = move |lua: &Lua, args: &Arguments<'_>| {
-        unpack_some(lua, &shared, args, args.integer(2)?, args.integer_or(3, 0)?)
-    };
-    cmsgpack.set("unpack_limit", function(lua, limited)?)?;
-    let shared = Rc::clone(state);
-    let one_value = move |lua: &Lua, args: &Arguments<'_>| unpack_some(lua, &shared, args, 1, args.integer_or(2, 0)?);
-    cmsgpack.set("unpack_one", function(lua, one_value)?)?;
+    let cmsgpack = arguments::open(lua, state, FUNCTIONS)?;
     cmsgpack.set("_NAME", "cmsgpack")?;
     cmsgpack.set("_VERSION", "lua-cmsgpack 0.4.0")?;
     Ok(cmsgpack)
 }
 
+fn pack_arguments(call: &mut Call<'_>) -> MsgpackResult<()> {
+    let (args, results, mut out) = call.with_buffer();
+    if args.len() == 0 {
+        return Err(Failure::Argument(0, "MessagePack pack needs input.".into()));
+    }
+    args.values().try_for_each(|value| pack(value, 0, &mut out))?;
+    results.text(&out)
+}
+
 /// Returns all values if `limit` and `offset` are both 0. Otherwise returns the offset of the remaining input (-1 if
 /// there is none), followed by up to `limit` values.
-fn unpack_some(lua: &Lua, state: &State, args: &Arguments<'_>, limit: i64, offset: i64) -> MsgpackResult<MultiValue> {
-    let text = args.string(1)?;
-    let bytes = text.as_bytes();
+fn unpack_some(call: &mut Call<'_>, limit: i64, offset: i64) -> MsgpackResult<()> {
+    let bytes = call.args.string(1)?;
     let len = bytes.len();
     let (Ok(count_max), Ok(begin)) = (usize::try_from(limit), usize::try_from(offset)) else {
         let offset = offset as i32;
@@ -60,18 +55,16 @@ fn unpack_some(lua: &Lua, state: &State, args: &Arguments<'_>, limit: i64, offse
         Failure::message(format!("Start offset {offset} greater than input length {len}."))
     })?;
     let all = count_max == 0 && begin == 0;
-    let mut values = values::build(lua, state, |out| {
-        let mut count = 0;
-        while !rest.is_empty() && (all || count < count_max) {
-            unpack(out, &mut rest, 0)?;
-            count += 1;
-        }
-        Ok(())
-    })?;
-    if !all {
-        values.push_front(Value::Number(if rest.is_empty() { -1.0 } else { (len - rest.len()) as f64 }));
+    let mut count = 0;
+    while !rest.is_empty() && (all || count < count_max) {
+        unpack(&mut call.results, &mut rest, 0)?;
+        count += 1;
     }
-    Ok(values)
+    if !all {
+        call.results.number(if rest.is_empty() { -1.0 } else { (len - rest.len()) as f64 })?;
+        call.results.rotate();
+    }
+    Ok(())
 }
 
 fn pack(value: Item<'_>, depth: usize, out: &mut Output<'_>) -> MsgpackResult<()> {

@@ -1,6 +1,6 @@
 //! The fast path between scripts and commands, written against Lua's C API. It covers running a script with its keys
-//! and arguments ([`run`]), `redis.call` ([`create_call`]), `unpack`, `pcall` and `xpcall`. Rarer cases (errors and
-//! RESP3 replies) are left to `interpreter` and `reply`.
+//! and arguments ([`run`]), `redis.call` ([`create_call`]) and `unpack`. Rarer cases (a script's failure and RESP3
+//! replies) are left to `interpreter` and `reply`.
 //!
 //! `mlua` keeps a reference for each value that it passes, and uses a protected call for each string and table that it
 //! creates. For a script with two commands, that overhead costs more than everything else.
@@ -24,9 +24,10 @@
 use std::ffi::{c_char, c_int, c_void};
 use std::rc::Rc;
 
-use mlua::{Function, Lua, RegistryKey, Result, Value, ffi};
+use mlua::{Error, Function, Lua, RegistryKey, Result, Value, ffi};
 use ringmaster_engine::parse_int;
 
+use crate::catching;
 use crate::interpreter::{State, write_argument};
 use crate::values::{self, Item, ValueResult};
 
@@ -72,18 +73,20 @@ pub(crate) fn run(
     // SAFETY: `exec_raw` requires this module's invariants: the closure does not panic (2), and has nothing to drop
     // (1).
     let error: Value = unsafe { lua.exec_raw(script, protected)? };
-    failure.map_or(Ok((status != ffi::LUA_OK).then_some(error)), |failure| Err(failure.into_lua_error(lua)))
+    failure.map_or(Ok((status != ffi::LUA_OK).then_some(error)), |failure| Err(Error::runtime(failure.into_text())))
 }
 
-/// Creates `redis.call` or `redis.pcall`. It calls `finish` for replies that the fast path does not convert.
-pub(crate) fn create_call(lua: &Lua, state: &Rc<State>, finish: &Function) -> Result<Function> {
+/// Creates `redis.call`, which raises an error reply, or `redis.pcall`, which returns it as a table. It calls `finish`
+/// for replies that the fast path does not convert.
+pub(crate) fn create_call(lua: &Lua, state: &Rc<State>, finish: &Function, raises: bool) -> Result<Function> {
     let state = Rc::as_ptr(state).cast_mut().cast::<c_void>();
     let protected = |lua: *mut ffi::lua_State| {
         // SAFETY: as in `run`. `finish` is the only value on the stack, and becomes the second upvalue (3).
         unsafe {
             ffi::lua_pushlightuserdata(lua, state);
             ffi::lua_insert(lua, 1);
-            ffi::lua_pushcclosure(lua, call, 2);
+            ffi::lua_pushboolean(lua, raises.into());
+            ffi::lua_pushcclosure(lua, call, 3);
         }
     };
     // SAFETY: as in `run`.
@@ -95,60 +98,6 @@ pub(crate) fn create_call(lua: &Lua, state: &Rc<State>, finish: &Function) -> Re
 pub(crate) fn create_unpack(lua: &Lua) -> Result<Function> {
     // SAFETY: as in `run`; nothing is on the stack.
     unsafe { lua.exec_raw((), |lua| ffi::lua_pushcclosure(lua, unpack, 0)) }
-}
-
-/// Replaces `pcall` and `xpcall`. The versions of Lua 5.1 and `mlua` push their status after the function returns, when
-/// its results may have used all the stack space that Lua guarantees. These versions push the status first.
-pub(crate) fn replace_pcall(lua: &Lua) -> Result<()> {
-    // SAFETY: as in `run`; nothing is on the stack.
-    unsafe {
-        lua.exec_raw((), |lua| {
-            for (name, function) in [(c"pcall", pcall as ffi::lua_CFunction), (c"xpcall", xpcall)] {
-                ffi::lua_pushcclosure(lua, function, 0);
-                ffi::lua_setglobal(lua, name.as_ptr());
-            }
-        })
-    }
-}
-
-unsafe extern "C-unwind" fn pcall(lua: *mut ffi::lua_State) -> c_int {
-    // SAFETY: Lua calls this inside a protected call, and nothing here needs dropping (1). The stack has room for one
-    // value.
-    unsafe {
-        ffi::luaL_checkany(lua, 1);
-        ffi::lua_pushboolean(lua, 1);
-        ffi::lua_insert(lua, 1);
-        let status = ffi::lua_pcall(lua, ffi::lua_gettop(lua) - 2, ffi::LUA_MULTRET, 0);
-        protected_results(lua, status)
-    }
-}
-
-unsafe extern "C-unwind" fn xpcall(lua: *mut ffi::lua_State) -> c_int {
-    // SAFETY: as in `pcall`.
-    unsafe {
-        ffi::luaL_checkany(lua, 2);
-        ffi::lua_settop(lua, 2);
-        ffi::lua_insert(lua, 1);
-        ffi::lua_pushboolean(lua, 1);
-        ffi::lua_insert(lua, 1);
-        // The stack is now: status, handler, function.
-        let status = ffi::lua_pcall(lua, 0, ffi::LUA_MULTRET, 2);
-        ffi::lua_remove(lua, 2);
-        protected_results(lua, status)
-    }
-}
-
-/// Completes the results of `pcall`. The status `true` is already below them, and is replaced with `false` after an
-/// error.
-unsafe fn protected_results(lua: *mut ffi::lua_State, status: c_int) -> c_int {
-    // SAFETY: as in `pcall`; an error is one value.
-    unsafe {
-        if status != ffi::LUA_OK {
-            ffi::lua_pushboolean(lua, 0);
-            ffi::lua_replace(lua, 1);
-        }
-        ffi::lua_gettop(lua)
-    }
 }
 
 unsafe extern "C-unwind" fn unpack(lua: *mut ffi::lua_State) -> c_int {
@@ -165,8 +114,8 @@ unsafe extern "C-unwind" fn unpack(lua: *mut ffi::lua_State) -> c_int {
         match c_int::try_from(count) {
             Ok(..=0) => 0,
             Ok(count) if ffi::lua_checkstack(lua, count) != 0 => {
-                for at in first..=last {
-                    ffi::lua_rawgeti(lua, 1, at.into());
+                for offset in 0..count {
+                    ffi::lua_rawgeti_(lua, 1, first + offset);
                 }
                 count
             }
@@ -188,7 +137,13 @@ unsafe extern "C-unwind" fn call(lua: *mut ffi::lua_State) -> c_int {
         // This points into a `RefCell` whose borrow has ended. No command is executed before this function returns (4).
         let reply = &*(&*state).last_reply();
         let mut rest = reply;
-        if (*state).is_abandoned() || !push_reply(lua, &mut rest, 0) {
+        if let (false, [b'-', line @ ..]) = ((*state).is_abandoned(), reply) {
+            let text = line.strip_suffix(b"\r\n").unwrap_or(line);
+            if ffi::lua_toboolean(lua, ffi::lua_upvalueindex(3)) != 0 {
+                catching::raise(lua, text, true);
+            }
+            push_error_reply(lua, text);
+        } else if (*state).is_abandoned() || !push_reply(lua, &mut rest, 0) {
             ffi::lua_settop(lua, 0);
             ffi::lua_pushvalue(lua, ffi::lua_upvalueindex(2));
             ffi::lua_call(lua, 0, 1);
@@ -282,7 +237,8 @@ unsafe fn argument<'a>(lua: *mut ffi::lua_State, index: c_int, numbers: &mut Num
 /// Borrows the bytes of the string at a stack index. They are valid while the string stays on the stack.
 pub(crate) unsafe fn text<'a>(lua: *mut ffi::lua_State, index: c_int) -> &'a [u8] {
     let mut len = 0;
-    // SAFETY: the caller guarantees that the value is a string, whose bytes Lua neither moves nor changes (4).
+    // SAFETY: the caller guarantees that the value is a string, or a number in a protected call. Lua neither moves
+    // nor changes a string's bytes (4).
     unsafe {
         let at = ffi::lua_tolstring(lua, index, &raw mut len);
         std::slice::from_raw_parts(at.cast::<u8>(), len)
@@ -304,6 +260,16 @@ unsafe fn push_list(lua: *mut ffi::lua_State, items: &[&[u8]]) {
 pub(crate) unsafe fn push_text(lua: *mut ffi::lua_State, text: &[u8]) {
     // SAFETY: as in `push_list`; Lua copies the bytes.
     unsafe { ffi::lua_pushlstring_(lua, text.as_ptr().cast::<c_char>(), text.len()) };
+}
+
+/// Pushes the table `{err = text}`.
+pub(crate) unsafe fn push_error_reply(lua: *mut ffi::lua_State, text: &[u8]) {
+    // SAFETY: as in `push_list`.
+    unsafe {
+        ffi::lua_createtable(lua, 0, 1);
+        push_text(lua, text);
+        ffi::lua_setfield(lua, -2, c"err".as_ptr());
+    }
 }
 
 /// Takes one encoded reply from the front of `rest`, and pushes it as a Lua value. Returns false if it cannot convert

@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use mlua::{Error, Function, Lua, LuaOptions, RegistryKey, Result, StdLib, Table, Value};
+use mlua::{Error, Function, Lua, LuaOptions, RegistryKey, Result, StdLib, Table, Value, WeakLua};
 use ringmaster_engine::{ParseLimits, ParseStatus, Protocol, ReplyBuf, RequestParser, ScriptId, text_of, write_double};
 
 use crate::current::CurrentHost;
@@ -17,6 +17,8 @@ pub use library::{Function as LibraryFunction, library_name};
 
 /// How much memory an interpreter may always retain between scripts.
 const RETAINED_BYTES: usize = 2 << 20;
+/// How much of the scratch buffer is retained between calls of library functions.
+const SCRATCH_BYTES_MAX: usize = 64 << 10;
 /// How many compiled scripts are cached.
 const COMPILED_MAX: usize = 1_000;
 /// A strict interpreter assumes that a longer script uses undeclared keys. The analysis can take quadratic time.
@@ -36,6 +38,7 @@ const USER_FUNCTION: &str = "user_function";
 
 mod library;
 mod native;
+mod redis;
 
 /// The resource limits and settings of an interpreter.
 #[derive(Clone, Copy, Debug)]
@@ -153,9 +156,10 @@ pub struct Interpreter {
 
 /// The state of the current run, shared with the native functions.
 pub(crate) struct State {
+    lua: WeakLua,
     /// The RESP version that the script asked for.
     protocol: Cell<Protocol>,
-    random: Rc<RefCell<Random>>,
+    pub(crate) random: RefCell<Random>,
     pub(crate) memory_bytes_max: usize,
     is_strict: bool,
     abandoned: Cell<bool>,
@@ -164,6 +168,8 @@ pub(crate) struct State {
     host: CurrentHost,
     /// The reply to the most recent command.
     reply_buf: RefCell<ReplyBuf>,
+    /// The buffer of the running library function, which may own nothing that needs dropping.
+    pub(crate) scratch: RefCell<Vec<u8>>,
 }
 
 impl std::fmt::Debug for Interpreter {
@@ -187,19 +193,20 @@ impl Interpreter {
         let mut reply_buf = ReplyBuf::default();
         reply_buf.limit(limits.memory_bytes_max);
         let state = Rc::new(State {
+            lua: lua.weak(),
             protocol: Cell::new(Protocol::Resp2),
-            random: Rc::default(),
+            random: RefCell::default(),
             memory_bytes_max: limits.memory_bytes_max,
             is_strict: limits.is_strict,
             abandoned: Cell::new(false),
             abort_reason: Cell::new(None),
             host: CurrentHost::default(),
             reply_buf: RefCell::new(reply_buf),
+            scratch: RefCell::default(),
         });
         let native = native::functions(&lua, &state)?;
         native.set("proxies", guards::install(&lua, limits.is_strict)?)?;
         interrupt::install(&lua, &state, limits.is_strict)?;
-        direct::replace_pcall(&lua)?;
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude");
         let (describe, globals, env, library_env, load_library): (Function, Table, Table, Table, Function) =
             prelude.call(native)?;
@@ -332,9 +339,10 @@ impl Interpreter {
     ) -> Result<()> {
         let (state, start) = (&self.state, reply.len());
         let registry_keys = (&self.globals, &self.describe);
-        let write_reply =
-            |value: Item<'_>| reply::write(value, state.protocol.get(), WorkMeter::new(&self.lua, state), reply);
+        let write_reply = |value: Item<'_>| reply::write(value, state.protocol.get(), WorkMeter::new(state), reply);
         let result = state.host.scope(host, || direct::run(&self.lua, function, registry_keys, lists, write_reply));
+        // A memory error skips the end of a library function.
+        state.trim_scratch();
         if state.abandoned.get() {
             reply.truncate(start);
             return Ok(());
@@ -400,50 +408,20 @@ fn header_words(line: &[u8]) -> Option<Vec<String>> {
     }
 }
 
-/// An error reply of a command, raised as a Lua error. It can quote client input, so it need not be UTF-8.
-#[derive(Debug)]
-struct CommandError(Vec<u8>);
-
-impl std::fmt::Display for CommandError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}", self.0.escape_ascii())
-    }
-}
-
-impl std::error::Error for CommandError {}
-
-/// Converts a reply to `redis.call` that the fast path does not handle. Raises an error reply as a Lua error.
+/// Converts a reply to `redis.call` that the fast path does not handle.
 fn finish_call(lua: &Lua, state: &State) -> Result<Value> {
     if state.is_abandoned() {
         return Err(Error::runtime(ABANDONED));
     }
-    let reply_buf = state.reply_buf.borrow();
-    match reply_buf.as_bytes() {
-        [b'-', text @ ..] => Err(Error::external(CommandError(error_text(text)))),
-        reply => reply::read(lua, reply),
-    }
-}
-
-/// Like `finish_call`, but for `redis.pcall`, which returns an error reply as a table.
-fn finish_pcall(lua: &Lua, state: &State) -> Result<Value> {
-    let text = match state.reply_buf.borrow().as_bytes() {
-        [b'-', text @ ..] if !state.is_abandoned() => error_text(text),
-        _ => return finish_call(lua, state),
-    };
-    let error = lua.create_table_with_capacity(0, 1)?;
-    error.raw_set("err", lua.create_string(text)?)?;
-    Ok(Value::Table(error))
-}
-
-fn error_text(text: &[u8]) -> Vec<u8> {
-    text.strip_suffix(b"\r\n").unwrap_or(text).to_vec()
+    reply::read(lua, state.reply_buf.borrow().as_bytes())
 }
 
 impl State {
     /// Polls the host, and fails if the running script must abort. `extra_bytes` is the memory that the script holds
     /// outside Lua.
-    pub(crate) fn check_abort(&self, lua: &Lua, extra_bytes: usize) -> Result<()> {
-        self.poll(lua.used_memory().saturating_add(extra_bytes)).map_or(Ok(()), |reason| Err(Error::runtime(reason)))
+    pub(crate) fn check_abort(&self, extra_bytes: usize) -> Result<()> {
+        let lua_bytes = self.lua.try_upgrade().map_or(0, |lua| lua.used_memory());
+        self.poll(lua_bytes.saturating_add(extra_bytes)).map_or(Ok(()), |reason| Err(Error::runtime(reason)))
     }
 
     /// Polls the host, and returns why the running script must abort, if it must. That decision is final.
@@ -459,6 +437,14 @@ impl State {
         self.abort_reason.get()
     }
 
+    /// Frees the scratch buffer if it is large, because the memory limit does not count it.
+    #[inline]
+    pub(crate) fn trim_scratch(&self) {
+        if self.scratch.borrow().capacity() > SCRATCH_BYTES_MAX {
+            self.scratch.take();
+        }
+    }
+
     fn abandon(&self) {
         self.abandoned.set(true);
         self.abort_reason.set(Some(ABANDONED));
@@ -466,7 +452,7 @@ impl State {
 
     /// Aborts a script of a strict interpreter after a memory error. Once such an error has left a coroutine, only its
     /// text identifies it.
-    fn record_error(&self, text: &[u8]) {
+    pub(crate) fn record_error(&self, text: &[u8]) {
         if self.is_strict && self.abort_reason.get().is_none() && text.ends_with(OUT_OF_MEMORY.as_bytes()) {
             self.abort_reason.set(Some(OUT_OF_MEMORY));
         }
@@ -528,7 +514,7 @@ pub(crate) fn write_argument(number: f64, out: &mut Vec<u8>) {
 }
 
 /// Returns an error's message without the interpreter's stack trace.
-fn describe(error: &Error) -> String {
+pub(crate) fn describe(error: &Error) -> String {
     match error {
         Error::CallbackError { cause, .. } => describe(cause),
         Error::RuntimeError(text) => text.split("\nstack traceback:").next().unwrap_or(text).to_owned(),
@@ -541,6 +527,8 @@ fn describe(error: &Error) -> String {
 
 #[cfg(test)]
 mod conversion_tests;
+#[cfg(test)]
+mod native_tests;
 #[cfg(test)]
 mod sandbox_tests;
 #[cfg(test)]

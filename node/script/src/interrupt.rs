@@ -1,7 +1,7 @@
 //! Polls the host while a script runs, and raises the error that aborts the script.
 //!
-//! A script cannot recover from that error: `prelude.lua` raises it again wherever errors are caught. Lua disables
-//! hooks while it handles an error from a hook, so the hook raises no other error, and the prelude does not run the
+//! A script cannot recover from that error: `catching` raises it again wherever errors are caught. Lua disables
+//! hooks while it handles an error from a hook, so the hook raises no other error, and `xpcall` does not run the
 //! script's error handlers for this one.
 //!
 //! This is one of the modules with `unsafe` code. It keeps invariants 1 and 2 of `direct`, and one more: the registry
@@ -14,7 +14,7 @@ use std::rc::Rc;
 
 use mlua::{Function, Lua, LuaString, Result, Value, ffi};
 
-use crate::direct::push_text;
+use crate::direct::{push_text, text};
 use crate::interpreter::State;
 
 /// How many instructions run between two polls.
@@ -50,17 +50,25 @@ unsafe extern "C-unwind" fn hook(lua: *mut ffi::lua_State, _: *mut ffi::lua_Debu
 
 /// Raises a Lua error if the script must abort, and returns otherwise. Needs room for one value on the stack.
 pub(crate) unsafe fn poll(lua: *mut ffi::lua_State) {
-    // SAFETY: `install` stored the pointer. The caller is in a protected call, and has nothing to drop.
+    // SAFETY: the caller is in a protected call, and has nothing to drop.
     unsafe {
-        ffi::lua_rawgetp(lua, ffi::LUA_REGISTRYINDEX, registry_key());
-        let state = ffi::lua_touserdata(lua, -1).cast::<State>();
-        ffi::lua_pop(lua, 1);
-        if let Some(state) = state.as_ref()
+        if let Some(state) = state(lua)
             && must_abort(state, ffi::lua_gc(lua, ffi::LUA_GCCOUNT, 0))
         {
             push_text(lua, state.abort_reason.get().unwrap_or_default().as_bytes());
             ffi::lua_error(lua);
         }
+    }
+}
+
+/// Returns the interpreter's state. Needs room for one value on the stack.
+unsafe fn state<'a>(lua: *mut ffi::lua_State) -> Option<&'a State> {
+    // SAFETY: `install` stored the pointer.
+    unsafe {
+        ffi::lua_rawgetp(lua, ffi::LUA_REGISTRYINDEX, registry_key());
+        let state = ffi::lua_touserdata(lua, -1).cast::<State>();
+        ffi::lua_pop(lua, 1);
+        state.as_ref()
     }
 }
 
@@ -83,27 +91,58 @@ pub(crate) fn compile(
     name: &[u8],
     must_stop: &dyn Fn() -> bool,
 ) -> Result<std::result::Result<Function, LuaString>> {
-    if text.starts_with(b"\x1b") {
-        // Text only, because crafted bytecode can break out of the sandbox.
-        return lua.create_string("attempt to load a binary chunk (mode is 't')").map(Err);
-    }
     let name = [name, b"\0"].concat();
-    let mut source = Source { pieces: text.chunks(PIECE_BYTES), must_stop, was_stopped: false };
-    // SAFETY: `name` and `source` outlive the call, and `lua_load` catches its own errors.
-    let loaded: Value = unsafe {
-        lua.exec_raw((), |lua| {
-            ffi::lua_load(lua, read, (&raw mut source).cast(), name.as_ptr().cast());
-        })?
-    };
+    let binary = "attempt to load a binary chunk (mode is 't')";
+    // SAFETY: `exec_raw` protects the closure, which has nothing to drop. `name` outlives the call.
+    let loaded: Value = unsafe { lua.exec_raw((), |lua| load(lua, text, name.as_ptr().cast(), binary, must_stop))? };
     match loaded {
-        _ if source.was_stopped => lua.create_string("compilation takes too long").map(Err),
         Value::Function(function) => Ok(Ok(function)),
         message => lua.unpack(message).map(Err),
     }
 }
 
+/// Creates the compiler behind `load` and `loadstring`. It takes a text, a name and an environment, and returns a
+/// function or the compiler's message.
+pub(crate) fn create_load(lua: &Lua) -> Result<Function> {
+    unsafe extern "C-unwind" fn load_for_script(lua: *mut ffi::lua_State) -> c_int {
+        // SAFETY: Lua calls this inside a protected call, and nothing here needs dropping. The strings stay on the
+        // stack, and their types are checked.
+        unsafe {
+            ffi::luaL_checktype(lua, 1, ffi::LUA_TSTRING);
+            ffi::luaL_checktype(lua, 3, ffi::LUA_TTABLE);
+            let (state, memory_kib) = (state(lua), ffi::lua_gc(lua, ffi::LUA_GCCOUNT, 0));
+            let must_stop = || state.is_some_and(|state| must_abort(state, memory_kib));
+            load(lua, text(lua, 1), ffi::luaL_checkstring(lua, 2), "attempt to load chunk that is no text", &must_stop);
+            ffi::lua_pushvalue(lua, 3);
+            // This does nothing to a message.
+            ffi::lua_setfenv(lua, -2);
+        }
+        1
+    }
+    // SAFETY: the function keeps this module's invariants.
+    unsafe { lua.create_c_function(load_for_script) }
+}
+
+/// Pushes the compiled function or a message, which is `binary` for bytecode.
+unsafe fn load(lua: *mut ffi::lua_State, text: &[u8], name: *const c_char, binary: &str, must_stop: &dyn Fn() -> bool) {
+    let mut source = Source { pieces: text.chunks(PIECE_BYTES), must_stop, was_stopped: false };
+    // SAFETY: the caller is in a protected call, with room on the stack. `lua_load` catches its own errors, and pushes
+    // one value.
+    unsafe {
+        // Text only, because crafted bytecode can break out of the sandbox.
+        if text.starts_with(b"\x1b") {
+            return push_text(lua, binary.as_bytes());
+        }
+        ffi::lua_load(lua, read, (&raw mut source).cast(), name);
+        if source.was_stopped {
+            ffi::lua_pop(lua, 1);
+            push_text(lua, b"compilation takes too long");
+        }
+    }
+}
+
 unsafe extern "C-unwind" fn read(_: *mut ffi::lua_State, source: *mut c_void, len: *mut usize) -> *const c_char {
-    // SAFETY: Lua passes back the pointer from `compile`, and a valid pointer for the length.
+    // SAFETY: Lua passes back the pointer from `load`, and a valid pointer for the length.
     unsafe { next_piece(&mut *source.cast(), &mut *len) }
 }
 

@@ -1,36 +1,30 @@
 //! A JSON parser that is compatible with lua-cjson. It accepts RFC 8259, and also any number that C's `strtod` accepts.
 //!
-//! The parser runs inside [`values::build`], so it owns nothing that needs dropping.
-
-use mlua::{Lua, MultiValue};
+//! The parser pushes values onto Lua's stack, so it owns nothing that needs dropping: see `values`.
 
 use crate::arguments::Failure;
-use crate::interpreter::State;
-use crate::values::{self, Builder};
+use crate::values::Builder;
 
 type ParseResult<T> = std::result::Result<T, Failure>;
 
-/// Parses JSON text into a Lua value.
+/// Parses JSON text and pushes its value. `unescaped` is a buffer for strings.
 pub(super) fn parse(
-    lua: &Lua,
-    state: &State,
+    out: &mut Builder<'_>,
+    unescaped: &mut Vec<u8>,
     bytes: &[u8],
     depth_max: usize,
     invalid_numbers: bool,
-) -> ParseResult<MultiValue> {
+) -> ParseResult<()> {
     if bytes.len() >= 2 && bytes.iter().take(2).any(|byte| *byte == 0) {
         return Err(Failure::message("JSON parser does not support UTF-16 or UTF-32"));
     }
-    let unescaped = &mut Vec::new();
-    values::build(lua, state, |out| {
-        let mut parser = Parser { out, unescaped, bytes, at: 0, depth: 0, depth_max, invalid_numbers };
-        let token = parser.token();
-        parser.value(token)?;
-        match parser.token() {
-            Token { kind: Kind::End, .. } => Ok(()),
-            token => Err(token.unexpected("the end")),
-        }
-    })
+    let mut parser = Parser { out, unescaped, bytes, at: 0, depth: 0, depth_max, invalid_numbers };
+    let token = parser.token();
+    parser.value(token)?;
+    match parser.token() {
+        Token { kind: Kind::End, .. } => Ok(()),
+        token => Err(token.unexpected("the end")),
+    }
 }
 
 #[derive(Clone, Copy)]

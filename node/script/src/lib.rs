@@ -10,6 +10,7 @@
 
 mod arguments;
 mod bit;
+mod catching;
 mod cjson;
 mod cmsgpack;
 mod current;

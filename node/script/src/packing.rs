@@ -3,15 +3,12 @@
 //! Format options: `<` `>` little or big endian, `!n` alignment, `x` padding, `b B h H l L T i[n] I[n]` integers, `f d`
 //! floats, `s` a zero-terminated string, `c[n]` n bytes. `c0` packs the whole string, and unpacks as many bytes as the
 //! previous value specifies.
+//!
+//! Its functions own nothing that needs dropping while they use Lua's stack: see `arguments`.
 
-use std::rc::Rc;
-
-use mlua::{Lua, MultiValue, Result, Table, Value};
-
-use crate::arguments::{Arguments, Failure, function, single};
-use crate::interpreter::State;
+use crate::arguments::{Call, Failure, Functions};
 use crate::reply::truncated;
-use crate::work::Output;
+use crate::values::Item as Value;
 
 /// The largest integer that a format may ask for, in bytes.
 const INTEGER_BYTES_MAX: usize = 32;
@@ -20,13 +17,7 @@ const ALIGN_MAX: usize = 8;
 
 type StructResult<T> = std::result::Result<T, Failure>;
 
-pub(crate) fn library(lua: &Lua, state: &Rc<State>) -> Result<Table> {
-    let (library, state) = (lua.create_table()?, Rc::clone(state));
-    library.set("pack", function(lua, move |lua, args| pack(lua, &state, args))?)?;
-    library.set("unpack", function(lua, unpack)?)?;
-    library.set("size", function(lua, size)?)?;
-    Ok(library)
-}
+pub(crate) const FUNCTIONS: Functions = &[(c"pack", pack), (c"unpack", unpack), (c"size", size)];
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Item {
@@ -64,17 +55,18 @@ struct Format<'a> {
 
 impl<'a> Format<'a> {
     fn new(format: &'a [u8]) -> Self {
-        // Like a C string, the format ends at a zero byte.
-        let end = format.iter().position(|byte| *byte == 0).unwrap_or(format.len());
-        Self { rest: format.get(..end).unwrap_or_default(), big_endian: false, align: 1 }
+        Self { rest: format, big_endian: false, align: 1 }
     }
 
+    #[inline(always)]
     fn next(&mut self) -> StructResult<Option<Item>> {
         loop {
             let Some((&letter, rest)) = self.rest.split_first() else { return Ok(None) };
             self.rest = rest;
             let integer = |size, signed| Ok(Some(Item::Integer { size, signed }));
             match letter {
+                // Like a C string, the format ends at a zero byte.
+                0 => return Ok(None),
                 b' ' => {}
                 b'<' => self.big_endian = false,
                 b'>' => self.big_endian = true,
@@ -111,31 +103,33 @@ impl<'a> Format<'a> {
     }
 
     fn number(&mut self, default: usize) -> StructResult<usize> {
-        let len = self.rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
-        let Some((digits, rest)) = self.rest.split_at_checked(len).filter(|_| len > 0) else { return Ok(default) };
-        self.rest = rest;
-        let number = std::str::from_utf8(digits).ok().and_then(|text| text.parse::<i32>().ok());
-        number.and_then(|number| usize::try_from(number).ok()).ok_or_else(|| Failure::message("integral size overflow"))
+        let mut number = None;
+        while let [digit @ b'0'..=b'9', rest @ ..] = self.rest {
+            let longer = number.unwrap_or(0) * 10 + usize::from(digit - b'0');
+            if longer > i32::MAX as usize {
+                return Err(Failure::message("integral size overflow"));
+            }
+            (number, self.rest) = (Some(longer), rest);
+        }
+        Ok(number.unwrap_or(default))
     }
 
     /// Returns how many bytes of padding precede an item at offset `at`.
     fn padding(&self, item: Item, at: usize) -> usize {
         let size = item.size().min(self.align);
-        if size == 0 || matches!(item, Item::Bytes(_)) {
+        if size <= 1 || matches!(item, Item::Bytes(_)) {
             return 0;
         }
         size.wrapping_sub(at & (size - 1)) & (size - 1)
     }
 }
 
-fn pack(lua: &Lua, state: &State, args: &Arguments<'_>) -> StructResult<MultiValue> {
-    let format = args.string(1)?;
-    let bytes = format.as_bytes();
-    let (mut format, mut at, mut out) = (Format::new(&bytes), 1, Output::new(lua, state));
+fn pack(call: &mut Call<'_>) -> StructResult<()> {
+    let (args, results, mut out) = call.with_buffer();
+    let (mut format, mut at) = (Format::new(args.string(1)?), 1);
     while let Some(item) = format.next()? {
         out.begin_value()?;
-        let padded = out.len() + format.padding(item, out.len());
-        out.resize(padded, 0);
+        (0..format.padding(item, out.len())).for_each(|_| out.push(0));
         if item == Item::Pad {
             out.push(0);
             continue;
@@ -164,7 +158,6 @@ fn pack(lua: &Lua, state: &State, args: &Arguments<'_>) -> StructResult<MultiVal
             }
             Item::ZeroTerminated | Item::Bytes(_) => {
                 let text = if is_present { args.string(at)? } else { return Err(missing("string")) };
-                let text = text.as_bytes();
                 let size = if item.size() == 0 { text.len() } else { item.size() };
                 let prefix = text.get(..size).ok_or_else(|| Failure::Argument(at + 1, "string too short".into()))?;
                 out.extend_from_slice(prefix);
@@ -175,29 +168,28 @@ fn pack(lua: &Lua, state: &State, args: &Arguments<'_>) -> StructResult<MultiVal
             Item::Pad => {}
         }
     }
-    Ok(single(Value::String(lua.create_string(&*out)?)))
+    results.text(&out)
 }
 
 /// Returns the unpacked values, followed by the position of the first unread byte.
-fn unpack(lua: &Lua, args: &Arguments<'_>) -> StructResult<MultiValue> {
+fn unpack(Call { args, results, .. }: &mut Call<'_>) -> StructResult<()> {
     let (format, data) = (args.string(1)?, args.string(2)?);
-    let (format, data) = (format.as_bytes(), data.as_bytes());
     let from = args.integer_or(3, 1)?;
     if from == 0 {
         return Err(Failure::Argument(3, "offset must be 1 or greater".into()));
     }
     let too_short = || Failure::Argument(2, "data string too short".into());
     let mut at = usize::try_from(from).map_err(|_| too_short())? - 1;
-    let (mut format, mut values) = (Format::new(&format), Vec::new());
+    let (mut format, mut last) = (Format::new(format), Value::Nil);
     while let Some(item) = format.next()? {
         at = at.saturating_add(format.padding(item, at));
         let rest = data.get(at..).filter(|rest| rest.len() >= item.size()).ok_or_else(too_short)?;
         let size = match item {
             Item::Bytes(0) => {
-                let Some(size) = values.last().and_then(as_number) else {
+                let Some(size) = as_number(last) else {
                     return Err(Failure::message("format 'c0' needs a previous size"));
                 };
-                values.pop();
+                results.pop();
                 size as usize
             }
             Item::ZeroTerminated => {
@@ -210,14 +202,14 @@ fn unpack(lua: &Lua, args: &Arguments<'_>) -> StructResult<MultiValue> {
         at += size;
         match item {
             Item::Pad => {}
-            Item::ZeroTerminated => {
-                at += 1;
-                values.push(Value::String(lua.create_string(bytes)?));
+            Item::ZeroTerminated | Item::Bytes(_) => {
+                at += usize::from(item == Item::ZeroTerminated);
+                results.text(bytes)?;
+                last = Value::Text(bytes);
             }
-            Item::Bytes(_) => values.push(Value::String(lua.create_string(bytes)?)),
             Item::Integer { .. } | Item::Float | Item::Double => {
                 let bits = bits(bytes, format.big_endian);
-                values.push(Value::Number(match item {
+                let number = match item {
                     Item::Float => f64::from(f32::from_bits(bits as u32)),
                     Item::Double => f64::from_bits(bits),
                     Item::Integer { signed: true, size } => {
@@ -225,12 +217,13 @@ fn unpack(lua: &Lua, args: &Arguments<'_>) -> StructResult<MultiValue> {
                         ((bits << shift) as i64 >> shift) as f64
                     }
                     _ => bits as f64,
-                }));
+                };
+                results.number(number)?;
+                last = Value::Number(number);
             }
         }
     }
-    values.push(Value::Number((at + 1) as f64));
-    Ok(MultiValue::from_vec(values))
+    results.number((at + 1) as f64)
 }
 
 /// Reads an integer, and returns its lowest 64 bits.
@@ -250,18 +243,16 @@ fn integer_bits(number: f64) -> u64 {
 }
 
 /// Converts a value to a number. As in Lua, numeric strings count.
-fn as_number(value: &Value) -> Option<f64> {
+fn as_number(value: Value<'_>) -> Option<f64> {
     match value {
-        Value::Number(number) => Some(*number),
-        Value::String(text) => text.to_str().ok()?.trim().parse().ok(),
+        Value::Number(number) => Some(number),
+        Value::Text(text) => std::str::from_utf8(text).ok()?.trim().parse().ok(),
         _ => None,
     }
 }
 
-fn size(_: &Lua, args: &Arguments<'_>) -> StructResult<MultiValue> {
-    let format = args.string(1)?;
-    let bytes = format.as_bytes();
-    let (mut format, mut at) = (Format::new(&bytes), 0);
+fn size(call: &mut Call<'_>) -> StructResult<()> {
+    let (mut format, mut at) = (Format::new(call.args.string(1)?), 0);
     while let Some(item) = format.next()? {
         let option = match item {
             Item::ZeroTerminated => "s",
@@ -273,5 +264,5 @@ fn size(_: &Lua, args: &Arguments<'_>) -> StructResult<MultiValue> {
         };
         return Err(Failure::Argument(1, format!("option '{option}' has no fixed size")));
     }
-    Ok(single(Value::Number(at as f64)))
+    call.results.number(at as f64)
 }

@@ -1,12 +1,11 @@
 //! `math.random`: `drand48`, as in Valkey. Each run starts from a new seed, unless it calls `math.randomseed`.
 
-use std::cell::RefCell;
 use std::hash::{BuildHasher, RandomState};
-use std::rc::Rc;
 
-use mlua::{Function, Lua, Result, Value};
+use crate::arguments::{Call, Failure, Functions};
+use crate::values::ValueResult;
 
-use crate::arguments::{Failure, function, single};
+pub(crate) const FUNCTIONS: Functions = &[(c"random", random), (c"randomseed", seed)];
 
 #[derive(Debug)]
 pub(crate) struct Random(u64);
@@ -31,29 +30,24 @@ impl Random {
 }
 
 /// `random()`, `random(last)`, `random(first, last)`.
-pub(crate) fn random(lua: &Lua, state: Rc<RefCell<Random>>) -> Result<Function> {
-    function(lua, move |_, args| {
-        // The generator advances before the arguments are checked.
-        let fraction = state.borrow_mut().fraction();
-        let int = |number| args.integer(number).map(|value| value as i32);
-        let (first, last) = match args.len() {
-            0 => return Ok(single(Value::Number(fraction))),
-            1 => (1, int(1)?),
-            2 => (int(1)?, int(2)?),
-            _ => return Err(Failure::message("wrong number of arguments")),
-        };
-        if first > last {
-            return Err(Failure::Argument(args.len(), "interval is empty".into()));
-        }
-        let width = f64::from(last.wrapping_sub(first).wrapping_add(1));
-        Ok(single(Value::Number((fraction * width).floor() + f64::from(first))))
-    })
+fn random(call: &mut Call<'_>) -> ValueResult<()> {
+    // The generator advances before the arguments are checked.
+    let fraction = call.state.random.borrow_mut().fraction();
+    let int = |number| call.args.integer(number).map(|value| value as i32);
+    let (first, last) = match call.args.len() {
+        0 => return call.results.number(fraction),
+        1 => (1, int(1)?),
+        2 => (int(1)?, int(2)?),
+        _ => return Err(Failure::message("wrong number of arguments")),
+    };
+    if first > last {
+        return Err(Failure::Argument(call.args.len(), "interval is empty".into()));
+    }
+    let width = f64::from(last.wrapping_sub(first).wrapping_add(1));
+    call.results.number((fraction * width).floor() + f64::from(first))
 }
 
-pub(crate) fn seed(lua: &Lua, state: Rc<RefCell<Random>>) -> Result<Function> {
-    function(lua, move |_, args| {
-        let seed = args.integer(1)? as i32;
-        state.replace(Random::seeded(seed));
-        Ok(mlua::MultiValue::new())
-    })
+fn seed(call: &mut Call<'_>) -> ValueResult<()> {
+    call.state.random.replace(Random::seeded(call.args.integer(1)? as i32));
+    Ok(())
 }

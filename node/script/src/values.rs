@@ -1,22 +1,21 @@
-//! Reads and builds nested Lua values on Lua's stack, for `cjson`, `cmsgpack` and the replies of scripts.
+//! Reads and builds nested Lua values on Lua's stack, for library functions and the replies of scripts.
 //!
 //! `mlua` makes a protected call for each string, table and field that it creates, and keeps a reference for each
-//! string and table that it reads. [`read`] and [`build`] make one protected call for a whole document.
+//! string and table that it reads. This module works inside the protected call that runs the script.
 //!
 //! This is one of the modules with `unsafe` code. It keeps invariants 1, 2 and 4 of `direct`. **Invariant 1 also binds
-//! the closures that callers pass**: any method of [`Table`] or [`Builder`] may jump over their frames, so a value that
-//! needs dropping must be owned outside of the closure.
+//! its callers**: any method of [`Table`] or [`Builder`] may jump over their frames, so a value that needs dropping
+//! must be owned outside of the protected call.
 
 #![allow(unsafe_code, reason = "the safe wrapper of Lua's C interface costs most of the time of a conversion")]
 
 use std::ffi::c_int;
 use std::marker::PhantomData;
 
-use mlua::{Error, FromLuaMulti, IntoLuaMulti, Lua, MultiValue, Value, ffi};
+use mlua::{Error, ffi};
 
-use crate::arguments::{Failure, type_name};
+use crate::arguments::Failure;
 use crate::direct::{push_text, text};
-use crate::interpreter::State;
 use crate::work::WorkMeter;
 
 pub(crate) type ValueResult<T> = Result<T, Failure>;
@@ -33,44 +32,6 @@ pub(crate) enum Item<'a> {
     Table(Table<'a>),
     /// A value of another type, with the name of that type.
     Other(&'static str),
-}
-
-/// Calls `visit` with a value. Only a table needs the stack.
-pub(crate) fn read(lua: &Lua, value: &Value, mut visit: impl FnMut(Item<'_>) -> ValueResult<()>) -> ValueResult<()> {
-    match value {
-        Value::Nil => visit(Item::Nil),
-        Value::LightUserData(data) if data.0.is_null() => visit(Item::Null),
-        Value::Boolean(boolean) => visit(Item::Boolean(*boolean)),
-        Value::Integer(number) => visit(Item::Number(*number as f64)),
-        Value::Number(number) => visit(Item::Number(*number)),
-        Value::String(text) => visit(Item::Text(&text.as_bytes())),
-        // The table stays on the stack, at index 1, until the call ends.
-        Value::Table(table) => {
-            protect(lua, table, &mut |lua| visit(Item::Table(Table { lua, index: 1, stack: PhantomData })))
-        }
-        other => visit(Item::Other(type_name(other))),
-    }
-}
-
-/// Returns the values that `fill` pushes.
-pub(crate) fn build(
-    lua: &Lua,
-    state: &State,
-    mut fill: impl FnMut(&mut Builder<'_>) -> ValueResult<()>,
-) -> ValueResult<MultiValue> {
-    protect(lua, (), &mut |raw| fill(&mut Builder { lua: raw, work: WorkMeter::new(lua, state), height: 0, room: 0 }))
-}
-
-/// Runs `work` in a protected call with `args` on the stack, and returns the values that remain there.
-fn protect<R: FromLuaMulti>(
-    lua: &Lua,
-    args: impl IntoLuaMulti,
-    work: &mut impl FnMut(*mut ffi::lua_State) -> ValueResult<()>,
-) -> ValueResult<R> {
-    let mut failure = None;
-    // SAFETY: the closure owns only references (1), and does not unwind (2).
-    let values = unsafe { lua.exec_raw(args, |lua| run(lua, work, &mut failure))? };
-    failure.map_or(Ok(values), Err)
 }
 
 /// Calls `visit` with the value on top of the stack, and stores its error in `failure`. The caller is in a protected
@@ -99,13 +60,13 @@ extern "C" fn run<F: FnMut(*mut ffi::lua_State) -> ValueResult<()>>(
 
 /// Makes room for `count` more values on the stack.
 unsafe fn reserve(lua: *mut ffi::lua_State, count: c_int) -> ValueResult<()> {
-    // SAFETY: the caller runs inside `protect`.
+    // SAFETY: the caller is in a protected call.
     if unsafe { ffi::lua_checkstack(lua, count) } == 0 { Err(Error::StackError.into()) } else { Ok(()) }
 }
 
 impl Item<'_> {
     /// Borrows the value at a positive stack index. The result is valid while the value stays there.
-    unsafe fn at(lua: *mut ffi::lua_State, index: c_int) -> Self {
+    pub(crate) unsafe fn at(lua: *mut ffi::lua_State, index: c_int) -> Self {
         // SAFETY: the caller guarantees a valid index, and each value is read as its own type.
         unsafe {
             match ffi::lua_type(lua, index) {
@@ -228,19 +189,28 @@ impl Table<'_> {
     }
 }
 
-/// Pushes values onto an initially empty stack, and polls the host periodically.
+/// Pushes the results of a C function, and polls the host periodically.
 pub(crate) struct Builder<'a> {
     lua: *mut ffi::lua_State,
     work: WorkMeter<'a>,
-    /// How many values are on the stack.
+    /// How many values it has on the stack.
     height: c_int,
     /// For how many values the stack is known to have room.
     room: c_int,
 }
 
-impl Builder<'_> {
+impl<'a> Builder<'a> {
+    /// The caller is a C function that has pushed nothing yet, and uses the builder only during its own call.
+    pub(crate) unsafe fn new(lua: *mut ffi::lua_State, work: WorkMeter<'a>) -> Self {
+        Self { lua, work, height: 0, room: ffi::LUA_MINSTACK }
+    }
+
+    pub(crate) fn len(&self) -> c_int {
+        self.height
+    }
+
     pub(crate) fn nil(&mut self) -> ValueResult<()> {
-        // SAFETY: `push` has made room, inside `protect`.
+        // SAFETY: `push` has made room, inside a protected call.
         self.push(|lua| unsafe { ffi::lua_pushnil(lua) })
     }
 
@@ -255,6 +225,7 @@ impl Builder<'_> {
         self.push(|lua| unsafe { ffi::lua_pushboolean(lua, boolean.into()) })
     }
 
+    #[inline]
     pub(crate) fn number(&mut self, number: f64) -> ValueResult<()> {
         // SAFETY: as in `nil`.
         self.push(|lua| unsafe { ffi::lua_pushnumber(lua, number) })
@@ -274,7 +245,7 @@ impl Builder<'_> {
     /// Pops a value, and stores it at the key `at` of the table below it.
     pub(crate) fn set_element(&mut self, at: c_int) {
         self.pop_into_table(1);
-        // SAFETY: `pop_into_table` has checked the stack, and this runs inside `protect`.
+        // SAFETY: `pop_into_table` has checked the stack, and this runs inside a protected call.
         unsafe { ffi::lua_rawseti_(self.lua, -2, at) }
     }
 
@@ -285,10 +256,28 @@ impl Builder<'_> {
         unsafe { ffi::lua_rawset(self.lua, -3) }
     }
 
-    fn push(&mut self, push_one: impl FnOnce(*mut ffi::lua_State)) -> ValueResult<()> {
+    /// Removes the last value.
+    pub(crate) fn pop(&mut self) {
+        assert!(self.height > 0, "a value is pushed before it is popped");
+        self.height -= 1;
+        // SAFETY: the value is the builder's own, so nothing borrows it.
+        unsafe { ffi::lua_pop(self.lua, 1) }
+    }
+
+    /// Moves the last value in front of all others.
+    pub(crate) fn rotate(&mut self) {
+        if self.height > 1 {
+            // SAFETY: the index is that of the builder's first value.
+            unsafe { ffi::lua_insert(self.lua, -self.height) }
+        }
+    }
+
+    /// Makes room for a value, which `push_one` must push.
+    #[inline]
+    pub(crate) fn push(&mut self, push_one: impl FnOnce(*mut ffi::lua_State)) -> ValueResult<()> {
         self.work.begin_value(0)?;
         if self.height == self.room {
-            // SAFETY: a builder exists only inside `protect`. Lua keeps reserved room until the call ends.
+            // SAFETY: a builder exists only inside a protected call. Lua keeps reserved room until the call ends.
             unsafe { reserve(self.lua, 1)? };
             self.room += 1;
         }
@@ -300,8 +289,8 @@ impl Builder<'_> {
     /// Accounts for `count` values that are about to be popped, and checks that a table is below them.
     fn pop_into_table(&mut self, count: c_int) {
         self.height -= count;
-        // SAFETY: a positive height is a valid index.
-        let is_table = self.height > 0 && unsafe { ffi::lua_type(self.lua, self.height) } == ffi::LUA_TTABLE;
+        // SAFETY: with a positive height, the index is that of one of the builder's values.
+        let is_table = self.height > 0 && unsafe { ffi::lua_type(self.lua, -count - 1) } == ffi::LUA_TTABLE;
         assert!(is_table, "a table is pushed before its contents");
     }
 }

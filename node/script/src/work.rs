@@ -5,25 +5,22 @@
 
 use std::ops::{Deref, DerefMut};
 
-use mlua::{Error, Lua, Result};
+use mlua::{Error, Result};
 
 use crate::interpreter::State;
 
 /// How many values are written between two polls.
 const VALUES_PER_POLL: u32 = 1_000;
-/// The initial capacity of an output buffer, which most outputs never outgrow.
-const INITIAL_BYTES: usize = 512;
 
 /// Counts the values that are written for a script, and polls the host periodically.
 pub(crate) struct WorkMeter<'a> {
-    lua: &'a Lua,
     state: &'a State,
     values: u32,
 }
 
 impl<'a> WorkMeter<'a> {
-    pub(crate) fn new(lua: &'a Lua, state: &'a State) -> Self {
-        Self { lua, state, values: 0 }
+    pub(crate) fn new(state: &'a State) -> Self {
+        Self { state, values: 0 }
     }
 
     /// Call this before each value, with the number of bytes written so far.
@@ -36,23 +33,21 @@ impl<'a> WorkMeter<'a> {
             return Err(Error::MemoryError("not enough memory".into()));
         }
         self.values = self.values.wrapping_add(1);
-        if self.values.is_multiple_of(VALUES_PER_POLL) {
-            self.state.check_abort(self.lua, written_bytes)
-        } else {
-            Ok(())
-        }
+        if self.values.is_multiple_of(VALUES_PER_POLL) { self.state.check_abort(written_bytes) } else { Ok(()) }
     }
 }
 
 /// An output buffer that enforces the script's limits.
 pub(crate) struct Output<'a> {
-    bytes: Vec<u8>,
+    bytes: &'a mut Vec<u8>,
     work: WorkMeter<'a>,
 }
 
 impl<'a> Output<'a> {
-    pub(crate) fn new(lua: &'a Lua, state: &'a State) -> Self {
-        Self { bytes: Vec::with_capacity(INITIAL_BYTES), work: WorkMeter::new(lua, state) }
+    /// Empties `bytes`, and writes to it.
+    pub(crate) fn new(bytes: &'a mut Vec<u8>, state: &'a State) -> Self {
+        bytes.clear();
+        Self { bytes, work: WorkMeter::new(state) }
     }
 
     /// As [`WorkMeter::begin_value`].
@@ -65,12 +60,12 @@ impl<'a> Output<'a> {
 impl Deref for Output<'_> {
     type Target = Vec<u8>;
     fn deref(&self) -> &Vec<u8> {
-        &self.bytes
+        self.bytes
     }
 }
 
 impl DerefMut for Output<'_> {
     fn deref_mut(&mut self) -> &mut Vec<u8> {
-        &mut self.bytes
+        self.bytes
     }
 }

@@ -14,6 +14,8 @@ fn no_loop_survives_an_abort() {
         "while true do pcall(spin) end",
         "while true do xpcall(spin, spin) end",
         "xpcall(error, spin)",
+        "while true do pcall(redis.log, 0, setmetatable({}, {__tostring = spin})) end",
+        "text:find('[^b]*b')",
         "while true do load(spin) end",
         "while true do coroutine.resume(coroutine.create(spin)) end",
         "while true do xpcall(coroutine.wrap(spin), spin) end",
