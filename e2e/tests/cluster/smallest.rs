@@ -137,7 +137,7 @@ async fn check_within_requests(fixture: &Fixture, cache: &Cache) -> Result<()> {
         record(&fixture.settings, NAME, &name, format!("{resident_mib:.0}Mi resident of {request} requested"))?;
         total_mib += request_mib;
     }
-    ensure!(total_mib <= 184.0, "the pair requests {total_mib}Mi");
+    ensure!(total_mib <= 272.0, "the pair requests {total_mib}Mi");
     Ok(())
 }
 

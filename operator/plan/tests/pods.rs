@@ -33,17 +33,17 @@ fn memory(world: &World, kind: &str) -> Vec<Value> {
 }
 
 #[test]
-fn the_smallest_pair_requests_184_mebibytes_and_keeps_its_limits() {
+fn the_smallest_pair_requests_272_mebibytes_and_keeps_its_limits() {
     let mut world = new_pair(SMALLEST);
     world.settle(100);
-    assert_eq!(memory(&world, "requests"), ["68Mi", "68Mi", "48Mi"]);
+    assert_eq!(memory(&world, "requests"), ["112Mi", "112Mi", "48Mi"]);
     assert_eq!(memory(&world, "limits"), ["276Mi", "276Mi", "256Mi"]);
 }
 
 #[test]
 fn a_member_requests_its_data_headroom_log_and_program() {
     for (max, log_mib, request, limit) in
-        [("64Mi", 16, "128Mi", "400Mi"), ("128Mi", 32, "224Mi", "480Mi"), ("1Gi", 64, "1376Mi", "1600Mi")]
+        [("64Mi", 16, "160Mi", "400Mi"), ("128Mi", 32, "240Mi", "480Mi"), ("1Gi", 64, "1376Mi", "1600Mi")]
     {
         let pod = template(&format!("memory: {{max: {max}}}"), COPY);
         let container = &pod["spec"]["containers"][0];
@@ -56,7 +56,7 @@ fn a_member_requests_its_data_headroom_log_and_program() {
 
 #[test]
 fn a_custom_image_gets_smaller_requests_once_the_ring_shows_support_but_no_member_is_replaced_for_that() {
-    for (level, spare_request) in [(Feature::Backups.level(), "276Mi"), (FeatureLevel::SUPPORTED, "68Mi")] {
+    for (level, spare_request) in [(Feature::Backups.level(), "276Mi"), (FeatureLevel::SUPPORTED, "112Mi")] {
         let mut world = new_pair(&format!("{SMALLEST}, image: other"));
         world.level = level;
         world.settle(100);

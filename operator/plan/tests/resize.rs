@@ -83,9 +83,16 @@ fn the_next_pod_of_a_resized_member_has_the_size_of_a_new_one() {
         build::resized_stateful_set(&spec, &small, Some(build::MemberMemory::of(Bytes(8 << 30), None).limit()), true);
     let large = serde_json::to_value(build::stateful_set(&spec, &new)).unwrap();
     assert_eq!(patch["metadata"]["annotations"], large["metadata"]["annotations"]);
-    let mut patched = serde_json::to_value(small).unwrap();
+    let mut patched = serde_json::to_value(&small).unwrap();
     merge(&mut patched, &patch);
     assert_eq!(patched["spec"], large["spec"]);
+    // An older operator or a LimitRange has given the member a larger request.
+    for (request, resized) in [("1600Mi", "11456Mi"), ("1500Mi", "10740Mi"), ("1376Mi", "10336Mi")] {
+        let mut set = serde_json::to_value(&small).unwrap();
+        set["spec"]["template"]["spec"]["containers"][0]["resources"]["requests"]["memory"] = request.into();
+        let patch = build::resized_pod(&spec, &serde_json::from_value(set).unwrap(), "", Bytes(11_456 << 20), true);
+        assert_eq!(patch["spec"]["containers"][0]["resources"]["requests"]["memory"], resized);
+    }
 }
 
 /// Applies a strategic merge patch. Lists of objects are merged by `name`.

@@ -1,6 +1,7 @@
 //! Strategic merge patches that give a running member more memory.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::{Container, ResourceRequirements};
 use serde_json::{Value, json};
 
 use super::MemberMemory;
@@ -8,10 +9,10 @@ use super::arguments::{CLIENT_MEMORY, LOG_SIZE, MEMORY_MAX};
 use super::stateful_set::{BESIDE_DATA, CONTAINER, GRACE_S, grace_s};
 use crate::{Bytes, Spec, names};
 
-/// The patch for the `resize` subresource of the pod with this UID.
+/// The patch for the `resize` subresource of the pod with this UID, which belongs to `set`.
 #[must_use]
-pub fn resized_pod(spec: &Spec, uid: &str, limit: Bytes, guards_memory: bool) -> Value {
-    let resources = resources(spec, limit, guards_memory);
+pub fn resized_pod(spec: &Spec, set: &StatefulSet, uid: &str, limit: Bytes, guards_memory: bool) -> Value {
+    let resources = resources(spec, set, limit, guards_memory);
     json!({"metadata": {"uid": uid}, "spec": {"containers": [{"name": CONTAINER, "resources": resources}]}})
 }
 
@@ -22,8 +23,7 @@ pub fn resized_stateful_set(spec: &Spec, set: &StatefulSet, limit: Option<Bytes>
     let annotations = json!({names::ANNOTATION_TEMPLATE: spec.template.0, names::ANNOTATION_RECIPE: spec.recipe()});
     let metadata = json!({"uid": set.metadata.uid, "annotations": annotations});
     let Some(limit) = limit else { return json!({"metadata": metadata}) };
-    let containers = set.spec.iter().flat_map(|set| &set.template.spec).flat_map(|pod| &pod.containers);
-    let arguments = containers.filter(|it| it.name == CONTAINER).flat_map(|it| it.args.iter().flatten());
+    let arguments = main_container(set).into_iter().flat_map(|it| it.args.iter().flatten());
     let resized = |argument: &String| match argument.starts_with(MEMORY_MAX) {
         true => format!("{MEMORY_MAX}{}", spec.memory_max.0),
         false => argument.clone(),
@@ -33,7 +33,7 @@ pub fn resized_stateful_set(spec: &Spec, set: &StatefulSet, limit: Option<Bytes>
     let environment =
         [(BESIDE_DATA, memory.beside_data()), (LOG_SIZE, memory.log_size()), (CLIENT_MEMORY, memory.client_buffers)];
     let environment = environment.map(|(name, bytes)| json!({"name": name, "value": bytes.0.to_string()}));
-    let resources = resources(spec, limit, guards_memory);
+    let resources = resources(spec, set, limit, guards_memory);
     let container = json!({"name": CONTAINER, "args": arguments, "env": environment, "resources": resources});
     let pod = json!({"containers": [container], "terminationGracePeriodSeconds": grace_s(spec, spec.memory_max)});
     json!({"metadata": metadata, "spec": {"template": {"spec": pod}}})
@@ -47,7 +47,20 @@ pub(crate) fn has_grace_for(spec: &Spec, former: Bytes) -> bool {
     doublings(former) == doublings(spec.memory_max)
 }
 
-fn resources(spec: &Spec, limit: Bytes, guards_memory: bool) -> Value {
+fn main_container(set: &StatefulSet) -> Option<&Container> {
+    set.spec.as_ref()?.template.spec.as_ref()?.containers.iter().find(|it| it.name == CONTAINER)
+}
+
+/// The request stays at least the same share of the limit. A LimitRange or the pod's QoS class may demand that share,
+/// and a member of an older operator has a larger log.
+fn resources(spec: &Spec, set: &StatefulSet, limit: Bytes, guards_memory: bool) -> Value {
+    let same_share = || {
+        let ResourceRequirements { requests, limits, .. } = main_container(set)?.resources.as_ref()?;
+        let [request, former] = [requests, limits].map(|of| Bytes::parse(&of.as_ref()?.get("memory")?.0).ok());
+        let bytes = (u128::from(limit.0) * u128::from(request?.0)).div_ceil(u128::from(former?.0.max(1)));
+        Some(Bytes(u64::try_from(bytes).ok()?).round_up_to_mebibytes().min(limit))
+    };
     let request = MemberMemory::for_spec(spec, spec.memory_max).request(spec, guards_memory);
+    let request = request.max(same_share().unwrap_or(request));
     json!({"requests": {"memory": request.to_string()}, "limits": {"memory": limit.to_string()}})
 }

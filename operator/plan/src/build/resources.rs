@@ -13,6 +13,8 @@ use crate::{Bytes, NewMember, Spec};
 const PROCESS: u64 = 128 << 20;
 /// What the process holds in addition to data and log, with the buffers of ordinary clients.
 const PROCESS_REQUEST: u64 = 32 << 20;
+/// The allocator's unused pages do not shrink with the data, so a small member requests this much headroom.
+const HEADROOM_REQUEST_MIN: Bytes = Bytes(48 << 20);
 /// The log takes a quarter of the data size, within these bounds. The limit always has room for the largest.
 const LOG_MIN: u64 = 16 << 20;
 const LOG_MAX: u64 = 64 << 20;
@@ -84,7 +86,8 @@ impl MemberMemory {
             return WITNESS_MEMORY_REQUEST;
         }
         let process = Bytes(self.process.0.saturating_sub(PROCESS - PROCESS_REQUEST));
-        Self { log: self.log_size(), client_buffers: Bytes(0), process, ..self }.limit()
+        let copy_headroom = self.copy_headroom.max(HEADROOM_REQUEST_MIN);
+        Self { copy_headroom, log: self.log_size(), client_buffers: Bytes(0), process, ..self }.limit()
     }
 
     pub(super) fn beside_data(self) -> Bytes {

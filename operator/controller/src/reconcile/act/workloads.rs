@@ -110,10 +110,11 @@ impl Executor<'_> {
         uid: &str,
         limit: Bytes,
     ) -> Result<StepOutcome, ClusterError> {
+        let Some(set) = self.stateful_set(spec, member).await? else { return Ok(StepOutcome::AlreadyDone) };
         let api: Api<Pod> = Api::namespaced(self.context.client.clone(), &spec.namespace);
         let (name, patch) = (
             names::pod(&spec.name, member),
-            Patch::Strategic(build::resized_pod(spec, uid, limit, self.guards_memory())),
+            Patch::Strategic(build::resized_pod(spec, &set, uid, limit, self.guards_memory())),
         );
         match with_timeout("resize pod", api.patch_subresource("resize", &name, &patch_params(), &patch)).await {
             Ok(_) => Ok(StepOutcome::Done),
@@ -132,12 +133,17 @@ impl Executor<'_> {
     ) -> Result<StepOutcome, ClusterError> {
         let api: Api<StatefulSet> = Api::namespaced(self.context.client.clone(), &spec.namespace);
         let name = spec.member_name(member);
-        let set = with_timeout("get statefulset", api.get_opt(&name)).await?;
+        let set = self.stateful_set(spec, member).await?;
         let Some(set) = set.filter(|set| set.metadata.uid.as_deref() == Some(uid)) else {
             return Ok(StepOutcome::AlreadyDone);
         };
         let patch = Patch::Strategic(build::resized_stateful_set(spec, &set, limit, self.guards_memory()));
         with_timeout("patch statefulset", api.patch(&name, &patch_params(), &patch)).await.map(|_| StepOutcome::Done)
+    }
+
+    async fn stateful_set(&self, spec: &Spec, member: MemberId) -> Result<Option<StatefulSet>, ClusterError> {
+        let api: Api<StatefulSet> = Api::namespaced(self.context.client.clone(), &spec.namespace);
+        with_timeout("get statefulset", api.get_opt(&spec.member_name(member))).await
     }
 
     /// Fits a member to the namespace's LimitRanges, and gives it the operator's log format. The format is set in an
