@@ -202,10 +202,12 @@ impl PooledPlan {
         let is_large = self.parts.iter().any(|part| part.requests.wire().len() >= LARGE_REQUEST_BYTES)
             || session.proxy.caller().is_some_and(|caller| caller.expects_large_reply());
         let publishes = spec.flags.has(Flags::PUBSUB) || session.has_queued_publish();
+        // With one shard, INFO reaches the primary in order, and the other members only add statistics.
+        let is_ordered = matches!(spec.handler, Handler::Session(SessionCommand::Info)) && !thread.config.cluster_mode;
         Constraints {
             // Ordering on each shard's connection is not enough for requests to whole shards or members, since a slot
             // may migrate in the meantime. Nor is it for a message, which may announce a write to any shard.
-            is_exclusive: slots().any(|slot| slot.is_none()) || publishes && thread.config.cluster_mode,
+            is_exclusive: slots().any(|slot| slot.is_none()) && !is_ordered || publishes && thread.config.cluster_mode,
             is_slow: may_take_long || is_large,
             primary: primaries.reduce(|first, next| first.filter(|_| first == next)).flatten(),
             uses_own_shard: slots().flatten().any(|slot| self.topology.is_mine(slot)),

@@ -4,8 +4,7 @@
 //! uptime and replicas) are taken from the first primary. The other members add their clients, and the requests that
 //! they have answered themselves.
 
-use std::collections::BTreeMap;
-
+use memchr::{memchr, memchr_iter};
 use ringmaster_engine::{Flags, lookup};
 
 use crate::state::stats::human;
@@ -13,10 +12,23 @@ use crate::state::stats::human;
 /// Sections that describe one process.
 const PROCESS_SECTIONS: [&str; 3] = ["# Server", "# Replication", "# Cluster"];
 /// Flags, peaks and durations: the greatest value stands for the cluster.
-const GREATEST: &str = "loading aof_enabled rdb_bgsave_in_progress active_defrag_running tier_exhausted memory_pressure \
-    client_recent_max_input_buffer client_recent_max_output_buffer paused_timeout_milliseconds storage_unsynced_ms \
-    number_of_cached_scripts rdb_last_bgsave_time_sec rdb_current_bgsave_time_sec aof_last_rewrite_time_sec \
-    aof_current_rewrite_time_sec";
+const GREATEST: [&str; 15] = [
+    "loading",
+    "aof_enabled",
+    "rdb_bgsave_in_progress",
+    "active_defrag_running",
+    "tier_exhausted",
+    "memory_pressure",
+    "client_recent_max_input_buffer",
+    "client_recent_max_output_buffer",
+    "paused_timeout_milliseconds",
+    "storage_unsynced_ms",
+    "number_of_cached_scripts",
+    "rdb_last_bgsave_time_sec",
+    "rdb_current_bgsave_time_sec",
+    "aof_last_rewrite_time_sec",
+    "aof_current_rewrite_time_sec",
+];
 /// Status values that any other value overrides, so that a problem in one shard is visible.
 const HEALTHY: [&str; 3] = ["ok", "none", "Writing"];
 /// The starts of the lines that count for every member, not only for primaries.
@@ -43,21 +55,55 @@ pub(crate) fn is_selected(requested: &[&[u8]], section: &str, by_default: bool) 
 
 /// Removes the fields that count only for primaries from a member's text.
 pub(crate) fn of_every_member(text: &str) -> String {
-    let is_write = |name: &str| {
-        let command = name.strip_prefix("cmdstat_").and_then(|rest| lookup(rest.split('|').next()?.as_bytes()));
-        command.is_some_and(|spec| spec.flags.has(Flags::WRITE) || spec.flags.has(Flags::SCRIPT))
-    };
     let counts = |line: &&str| line.starts_with(['#', '\r']) || OF_EVERY_MEMBER.iter().any(|it| line.starts_with(it));
-    // The writes that a replica has executed are from its time as a primary. Monitors of writes must not see them come
-    // and go with it. But it rejects malformed and forbidden writes itself.
-    let without_writes = |line: &str| match line.split_once(':') {
-        Some((name, values)) if is_write(name) => {
-            let rejected = values.split(',').find(|it| it.starts_with("rejected_calls=") && !it.ends_with("=0"))?;
-            Some(format!("{name}:calls=0,usec=0,usec_per_call=0.00,{rejected},failed_calls=0\r\n"))
+    let mut kept = String::with_capacity(text.len());
+    for line in lines(text).filter(counts) {
+        match field(line) {
+            // The writes that a replica has executed are from its time as a primary. Monitors of writes must not see
+            // them come and go with it. But it rejects malformed and forbidden writes itself.
+            Some((name, values)) if counts_writes(name) => {
+                if let Some(rejected) =
+                    values.split(',').find(|it| it.starts_with("rejected_calls=") && !it.ends_with("=0"))
+                {
+                    kept.extend([name, ":calls=0,usec=0,usec_per_call=0.00,", rejected, ",failed_calls=0\r\n"]);
+                }
+            }
+            _ => kept.push_str(line),
         }
-        _ => Some(line.to_owned()),
-    };
-    text.split_inclusive('\n').filter(counts).filter_map(without_writes).collect()
+    }
+    kept
+}
+
+fn counts_writes(name: &str) -> bool {
+    let command = name.strip_prefix("cmdstat_").and_then(|rest| lookup(rest.split('|').next()?.as_bytes()));
+    command.is_some_and(|spec| spec.flags.has(Flags::WRITE) || spec.flags.has(Flags::SCRIPT))
+}
+
+/// The lines of a text, with their ends. The standard library's searches take several times as long.
+fn lines(mut text: &str) -> impl Iterator<Item = &str> {
+    std::iter::from_fn(move || {
+        let (line, rest) = text.split_at_checked(memchr(b'\n', text.as_bytes()).map_or(text.len(), |at| at + 1))?;
+        text = rest;
+        (!line.is_empty()).then_some(line)
+    })
+}
+
+/// The name and the value in a line.
+fn field(line: &str) -> Option<(&str, &str)> {
+    let (name, rest) = line.split_at_checked(memchr(b':', line.as_bytes())?)?;
+    Some((name, rest.get(1..)?.strip_suffix("\r\n")?))
+}
+
+/// The title line and the other lines of each section.
+fn sections(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    let is_title = |at: &usize| at.checked_sub(1).is_none_or(|before| text.as_bytes().get(before) == Some(&b'\n'));
+    let mut starts = memchr_iter(b'#', text.as_bytes()).filter(is_title).peekable();
+    std::iter::from_fn(move || {
+        let start = starts.next()?;
+        // An empty line separates two sections.
+        let section = text.get(start..starts.peek().map_or(text.len(), |next| next.saturating_sub(2)))?;
+        section.split_at_checked(lines(section).next()?.len())
+    })
 }
 
 /// Makes a standalone server's text say that it is a node of Redis Cluster.
@@ -66,71 +112,68 @@ pub(crate) fn in_cluster_mode(text: &str) -> String {
         .replace("\ncluster_enabled:0", "\ncluster_enabled:1")
 }
 
-/// The values that the primaries have for each name, and the names in the order of their first appearance.
-#[derive(Default)]
-struct Fields<'a> {
-    names: Vec<&'a str>,
-    values: BTreeMap<&'a str, Vec<&'a str>>,
-}
+/// The values that the primaries have for each name, in the order of the names' first appearance.
+struct Fields<'a>(Vec<(&'a str, Vec<&'a str>)>);
 
 /// Merges the replies of all primaries to one `INFO` request. A field that only some of them have is kept.
 pub(crate) fn merge_info(texts: &[&str]) -> String {
     if let [only] = texts {
         return (*only).to_owned();
     }
-    let sections = texts.iter().flat_map(|text| text.split("\r\n\r\n")).filter(|section| !section.is_empty());
-    let sections = Fields::of(sections.map(|section| section.split_once("\r\n").unwrap_or((section, ""))));
     let mut merged = String::with_capacity(texts.iter().map(|text| text.len()).max().unwrap_or(0) * 9 / 8);
-    for title in &sections.names {
-        merged.extend([if merged.is_empty() { "" } else { "\r\n" }, title, "\r\n"]);
-        match sections.get(title) {
-            [first, others @ ..] if !others.is_empty() && !PROCESS_SECTIONS.contains(title) => {
-                merge_section(first, others, *title == "# Keyspace", &mut merged);
-            }
-            [first, ..] if !first.is_empty() => merged.extend([first.trim_end_matches("\r\n"), "\r\n"]),
-            _ => {}
+    for (title, bodies) in Fields::of(texts.iter().copied().flat_map(sections)).0 {
+        let Some((first, others)) = bodies.split_first() else { continue };
+        merged.extend([if merged.is_empty() { "" } else { "\r\n" }, title]);
+        if others.iter().all(|other| other.is_empty()) || PROCESS_SECTIONS.contains(&title.trim_end()) {
+            merged.push_str(first);
+        } else {
+            merge_section(first, others, title.trim_end() == "# Keyspace", &mut merged);
         }
     }
     merged
 }
 
-/// Appends the merged lines of a section. A replica contributes to few of them, and the rest are only copied.
+/// Appends the merged lines of a section. A replica contributes to few of them, and the rest are only copied. So a
+/// ratio can be computed only from fields that one of the `others` has too.
 fn merge_section<'a>(first: &'a str, others: &[&'a str], is_sorted: bool, merged: &mut String) {
-    let pairs = |body: &'a str| body.lines().filter_map(|line| line.split_once(':'));
-    let (mut lines, mut fields) = (Vec::new(), Fields::of(others.iter().copied().flat_map(pairs)));
-    for (name, value) in pairs(first) {
-        fields.values.get_mut(name).into_iter().for_each(|values| values.insert(0, value));
-        lines.push((name, value));
+    let mut shared = Fields::of(others.iter().copied().flat_map(lines).filter_map(field));
+    // Each name, with its line if that is to be copied.
+    let mut all = Vec::with_capacity(first.len() / 16);
+    for (line, (name, value)) in lines(first).filter_map(|line| Some((line, field(line)?))) {
+        let values = shared.0.iter_mut().find(|(other, _)| *other == name);
+        all.push((name, values.is_none().then_some(line)));
+        values.into_iter().for_each(|(_, values)| values.insert(0, value));
     }
-    let known = lines.len();
-    for name in &fields.names {
-        if !lines.iter().take(known).any(|(known, _)| known == name) {
-            lines.push((name, ""));
+    for (name, _) in &shared.0 {
+        if !all.iter().any(|(known, line)| line.is_none() && known == name) {
+            all.push((name, None));
         }
     }
     if is_sorted {
-        lines.sort_by_key(|(name, _)| (name.len(), *name));
+        all.sort_by_key(|(name, _)| (name.len(), *name));
     }
-    for (name, value) in lines {
-        let of_several = fields.values.contains_key(name).then(|| fields.merge(name));
-        merged.extend([name, ":", of_several.as_deref().unwrap_or(value), "\r\n"]);
+    for (name, line) in all {
+        match line {
+            Some(line) => merged.push_str(line),
+            None => merged.extend([name, ":", &shared.merge(name), "\r\n"]),
+        }
     }
 }
 
 impl<'a> Fields<'a> {
     fn of(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
-        let mut fields = Self::default();
+        let mut fields: Vec<(&str, Vec<&str>)> = Vec::new();
         for (name, value) in pairs {
-            if !fields.values.contains_key(name) {
-                fields.names.push(name);
+            match fields.iter_mut().find(|(known, _)| *known == name) {
+                Some((_, values)) => values.push(value),
+                None => fields.push((name, vec![value])),
             }
-            fields.values.entry(name).or_default().push(value);
         }
-        fields
+        Self(fields)
     }
 
     fn get(&self, name: &str) -> &[&'a str] {
-        self.values.get(name).map(Vec::as_slice).unwrap_or_default()
+        self.0.iter().find(|(known, _)| *known == name).map_or(&[], |(_, values)| values)
     }
 
     fn numbers(&self, name: &str) -> impl Iterator<Item = f64> {
@@ -151,9 +194,9 @@ impl<'a> Fields<'a> {
             let parts =
                 Self::of(values.iter().flat_map(|value| value.split(',')).filter_map(|part| part.split_once('=')));
             return parts
-                .names
+                .0
                 .iter()
-                .map(|name| format!("{name}={}", parts.merge(name)))
+                .map(|(name, _)| format!("{name}={}", parts.merge(name)))
                 .collect::<Vec<_>>()
                 .join(",");
         }
@@ -163,6 +206,8 @@ impl<'a> Fields<'a> {
         }
         let decimals = digits.split_once('.').map_or(0, |(_, decimals)| decimals.len());
         match self.merge_numbers(name).filter(|number| number.is_finite()) {
+            // Formatting a whole number as a float takes ten times as long.
+            Some(number) if decimals == 0 && number.fract() == 0.0 => format!("{}{unit}", number as i128),
             Some(number) => format!("{number:.decimals$}{unit}"),
             None => (*first).to_owned(),
         }
@@ -184,9 +229,7 @@ impl<'a> Fields<'a> {
             }
             "rdb_last_save_time" => self.numbers(name).reduce(f64::min)?,
             _ if name.ends_with("_perc") || name.ends_with("_ratio") => return None,
-            _ if is_percentile || GREATEST.split(' ').any(|other| other == name) => {
-                self.numbers(name).reduce(f64::max)?
-            }
+            _ if is_percentile || GREATEST.contains(&name) => self.numbers(name).reduce(f64::max)?,
             _ => self.sum(name),
         })
     }
@@ -207,6 +250,12 @@ mod tests {
         let second = first.replace("role:master\n", "role:master\nslave0:ip=b,port=1\n");
         assert_eq!(merged([first, &second]), first);
         assert_eq!(merged(["", ""]), "");
+        let primary = "# Server\nexecutable:/a#b\n\n# Stats\nexpired_keys:1\nkeyspace_hits:2\n\n# Errorstats\n";
+        let replica = "# Stats\r\nexpired_keys:5\r\nkeyspace_hits:3\r\n\r\n# Errorstats\r\nerrorstat_A:count=1\r\n";
+        assert_eq!(
+            merged([primary, &of_every_member(replica).replace('\r', "")]),
+            primary.replace("hits:2", "hits:5") + "errorstat_A:count=1\n"
+        );
         assert_eq!(
             merged(["# Keyspace\ndb10:keys=1\n", "# Keyspace\ndb2:keys=5\n"]),
             "# Keyspace\ndb2:keys=5\ndb10:keys=1\n"

@@ -64,6 +64,11 @@ impl Lines {
         self.0.push_str("\r\n");
     }
 
+    /// Like [`Self::add`], in half the time.
+    pub(super) fn add_count(&mut self, name: &str, count: impl itoa::Integer) {
+        self.0.extend([name, ":", itoa::Buffer::new().format(count), "\r\n"]);
+    }
+
     /// Adds the same value under each of the space-separated `names`.
     pub(super) fn add_all(&mut self, value: impl Display, names: &str) {
         let value = value.to_string();
@@ -72,7 +77,7 @@ impl Lines {
 
     /// Adds a byte count, and its human-readable form as `<name>_human`.
     fn add_bytes(&mut self, name: &str, bytes: u64) {
-        self.add(name, bytes);
+        self.add_count(name, bytes);
         self.0.extend([name, "_human:", &human(bytes), "\r\n"]);
     }
 
@@ -162,25 +167,25 @@ fn clients(call: &Call<'_>, lines: &mut Lines) {
     let shared = call.shared();
     let clients = shared.registry.totals();
     connected_clients(call, lines);
-    lines.add("cluster_connections", 0);
-    lines.add("maxclients", call.thread.limits().connections_max);
-    lines.add("client_recent_max_input_buffer", clients.largest_query_bytes);
-    lines.add("client_recent_max_output_buffer", clients.largest_reply_bytes);
-    lines.add("blocked_clients", clients.blocked);
-    lines.add("tracking_clients", shared.tracking.clients());
-    lines.add("pubsub_clients", clients.subscribers);
-    lines.add("watching_clients", clients.watching);
-    lines.add("clients_in_timeout_table", clients.awaiting_timeout);
-    lines.add("total_watched_keys", clients.watched_keys);
+    lines.add_count("cluster_connections", 0);
+    lines.add_count("maxclients", call.thread.limits().connections_max);
+    lines.add_count("client_recent_max_input_buffer", clients.largest_query_bytes);
+    lines.add_count("client_recent_max_output_buffer", clients.largest_reply_bytes);
+    lines.add_count("blocked_clients", clients.blocked);
+    lines.add_count("tracking_clients", shared.tracking.clients());
+    lines.add_count("pubsub_clients", clients.subscribers);
+    lines.add_count("watching_clients", clients.watching);
+    lines.add_count("clients_in_timeout_table", clients.awaiting_timeout);
+    lines.add_count("total_watched_keys", clients.watched_keys);
     let (actions, left_ms) = shared.pause.status(shared.clock.ms_of(call.now));
     lines.add("paused_reason", if left_ms > 0 { "client_pause" } else { "none" });
     lines.add("paused_actions", actions);
-    lines.add("paused_timeout_milliseconds", left_ms);
+    lines.add_count("paused_timeout_milliseconds", left_ms);
     // Counting these keys locks every lane, and a calling script holds some.
     if !call.session.request.holds_lanes {
         let keys = if clients.awaiting_data > 0 { shared.engine.lanes.awaited_keys() } else { AwaitedKeys::default() };
-        lines.add("total_blocking_keys", keys.all);
-        lines.add("total_blocking_keys_on_nokey", keys.by_group_readers);
+        lines.add_count("total_blocking_keys", keys.all);
+        lines.add_count("total_blocking_keys_on_nokey", keys.by_group_readers);
     }
 }
 
@@ -198,25 +203,25 @@ fn memory(call: &Call<'_>, lines: &mut Lines) {
     let (startup, clients) = (shared.memory.startup_bytes, shared.registry.memory_bytes() as u64);
     let overhead = startup.saturating_add(clients).saturating_add(backlog);
     let accounted = used.saturating_add(overhead);
-    lines.add("used_memory_overhead", overhead);
-    lines.add("used_memory_startup", startup);
-    lines.add("used_memory_dataset", used);
+    lines.add_count("used_memory_overhead", overhead);
+    lines.add_count("used_memory_startup", startup);
+    lines.add_count("used_memory_dataset", used);
     lines.add("used_memory_dataset_perc", format_args!("{:.2}%", percent(used, used)));
     let defrag = defrag::stats();
-    lines.add("allocator_allocated", used);
-    lines.add("allocator_active", used.saturating_add(defrag.fragmented_bytes));
-    lines.add("allocator_resident", resident);
+    lines.add_count("allocator_allocated", used);
+    lines.add_count("allocator_active", used.saturating_add(defrag.fragmented_bytes));
+    lines.add_count("allocator_resident", resident);
     lines.add_bytes("total_system_memory", *process::SYSTEM_BYTES);
     lines.add_bytes("used_memory_lua", shared.registry.totals().script_bytes as u64);
     lines.add_bytes("used_memory_scripts", script_bytes as u64);
     lines.add_compression(engine.compression.usage().into_values().sum());
-    lines.add("number_of_cached_scripts", scripts);
+    lines.add_count("number_of_cached_scripts", scripts);
     lines.add_bytes("maxmemory", limit);
     lines.add("maxmemory_policy", engine.limits.eviction());
     let unaccounted = resident.saturating_sub(accounted);
     let fragmentation = percent(used.saturating_add(defrag.fragmented_bytes), used) / 100.0;
     lines.add("allocator_frag_ratio", format_args!("{fragmentation:.2}"));
-    lines.add("allocator_frag_bytes", defrag.fragmented_bytes);
+    lines.add_count("allocator_frag_bytes", defrag.fragmented_bytes);
     lines.add_all(
         format_args!("{:.2}", percent(resident, accounted) / 100.0),
         "allocator_rss_ratio mem_fragmentation_ratio",
@@ -225,11 +230,11 @@ fn memory(call: &Call<'_>, lines: &mut Lines) {
     lines.add("rss_overhead_ratio", "1.00");
     lines.add_all(0, "rss_overhead_bytes mem_not_counted_for_evict");
     lines.add_all(0, "mem_clients_slaves mem_cluster_links mem_aof_buffer");
-    lines.add("mem_clients_normal", clients);
-    lines.add("mem_replication_backlog", backlog);
+    lines.add_count("mem_clients_normal", clients);
+    lines.add_count("mem_replication_backlog", backlog);
     lines.add("mem_allocator", "mimalloc");
-    lines.add("active_defrag_running", u8::from(defrag.is_running));
-    lines.add("memory_pressure", ringmaster_runtime::memory::level());
+    lines.add_count("active_defrag_running", u8::from(defrag.is_running));
+    lines.add_count("memory_pressure", ringmaster_runtime::memory::level());
 }
 
 fn percent(part: u64, whole: u64) -> f64 {
@@ -240,54 +245,54 @@ fn stats(call: &Call<'_>, lines: &mut Lines) {
     let (shared, engine) = (call.shared(), &call.shared().engine);
     let (totals, rates) = (shared.stats.totals(), &shared.rates);
     let kbps = |bytes: &std::sync::atomic::AtomicU64| format!("{:.2}", bytes.load(Ordering::Relaxed) as f64 / 1_024.0);
-    lines.add("total_connections_received", totals.connections_accepted);
-    lines.add("total_commands_processed", totals.commands);
-    lines.add("instantaneous_ops_per_sec", rates.commands.load(Ordering::Relaxed));
-    lines.add("total_net_input_bytes", totals.bytes_read);
-    lines.add("total_net_output_bytes", totals.bytes_written);
+    lines.add_count("total_connections_received", totals.connections_accepted);
+    lines.add_count("total_commands_processed", totals.commands);
+    lines.add_count("instantaneous_ops_per_sec", rates.commands.load(Ordering::Relaxed));
+    lines.add_count("total_net_input_bytes", totals.bytes_read);
+    lines.add_count("total_net_output_bytes", totals.bytes_written);
     lines.add("instantaneous_input_kbps", kbps(&rates.bytes_read));
     lines.add("instantaneous_output_kbps", kbps(&rates.bytes_written));
-    lines.add("rejected_connections", totals.connections_refused);
-    lines.add("expired_keys", engine.removals.expired_keys());
-    lines.add("expired_fields", engine.removals.expired_fields());
+    lines.add_count("rejected_connections", totals.connections_refused);
+    lines.add_count("expired_keys", engine.removals.expired_keys());
+    lines.add_count("expired_fields", engine.removals.expired_fields());
     lines.add("expired_stale_perc", "0.00");
     lines.add_all(0, "expired_time_cap_reached_count expire_cycle_cpu_milliseconds");
     let refills = engine.refills.counts();
-    lines.add("refill_keys", refills.keys);
-    lines.add("refill_tokens", refills.issued);
-    lines.add("refills_refused", refills.refused);
-    lines.add("evicted_keys", engine.removals.evicted_keys());
-    lines.add("evicted_clients", shared.registry.evicted());
+    lines.add_count("refill_keys", refills.keys);
+    lines.add_count("refill_tokens", refills.issued);
+    lines.add_count("refills_refused", refills.refused);
+    lines.add_count("evicted_keys", engine.removals.evicted_keys());
+    lines.add_count("evicted_clients", shared.registry.evicted());
     lines.add_all(0, "evicted_scripts total_eviction_exceeded_time current_eviction_exceeded_time");
-    lines.add("keyspace_hits", totals.keyspace_hits);
-    lines.add("keyspace_misses", totals.keyspace_misses);
-    lines.add("pubsub_channels", shared.pubsub.count(Kind::Channel));
-    lines.add("pubsub_patterns", shared.pubsub.count(Kind::Pattern));
-    lines.add("pubsubshard_channels", shared.pubsub.count(Kind::ShardChannel));
+    lines.add_count("keyspace_hits", totals.keyspace_hits);
+    lines.add_count("keyspace_misses", totals.keyspace_misses);
+    lines.add_count("pubsub_channels", shared.pubsub.count(Kind::Channel));
+    lines.add_count("pubsub_patterns", shared.pubsub.count(Kind::Pattern));
+    lines.add_count("pubsubshard_channels", shared.pubsub.count(Kind::ShardChannel));
     let tracked = shared.tracking.totals();
-    lines.add("tracking_total_keys", tracked.keys);
-    lines.add("tracking_total_items", tracked.items);
-    lines.add("tracking_total_prefixes", tracked.prefixes);
+    lines.add_count("tracking_total_keys", tracked.keys);
+    lines.add_count("tracking_total_items", tracked.items);
+    lines.add_count("tracking_total_prefixes", tracked.prefixes);
     lines.add_all(
         0,
         "latest_fork_usec total_forks migrate_cached_sockets slave_expires_tracked_keys active_defrag_misses \
          active_defrag_key_hits active_defrag_key_misses unexpected_error_replies",
     );
-    lines.add("active_defrag_hits", defrag::stats().moved);
-    lines.add("total_error_replies", totals.errors);
-    lines.add("acl_access_denied_auth", totals.auth_failures);
-    lines.add("acl_access_denied_cmd", shared.stats.denials("command"));
-    lines.add("acl_access_denied_key", shared.stats.denials("key"));
-    lines.add("acl_access_denied_channel", shared.stats.denials("channel"));
-    lines.add("acl_access_denied_db", shared.stats.denials("database"));
-    lines.add("client_output_buffer_limit_disconnections", totals.slow_readers);
+    lines.add_count("active_defrag_hits", defrag::stats().moved);
+    lines.add_count("total_error_replies", totals.errors);
+    lines.add_count("acl_access_denied_auth", totals.auth_failures);
+    lines.add_count("acl_access_denied_cmd", shared.stats.denials("command"));
+    lines.add_count("acl_access_denied_key", shared.stats.denials("key"));
+    lines.add_count("acl_access_denied_channel", shared.stats.denials("channel"));
+    lines.add_count("acl_access_denied_db", shared.stats.denials("database"));
+    lines.add_count("client_output_buffer_limit_disconnections", totals.slow_readers);
     // Fields that only Ringmaster has.
-    lines.add("moved_replies", totals.moved);
-    lines.add("replica_reads", totals.replica_reads);
-    lines.add("parked_requests", totals.parked);
-    lines.add("rerun_reads", totals.rerun);
-    lines.add("unanswerable_connections", totals.unanswerable);
-    lines.add("protocol_errors", totals.protocol_errors);
+    lines.add_count("moved_replies", totals.moved);
+    lines.add_count("replica_reads", totals.replica_reads);
+    lines.add_count("parked_requests", totals.parked);
+    lines.add_count("rerun_reads", totals.rerun);
+    lines.add_count("unanswerable_connections", totals.unanswerable);
+    lines.add_count("protocol_errors", totals.protocol_errors);
 }
 
 fn memcached(call: &Call<'_>, lines: &mut Lines) {
