@@ -14,6 +14,14 @@ use crate::time::UnixMs;
 const SAMPLES_PER_LANE: usize = 4;
 const TTL_SAMPLES_MAX: u128 = 64;
 
+/// A database's keys in all lanes, and the record that must be committed before a client sees these counts.
+#[derive(Default)]
+struct Total {
+    keys: u64,
+    volatile: u64,
+    seq: Seq,
+}
+
 /// How many keys and fields the engine has removed by itself.
 #[derive(Default)]
 pub struct RemovalCounts {
@@ -63,12 +71,12 @@ impl Engine {
     /// count, too (as in DBSIZE).
     pub fn dbsize(&self, db: Database) -> u64 {
         let by_lane = || self.counts_by_lane(db).map(|(_, counts)| u64::from(counts.keys)).sum();
-        self.published_total(db).map_or_else(by_lane, |(keys, ..)| keys)
+        self.published_total(db).map_or_else(by_lane, |total| total.keys)
     }
 
     /// The [`dbsize`](Self::dbsize) of each database that a client in `db` can select. Locks no lane twice.
     pub fn sibling_sizes(&self, db: Database) -> Vec<(Database, u64)> {
-        if let Some(sizes) = db.siblings().map(|db| Some((db, self.published_total(db)?.0))).collect() {
+        if let Some(sizes) = db.siblings().map(|db| Some((db, self.published_total(db)?.keys))).collect() {
             return sizes;
         }
         let mut sizes: Vec<_> = db.siblings().map(|db| (db, 0)).collect();
@@ -93,7 +101,7 @@ impl Engine {
     /// How many keys of a database have an expiry in the slots that the shard owns.
     pub fn volatile_count_in(&self, db: Database) -> u64 {
         let by_lane = || self.counts_by_lane(db).map(|(_, counts)| u64::from(counts.volatile)).sum();
-        self.published_total(db).map_or_else(by_lane, |(_, volatile, _)| volatile)
+        self.published_total(db).map_or_else(by_lane, |total| total.volatile)
     }
 
     /// An estimate of the mean TTL of a database's keys that have an expiry. 0 if the sample has no such key.
@@ -141,10 +149,17 @@ impl Engine {
         self.lanes.published_counts().get(number, db, self.slots.own_in(number))
     }
 
-    /// Like [`Self::published_counts`], for all lanes: the keys, those with an expiry, and the latest record.
-    fn published_total(&self, db: Database) -> Option<(u64, u64, Seq)> {
-        let counts = self.lanes.published_counts();
-        if counts.was_never_used(db) { Some((0, 0, Seq(0))) } else { counts.total(db, |lane| self.slots.own_in(lane)) }
+    /// Like [`Self::published_counts`], for all lanes.
+    fn published_total(&self, db: Database) -> Option<Total> {
+        let (counts, mut total) = (self.lanes.published_counts(), Total::default());
+        if !counts.was_never_used(db) {
+            let add = |_, KeyCounts { keys, volatile }| {
+                total.keys += u64::from(keys);
+                total.volatile += u64::from(volatile);
+            };
+            total.seq = counts.for_each_lane(db, |number| self.slots.own_in(number), add)?;
+        }
+        Some(total)
     }
 
     /// A database's keys in the owned slots of each lane. Skips a lane whose lock is needed, but busy.
@@ -161,12 +176,13 @@ impl Txn<'_> {
     pub(crate) fn keys_by_lane(&mut self) -> Result<[u32; LANE_COUNT], CommandError> {
         let (engine, db) = (self.engine, self.db);
         let reads_published = self.may_read_published();
-        let all_published = || engine.lanes.published_counts().by_lane(db, |number| engine.slots.own_in(number));
-        if let Some((counts, seq)) = reads_published.then(all_published).flatten() {
+        let mut counts = [0; LANE_COUNT];
+        let store = |number, of_lane: KeyCounts| counts.get_mut(number).into_iter().for_each(|it| *it = of_lane.keys);
+        let read_all = || engine.lanes.published_counts().for_each_lane(db, |lane| engine.slots.own_in(lane), store);
+        if let Some(seq) = reads_published.then(read_all).flatten() {
             self.visited_seq = self.visited_seq.max(seq);
             return self.check_visit().map(|()| counts);
         }
-        let mut counts = [0; LANE_COUNT];
         for (number, count) in counts.iter_mut().enumerate().filter(|(number, _)| lanes_of(db).contains(number)) {
             *count = match engine.published_counts(number, db).filter(|_| reads_published) {
                 Some((counts, seq)) => {
@@ -181,7 +197,8 @@ impl Txn<'_> {
 
     /// How many keys the selected database has in the owned slots.
     pub(crate) fn key_count(&mut self) -> Result<usize, CommandError> {
-        if let Some((keys, _, seq)) = self.may_read_published().then(|| self.engine.published_total(self.db)).flatten()
+        if let Some(Total { keys, seq, .. }) =
+            self.may_read_published().then(|| self.engine.published_total(self.db)).flatten()
         {
             self.visited_seq = self.visited_seq.max(seq);
             return self.check_visit().map(|()| keys as usize);

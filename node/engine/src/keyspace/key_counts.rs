@@ -23,6 +23,10 @@ impl KeyCounts {
         Self { keys: 1, volatile: is_volatile.into() }
     }
 
+    fn unpack(packed: u64) -> Self {
+        Self { keys: packed as u32, volatile: (packed >> u32::BITS) as u32 }
+    }
+
     pub(super) fn of_table(table: &SlotTable) -> Self {
         Self { keys: table.entries.len() as u32, volatile: table.entries.tally }
     }
@@ -141,34 +145,27 @@ impl PublishedCounts {
         let has_only_own = || among.covers(LaneSlots::from_bits(lane.occupied.load(Ordering::Acquire)));
         // Other slots may be emptied just after the counts were loaded, or filled just before.
         let had_only_own = has_only_own();
-        let packed = lane.by_db.get(index_of(db))?.load(Ordering::Acquire);
-        let counts = KeyCounts { keys: packed as u32, volatile: (packed >> u32::BITS) as u32 };
+        let counts = KeyCounts::unpack(lane.by_db.get(index_of(db))?.load(Ordering::Acquire));
         (had_only_own && has_only_own()).then(|| (counts, Seq(lane.seq.load(Ordering::Relaxed))))
     }
 
-    /// The numbers of keys that [`get`](Self::get) gives for all lanes, and the latest of its records.
-    pub(crate) fn by_lane(&self, db: Database, among: impl Fn(usize) -> LaneSlots) -> Option<([u32; LANE_COUNT], Seq)> {
-        let (mut counts, mut seq, mut foreign) = ([0; LANE_COUNT], 0, 0);
-        for (number, (lane, count)) in self.lanes.iter().zip(&mut counts).enumerate() {
-            let occupied = lane.occupied.load(Ordering::Acquire);
-            *count = lane.by_db.get(index_of(db))?.load(Ordering::Acquire) as u32;
-            foreign |= (occupied | lane.occupied.load(Ordering::Acquire)) & !among(number).bits();
-            seq = seq.max(lane.seq.load(Ordering::Relaxed));
-        }
-        (foreign == 0).then_some((counts, Seq(seq)))
-    }
-
-    /// The sum of what [`get`](Self::get) gives for all lanes: the keys, those with an expiry, and the latest record.
-    pub(crate) fn total(&self, db: Database, among: impl Fn(usize) -> LaneSlots) -> Option<(u64, u64, Seq)> {
-        let (mut keys, mut volatile, mut seq, mut foreign) = (0, 0, 0, 0);
+    /// Calls `visit` with what [`get`](Self::get) gives for each lane, and returns the latest of its records. If the
+    /// result is `None`, the visited counts are void.
+    #[inline]
+    pub(crate) fn for_each_lane(
+        &self,
+        db: Database,
+        among: impl Fn(usize) -> LaneSlots,
+        mut visit: impl FnMut(usize, KeyCounts),
+    ) -> Option<Seq> {
+        let (mut seq, mut foreign) = (0, 0);
         for (number, lane) in self.lanes.iter().enumerate() {
             let occupied = lane.occupied.load(Ordering::Acquire);
-            let packed = lane.by_db.get(index_of(db))?.load(Ordering::Acquire);
+            visit(number, KeyCounts::unpack(lane.by_db.get(index_of(db))?.load(Ordering::Acquire)));
             foreign |= (occupied | lane.occupied.load(Ordering::Acquire)) & !among(number).bits();
-            (keys, volatile) = (keys + u64::from(packed as u32), volatile + (packed >> u32::BITS));
             seq = seq.max(lane.seq.load(Ordering::Relaxed));
         }
-        (foreign == 0).then_some((keys, volatile, Seq(seq)))
+        (foreign == 0).then_some(Seq(seq))
     }
 
     /// The slots that may have keys of the databases 0 to 15, and the record that must be committed before a client
