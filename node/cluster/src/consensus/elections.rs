@@ -155,8 +155,8 @@ impl Elections {
         self.heartbeats.notify_waiters();
     }
 
-    /// Records that this voter cast a vote, possibly for itself. Resets the timers, so that the candidate has time to
-    /// win.
+    /// Records that this voter cast a vote, possibly for itself, or that it leads. Resets the timers, so that the
+    /// candidate or a successor has time to win.
     pub(super) fn record_vote(&self, now: Mono) {
         let mut timers = self.timers.lock();
         timers.gone = None;
@@ -254,7 +254,7 @@ impl<E: Env> Consensus<E> {
             (metrics.state == ServerState::Leader, self.is_sole_voter(&metrics))
         };
         if leads {
-            self.elections.record_append(now);
+            self.elections.record_vote(now);
             self.stand_in_for_heartbeats();
         } else if let Some(Canvass { last_contact, leader_is_gone }) = self.elections.begin_canvass(is_sole_voter, now)
         {
