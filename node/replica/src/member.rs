@@ -227,14 +227,16 @@ impl MemberCore {
     pub fn handle(&mut self, input: Input, now: Mono, out: &mut Vec<Output>) {
         self.discount_pause(now);
         self.expire_read_leases(now);
-        let mut after = AfterPublish::default();
+        // The two inputs of every write are followed by another one, which takes the steps that they allow.
+        let (mut after, mut is_followed) = (AfterPublish::default(), false);
         match input {
             Input::Ring(ring) => self.on_ring(ring, now),
             Input::Tick => {}
             Input::LogEnd(end) => {
                 self.on_log_end(end);
-                if self.await_acks(now) {
-                    return;
+                is_followed = self.needs_ack_to_commit();
+                if let Some(progress) = self.progress.as_mut().filter(|_| is_followed) {
+                    progress.start_ack_timers(self.log.end, now);
                 }
             }
             Input::LeaseGranted { ask, prev_over, is_long } => {
@@ -287,10 +289,7 @@ impl MemberCore {
                 }
             }
             Input::Records { stream, epoch, entry_epoch, first, last, committed } => {
-                // `Applied` follows, and takes the steps that these records allow.
-                if self.on_records(stream, epoch, entry_epoch, (first, last), committed, now, out) {
-                    return;
-                }
+                is_followed = self.on_records(stream, epoch, entry_epoch, (first, last), committed, now, out);
             }
             Input::Heartbeat { stream, epoch, end, committed } => {
                 self.on_heartbeat(stream, epoch, end, committed, now, out);
@@ -318,7 +317,9 @@ impl MemberCore {
             Input::ImportLost { stream } => self.on_import_lost(stream, now),
             Input::Emptied { is_done } => self.on_emptied(is_done, now),
         }
-        self.advance(now, after, out);
+        if !is_followed {
+            self.advance(now, after, out);
+        }
         if cfg!(debug_assertions) {
             self.assert_invariants();
         }
@@ -340,17 +341,11 @@ impl MemberCore {
         }
     }
 
-    /// Starts the replicas' timeouts if new records cannot commit before another acknowledgement. Returns whether it
-    /// did: nothing else depends on such records, so that acknowledgement or a tick takes the other steps.
-    fn await_acks(&mut self, now: Mono) -> bool {
-        let shard = self.view.as_ref().and_then(|ring| ring.shards.get(&self.shard_id));
-        let (Some(shard), Some(progress)) = (shard, &mut self.progress) else { return false };
+    /// Whether this primary can commit no further record before a replica acknowledges it.
+    fn needs_ack_to_commit(&self) -> bool {
+        let (Some((_, shard)), Some(progress)) = (self.own_shard(), &self.progress) else { return false };
         let holds_back = |replica| progress.acked(replica).unwrap_or_default() <= progress.committed;
-        let awaits = self.executing && progress.needed(self.me, shard).any(holds_back);
-        if awaits {
-            progress.start_ack_timers(self.log.end, now);
-        }
-        awaits
+        self.executing && progress.needed(self.me, shard).any(holds_back)
     }
 
     /// Takes every step that the current state allows, and publishes the new gate state.
