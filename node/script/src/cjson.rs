@@ -32,7 +32,7 @@ struct Settings {
     sparse_safe: usize,
     encode_invalid_numbers: Switch,
     decode_invalid_numbers: Switch,
-    /// Has no effect, because no buffer is kept.
+    /// Has no effect.
     encode_keep_buffer: Switch,
 }
 

@@ -162,7 +162,7 @@ library_globals._G = library_env
 
 local function load_library(code)
   registered, library_meta.__index = {}, loader_globals
-  -- Lua's own `xpcall` does not raise an abort again, but it has no room for its status after many results.
+  -- Lua's own `xpcall` does not raise an abort again, but it has no room for its status after many results, so these are dropped.
   local ok, err = xpcall(function() code() end, describe)
   library_meta.__index = library_globals
   if not ok then return nil, type(err) == 'table' and err.err or 'ERR ' .. tostring(err) end
