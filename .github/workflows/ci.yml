@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [clients, system, chaos, chart, tests, lint, counts, kind]
+        stage: [clients, system, chaos, chart, tests, lint, kind, counts]
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
