@@ -107,6 +107,18 @@ fn a_lease_needs_a_quorum_round_that_began_after_the_request() {
 }
 
 #[test]
+fn a_leader_sleeps_only_while_replicas_monitor_every_primary() {
+    let old = ring(2, Settings { copies: 2, ..Settings::default() });
+    assert!(Leader::of(old.clone()).lead.sleep_max(at_ms(1_000)).is_zero());
+    let to = FeatureLevel::SUPPORTED;
+    let upgraded = announced(&announced(&old, first(0), to.0), first(1), to.0);
+    let mut leader = Leader::of(after(&upgraded, &Command::RaiseFeatureLevel { to }));
+    assert_eq!(leader.lead.sleep_max(at_ms(1_000)).as_millis(), 125);
+    leader.handle(LeadInput::Suspected(Suspicion { shard: SHARD, epoch: ShardEpoch(1), silent_ms: 125 }), 1_100);
+    assert_eq!([1_349, 1_350].map(|ms| leader.lead.sleep_max(at_ms(ms)).is_zero()), [true, false]);
+}
+
+#[test]
 fn only_the_current_process_of_the_primary_gets_a_lease() {
     let mut leader = Leader::of(ring(2, quick()));
     assert!(leader.lease(first(0), 1_010).0);

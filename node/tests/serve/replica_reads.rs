@@ -202,6 +202,22 @@ fn statistics_include_the_reads_of_the_replica() {
 }
 
 #[test]
+fn info_in_a_pipeline_shows_the_writes_before_it_and_none_after_it() {
+    let cluster = pair("pipelined-info");
+    for mut client in clients(&cluster) {
+        assert_eq!(client.ask("FLUSHALL"), "OK");
+        let pipeline: String = (1..=20).map(|key| format!("SET {key} v\r\nINFO\r\nINFO all\r\n")).collect();
+        client.send_bytes(pipeline.as_bytes());
+        for keys in 1..=20 {
+            assert_eq!(client.reply(), "OK");
+            for text in [client.reply(), client.reply()] {
+                assert!(text.contains(&format!("db0:keys={keys},")), "{keys}: {text}");
+            }
+        }
+    }
+}
+
+#[test]
 fn a_bucket_with_a_rate_limit_is_read_at_the_primary() {
     let cluster = pair("limited-reads");
     add_buckets(&cluster, &[("free", bucket(16)), ("limited", Bucket { requests_per_s: Some(1_000), ..bucket(17) })]);

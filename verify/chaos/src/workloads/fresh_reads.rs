@@ -13,6 +13,7 @@ use crate::session::{Route, Session};
 const KEYS: usize = 8;
 /// A session moves on to a current copy after this many steps, on average.
 const STEPS_PER_CONNECTION: u32 = 200;
+const STEPS_PER_INFO: u32 = 10;
 
 struct FreshReads<'a> {
     sessions: Vec<Session<'a>>,
@@ -36,10 +37,15 @@ impl Workload for FreshReads<'_> {
         self.value += 1;
         let (key, value) = (format!("fresh:{}", self.first_key + self.value % KEYS), self.value);
         let writer = self.rng.gen_range(0..self.sessions.len());
-        // The first read is in the write's pipeline, and must not overtake it.
-        let mut outcomes =
-            self.sessions[writer].pipeline(vec![request!("SET {key} {value}"), request!("GET {key}")])?;
+        // The first read is in the write's pipeline, and must not overtake it, even behind a request to all copies.
+        let mut pipeline = vec![request!("SET {key} {value}"), request!("GET {key}")];
+        let has_info = self.rng.gen_ratio(1, STEPS_PER_INFO);
+        if has_info {
+            pipeline.insert(1, request!("INFO stats"));
+        }
+        let mut outcomes = self.sessions[writer].pipeline(pipeline)?;
         let write = outcomes.remove(0);
+        outcomes.drain(..usize::from(has_info));
         if write == Outcome::InDoubt {
             self.first_key += KEYS;
         }
