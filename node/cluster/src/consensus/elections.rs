@@ -70,9 +70,9 @@ struct Timers {
     is_canvassing: bool,
     /// When this process last checked whether to start an election, and whether that check was late.
     checked_at: Mono,
-    /// How much longer than usual this process meant to sleep since then.
-    extra_sleep: Duration,
     was_late: bool,
+    /// How much longer than usual this process meant to sleep since that check.
+    extra_sleep: Duration,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -118,8 +118,8 @@ impl Elections {
             next_at: now,
             is_canvassing: false,
             checked_at: now,
-            extra_sleep: Duration::ZERO,
             was_late: false,
+            extra_sleep: Duration::ZERO,
         };
         let timeout = lease + Duration::from_millis(timing.election_ms_min);
         let refusal = Duration::from_millis(timing.vote_refusal_ms());
