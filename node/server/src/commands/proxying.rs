@@ -157,7 +157,7 @@ pub(super) fn plan(call: Call<'_>, protocol: Protocol) -> Result<Option<PooledPl
 impl PooledPlan {
     /// Sends the request, or queues it for a retry if it has to wait for the client's earlier requests.
     pub(super) fn send(self, call: Call<'_>, protocol: Protocol) -> RequestOutcome {
-        let Call { thread, session, spec, .. } = call;
+        let Call { thread, session, spec, args, .. } = call;
         let constraints = self.constraints(thread, session, spec);
         let Self { topology, parts, join } = self;
         for slot in parts.iter().filter(|part| !part.is_read).filter_map(|part| part.slot_by(None)) {
@@ -170,12 +170,15 @@ impl PooledPlan {
         }
         parts.iter().for_each(|part| part.is_private.set(caller.is_slow()));
         let own_part = parts.iter().position(|part| part.target.member() == Some(thread.shared.holder));
+        let only_counts = parts.iter().any(|part| part.target == Target::Optional(thread.shared.holder));
         let proxied = ProxiedRequest::new(caller, &settings, parts, join);
         match (spec.handler, own_part) {
             // This member's part runs in this session, because only this session knows the calling client.
             (Handler::Session(command), Some(number)) => {
                 let mut own = ReplyBuf::new(protocol);
-                let outcome = Call { session, ..call }.run(command, &mut own);
+                let counting = only_counts.then(|| members::counting_request(spec, args)).flatten();
+                let args = counting.as_deref().unwrap_or(args);
+                let outcome = Call { session, args, ..call }.run(command, &mut own);
                 session.proxy.closes_after_reply = matches!(outcome, RequestOutcome::Close);
                 proxied.set_reply(number, own.take());
             }

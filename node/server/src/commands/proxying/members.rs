@@ -1,6 +1,6 @@
 //! Requests that go to members whatever their role, because each member has its own clients and statistics.
 
-use ringmaster_engine::{Handler, Merge, Routing, SessionCommand, TxnCommand};
+use ringmaster_engine::{CommandSpec, Handler, Merge, Routing, SessionCommand, TxnCommand};
 use ringmaster_ring::{Holder, Ring};
 
 use super::{Transport, is_repeatable};
@@ -32,33 +32,30 @@ pub(super) fn to_all(thread: &Thread, ring: &Ring, request: TxnCommand<'_>, merg
 /// If a request is about statistics, adds a part for each in-sync member that it does not reach yet. Those members have
 /// clients too, and answer reads.
 pub(super) fn add_statistics(topology: &Topology, request: TxnCommand<'_>, transport: Transport) -> Transport {
-    match (transport, merge_of_statistics(request)) {
-        (Transport::Pooled(mut parts, _), Some((merge, args))) => {
+    let TxnCommand { spec, args } = request;
+    let counting = counting_request(spec, args).and_then(|counting| Some((counting, spec.routing(args)?)));
+    match (transport, counting) {
+        (Transport::Pooled(mut parts, _), Some((counting, Routing::AllShards(merge)))) => {
             let member_of = |part: &Part| part.target.member().or_else(|| topology.primary_of(part.slot_by(None)?));
             let reached: Vec<Holder> = parts.iter().filter_map(member_of).collect();
             let others = topology.counting_members().filter(|member| !reached.contains(member));
-            parts.extend(others.map(|member| Part::new(Target::Optional(member), &args, true)));
-            Transport::Pooled(parts, Join::of(merge, request.args))
+            parts.extend(others.map(|member| Part::new(Target::Optional(member), &counting, true)));
+            Transport::Pooled(parts, Join::of(merge, args))
         }
         (transport, _) => transport,
     }
 }
 
-/// How to merge the replies to a request about statistics, and the request for members that are not primaries. `None`
-/// for any other request.
-fn merge_of_statistics<'a>(TxnCommand { spec, args }: TxnCommand<'a>) -> Option<(Merge, Vec<&'a [u8]>)> {
-    let for_others = match (spec.handler, args) {
+/// What members that are not primaries execute for a request about statistics. `None` for any other request.
+pub(super) fn counting_request<'a>(spec: &CommandSpec, args: &[&'a [u8]]) -> Option<Vec<&'a [u8]>> {
+    match (spec.handler, args) {
         (Handler::Session(SessionCommand::Info), [info, requested @ ..]) => {
             let sections =
                 COUNTING_SECTIONS.iter().filter(|(name, by_default)| is_selected(requested, name, *by_default));
             let args: Vec<&[u8]> = std::iter::once(*info).chain(sections.map(|(name, _)| name.as_bytes())).collect();
-            (args.len() > 1).then_some(args)?
+            (args.len() > 1).then_some(args)
         }
-        (Handler::Session(SessionCommand::Commandlog | SessionCommand::Slowlog), _) => args.to_vec(),
-        _ => return None,
-    };
-    match spec.routing(args) {
-        Some(Routing::AllShards(merge)) => Some((merge, for_others)),
+        (Handler::Session(SessionCommand::Commandlog | SessionCommand::Slowlog), _) => Some(args.to_vec()),
         _ => None,
     }
 }
