@@ -22,15 +22,15 @@ class Api(BaseHTTPRequestHandler):
     objects: dict
     members: dict
     asked: list
-    # Whether the user has rights to pods/proxy.
-    may_ask_members = True
+    # The status with which the proxy fails, if it does.
+    proxy_failure = None
 
     def do_GET(self):
         path = self.path.split("?")[0]
         self.asked.append(path)
         proxied = re.fullmatch(rf"{PODS}/([^/:]+):8379/proxy(/.*)", path)
-        if proxied and not self.may_ask_members:
-            self.answer(403, json.dumps({"kind": "Status", "status": "Failure", "reason": "Forbidden", "code": 403}))
+        if proxied and self.proxy_failure:
+            self.answer(self.proxy_failure, json.dumps({"kind": "Status", "message": "the proxy fails"}))
         elif proxied:
             self.answer(200, ask(self.members[proxied[1]], proxied[2]))
         elif path in self.objects:
@@ -151,9 +151,9 @@ def environment(tmp_path_factory):
         )
         # It stands for kubectl, which forwards a port: here the member's own port is within reach.
         ports = "\n".join(f"*{pod}*) port={port} ;;" for pod, port in Api.members.items())
-        forward = (
-            f'#!/bin/sh\ncase "$*" in\n{ports}\nesac\necho "Forwarding from 127.0.0.1:$port -> 8379"\nexec sleep 60\n'
-        )
+        refusal = '*--as=reader*) echo "forbidden to forward" >&2; exit 1 ;;'
+        forward = f'#!/bin/sh\ncase "$*" in\n{refusal}\n{ports}\nesac\n'
+        forward += 'echo "Forwarding from 127.0.0.1:$port -> 8379"\nexec sleep 60\n'
         (folder / "kubectl").write_text(forward)
         (folder / "kubectl").chmod(0o755)
         (folder / "valkey-cli").write_text('#!/bin/sh\necho "$* as ${REDISCLI_AUTH:-anybody}"\n')
@@ -182,7 +182,7 @@ def plugin(environment):
 def picture(environment):
     """What the page of `kubectl ringmaster view` shows, once it shows something of this kind."""
     port = free_port(28_500)
-    command = ["kubectl-ringmaster", "view", "playground", "--port", str(port)]
+    command = ["kubectl-ringmaster", "view", "playground", "--port", str(port), "--as", "reader"]
     with running(command, env=environment, stdout=subprocess.PIPE, text=True) as view:
         first = view.stdout.readline()
         assert re.fullmatch(rf"http://127.0.0.1:{port}/#\w{{32}} shows playground. Press Ctrl-C to stop.\n", first)
@@ -279,12 +279,27 @@ def test_a_page_shows_what_the_operator_the_members_and_the_nodes_say(picture):
 
 
 def test_a_page_names_what_its_reader_has_no_rights_to(picture, monkeypatch):
-    monkeypatch.setattr(Api, "may_ask_members", False)
+    monkeypatch.setattr(Api, "proxy_failure", 403)
     shown = picture("missing")
     assert len(shown["status"]["members"]) == 6
     assert shown["members"] == {}
     [missing] = shown["missing"]
     assert "the edit role" in missing
+    assert "forbidden to forward" in missing
+
+
+@pytest.mark.parametrize("status", [403, 503])
+def test_ports_are_forwarded_if_the_proxy_fails(plugin, monkeypatch, status):
+    monkeypatch.setattr(Api, "proxy_failure", status)
+    members = json.loads(plugin("--context", "it", "status", "playground", "-o", "json"))["members"]
+    assert [member["keys"] for member in members] == [0] * 6
+
+
+def test_the_error_of_the_proxy_is_shown_if_forwarding_fails_too(environment, monkeypatch):
+    monkeypatch.setattr(Api, "proxy_failure", 503)
+    command = ["kubectl-ringmaster", "top", "playground", "--as", "reader"]
+    done = subprocess.run(command, check=False, env=environment, capture_output=True, text=True, timeout=60)
+    assert re.search("the proxy fails.*forbidden to forward", done.stderr), done.stderr
 
 
 def test_top_measures_all_members_through_forwarded_ports(plugin):

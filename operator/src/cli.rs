@@ -2,9 +2,9 @@
 
 mod backup;
 mod check;
+pub(crate) mod connection;
 #[cfg(feature = "export")]
 mod export;
-mod forward;
 mod migration;
 mod plan;
 mod pods;
@@ -20,7 +20,8 @@ mod top;
 mod view;
 
 use clap::Args;
-use kube::{Client, Config};
+use connection::{client, is_in_cluster, kubectl, members};
+use kube::Client;
 use ringmaster_client::members::Members;
 use ringmaster_client::recovery::{self, Consent};
 use ringmaster_controller::reconcile;
@@ -63,7 +64,7 @@ pub(crate) struct Recover {
 pub(crate) fn recover(options: Recover) -> anyhow::Result<()> {
     let Recover { target: Target { name, namespace }, consent } = options;
     blocking(async {
-        let (client, members) = (client().await?, Members::default());
+        let (client, members) = (client()?, Members::default());
         let namespace = namespace.unwrap_or_else(|| client.default_namespace().to_owned());
         let mut site = reconcile::KubernetesSite::new(client, members.clone(), namespace, name);
         recovery::run(&mut site, &members, consent, |text| print!("{text}")).await
@@ -84,31 +85,6 @@ pub(crate) fn crd(only: Option<ResourceKind>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether this process runs in a pod, and can therefore reach members at their pod IPs.
-fn is_in_cluster() -> bool {
-    std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
-}
-
-fn members(client: &Client) -> Members {
-    if is_in_cluster() { Members::default() } else { Members::through_api_server(client.clone()) }
-}
-
-async fn client() -> anyhow::Result<Client> {
-    // The error's text includes its causes already.
-    let config = Config::infer().await.map_err(|error| {
-        anyhow::anyhow!("this command needs a Kubernetes cluster: check KUBECONFIG and the current context ({error})")
-    })?;
-    Ok(Client::try_from(with_timeouts(config))?)
-}
-
-fn with_timeouts(mut config: Config) -> Config {
-    // A failed reconciliation is repeated, and the client's own retries would only delay it.
-    config.default_retry = false;
-    // Watches end by themselves within five minutes, so a longer silence means a dead connection.
-    config.read_timeout = Some(std::time::Duration::from_secs(300));
-    config
-}
-
 async fn read(client: &Client, target: &Target) -> anyhow::Result<CacheCluster> {
     let namespace = target.namespace.clone().unwrap_or_else(|| client.default_namespace().to_owned());
     let found = reconcile::read(client, &namespace, &target.name).await?;
@@ -117,17 +93,4 @@ async fn read(client: &Client, target: &Target) -> anyhow::Result<CacheCluster> 
 
 fn blocking(work: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_connection_times_out_when_it_is_silent_for_longer_than_any_watch() {
-        let config = with_timeouts(Config::new("https://127.0.0.1".parse().unwrap()));
-        // kube-runtime asks the API server to end each watch after 290 s.
-        let timeout = config.read_timeout.unwrap().as_secs();
-        assert!((290..600).contains(&timeout), "{timeout} s");
-    }
 }

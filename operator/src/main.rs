@@ -20,9 +20,11 @@ mod view;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 #[cfg(feature = "node")]
 use ringmaster_jobs::backup;
+
+use crate::cli::connection::{self, Connection};
 
 /// A Kubernetes operator and command-line tool for Redis- and memcached-compatible cache clusters.
 #[derive(Debug, Parser)]
@@ -30,6 +32,8 @@ use ringmaster_jobs::backup;
 struct Cli {
     #[command(subcommand)]
     command: Command,
+    #[command(flatten)]
+    connection: Connection,
 }
 
 #[derive(Debug, Subcommand)]
@@ -98,14 +102,16 @@ enum Command {
 
 /// When the executable has this name, kubectl finds it and runs it as `kubectl ringmaster`.
 const PLUGIN: &str = "kubectl-ringmaster";
+/// The commands that do not connect to Kubernetes.
+const LOCAL_COMMANDS: [&str; 5] = ["playground", "verify-backup", "job", "crd", "node"];
 
 fn main() -> ExitCode {
     let program = std::env::args_os().next().map(PathBuf::from).unwrap_or_default();
     let is_plugin = program.file_stem().is_some_and(|name| name == PLUGIN);
     let name = if is_plugin { "kubectl ringmaster" } else { "ringmaster" };
-    let matches = Cli::command().bin_name(name).get_matches();
-    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    let result = match cli.command {
+    let Cli { command, connection } = parse(name).unwrap_or_else(|error| error.exit());
+    connection.install();
+    let result = match command {
         #[cfg(feature = "node")]
         Command::Run(options) => cli::run(options),
         Command::Plan(options) => cli::plan(&options),
@@ -145,4 +151,21 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Connection flags may precede or follow the command. Only the program's own help lists them.
+fn parse(program: &'static str) -> Result<Cli, clap::Error> {
+    let connects = |name: &str| !LOCAL_COMMANDS.contains(&name);
+    let hide =
+        |flag: clap::Arg| if flag.get_help_heading() == Some(connection::HEADING) { flag.hide(true) } else { flag };
+    let add_flags = |command: clap::Command| match connects(command.get_name()) {
+        true => Connection::augment_args(command).mut_args(hide),
+        false => command,
+    };
+    let matches = Cli::command().bin_name(program).mut_subcommands(add_flags).get_matches();
+    let mut cli = Cli::from_arg_matches(&matches)?;
+    if let Some((_, matches)) = matches.subcommand().filter(|(name, _)| connects(name)) {
+        cli.connection.update_from_arg_matches(matches)?;
+    }
+    Ok(cli)
 }

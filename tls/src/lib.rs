@@ -15,6 +15,7 @@ pub use certificate::{Certificate, CertificateFiles, CertificateProblem};
 pub use client_files::{ClientFiles, read_secret_file};
 pub use identity::{ClientCertificates, UserField};
 pub use keys::{MemberKeys, Side, TlsFailure, connect_over_tls};
+pub use pem::certificates;
 pub use secrets::Secrets;
 pub use trust::{Authorities, explain};
 

@@ -9,7 +9,7 @@ const BEGIN_IN_BASE64: &str = "LS0tLS1CRUdJT";
 const DAMAGED: &str = "its PEM is damaged or cut off: copy the file again";
 
 /// Parses at least one certificate, or returns the reason why there is none.
-pub(crate) fn certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, &'static str> {
+pub fn certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, &'static str> {
     if x509_cert::Certificate::from_der(bytes).is_ok() {
         return Ok(vec![bytes.to_vec().into()]);
     }

@@ -25,6 +25,7 @@ mod mistakes;
 mod operator;
 mod outside;
 mod planned;
+mod plugin;
 mod quick;
 mod quickstart;
 mod refused;

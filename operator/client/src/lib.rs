@@ -3,6 +3,7 @@
 //! In: members' endpoints and the ring's token. Out: their statuses, the ring, and the outcomes of proposals, of
 //! recoveries and of measurements.
 
+pub mod kubectl;
 pub mod members;
 pub mod recovery;
 pub mod signals;

@@ -2,17 +2,19 @@
 //!
 //! Every request has a timeout. Errors say whether the request may have taken effect.
 
+mod api_server;
 mod body;
 mod cluster;
 mod tls;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use http_body_util::Full;
-use hyper::body::Incoming;
+use hyper::body::{Body, Incoming};
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -28,18 +30,19 @@ use ringmaster_tls::TlsFailure;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use api_server::ApiServer;
 pub use body::BODY_BYTES_MAX;
 use body::{BodyBudget, STATUS_BYTES_MAX};
 pub use cluster::Cluster;
 use tls::RingsWithTls;
 pub use tls::has_certificate;
 
+use crate::kubectl::Kubectl;
+
 /// How long a member may take to answer with its status or its ring.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a proposal may take: its member may have to find the ring's leader.
 pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The extra time allowed for a request through the API server's proxy.
-const API_PROXY_EXTRA_TIMEOUT: Duration = Duration::from_secs(4);
 const STATUS_PATH: &str = "/v1/status";
 /// How many members are queried concurrently.
 pub const CONCURRENT_REQUESTS: usize = 32;
@@ -47,7 +50,7 @@ pub const CONCURRENT_REQUESTS: usize = 32;
 /// A member's HTTP endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Endpoint {
-    /// `host:port`, or the pod's proxy path if requests go through the API server.
+    /// `host:port`, or `namespace/pod` if requests go through the API server.
     address: String,
     /// Whether requests that carry the ring's token use TLS.
     has_tls: bool,
@@ -62,6 +65,36 @@ impl Endpoint {
     pub fn address(&self) -> &str {
         &self.address
     }
+
+    fn unreachable(&self, why: &dyn std::fmt::Display) -> MemberError {
+        MemberError::Unreachable { endpoint: self.address.clone(), why: why.to_string() }
+    }
+}
+
+type Reply = (StatusCode, Bytes);
+
+/// A request, whichever way it takes.
+#[derive(Clone)]
+struct Call<'a> {
+    method: Method,
+    path: &'a str,
+    token: Option<&'a str>,
+    body: Bytes,
+    timeout: Duration,
+}
+
+impl Call<'_> {
+    /// `base` precedes the path in the URI.
+    fn request(&self, endpoint: &Endpoint, base: &str) -> Result<Request<Bytes>, MemberError> {
+        let mut request = Request::builder()
+            .method(self.method.clone())
+            .uri(format!("{base}{}", self.path))
+            .header("content-type", "application/json");
+        if let Some(token) = self.token {
+            request = request.header("authorization", format!("Bearer {token}"));
+        }
+        request.body(self.body.clone()).map_err(|error| endpoint.unreachable(&error))
+    }
 }
 
 /// After any of these errors, the member may or may not have executed the request.
@@ -73,6 +106,11 @@ pub enum MemberError {
     Unreachable { endpoint: String, why: String },
     #[error("{endpoint} responded with {status}: {body}")]
     Unexpected { endpoint: String, status: StatusCode, body: String },
+    #[error("querying members needs the edit role in their namespace (pods/proxy or pods/portforward)")]
+    Forbidden,
+    /// The errors of the API server's proxy and of port forwarding.
+    #[error("{}. Port forwarding failed too: {}", .0[0], .0[1])]
+    NoWay(Box<[MemberError; 2]>),
     #[error("{0} uses a different token")]
     OtherToken(String),
     #[error("the snapshot from {endpoint} was interrupted: {why}")]
@@ -93,9 +131,9 @@ pub enum ProposeError {
 #[derive(Clone)]
 pub struct Members {
     client: Client<HttpConnector, Full<Bytes>>,
-    /// If set, requests go through the API server's proxy, because pod IPs are unreachable from here. The proxy strips
+    /// If set, requests go through the API server, because pod IPs are unreachable from here. Its proxy strips
     /// tokens, so only read-only requests work.
-    api: Option<kube::Client>,
+    api: Option<Arc<ApiServer>>,
     with_tls: RingsWithTls,
     budget: BodyBudget,
 }
@@ -140,8 +178,15 @@ impl Default for Members {
 
 impl Members {
     /// Queries members through the API server's proxy, which any user with the edit role in their namespace may use.
-    pub fn through_api_server(api: kube::Client) -> Self {
-        Self { api: Some(api), ..Self::default() }
+    /// If that reaches none, `kubectl` forwards their ports.
+    pub fn through_api_server(api: kube::Client, kubectl: Option<Kubectl>) -> Self {
+        Self { api: Some(Arc::new(ApiServer::new(api, kubectl))), ..Self::default() }
+    }
+
+    /// Says that no member responds, with the last error of a request through the API server.
+    pub fn explain_silence(&self) -> String {
+        let why = self.api.as_ref().and_then(|api| api.last_failure());
+        format!("no member responds{}", why.map(|why| format!(": {why}")).unwrap_or_default())
     }
 
     /// Whether requests can carry a token.
@@ -154,11 +199,7 @@ impl Members {
         let address = pod.status.as_ref()?.pod_ip.as_deref()?;
         Some(match &self.api {
             None => Endpoint::new(address, HTTP_PORT, has_certificate(pod)),
-            Some(_) => {
-                let (namespace, name) = (pod.namespace()?, pod.name_any());
-                let address = format!("/api/v1/namespaces/{namespace}/pods/{name}:{HTTP_PORT}/proxy");
-                Endpoint { address, has_tls: false }
-            }
+            Some(_) => Endpoint { address: format!("{}/{}", pod.namespace()?, pod.name_any()), has_tls: false },
         })
     }
 
@@ -365,10 +406,7 @@ impl Members {
             StatusCode::NOT_FOUND => Ok(None),
             StatusCode::OK => match serde_json::from_slice(&body) {
                 Ok(value) => Ok(Some(value)),
-                Err(error) => Err(MemberError::Unreachable {
-                    endpoint: endpoint.address.clone(),
-                    why: format!("{path}: {error}"),
-                }),
+                Err(error) => Err(endpoint.unreachable(&format_args!("{path}: {error}"))),
             },
             _ => Err(unexpected(endpoint, status, &body)),
         }
@@ -383,36 +421,33 @@ impl Members {
         body: Bytes,
         timeout: Duration,
     ) -> Result<(StatusCode, Bytes), MemberError> {
-        let unreachable = |why: String| MemberError::Unreachable { endpoint: endpoint.address.clone(), why };
-        let scheme = if self.api.is_some() { "" } else { "http://" };
-        let mut request = Request::builder()
-            .method(method)
-            .uri(format!("{scheme}{}{path}", endpoint.address))
-            .header("content-type", "application/json");
-        if let Some(token) = token {
-            request = request.header("authorization", format!("Bearer {token}"));
+        let call = Call { method, path, token, body, timeout };
+        match &self.api {
+            None => self.send_to_address(endpoint, call).await,
+            // Boxed, so that the operator's many requests stay small.
+            Some(api) => Box::pin(api.send(self, endpoint, call)).await,
         }
-        let request = request.body(body).map_err(|error| unreachable(error.to_string()))?;
-        let timeout = if self.api.is_some() { timeout.saturating_add(API_PROXY_EXTRA_TIMEOUT) } else { timeout };
-        let bytes_max = if path.starts_with(STATUS_PATH) { STATUS_BYTES_MAX } else { BODY_BYTES_MAX };
-        let answer = async {
-            let (status, body) = match &self.api {
-                None => {
-                    let response = self.send_directly(endpoint, token, request).await?;
-                    (response.status(), self.budget.read(response.into_body(), bytes_max).await)
-                }
-                Some(api) => {
-                    let response = api.send(request.map(kube::client::Body::from)).await;
-                    let response = response.map_err(|error| unreachable(error.to_string()))?;
-                    (response.status(), self.budget.read(response.into_body(), bytes_max).await)
-                }
-            };
-            Ok((status, body.map_err(unreachable)?))
+    }
+
+    async fn send_to_address(&self, endpoint: &Endpoint, call: Call<'_>) -> Result<Reply, MemberError> {
+        let request = call.request(endpoint, &format!("http://{}", endpoint.address))?;
+        self.receive(endpoint, &call, self.send_directly(endpoint, call.token, request)).await
+    }
+
+    /// Waits for a response and its body, within the call's timeout.
+    async fn receive<B: Body<Data = Bytes, Error: std::fmt::Display>>(
+        &self,
+        endpoint: &Endpoint,
+        call: &Call<'_>,
+        response: impl Future<Output = Result<Response<B>, MemberError>>,
+    ) -> Result<Reply, MemberError> {
+        let bytes_max = if call.path.starts_with(STATUS_PATH) { STATUS_BYTES_MAX } else { BODY_BYTES_MAX };
+        let reply = async {
+            let (head, body) = response.await?.into_parts();
+            Ok((head.status, self.budget.read(body, bytes_max).await.map_err(|why| endpoint.unreachable(&why))?))
         };
-        match tokio::time::timeout(timeout, answer).await {
-            Ok(answer) => answer,
-            Err(_) => Err(MemberError::Timeout(endpoint.address.clone())),
-        }
+        let in_time = tokio::time::timeout(call.timeout, reply).await;
+        in_time.unwrap_or_else(|_| Err(MemberError::Timeout(endpoint.address.clone())))
     }
 
     pub async fn send_directly(
@@ -421,7 +456,6 @@ impl Members {
         token: Option<&str>,
         request: Request<Bytes>,
     ) -> Result<Response<Incoming>, MemberError> {
-        let unreachable = |why: String| MemberError::Unreachable { endpoint: endpoint.address.clone(), why };
         if let Some(token) = token.filter(|_| endpoint.has_tls) {
             match tls::send(&endpoint.address, token, request.clone()).await {
                 Ok(response) => return Ok(response),
@@ -434,10 +468,10 @@ impl Members {
                     );
                 }
                 Err(TlsFailure::OtherSecret) => return Err(MemberError::OtherToken(endpoint.address.clone())),
-                Err(failure) => return Err(unreachable(failure.to_string())),
+                Err(failure) => return Err(endpoint.unreachable(&failure)),
             }
         }
-        self.client.request(request.map(Full::new)).await.map_err(|error| unreachable(error.to_string()))
+        self.client.request(request.map(Full::new)).await.map_err(|error| endpoint.unreachable(&error))
     }
 }
 

@@ -116,7 +116,7 @@ pub async fn run(
                             | MemberError::Unreachable { .. }
                             | MemberError::SnapshotInterrupted { .. },
                         ) => {}
-                        Err(refused @ (MemberError::Unexpected { .. } | MemberError::OtherToken(_))) => {
+                        Err(refused) => {
                             return Err(refused)
                                 .with_context(|| format!("member {member} did not restart in the new generation"));
                         }

@@ -148,6 +148,7 @@ async fn lead(client: &Client, options: &Options, metrics: &Arc<Metrics>, tokens
         validator: options.validator,
         endpoints: TtlCache::default(),
         connection_secrets: TtlCache::default(),
+        reported_pods: TtlCache::default(),
         rendered: TtlCache::default(),
         tokens: tokens.clone(),
         clocks: Clocks::default(),

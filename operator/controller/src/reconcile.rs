@@ -83,6 +83,8 @@ pub(crate) struct Context {
     pub(crate) connection_secrets: TtlCache<connection::Revision>,
     /// A hash of each cluster's Services and PDBs as of the last time that they were successfully reconciled.
     pub(crate) rendered: TtlCache<u64>,
+    /// The pods of deleted clusters that the log has said cannot be told to exit.
+    pub(crate) reported_pods: TtlCache<()>,
     pub(crate) buckets: BucketCache,
     /// The clusters that have backups.
     pub(crate) backups: ReferencedClusters,

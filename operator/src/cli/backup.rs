@@ -29,7 +29,7 @@ pub(crate) struct Backup {
 
 pub(crate) fn backup(Backup { target, to, secret }: Backup) -> anyhow::Result<()> {
     blocking(async {
-        let client = client().await?;
+        let client = client()?;
         let cluster = read(&client, &target).await?;
         if to.is_none() && cluster.spec.backup.is_none() {
             bail!("{} has no spec.backup: give the destination with --to and --secret", target.name);

@@ -18,7 +18,7 @@ pub(crate) struct Check {
 
 pub(crate) fn check(Check { target, options }: Check) -> anyhow::Result<()> {
     blocking(async {
-        let client = client().await?;
+        let client = client()?;
         let cluster = read(&client, &target).await?;
         let token = reconcile::token(&client, &cluster).await;
         let token = token.context("a check needs the Secret with the ring's token, which the edit role may read")?;

@@ -18,7 +18,7 @@ pub(crate) struct Export {
 
 pub(crate) fn export(Export { target, options }: Export) -> anyhow::Result<()> {
     blocking(async {
-        let client = client().await?;
+        let client = client()?;
         let cluster = read(&client, &target).await?;
         let token =
             reconcile::token(&client, &cluster).await?.context("the Secret with the ring's token is missing")?;

@@ -33,15 +33,15 @@ pub(crate) struct CopyAgain {
 }
 
 pub(crate) fn copy_again(CopyAgain { target }: CopyAgain) -> anyhow::Result<()> {
-    blocking(async { migration::copy_again(&ApiServer { client: client().await?, target }).await })
+    blocking(async { migration::copy_again(&ApiServer { client: client()?, target }).await })
 }
 
 pub(crate) fn verify(Verify { target, options }: Verify) -> anyhow::Result<()> {
-    blocking(async { migration::verify(&ApiServer { client: client().await?, target }, &options).await })
+    blocking(async { migration::verify(&ApiServer { client: client()?, target }, &options).await })
 }
 
 pub(crate) fn cut_over(CutOver { target, options }: CutOver) -> anyhow::Result<()> {
-    blocking(async { migration::cut_over(&ApiServer { client: client().await?, target }, &options).await })
+    blocking(async { migration::cut_over(&ApiServer { client: client()?, target }, &options).await })
 }
 
 struct ApiServer {

@@ -15,7 +15,7 @@ use ringmaster_plan::{Bytes, INVALID_SPEC, Observed, SETTLED, Timestamp, names};
 use ringmaster_ring::{Member, MemberId, Ring};
 
 use super::status::{describe_progress, mebibytes};
-use super::{Target, blocking, client, is_in_cluster, members, read};
+use super::{Target, blocking, client, members, read};
 use crate::manifest;
 
 #[derive(Debug, Args)]
@@ -43,7 +43,7 @@ const SYNC_BYTES_PER_SECOND: u64 = 125_000_000;
 
 pub(crate) fn plan(options: &Plan) -> anyhow::Result<()> {
     blocking(async {
-        let client = client().await?;
+        let client = client()?;
         let nodes = reconcile::list_nodes(&client).await?;
         match &options.drain {
             Some(node) => drain(&client, &nodes, options, node).await,
@@ -59,12 +59,6 @@ async fn steps(client: &Client, nodes: &NodeSummary, options: &Plan) -> anyhow::
         cluster.spec = manifest::read(path)?.cluster.spec;
     }
     let observed = observe(client, nodes, cluster).await?;
-    if observed.statuses.is_empty() && !observed.workloads.is_empty() {
-        eprintln!(
-            "No member responds, so this plan is made without the ring.{}\n",
-            if is_in_cluster() { "" } else { " Querying members needs the edit role in the namespace (pods/proxy)." }
-        );
-    }
     print!("{}", describe_plan(&ringmaster_plan::plan(&observed, Timestamp::now())));
     Ok(())
 }
@@ -102,7 +96,12 @@ async fn drain(client: &Client, nodes: &NodeSummary, options: &Plan, node: &str)
 async fn observe(client: &Client, nodes: &NodeSummary, cluster: CacheCluster) -> anyhow::Result<Observed> {
     let defaults = Defaults { image: OPERATORS_IMAGE.to_owned() };
     let passwords = reconcile::Passwords::default();
-    let (mut observed, _) = reconcile::observe(client, &members(client), nodes, &passwords, cluster, defaults).await?;
+    let members = members(client);
+    let (mut observed, _) = reconcile::observe(client, &members, nodes, &passwords, cluster, defaults).await?;
+    if observed.statuses.is_empty() && !observed.workloads.is_empty() {
+        let name = observed.cluster.name_any();
+        eprintln!("The plan for {name} is made without the ring, because {}\n", members.explain_silence());
+    }
     observed.environment.invalid_settings = crate::validation::validate_acl_and_config(&observed.cluster);
     LocalClock::default().translate(&mut observed.workloads, &mut observed.addresses, Timestamp::now());
     Ok(observed)

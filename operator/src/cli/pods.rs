@@ -8,19 +8,20 @@ use bytes::Bytes;
 use hyper::Method;
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, Client, ResourceExt};
+use ringmaster_client::kubectl::Forward;
 use ringmaster_client::members::{Cluster, Endpoint, Members, has_certificate};
 use ringmaster_controller::reconcile;
 use ringmaster_plan::crd::CacheCluster;
 use ringmaster_plan::names;
 use ringmaster_ring::{Feature, MemberId, Ring};
 
-use super::forward::Forward;
-use super::{is_in_cluster, members};
+use super::{is_in_cluster, kubectl, members};
 
 const RING_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Pods {
     client: Client,
+    members: Members,
     cluster: CacheCluster,
     token: String,
     connected: Option<(MemberId, Endpoint, Option<Forward>)>,
@@ -34,7 +35,8 @@ impl Cluster for Pods {
     async fn newest_ring(&mut self) -> anyhow::Result<Arc<Ring>> {
         // Callers reread the ring after a failure, which the port forwarding may have caused, so reconnect.
         self.connected = None;
-        let (_, statuses) = reconcile::query_members(&self.client, &members(&self.client), &self.cluster).await?;
+        let (_, statuses) = reconcile::query_members(&self.client, &self.members, &self.cluster).await?;
+        anyhow::ensure!(!statuses.is_empty(), self.members.explain_silence());
         let known = statuses.iter().filter_map(|(id, status)| Some((status.generation, status.ring_epoch?, *id)));
         let (.., member) = known.max().context("no member that has the ring responds: see `ringmaster status`")?;
         // The ring lists its buckets only for a request with the token.
@@ -53,7 +55,7 @@ impl Cluster for Pods {
 
 impl Pods {
     pub(super) fn new(client: Client, cluster: CacheCluster, token: String) -> Self {
-        Self { client, cluster, token, connected: None }
+        Self { members: members(&client), client, cluster, token, connected: None }
     }
 
     async fn endpoint(&mut self, member: MemberId) -> anyhow::Result<Endpoint> {
@@ -69,7 +71,7 @@ impl Pods {
         let (endpoint, forward) = if is_in_cluster() {
             (Members::default().endpoint_of(&pod).with_context(|| format!("{name} has no address"))?, None)
         } else {
-            let forward = Forward::to(&namespace, &name, names::HTTP_PORT).await?;
+            let forward = kubectl().forward(&namespace, &name, names::HTTP_PORT).await?;
             (Endpoint::new("127.0.0.1", forward.port, has_certificate(&pod)), Some(forward))
         };
         self.connected = Some((member, endpoint.clone(), forward));

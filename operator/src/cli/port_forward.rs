@@ -9,11 +9,11 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Args;
 use kube::ResourceExt;
+use ringmaster_client::kubectl::Forward;
 use ringmaster_plan::crd::{CacheCluster, MemberCondition, MemberReport, MemberRole};
 use ringmaster_plan::names::{self, PROXY_PORT};
 
-use super::forward::Forward;
-use super::{Target, blocking, client, read};
+use super::{Target, blocking, client, kubectl, read};
 use crate::local_proxy::LocalProxy;
 use crate::loopback::HOST;
 
@@ -41,7 +41,7 @@ pub(crate) fn port_forward(options: &PortForward) -> anyhow::Result<()> {
 
 /// Fails if the cluster is unreachable at the start. Later failures are reported and retried.
 async fn serve(options: &PortForward) -> anyhow::Result<()> {
-    let client = client().await?;
+    let client = client()?;
     let proxy = LocalProxy::open(options.port, true)?;
     let mut forwards = Forwards::default();
     let mut refresh = async || {
@@ -80,7 +80,7 @@ impl Forwards {
         }
         let mut failure = anyhow::anyhow!("no member of {} is in sync", cluster.name_any());
         for MemberReport { name, .. } in serving() {
-            match Forward::to(&cluster.namespace().unwrap_or_default(), &names::pod_of(name), PROXY_PORT).await {
+            match kubectl().forward(&cluster.namespace().unwrap_or_default(), &names::pod_of(name), PROXY_PORT).await {
                 Ok(forward) => return Ok(self.0.entry(name.clone()).or_insert(forward).port),
                 Err(error) => failure = error,
             }

@@ -12,8 +12,7 @@ use ringmaster_controller::reconcile;
 use ringmaster_plan::names;
 use ringmaster_ring::{Command, Holder, MemberId, Ring, ShardChange, ShardId};
 
-use super::forward::Forward;
-use super::{Target, blocking, client, is_in_cluster, members, read};
+use super::{Target, blocking, client, is_in_cluster, kubectl, members, read};
 
 #[derive(Debug, Args)]
 pub(crate) struct Promote {
@@ -31,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 pub(crate) fn promote(options: Promote) -> anyhow::Result<()> {
     blocking(async {
         let Promote { member, namespace } = options;
-        let client = client().await?;
+        let client = client()?;
         let namespace = namespace.unwrap_or_else(|| client.default_namespace().to_owned());
         let pods: Api<Pod> = Api::namespaced(client.clone(), &namespace);
         let pod_name = names::pod_of(&member);
@@ -44,6 +43,7 @@ pub(crate) fn promote(options: Promote) -> anyhow::Result<()> {
         let members_client = members(&client);
         let read_ring = async || {
             let (endpoints, statuses) = reconcile::query_members(&client, &members_client, &cluster).await?;
+            ensure!(!statuses.is_empty(), members_client.explain_silence());
             let ring = members_client.newest_ring(&endpoints, &statuses, None).await;
             ring.context("no member that has the ring responds")
         };
@@ -55,7 +55,7 @@ pub(crate) fn promote(options: Promote) -> anyhow::Result<()> {
             let endpoint = members_client.endpoint_of(&pod).with_context(|| format!("{member} has no address"))?;
             members_client.propose(&endpoint, &token, &command).await?;
         } else {
-            let forward = Forward::to(&namespace, &pod_name, names::HTTP_PORT).await?;
+            let forward = kubectl().forward(&namespace, &pod_name, names::HTTP_PORT).await?;
             let endpoint = Endpoint::new("127.0.0.1", forward.port, has_certificate(&pod));
             Members::default().propose(&endpoint, &token, &command).await?;
         }

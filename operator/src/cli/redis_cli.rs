@@ -16,8 +16,7 @@ use ringmaster_plan::crd::{CacheCluster, MemberRole, TlsMode};
 use ringmaster_plan::names::{self, CLIENT_PORT};
 use tokio::process::Command;
 
-use super::forward::Forward;
-use super::{Target, blocking, client, read};
+use super::{Target, blocking, client, kubectl, read};
 
 #[derive(Debug, Args)]
 pub(crate) struct RedisCli {
@@ -36,7 +35,7 @@ const CLIENTS: [&str; 2] = ["valkey-cli", "redis-cli"];
 
 pub(crate) fn redis_cli(options: RedisCli) -> anyhow::Result<()> {
     blocking(async {
-        let client = client().await?;
+        let client = client()?;
         let cluster = read(&client, &options.target).await?;
         let status = cluster.status.clone().unwrap_or_default();
         let is_wanted = |role, shard| role == MemberRole::Primary && shard == Some(options.shard);
@@ -50,7 +49,7 @@ pub(crate) fn redis_cli(options: RedisCli) -> anyhow::Result<()> {
         }
         let password = password(&client, &cluster).await?;
         let namespace = cluster.namespace().unwrap_or_default();
-        let forward = Forward::to(&namespace, &names::pod_of(&primary.name), CLIENT_PORT).await?;
+        let forward = kubectl().forward(&namespace, &names::pod_of(&primary.name), CLIENT_PORT).await?;
         #[cfg(unix)]
         let tunnel;
         let transport: Vec<OsString> = match &cluster.spec.tls {

@@ -21,7 +21,7 @@ const LOG_LINES: i64 = 500;
 
 pub(crate) fn report(target: &Target) -> anyhow::Result<()> {
     blocking(async {
-        let client = client().await?;
+        let client = client()?;
         let cluster = read(&client, target).await?;
         print!("{}", collect_report(&client, &members(&client), &cluster).await);
         Ok(())

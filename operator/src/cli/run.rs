@@ -78,7 +78,7 @@ pub(crate) fn run(options: Run) -> anyhow::Result<()> {
         log_format,
     } = options;
     runtime.block_on(async {
-        let client = client().await?;
+        let client = client()?;
         let defaults = Defaults { image: node_image };
         // The random suffix keeps two processes with the same name from both believing that they hold the Lease.
         let identity = format!("{identity}-{:08x}", rand::random::<u32>());

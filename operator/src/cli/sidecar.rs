@@ -33,7 +33,7 @@ pub(crate) struct Sidecar {
 
 pub(crate) fn sidecar(options: &Sidecar) -> anyhow::Result<()> {
     blocking(async {
-        let client = client().await?;
+        let client = client()?;
         let (cluster, is_bucket) = find(&client, options).await?;
         let patch = patch(&cluster, is_bucket, options)?;
         if options.ca_config_map.is_none() && options.tls_secret.is_none() {

@@ -28,7 +28,7 @@ pub(crate) struct Status {
 
 pub(crate) fn status(Status { target, output }: &Status) -> anyhow::Result<()> {
     blocking(async {
-        let client = client().await?;
+        let client = client()?;
         let cluster = read(&client, target).await?;
         // A user without permission to query members still sees everything else.
         let queried = reconcile::query_members(&client, &members(&client), &cluster).await;

@@ -20,7 +20,7 @@ pub(crate) struct Top {
 
 pub(crate) fn top(Top { target, options }: Top) -> anyhow::Result<()> {
     blocking(async {
-        let client = client().await?;
+        let client = client()?;
         let cluster = read(&client, &target).await?;
         print!("{}", measure(client, cluster, options).await?.tables(KeyNames::Shown));
         Ok(())

@@ -8,11 +8,10 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use futures::{FutureExt, StreamExt, TryStreamExt};
-use hyper::StatusCode;
 use k8s_openapi::api::core::v1::{Event, Node};
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt};
-use ringmaster_client::members::{MemberError, Members};
+use ringmaster_client::members::Members;
 use ringmaster_client::top::TopOptions;
 use ringmaster_controller::reconcile::{self, ClusterError};
 use ringmaster_plan::crd::{CacheBucket, CacheCluster};
@@ -42,15 +41,17 @@ const CONCURRENT_REQUESTS: usize = 16;
 
 pub(crate) fn view(options: ViewOptions) -> anyhow::Result<()> {
     blocking(async {
-        let client = client().await?;
+        let client = client()?;
         let mut poller = Poller { members: members(&client), cluster: read(&client, &options.target).await?, client };
         let (client, cluster) = (poller.client.clone(), poller.cluster.clone());
         let measure = move || super::top::measure(client.clone(), cluster.clone(), TopOptions::DEFAULT).boxed();
         let page = view::LivePage::serve(loopback::listen(options.port)?, Box::new(measure))?;
         println!("{} shows {}. Press Ctrl-C to stop.", page.url(), poller.cluster.name_any());
+        // Return normally on a signal, so that no kubectl process is left behind.
+        let terminated = ringmaster_client::signals::termination()?;
         tokio::select! {
             () = poller.run(&page) => Ok(()),
-            ended = tokio::signal::ctrl_c() => Ok(ended?),
+            () = terminated => Ok(()),
         }
     })
 }
@@ -136,14 +137,8 @@ impl Poller {
     async fn query_members(&self) -> Result<(Option<Ring>, BTreeMap<MemberId, MemberStatus>), String> {
         let replies = reconcile::query_members(&self.client, &self.members, &self.cluster).await;
         let (endpoints, statuses) = replies.map_err(|error| reconcile::describe(&error))?;
-        if let Some(endpoint) = endpoints.values().next().filter(|_| statuses.is_empty()) {
-            return Err(match self.members.text(endpoint, "/v1/status").await {
-                Err(MemberError::Unexpected { status: StatusCode::FORBIDDEN, .. }) => {
-                    "querying members needs the edit role in their namespace (pods/proxy)".to_owned()
-                }
-                Err(error) => error.to_string(),
-                Ok(_) => "no member responded in time".to_owned(),
-            });
+        if statuses.is_empty() && !endpoints.is_empty() {
+            return Err(self.members.explain_silence());
         }
         let ring = self.members.newest_ring(&endpoints, &statuses, None).await;
         Ok((ring, statuses))

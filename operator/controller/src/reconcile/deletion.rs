@@ -106,7 +106,11 @@ pub(crate) async fn disband(
             None => read_token(context, &ring_key).await?,
         };
         let Some(token) = token else {
-            tracing::warn!(pod = %pod.name_any(), %namespace, "the cluster's Secret is gone or has no owner, so the pod exits only after its grace period");
+            let pod_uid = pod.uid().unwrap_or_default();
+            if context.reported_pods.get(&pod_uid).is_none() {
+                context.reported_pods.insert(&pod_uid, (), std::time::Duration::from_secs(3_600));
+                tracing::warn!(pod = %pod.name_any(), %namespace, "the cluster's Secret is gone or has no owner, so the pod exits only after its grace period");
+            }
             continue;
         };
         match context.members.disband(&endpoint, &token).await {

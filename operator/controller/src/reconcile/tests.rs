@@ -64,6 +64,7 @@ async fn fixture() -> (FakeApi, Context) {
         validator: |_| Vec::new(),
         endpoints: TtlCache::default(),
         connection_secrets: TtlCache::default(),
+        reported_pods: TtlCache::default(),
         rendered: TtlCache::default(),
         tokens: Tokens::default(),
         clocks: Clocks::default(),
@@ -119,7 +120,7 @@ async fn members_can_be_queried_through_the_api_server() {
     reply["cluster"] = json!("6f1e5a4c000040008000000000000001");
     api.put(&format!("{pod}:8379/proxy/v1/status"), reply);
     let cluster = read(&context.client, "shop", "sessions").await.unwrap().unwrap();
-    let members = Members::through_api_server(context.client.clone());
+    let members = Members::through_api_server(context.client.clone(), None);
     let (_, statuses) = query_members(&context.client, &members, &cluster).await.unwrap();
     assert_eq!(statuses.into_keys().collect::<Vec<_>>(), [MemberId(1)]);
 }
@@ -127,7 +128,7 @@ async fn members_can_be_queried_through_the_api_server() {
 #[tokio::test]
 async fn pods_are_listed_once_unless_an_address_has_changed() {
     let (api, mut context) = fixture().await;
-    context.members = Members::through_api_server(context.client.clone());
+    context.members = Members::through_api_server(context.client.clone(), None);
     let pods = "/api/v1/namespaces/shop/pods";
     // Returns how often the pods were listed, and how often the member was queried.
     let observe_at = async |recent| {

@@ -93,7 +93,7 @@ fn add_refusing_member(api: &FakeApi, context: &mut Context) {
     let pod = "/api/v1/namespaces/shop/pods/sessions-1-0";
     let metadata = json!({"name": "sessions-1-0", "namespace": "shop", "labels": labels});
     api.put(pod, json!({"metadata": metadata, "status": {"podIP": "127.0.0.1", "conditions": ready}}));
-    context.members = Members::through_api_server(context.client.clone());
+    context.members = Members::through_api_server(context.client.clone(), None);
     api.refuse(Method::POST, "/v1/accepts");
 }
 
