@@ -365,6 +365,9 @@ const KARPENTER_LABEL: &str = "karpenter.sh/nodepool";
 /// EKS puts this taint on all old nodes of a group at once, and then drains them one after another.
 const EKS_UPDATE_TAINT: &str = "eks.amazonaws.com/nodegroup";
 
+/// AKS sets this label on all of its nodes.
+const AKS_LABEL: &str = "kubernetes.azure.com/cluster";
+
 /// OpenShift sets this label on all of its nodes.
 const OPENSHIFT_LABEL: &str = "node.openshift.io/os_id";
 
@@ -448,6 +451,11 @@ impl Node {
     #[must_use]
     pub fn is_karpenter(&self) -> bool {
         self.labels.contains_key(KARPENTER_LABEL)
+    }
+
+    #[must_use]
+    pub fn is_aks(&self) -> bool {
+        self.labels.contains_key(AKS_LABEL)
     }
 
     #[must_use]

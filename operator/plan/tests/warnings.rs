@@ -45,6 +45,16 @@ fn tolerations_that_make_karpenter_skip_members_are_reported_only_under_karpente
 }
 
 #[test]
+fn budgets_that_allow_no_eviction_are_reported_on_aks() {
+    for (on_cordon, degraded) in [("Replace", ("True", "BudgetsBlockUpgrades")), ("Ignore", ("False", "AsExpected"))] {
+        let mut world = settled_world(&format!("{{shards: 1, copies: 2, maintenance: {{onCordon: {on_cordon}}}}}"));
+        let labels = &mut world.nodes.get_mut("node1").unwrap().labels;
+        labels.insert("kubernetes.azure.com/cluster".to_owned(), "MC_shop".to_owned());
+        assert_eq!(condition(&world, &world.observed(), "Degraded"), expected(degraded.0, degraded.1));
+    }
+}
+
+#[test]
 fn a_spare_is_reported_absent_only_after_some_seconds() {
     let mut world = settled_world("{shards: 1, copies: 3}");
     world.cordon("node1", true);

@@ -4,6 +4,7 @@ use super::draft::Draft;
 use super::view::View;
 use super::{INVALID_SPEC, replace};
 use crate::buckets::adopted_buckets;
+use crate::crd::OnCordon;
 use crate::observed::{self, CertificateProblem};
 use crate::spec::describe_problems;
 
@@ -27,6 +28,12 @@ pub(super) fn report(view: &View<'_>, draft: &mut Draft) {
         draft.warn(
             "DrainsDoNotWait",
             "Karpenter does not wait for pods that tolerate the taint karpenter.sh/disrupted, and the members do: limit placement.tolerations to the keys that they need",
+        );
+    }
+    if view.spec.on_cordon == OnCordon::Replace && view.observed.nodes.values().any(|node| node.is_aks()) {
+        draft.warn(
+            "BudgetsBlockUpgrades",
+            "AKS may refuse to upgrade while a PodDisruptionBudget allows no eviction, as those of this cluster do until a node is cordoned: set maintenance.onCordon to Ignore",
         );
     }
     if let Some(CertificateProblem { reason, message, is_tolerable: _ }) = view.certificate_problem() {
