@@ -131,5 +131,5 @@ podSecurityContext: {}
 # -- Merged into the container's security context, which drops all capabilities, forbids privilege escalation and makes
 # the root file system read-only.
 securityContext: {}
-# -- Extra environment variables for the operator, for example `HTTPS_PROXY`.
+# -- Extra environment variables for the operator, for example `RUST_BACKTRACE`.
 extraEnv: []

@@ -199,7 +199,7 @@ spec:
                   secretName:
                     description: |-
                       A Secret in this namespace with `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`, and optionally `AWS_REGION` and
-                      `AWS_ENDPOINT_URL`. Default: none, which requires a `pod.serviceAccountName` that is bound to an AWS IAM role.
+                      `AWS_ENDPOINT_URL`. Default: none, which requires a `pod.jobServiceAccountName` that is bound to an AWS IAM role.
                     maxLength: 253
                     type: string
                     x-kubernetes-validations:
@@ -862,6 +862,16 @@ spec:
                       x-kubernetes-map-type: atomic
                       x-kubernetes-preserve-unknown-fields: true
                     type: array
+                  jobServiceAccountName:
+                    description: |-
+                      The ServiceAccount of the backup, restore and bridge Jobs. Bind an AWS IAM role to this one, so that members do
+                      not get its credentials. Default: `serviceAccountName`.
+                    maxLength: 253
+                    type: string
+                    x-kubernetes-validations:
+                    - message: 'pod.jobServiceAccountName must be the name of a Kubernetes object: lowercase letters, digits, ''-'' and ''.'''
+                      optionalOldSelf: true
+                      rule: oldSelf.hasValue() && oldSelf.value() == self || self.matches('^([a-z0-9]([-a-z0-9.]*[a-z0-9])?)?$')
                   labels:
                     additionalProperties:
                       maxLength: 63
@@ -1065,7 +1075,7 @@ spec:
                   trafficDistribution:
                     description: |-
                       Makes the Services of the cluster and of its buckets prefer members close to the client, so that most reads stay
-                      in the client's zone. `PreferSameZone` and `PreferSameNode` need Kubernetes 1.34. Default: no preference.
+                      in the client's zone. `PreferSameNode` needs Kubernetes 1.34. Default: no preference.
                       Example: `PreferClose`.
                     enum:
                     - PreferClose

@@ -76,6 +76,22 @@ fn a_backup_job_is_restricted_has_the_users_labels_and_is_not_labelled_as_a_memb
 }
 
 #[test]
+fn jobs_may_have_their_own_service_account_without_new_members() {
+    let mut world = running_world(WITH_BACKUP, FeatureLevel::SUPPORTED);
+    let account = |world: &World| {
+        json!(backup_plan(world, &manual_backup(world), None).job)["spec"]["template"]["spec"]["serviceAccountName"]
+            .clone()
+    };
+    let members: Vec<_> = world.observed().workloads.into_keys().collect();
+    world.cluster.spec.pod.job_service_account_name = "uploader".to_owned();
+    run_turns(&mut world, 10);
+    assert_eq!((account(&world), world.observed().workloads.into_keys().collect()), (json!("uploader"), members));
+    world.cluster.spec.pod.job_service_account_name.clear();
+    world.cluster.spec.pod.service_account_name = "cache".to_owned();
+    assert_eq!(account(&world), "cache");
+}
+
+#[test]
 fn slot_migrations_and_backups_wait_for_each_other() {
     let mut world = running_world(WITH_BACKUP, FeatureLevel::SUPPORTED);
     world.environment.running_backup = Some("now".to_owned());

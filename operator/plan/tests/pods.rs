@@ -265,6 +265,6 @@ fn the_client_service_gets_a_traffic_distribution_without_a_new_member() {
     let zonal = spec("service: {trafficDistribution: PreferSameZone}").unwrap();
     assert_eq!(zonal.template, spec("").unwrap().template);
     let distributions = |spec| build::services(spec).map(|service| service.spec.unwrap().traffic_distribution);
-    assert_eq!(distributions(&zonal), [Some("PreferSameZone".to_owned()), None]);
+    assert_eq!(distributions(&zonal), [Some("PreferClose".to_owned()), None]);
     assert_eq!(distributions(&spec("").unwrap()), [None, None]);
 }

@@ -199,13 +199,16 @@ impl JobBuilder<'_> {
         labels.extend(names::labels(&spec.name, &spec.uid));
         labels.insert("app.kubernetes.io/component".to_owned(), task.to_owned());
         let node_affinity = spec.placement.node_affinity.clone();
-        let pod = PodSpec {
+        let mut pod = PodSpec {
             containers: vec![self.container(task, arguments, secret)],
             volumes: Some(vec![token_volume(spec, self.ring.generation)]),
             restart_policy: Some(restart_policy.to_owned()),
             affinity: node_affinity.is_some().then(|| Affinity { node_affinity, ..Affinity::default() }),
             ..restricted_pod(spec)
         };
+        if !spec.pod.job_service_account_name.is_empty() {
+            pod.service_account_name = Some(spec.pod.job_service_account_name.clone());
+        }
         let annotations = Some(spec.pod.annotations.clone()).filter(|annotations| !annotations.is_empty());
         let metadata = Some(ObjectMeta { labels: Some(labels.clone()), annotations, ..ObjectMeta::default() });
         Job {

@@ -43,7 +43,11 @@ pub(crate) fn for_clients(
     spec: ServiceSpec,
     distribution: Option<TrafficDistribution>,
 ) -> Service {
-    let traffic_distribution = distribution.map(|distribution| format!("{distribution:?}"));
+    let traffic_distribution = distribution.map(|distribution| match distribution {
+        // Both mean the same, but Kubernetes accepts the newer name only from 1.34 on.
+        TrafficDistribution::PreferSameZone => "PreferClose".to_owned(),
+        _ => format!("{distribution:?}"),
+    });
     if let Some(name) = traffic_distribution.clone() {
         metadata.annotations.get_or_insert_default().insert(names::ANNOTATION_TRAFFIC_DISTRIBUTION.to_owned(), name);
     }

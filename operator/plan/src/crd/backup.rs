@@ -124,7 +124,7 @@ pub struct BackupSettings {
     #[schemars(extend("maxLength" = 512, "x-kubernetes-validations" = cel(LOCATION, "backup.to must be an S3 URL such as s3://bucket/path")))]
     pub to: String,
     /// A Secret in this namespace with `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`, and optionally `AWS_REGION` and
-    /// `AWS_ENDPOINT_URL`. Default: none, which requires a `pod.serviceAccountName` that is bound to an AWS IAM role.
+    /// `AWS_ENDPOINT_URL`. Default: none, which requires a `pod.jobServiceAccountName` that is bound to an AWS IAM role.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(extend("maxLength" = 253, "x-kubernetes-validations" = [super::rules::object_name("secretName")]))]
     pub secret_name: String,

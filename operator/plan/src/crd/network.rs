@@ -22,7 +22,7 @@ pub struct ServiceSettings {
     #[schemars(extend("maxProperties" = rules::KEYS_MAX, "x-kubernetes-validations" = [rules::keys("service.memberAnnotations")]))]
     pub member_annotations: BTreeMap<String, String>,
     /// Makes the Services of the cluster and of its buckets prefer members close to the client, so that most reads stay
-    /// in the client's zone. `PreferSameZone` and `PreferSameNode` need Kubernetes 1.34. Default: no preference.
+    /// in the client's zone. `PreferSameNode` needs Kubernetes 1.34. Default: no preference.
     /// Example: `PreferClose`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub traffic_distribution: Option<TrafficDistribution>,

@@ -31,6 +31,11 @@ pub struct PodSettings {
     #[serde(skip_serializing_if = "String::is_empty")]
     #[schemars(extend("maxLength" = 253, "x-kubernetes-validations" = [rules::object_name("pod.serviceAccountName")]))]
     pub service_account_name: String,
+    /// The ServiceAccount of the backup, restore and bridge Jobs. Bind an AWS IAM role to this one, so that members do
+    /// not get its credentials. Default: `serviceAccountName`.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    #[schemars(extend("maxLength" = 253, "x-kubernetes-validations" = [rules::object_name("pod.jobServiceAccountName")]))]
+    pub job_service_account_name: String,
     /// Extra containers, in the same form as a pod's `containers`. They start before the member and stop after it.
     /// Default: none. Example: `[{name: agent, image: registry.example/agent:1}]`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
