@@ -212,10 +212,11 @@ def s3_secret(large, tmp_path_factory):
         try:
             until(listens, lambda: "the S3 server does not start", 60)
             ask_filer("POST", "")
-            for name in "daily/node%20%5B1%5D.rdb", "snapshot":
+            for name in "daily/node%20%5B1%5D.rdb", "snapshot", "both/dump.rdb":
                 ask_filer("PUT", name, large.save().read_bytes())
-            ask_filer("PUT", "data/appendonlydir/a.aof.manifest", b"file a.aof.1.base.rdb seq 1 type b\n")
-            ask_filer("PUT", "data/appendonlydir/a.aof.1.base.rdb", large.save().read_bytes())
+            for data in "data", "both":
+                ask_filer("PUT", f"{data}/appendonlydir/a.aof.manifest", b"file a.aof.1.base.rdb seq 1 type b\n")
+                ask_filer("PUT", f"{data}/appendonlydir/a.aof.1.base.rdb", large.save().read_bytes())
             endpoint = f"http://{HOST}:{ports['s3.port']}"
             yield {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_ENDPOINT_URL": endpoint}
         finally:
@@ -224,10 +225,16 @@ def s3_secret(large, tmp_path_factory):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "path", ["daily", "daily/node [1].rdb", "snapshot", "data", "data/appendonlydir/a.aof.manifest"]
+    "path", ["daily", "daily/node [1].rdb", "snapshot", "data", "data/appendonlydir/a.aof.manifest", "both/appendonlydir"]
 )
 def test_a_file_or_a_folder_is_imported_from_s3(large, s3_secret, targets, path):
     assert_same(large, targets.start(restoreFrom={"url": f"s3://old/{path}", "secretName": "source"}, secret=s3_secret))
+
+
+@pytest.mark.slow
+def test_a_folder_in_s3_with_both_kinds_of_files_is_refused(s3_secret, targets):
+    target = targets.start(restoreFrom={"url": "s3://old/both", "secretName": "source"}, secret=s3_secret, wait=False)
+    target.until(lambda: "cannot tell which is newer" in target.output())
 
 
 @pytest.mark.slow

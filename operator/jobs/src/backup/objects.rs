@@ -102,10 +102,6 @@ impl RdbObject {
         self.meta.size
     }
 
-    pub(crate) fn modified_s(&self) -> i64 {
-        self.meta.last_modified.timestamp()
-    }
-
     /// Streams the object's contents in order. Fails if the object is replaced during the read.
     pub(crate) fn read(&self) -> BoxStream<'_, Result<Bytes, Failure>> {
         let starts = stream::iter((0..self.bytes()).step_by(RANGE_BYTES));

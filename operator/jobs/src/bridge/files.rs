@@ -15,12 +15,13 @@ use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
 use ringmaster_engine::{BadRdb, Library, Pieces, RdbKey, RdbReader, UnixMs};
+use ringmaster_replay::compile;
 use ringmaster_ring::{BridgePhase, ShardId, SlotRange};
 use tokio::sync::mpsc;
 
 use self::listing::File;
 use self::selection::FileRole;
-use super::loader::{Loader, blocking, compile};
+use super::loader::{Loader, blocking};
 use super::psync::Replay;
 use super::{Bridge, sink};
 use crate::backup::Failure;

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use ringmaster_engine::{BadRdb, Library, Pieces, UnixMs};
+use ringmaster_engine::{BadRdb, Pieces, UnixMs};
+use ringmaster_replay::ReplayError;
 use ringmaster_ring::{Ring, ShardId};
 use tokio::task::JoinError;
 
@@ -71,17 +72,6 @@ impl Loader {
     }
 }
 
-/// Runs a function library's code to find its functions. Blocks for at most half a second.
-pub(super) fn compile(code: &[u8]) -> Result<Library, Failure> {
-    ringmaster_script::compile_library(code).map_err(|why| {
-        let first_line: Vec<u8> = code.iter().copied().take(100).take_while(|byte| *byte != b'\n').collect();
-        let (library, why) = (first_line.escape_ascii(), why.escape_debug());
-        let message =
-            format!("the function library \"{library}\" cannot be loaded ({why}): change or delete it at the source");
-        Failure::new("UnsupportedLibrary", message)
-    })
-}
-
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
@@ -95,5 +85,11 @@ fn task_failure(error: JoinError) -> Failure {
 impl From<BadRdb> for Failure {
     fn from(error: BadRdb) -> Self {
         Self::new(error.reason(), error.to_string())
+    }
+}
+
+impl From<ReplayError> for Failure {
+    fn from(ReplayError { reason, message }: ReplayError) -> Self {
+        Self { reason, message }
     }
 }

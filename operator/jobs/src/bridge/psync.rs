@@ -13,9 +13,6 @@ mod connection;
 mod copy;
 mod repair;
 mod replay;
-mod rewrite;
-mod router;
-mod scores;
 mod spool;
 mod stream;
 

@@ -17,11 +17,12 @@ use std::time::Duration;
 use copier::Copier;
 use futures::future::try_join_all;
 use ringmaster_engine::Library;
+use ringmaster_replay::compile;
 use ringmaster_ring::{BridgePhase, FollowStage};
 use ringmaster_source::{Source, SourceTopology};
 use tokio::time::{sleep, timeout};
 
-use super::loader::{blocking, compile};
+use super::loader::blocking;
 use super::{BarrierRequests, Bridge, POLL_INTERVAL};
 use crate::backup::Failure;
 
@@ -127,7 +128,8 @@ impl Follower<'_> {
         let all: BTreeMap<_, _> = found.into_iter().flatten().flatten().collect();
         if self.libraries.as_ref() != Some(&all) {
             self.libraries = Some(all.clone());
-            let compiled: Vec<Library> = blocking(move || all.values().map(|code| compile(code)).collect()).await?;
+            let compiled: Vec<Library> =
+                blocking(move || all.values().map(|code| Ok(compile(code)?)).collect()).await?;
             try_join_all(self.copiers.iter_mut().map(|copier| copier.writer.set_libraries(&compiled))).await?;
         }
         Ok(())

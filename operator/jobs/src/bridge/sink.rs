@@ -14,6 +14,7 @@ pub(super) use full_copy::{Overwrite, Unseen};
 use futures::future::try_join_all;
 use hyper::{Method, StatusCode};
 use ringmaster_engine::{FollowSteps, Pieces, SourcePosition, SourceProgress, SourceState};
+use ringmaster_replay::{COMMAND_FAILED, intersection};
 use ringmaster_ring::{BridgeProblem, Ring, ShardEpoch, ShardId, SlotRange};
 use ringmaster_runtime::jobs::verify::KeyName;
 use sha2::{Digest, Sha256};
@@ -23,8 +24,6 @@ use super::loader::blocking;
 use super::server::Dump;
 use crate::backup::Failure;
 
-/// The failure reason for a replicated command that cannot be executed here.
-pub(super) const COMMAND_FAILED: &str = "CommandFailed";
 /// The value of `SourcePosition::written` for a copy that was made with SCAN. No replication stream can resume from it.
 pub(super) const SCANNED: u64 = u64::MAX;
 /// The value of `SourcePosition::db` while the keys of a complete copy are being overwritten. Members of every version
@@ -89,10 +88,6 @@ impl Sink {
 pub(super) fn slots_by_shard(ring: &Ring, slots: &[SlotRange]) -> Vec<(ShardId, Vec<SlotRange>)> {
     let parts = ring.shards.iter().map(|(id, shard)| (*id, intersection(&shard.slots, slots)));
     parts.filter(|(_, slots)| !slots.is_empty()).collect()
-}
-
-pub(super) fn intersection(left: &[SlotRange], right: &[SlotRange]) -> Vec<SlotRange> {
-    SlotRange::difference(left, &SlotRange::difference(left, right))
 }
 
 /// Replaces keys, and deletes those without a dump. If `is_atomic`, a cut-over never sees a half-written key.

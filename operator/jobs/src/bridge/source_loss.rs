@@ -36,8 +36,11 @@ pub(super) async fn check_source(bridge: &Arc<Bridge>, source: &Source, shard: &
     }
     let mut held = Vec::new();
     for sink in &sinks {
-        let parts =
-            sink.initial.positions.iter().filter_map(|at| at.narrowed(&sink::intersection(&at.slots, &shard.slots)));
+        let parts = sink
+            .initial
+            .positions
+            .iter()
+            .filter_map(|at| at.narrowed(&ringmaster_replay::intersection(&at.slots, &shard.slots)));
         held.extend(parts.filter(|at| !at.slots.is_empty()).map(|at| (sink.shard, at)));
     }
     let positions: Vec<&SourcePosition> = held.iter().map(|(_, at)| at).collect();

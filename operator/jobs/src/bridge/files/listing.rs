@@ -16,8 +16,8 @@ use crate::bridge::loader::blocking;
 pub(super) struct File {
     pub(super) name: String,
     pub(super) bytes: u64,
-    /// The modification time, in seconds since the Unix epoch.
-    pub(super) modified_s: i64,
+    /// The modification time, in seconds since the Unix epoch. `None` in S3, which knows only the time of the upload.
+    pub(super) modified_s: Option<i64>,
     location: FileLocation,
 }
 
@@ -40,7 +40,7 @@ pub(super) async fn list(origin: &Origin, path: &str) -> Result<Listing, Failure
             let file = |object: RdbObject| File {
                 name: object.location.to_string(),
                 bytes: object.bytes(),
-                modified_s: object.modified_s(),
+                modified_s: None,
                 location: FileLocation::Bucket(object),
             };
             let (objects, folders) = RdbObject::find(path, credentials).await?;
@@ -75,7 +75,7 @@ fn list_local(root: &Path) -> Result<(Vec<File>, Vec<String>), Failure> {
         Ok(File {
             name: path.display().to_string(),
             bytes: metadata.len(),
-            modified_s: metadata.mtime(),
+            modified_s: Some(metadata.mtime()),
             location: FileLocation::Local(path),
         })
     };

@@ -3,7 +3,8 @@
 
 use std::io::Read;
 
-use ringmaster_engine::{BadRdb, ParseLimits, ParseStatus, RequestParser};
+use ringmaster_engine::BadRdb;
+use ringmaster_replay::part_names;
 
 use super::format;
 use super::listing::{self, File, Listing};
@@ -78,7 +79,9 @@ async fn take_data_files(folder: &str, files: &mut Vec<File>) -> Result<(FileRol
     let snapshots = || files.iter().filter(|file| is_whole(file, ".rdb"));
     let [saved_s, appended_s] =
         [snapshots().map(|file| file.modified_s).max(), logs.iter().flatten().map(|file| file.modified_s).max()];
-    let is_log_current = saved_s.zip(appended_s).is_none_or(|(saved, appended)| saved - appended < OUTDATED_AFTER_S);
+    let is_log_current = saved_s.zip(appended_s).is_none_or(|(saved, appended)| {
+        saved.zip(appended).is_some_and(|(saved, appended)| saved - appended < OUTDATED_AFTER_S)
+    });
     match (logs.pop(), logs.len(), snapshots().count()) {
         (None, _, 0) => {
             let message = format!("{folder} is neither a file nor a folder with RDB files or an append-only file");
@@ -86,6 +89,12 @@ async fn take_data_files(folder: &str, files: &mut Vec<File>) -> Result<(FileRol
         }
         (None, ..) => Ok((FileRole::Snapshot, files.extract_if(.., |file| is_whole(file, ".rdb")).collect())),
         (Some(parts), 0, 0 | 1) if is_log_current => Ok((FileRole::AppendOnly, parts)),
+        (Some(_), 0, 1) if saved_s == Some(None) => {
+            let message = format!(
+                "{folder} has an append-only file and an RDB file, and S3 cannot tell which is newer: name the RDB file, or the append-only file's folder if the server had `appendonly yes`"
+            );
+            Err(Failure::new("NotRdb", message))
+        }
         // Several servers' files cannot be combined with an append-only file. Replaying one server's flush, or its
         // deletion of a key that it had migrated, would erase another server's keys.
         (Some(_), ..) => {
@@ -134,44 +143,13 @@ async fn take_parts(manifest: &File, folder: &str, files: &mut Vec<File>) -> Res
     names.into_iter().map(take).collect()
 }
 
-/// Parses manifest lines such as `file NAME seq 1 type b`, which are quoted like inline commands. Returns the base file
-/// first.
-fn part_names(manifest: &[u8]) -> Option<Vec<String>> {
-    let mut parts = Vec::new();
-    let lines = manifest.strip_prefix("\u{feff}".as_bytes()).unwrap_or(manifest).split(|byte| *byte == b'\n');
-    for line in lines.map(<[u8]>::trim_ascii).filter(|line| !line.is_empty() && !line.starts_with(b"#")) {
-        let (mut parser, line) = (RequestParser::new(), [line, b"\n"].concat());
-        let Ok(ParseStatus::Complete { .. }) = parser.advance(&line, &ParseLimits::AUTHENTICATED) else { return None };
-        let words: Vec<&[u8]> = parser.args(&line).collect();
-        let value = |name: &[u8]| words.as_chunks().0.iter().find(|[key, _]| *key == name).map(|[_, value]| *value);
-        let name = String::from_utf8(value(b"file")?.to_vec()).ok()?;
-        match value(b"type")? {
-            b"b" => parts.insert(0, name),
-            b"i" => parts.push(name),
-            // A history file, which the server was about to delete.
-            b"h" => {}
-            _ => return None,
-        }
-    }
-    Some(parts).filter(|parts| !parts.is_empty())
-}
-
 #[cfg(test)]
 mod tests {
-    use super::{is_part_name, part_names};
-    use crate::bridge::server::garbled;
+    use super::is_part_name;
 
     #[test]
     fn only_a_servers_own_pattern_names_a_part_of_an_append_only_file() {
         assert!(["data/appendonly.aof.1.base.rdb", "a.12.incr.aof.gz", "a.2.base.aof"].into_iter().all(is_part_name));
         assert!(!["data.base.rdb", "my.data.base.rdb", "a.1.base.old.rdb", "a.incr.rdb"].into_iter().any(is_part_name));
-    }
-
-    #[test]
-    fn a_manifest_lists_its_base_first_and_garbage_yields_at_most_one_name_per_line() {
-        let manifest = b"# a comment\r\nfile old seq 1 type h\r\nfile \"a b.incr\" seq 2 type i startoffset 7\nfile base seq 2 type b";
-        assert_eq!(part_names(manifest).unwrap(), ["base", "a b.incr"]);
-        assert_eq!([part_names(b""), part_names(b"file a seq 1")], [None, None]);
-        assert!(garbled(manifest).all(|text| part_names(&text).is_none_or(|names| names.len() <= 3)));
     }
 }

@@ -8,6 +8,7 @@ use std::sync::{Arc, PoisonError};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use ringmaster_engine::{Library, Pieces, RdbKey, RdbReader};
+use ringmaster_replay::intersection;
 use ringmaster_ring::{BridgePhase, ShardId, SlotRange};
 use tokio::sync::mpsc;
 
@@ -16,7 +17,7 @@ use super::spool::{CHUNK_BYTES, Spool};
 use super::stream::ReplicationStream;
 use crate::backup::Failure;
 use crate::bridge::server::{Info, Server};
-use crate::bridge::sink::{Overwrite, Sink, Unseen, intersection};
+use crate::bridge::sink::{Overwrite, Sink, Unseen};
 use crate::bridge::{Bridge, files};
 
 /// Adds a full copy to the report's progress. The counters are reset when slots are copied a second time.

@@ -1,16 +1,18 @@
-//! Replays the commands of an append-only file, which have the same format as a replication stream.
+//! Sends shards the commands of a replication stream or of an append-only file, which have the same format.
 
 use std::sync::Arc;
 
+use futures::future::join_all;
 use ringmaster_engine::{FollowSteps, SourcePosition, SourceState};
+use ringmaster_replay::{Rewriter, Router};
 use ringmaster_ring::SlotRange;
 
-use super::rewrite::Rewriter;
-use super::router::Router;
 use crate::backup::Failure;
 use crate::bridge::Bridge;
+use crate::bridge::loader::blocking;
 use crate::bridge::sink::Sink;
 
+/// The replay of an append-only file.
 pub(in crate::bridge) struct Replay {
     router: Router,
     sinks: Vec<Sink>,
@@ -26,9 +28,7 @@ impl Replay {
             sink.reset_to(FollowSteps::default(), SourcePosition { slots, state, offset, ..Default::default() })
                 .await?;
         }
-        let router =
-            Router::new(Rewriter::of(bridge, &sinks), sinks.iter().map(|sink| sink.position.clone()).collect());
-        Ok(Self { router, sinks })
+        Ok(Self { router: router_for(bridge, &sinks), sinks })
     }
 
     /// Returns once the shards have committed every command that is complete so far.
@@ -36,7 +36,7 @@ impl Replay {
         let Self { mut router, mut sinks } = self;
         router.feed(bytes);
         loop {
-            router = router.send_next(&mut sinks).await?;
+            router = send_next(router, &mut sinks).await?;
             if !router.has_more() {
                 return Ok(Self { router, sinks });
             }
@@ -46,4 +46,21 @@ impl Replay {
     pub(in crate::bridge) fn is_complete(&self) -> bool {
         self.router.is_complete()
     }
+}
+
+/// A router that continues at the sinks' positions.
+pub(super) fn router_for(bridge: &Bridge, sinks: &[Sink]) -> Router {
+    let cluster_mode = sinks.iter().any(|sink| sink.initial.cluster_mode);
+    let rewriter = Rewriter { skip_keys: bridge.task.skip_keys.clone(), cluster_mode };
+    Router::new(rewriter, sinks.iter().map(|sink| sink.position.clone()).collect())
+}
+
+/// Sends each shard its next piece.
+pub(super) async fn send_next(mut router: Router, sinks: &mut [Sink]) -> Result<Router, Failure> {
+    let (pieces, router) = blocking(move || Ok((router.next_pieces()?, router))).await?;
+    let mut sent = Vec::new();
+    for (sink, (steps, to)) in sinks.iter_mut().zip(pieces) {
+        sent.extend((sink.position != to).then(|| sink.advance(steps, to)));
+    }
+    join_all(sent).await.into_iter().collect::<Result<(), _>>().map(|()| router)
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use ringmaster_engine::{FollowSteps, SourcePosition, SourceState};
+use ringmaster_replay::{COMMAND_FAILED, NEEDS_ONE_SERVER};
 use ringmaster_runtime::jobs::verify::KeyName;
 use ringmaster_source::{Connection, SourceShard, SourceTopology};
 use tokio::sync::{Mutex, watch};
@@ -14,13 +15,12 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 use super::connection::{FORBIDDEN, PsyncConnection};
 use super::repair::Repair;
-use super::rewrite::{NEEDS_ONE_SERVER, Rewriter};
-use super::router::Router;
+use super::replay::{router_for, send_next};
 use super::spool::Spool;
 use super::{Follower, barrier, copy};
 use crate::backup::Failure;
 use crate::bridge::server::Info;
-use crate::bridge::sink::{self, COMMAND_FAILED, Sink};
+use crate::bridge::sink::{self, Sink};
 use crate::bridge::source_loss;
 
 /// The total disk space for the RDB files of all streams. Their commands get the same amount again.
@@ -241,8 +241,7 @@ impl ReplicationStream {
     /// Applies spooled commands until the spool is closed and empty.
     async fn apply_commands(&self, spool: &Spool, sinks: &mut [Sink]) -> Result<(), Failure> {
         let bridge = &self.follower.bridge;
-        let mut router =
-            Router::new(Rewriter::of(bridge, sinks), sinks.iter().map(|sink| sink.position.clone()).collect());
+        let mut router = router_for(bridge, sinks);
         self.set_status(lowest_offset(sinks), None);
         let mut repair = None;
         loop {
@@ -264,7 +263,7 @@ impl ReplicationStream {
                 let Some(bytes) = spool.read().await? else { return Ok(()) };
                 router.feed(&bytes);
             }
-            router = router.send_next(sinks).await?;
+            router = send_next(router, sinks).await?;
             router.take_warnings().into_iter().for_each(|warning| bridge.warn(warning));
             self.status.send_modify(|status| status.committed = lowest_offset(sinks));
         }

@@ -4,27 +4,24 @@
 use std::collections::BTreeSet;
 
 use bytes::{Buf, BytesMut};
-use futures::future::join_all;
 use ringmaster_engine::{FollowSteps, ParseLimits, ParseStatus, RequestParser, SourcePosition, parse_int};
 use ringmaster_ring::Slot;
 
 use super::rewrite::{Action, Rewriter, destination_index};
 use super::scores::with_decimal_scores;
-use crate::backup::Failure;
-use crate::bridge::loader::blocking;
-use crate::bridge::sink::{COMMAND_FAILED, Sink, intersection};
+use crate::{COMMAND_FAILED, ReplayError, intersection};
 
 /// The maximum number of commands such as `RENAME` in one piece. A piece becomes one log record, which holds the whole
 /// value that each of them stores.
 const STORED_VALUES_MAX: usize = 32;
 const TRANSACTION_BYTES_MAX: u64 = 1 << 30;
 
-pub(super) struct Router {
+pub struct Router {
     parser: RequestParser,
     buffer: BytesMut,
     has_more: bool,
     /// If set, the current pieces end at this offset, so that a repair can be applied there.
-    pub(super) stop_at: Option<u64>,
+    pub stop_at: Option<u64>,
     state: State,
 }
 
@@ -55,7 +52,7 @@ struct Target {
 impl Router {
     /// The stream starts at the lowest of the positions. Shards that are further ahead skip the commands that they
     /// already have.
-    pub(super) fn new(rewriter: Rewriter, positions: Vec<SourcePosition>) -> Self {
+    pub fn new(rewriter: Rewriter, positions: Vec<SourcePosition>) -> Self {
         let (offset, db) = positions.iter().map(|position| (position.offset, position.db)).min().unwrap_or_default();
         let target = |position| Target { position, ready: FollowSteps::default(), pending: FollowSteps::default() };
         let targets = positions.into_iter().map(target).collect();
@@ -64,36 +61,26 @@ impl Router {
         Self { parser: RequestParser::new(), buffer: BytesMut::new(), has_more: false, stop_at: None, state }
     }
 
-    pub(super) fn feed(&mut self, bytes: &[u8]) {
+    pub fn feed(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
     /// Whether the last pieces ended early, so that buffered bytes may remain to be routed.
-    pub(super) fn has_more(&self) -> bool {
+    pub fn has_more(&self) -> bool {
         self.has_more
     }
 
-    pub(super) fn offset(&self) -> u64 {
+    pub fn offset(&self) -> u64 {
         self.state.offset
     }
 
     /// Whether the bytes that were fed end between commands, and outside a transaction.
-    pub(super) fn is_complete(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.buffer.is_empty() && self.state.transaction.is_none()
     }
 
-    /// Sends each shard its next piece.
-    pub(super) async fn send_next(mut self, sinks: &mut [Sink]) -> Result<Self, Failure> {
-        let (pieces, router) = blocking(move || Ok((self.next_pieces()?, self))).await?;
-        let mut sent = Vec::new();
-        for (sink, (steps, to)) in sinks.iter_mut().zip(pieces) {
-            sent.extend((sink.position != to).then(|| sink.advance(steps, to)));
-        }
-        join_all(sent).await.into_iter().collect::<Result<(), _>>().map(|()| router)
-    }
-
     /// For each shard, its next steps and the position that they reach.
-    fn next_pieces(&mut self) -> Result<Vec<(FollowSteps, SourcePosition)>, Failure> {
+    pub fn next_pieces(&mut self) -> Result<Vec<(FollowSteps, SourcePosition)>, ReplayError> {
         let Self { parser, buffer, has_more, stop_at, state } = self;
         (*has_more, state.stored_values) = (false, 0);
         while !*has_more
@@ -118,7 +105,7 @@ impl Router {
             .collect())
     }
 
-    pub(super) fn take_warnings(&mut self) -> Vec<String> {
+    pub fn take_warnings(&mut self) -> Vec<String> {
         let warning = |name: &str| {
             let name = name.to_uppercase();
             format!(
@@ -130,7 +117,7 @@ impl Router {
 }
 
 impl State {
-    fn route(&mut self, args: &[&[u8]]) -> Result<(), Failure> {
+    fn route(&mut self, args: &[&[u8]]) -> Result<(), ReplayError> {
         match args {
             [] => {}
             // A timestamp in an append-only file.
@@ -208,8 +195,8 @@ impl Target {
     }
 }
 
-fn unreadable(why: impl std::fmt::Display) -> Failure {
-    Failure::new(COMMAND_FAILED, format!("the source's commands cannot be read: {why}"))
+fn unreadable(why: impl std::fmt::Display) -> ReplayError {
+    ReplayError::new(COMMAND_FAILED, format!("the source's commands cannot be read: {why}"))
 }
 
 #[cfg(test)]

@@ -4,19 +4,16 @@
 use ringmaster_engine::{CommandSpec, LibraryChange, lookup, matches_glob, parse_int, read_libraries};
 use ringmaster_ring::{DATABASES, Database, Slot, SlotRange};
 
-use crate::backup::Failure;
-use crate::bridge::Bridge;
-use crate::bridge::loader::compile;
-use crate::bridge::sink::{COMMAND_FAILED, Sink};
+use crate::{COMMAND_FAILED, NEEDS_ONE_SERVER, ReplayError, compile};
 
-pub(super) const NEEDS_ONE_SERVER: &str = "NeedsOneServer";
 const LIBRARIES_BYTES_MAX: usize = 64 << 20;
 const EXCERPT_BYTES: usize = 100;
 const NAME_PREFIX_BYTES: usize = 5;
 
-pub(super) struct Rewriter {
-    pub(super) skip_keys: Vec<String>,
-    pub(super) cluster_mode: bool,
+pub struct Rewriter {
+    /// Glob patterns of keys that are left out.
+    pub skip_keys: Vec<String>,
+    pub cluster_mode: bool,
 }
 
 pub(super) enum Action<'a> {
@@ -32,14 +29,7 @@ pub(super) enum Action<'a> {
 }
 
 impl Rewriter {
-    pub(super) fn of(bridge: &Bridge, sinks: &[Sink]) -> Self {
-        Self {
-            skip_keys: bridge.task.skip_keys.clone(),
-            cluster_mode: sinks.iter().any(|sink| sink.initial.cluster_mode),
-        }
-    }
-
-    pub(super) fn rewrite<'a>(&self, db: u64, args: &[&'a [u8]]) -> Result<Vec<Action<'a>>, Failure> {
+    pub(super) fn rewrite<'a>(&self, db: u64, args: &[&'a [u8]]) -> Result<Vec<Action<'a>>, ReplayError> {
         let Some((name, rest)) = args.split_first() else { return Ok(Vec::new()) };
         let db = u8::try_from(db).ok().filter(|db| *db < DATABASES).map(Database::from_byte);
         let action = match (&name.to_ascii_lowercase()[..], rest) {
@@ -72,7 +62,7 @@ impl Rewriter {
         spec: &CommandSpec,
         db: Option<Database>,
         args: &[&'a [u8]],
-    ) -> Result<Vec<Action<'a>>, Failure> {
+    ) -> Result<Vec<Action<'a>>, ReplayError> {
         let keys: Vec<&[u8]> = spec.keys_of(args).map_err(|_| failed(args, "its keys cannot be found"))?.collect();
         let skipped = keys.iter().filter(|key| self.skips(key)).count();
         let written = destination_index(spec.name).and_then(|index| keys.get(index));
@@ -172,7 +162,7 @@ fn library_change(args: &[&[u8]]) -> Result<LibraryChange, String> {
         }
         _ => return Err("Ringmaster does not have this subcommand".to_owned()),
     };
-    let libraries = codes.iter().map(|code| compile(code).map_err(|failure| failure.message));
+    let libraries = codes.iter().map(|code| compile(code).map_err(|error| error.message));
     Ok(LibraryChange::Put { libraries: libraries.collect::<Result<_, _>>()?, flush, replace: true })
 }
 
@@ -186,20 +176,20 @@ fn is_keyword(word: &[u8], name: &str) -> bool {
     word.eq_ignore_ascii_case(name.as_bytes())
 }
 
-fn failed(args: &[&[u8]], why: &str) -> Failure {
-    Failure::new(COMMAND_FAILED, format!("{} failed: {why}", excerpt(args)))
+fn failed(args: &[&[u8]], why: &str) -> ReplayError {
+    ReplayError::new(COMMAND_FAILED, format!("{} failed: {why}", excerpt(args)))
 }
 
 /// The error for an unknown command. The name of a renamed command is a secret, so only its prefix is shown.
-fn unknown(args: &[&[u8]]) -> Failure {
+fn unknown(args: &[&[u8]]) -> ReplayError {
     let name = args.first().copied().unwrap_or_default();
     let short = name.get(..NAME_PREFIX_BYTES).filter(|start| *start != name).map(|start| [start, b"..."].concat());
     let args: Vec<&[u8]> = [short.as_deref().unwrap_or(name)].into_iter().chain(args.get(1).copied()).collect();
     failed(&args, "Ringmaster lacks this command, or the source has renamed it")
 }
 
-fn needs_one_server(args: &[&[u8]], why: &str) -> Failure {
-    Failure::new(
+fn needs_one_server(args: &[&[u8]], why: &str) -> ReplayError {
+    ReplayError::new(
         NEEDS_ONE_SERVER,
         format!("{} {why}, which only a cluster with clusterMode: false allows", excerpt(args)),
     )

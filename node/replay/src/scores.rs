@@ -50,7 +50,7 @@ fn hex_to_decimal(word: &[u8]) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::with_decimal_scores;
-    use crate::bridge::server::garbled;
+    use crate::garbled;
 
     fn rewritten(line: &[u8]) -> Option<String> {
         let args: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
