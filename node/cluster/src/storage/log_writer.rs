@@ -102,6 +102,8 @@ pub(super) struct LogWriter {
     snapshot_pause: Duration,
     /// The engine's work when the last snapshot began.
     snapshot_work_bytes: u64,
+    /// The size of the data when a snapshot was last attempted.
+    snapshot_data_bytes: u64,
     /// Forces a snapshot, regardless of the log's size.
     wants_snapshot: bool,
     /// The in-memory log dropped records that the disk lacks, and no snapshot has closed that gap yet.
@@ -131,6 +133,7 @@ impl LogWriter {
             snapshots: RetryState::default(),
             snapshot_pause: RETRY_DELAY,
             snapshot_work_bytes: 0,
+            snapshot_data_bytes: 0,
             wants_snapshot: false,
             is_behind: false,
             reported: None,
@@ -360,15 +363,19 @@ impl LogWriter {
         let is_long = has_much_work || store.replay_bytes() > long_bytes;
         self.wants_snapshot |= self.report.is_snapshot_requested();
         let is_due = store.needs_snapshot() || (!is_closing && (is_long || self.wants_snapshot));
-        if is_due && self.host.now() >= self.snapshots.retry_at {
+        // After a flush, a snapshot may fit at once.
+        let has_shrunk = data_bytes < self.snapshot_data_bytes / 2;
+        if is_due && (has_shrunk || self.host.now() >= self.snapshots.retry_at) {
+            self.snapshot_data_bytes = data_bytes;
             // Data is smaller in a snapshot than in memory, but rarely below a quarter of that size.
             let room = self.volumes.main.space().ok().filter(|room| room.capacity_bytes > 0);
             if let Some(room) = room.filter(|room| room.free_bytes < data_bytes / 4) {
                 return Err(no_space("a snapshot", room.free_bytes).into());
             }
-            check_space(&*self.volumes.main, 2, "a snapshot")?;
+            let has_log_stopped = self.log.problem.is_some();
+            check_snapshot_space(&*self.volumes.main, has_log_stopped)?;
             let (host, files) = (Arc::clone(&self.host), Arc::clone(&self.volumes.main));
-            let begun = SnapshotJob::begin(host, files, store.begin_snapshot()?, lineage);
+            let begun = SnapshotJob::begin(host, files, store.begin_snapshot()?, lineage, has_log_stopped);
             let failed = |error| StoreError::Io { file: "the snapshot's thread".to_owned(), error };
             (self.snapshot, self.wants_snapshot) = (Snapshot::Writing(begun.map_err(failed)?), false);
             self.snapshot_work_bytes = work_bytes;
@@ -519,11 +526,22 @@ pub(super) fn check_space(files: &dyn Files, times: u64, what: &str) -> Result<(
     check_space_after(files, 0, times, what)
 }
 
+/// A running log has priority for the remaining space. One that has stopped at the reserve can resume only after a
+/// snapshot, which may then take half of the reserve.
+pub(super) fn check_snapshot_space(files: &dyn Files, has_log_stopped: bool) -> Result<(), StoreError> {
+    check_free(files, "a snapshot", |reserve_bytes| if has_log_stopped { reserve_bytes / 2 } else { 2 * reserve_bytes })
+}
+
 /// Like [`check_space`], assuming that `bytes` more are written first.
 fn check_space_after(files: &dyn Files, bytes: u64, times: u64, what: &str) -> Result<(), StoreError> {
+    check_free(files, what, |reserve_bytes| bytes + times * reserve_bytes)
+}
+
+/// `needed_bytes` gets the size of the volume's reserve.
+fn check_free(files: &dyn Files, what: &str, needed_bytes: impl FnOnce(u64) -> u64) -> Result<(), StoreError> {
     let room = files.space().unwrap_or_default();
-    let reserve_bytes = times * RESERVE_BYTES.min(room.capacity_bytes / 32);
-    let has_room = room.capacity_bytes == 0 || room.free_bytes >= bytes + reserve_bytes;
+    let reserve_bytes = RESERVE_BYTES.min(room.capacity_bytes / 32);
+    let has_room = room.capacity_bytes == 0 || room.free_bytes >= needed_bytes(reserve_bytes);
     if has_room { Ok(()) } else { Err(no_space(what, room.free_bytes)) }
 }
 

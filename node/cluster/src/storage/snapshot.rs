@@ -14,7 +14,7 @@ use ringmaster_runtime::env::DIRECT_BYTES_MIN;
 use ringmaster_store::{Files, NewSnapshot, SnapshotEnd, SnapshotError, SnapshotScan, SnapshotStep, WrittenSnapshot};
 
 use super::Host;
-use super::log_writer::{Failure, check_space};
+use super::log_writer::{Failure, check_snapshot_space};
 use super::throttle::Throttle;
 
 /// Roughly how many bytes are read per lock of a lane, for an urgent snapshot and for a throttled one.
@@ -51,9 +51,11 @@ impl SnapshotJob {
         files: Arc<dyn Files>,
         new: NewSnapshot,
         lineage: u64,
+        has_log_stopped: bool,
     ) -> io::Result<Self> {
         let ((sender, outcome), orders) = (std::sync::mpsc::channel(), Arc::<SnapshotOrders>::default());
-        let writer = SnapshotThread { host: Arc::clone(&host), files, lineage, orders: Arc::clone(&orders) };
+        let writer =
+            SnapshotThread { host: Arc::clone(&host), files, lineage, has_log_stopped, orders: Arc::clone(&orders) };
         let thread = thread::Builder::new().name("snapshot".into()).spawn(move || {
             // The log writer may have cancelled the snapshot.
             drop(sender.send(writer.write(new)));
@@ -85,6 +87,7 @@ struct SnapshotThread {
     host: Arc<dyn Host>,
     files: Arc<dyn Files>,
     lineage: u64,
+    has_log_stopped: bool,
     orders: Arc<SnapshotOrders>,
 }
 
@@ -95,8 +98,7 @@ impl SnapshotThread {
         let (mut flushed_bytes, mut synced_bytes) = (0, 0);
         let position = loop {
             self.check_cancelled()?;
-            // The log has priority for the remaining space.
-            check_space(&*self.files, 2, "the snapshot")?;
+            check_snapshot_space(&*self.files, self.has_log_stopped)?;
             let is_urgent = self.orders.is_urgent.load(Ordering::Relaxed);
             match scan.step(engine, if is_urgent { CHUNK_BYTES } else { THROTTLED_CHUNK_BYTES }, &mut new.writer) {
                 Ok(SnapshotStep::Done(position)) => break position,
