@@ -26,7 +26,7 @@ pub use frontend::listener::{ServeError, ServeHandle, start};
 pub use ringmaster_runtime::control_plane::{ControlPlane, OnFlushed, OnProposed, Replication};
 pub use state::acl::{Acl, RuleError, UserFileError, UserFiles, user_problem};
 pub use state::buckets::maintain_buckets;
-pub use state::config::{setting_names, setting_problem};
+pub use state::config::{canonical_setting_name, setting_has_effect, setting_names, setting_problem};
 pub use state::limits::{ClientLimits, OutputLimit, parse_bytes, set_limit};
 pub use state::options::{DebugCommand, ProtocolPort, ProxyPort, SentinelConfig, ServeConfig};
 pub use state::stats::{Stats, Totals};

@@ -116,6 +116,8 @@ pub struct Shared {
     pub(crate) stored_settings: StoredSettings,
     /// The setting `linearizable-replica-reads`.
     pub(crate) reads_own_copy: AtomicBool,
+    /// The `maxmemory` that a client of a standalone server has set.
+    pub memory_max_of_clients: Mutex<Option<u64>>,
     pub(crate) limits: Limits,
     pub(crate) bus: Option<Bus>,
     pub(crate) secrets: Option<Secrets>,
@@ -161,6 +163,7 @@ impl Shared {
             traffic: traffic::Traffic::default(),
             stored_settings: StoredSettings::default(),
             reads_own_copy: AtomicBool::new(true),
+            memory_max_of_clients: Mutex::default(),
             limits: Limits::default(),
             bus,
             secrets,

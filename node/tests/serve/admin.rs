@@ -285,7 +285,7 @@ fn config_set_accepts_harmless_settings_and_refuses_unsupported_ones_with_a_reas
     assert_eq!(client.ask("CONFIG GET hz maxmemory-samples"), "[hz 50 maxmemory-samples 10]");
     for (refused, why) in [
         ("hz 20 appendonly yes", "is set by 'storage'"),
-        ("maxmemory 100mb", "change memory.max of the CacheCluster instead, or --memory-max"),
+        ("maxmemory 100mb", "change memory.max of the CacheCluster instead"),
         ("locale-collate de_DE", "compared byte by byte"),
         ("hz fast", "couldn't be parsed into an integer"),
         ("activedefrag 1", "argument must be 'yes' or 'no'"),

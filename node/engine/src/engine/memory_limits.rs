@@ -25,6 +25,8 @@ pub struct MemoryLimits {
     pub(super) string_bytes_max: AtomicUsize,
     /// The eviction policy of all lanes, as its index in [`Eviction::ALL`].
     eviction: AtomicUsize,
+    /// Whether some lanes still have an earlier policy.
+    is_eviction_pending: AtomicBool,
 }
 
 impl MemoryLimits {
@@ -35,6 +37,7 @@ impl MemoryLimits {
             is_out_of_memory: AtomicBool::new(false),
             string_bytes_max: AtomicUsize::new(usize::MAX),
             eviction: AtomicUsize::new(eviction as usize),
+            is_eviction_pending: AtomicBool::new(false),
         }
     }
 
@@ -47,6 +50,12 @@ impl MemoryLimits {
     pub fn lower_memory_limit(&self, configured_bytes: u64, maxmemory_bytes: u64) {
         self.configured_bytes.store(configured_bytes, Ordering::Relaxed);
         self.maxmemory_bytes.store(maxmemory_bytes, Ordering::Relaxed);
+    }
+
+    /// Changes only the eviction policy. Lanes follow it after [`Engine::apply_eviction`].
+    pub fn set_eviction(&self, eviction: Eviction) {
+        self.eviction.store(eviction as usize, Ordering::Relaxed);
+        self.is_eviction_pending.store(true, Ordering::Release);
     }
 
     /// While this is set, writes that need memory get `OOM` whatever the policy: the container is full, and eviction
@@ -103,13 +112,19 @@ impl MemoryLimits {
 }
 
 impl Engine {
-    /// Changes the memory limit (0 for none) and the eviction policy. Waits for every lane, so do not call it on
-    /// threads that serve clients.
+    /// Changes the memory limit (0 for none) and the eviction policy.
     pub fn set_maxmemory(&self, maxmemory_bytes: u64, eviction: Eviction) {
         self.limits.set_memory_limit(maxmemory_bytes);
-        self.limits.eviction.store(eviction as usize, Ordering::Relaxed);
-        for mut lane in (0..LANE_COUNT).filter_map(|number| self.lanes.lock(number)) {
-            lane.eviction = eviction;
+        self.limits.set_eviction(eviction);
+        self.apply_eviction();
+    }
+
+    /// Gives the lanes a changed eviction policy. Those of a suspended script get it in a later call. The caller must
+    /// hold no lane.
+    pub fn apply_eviction(&self) {
+        if self.limits.is_eviction_pending.swap(false, Ordering::Acquire) {
+            let applied = self.lanes.each_unless_busy().map(|mut lane| lane.eviction = self.limits.eviction()).count();
+            self.limits.is_eviction_pending.fetch_or(applied < LANE_COUNT, Ordering::Release);
         }
     }
 }

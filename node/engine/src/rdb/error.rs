@@ -24,11 +24,11 @@ pub enum BadRdb {
     #[error("the RDB data is damaged at or before byte {offset} ({what}): save or copy it again")]
     Damaged { offset: u64, what: String },
     #[error(
-        "the key {key} holds {what}, which Ringmaster cannot load: delete the key at the source, or list it in skipKeys"
+        "the key {key} holds {what}, which Ringmaster cannot load: delete the key at the source, or list it in a cluster's skipKeys"
     )]
     Unsupported { key: String, what: String },
     #[error(
-        "the key {key} is in database {db}, and Ringmaster has 0 to 15: move the key at the source, or list it in skipKeys"
+        "the key {key} is in database {db}, and Ringmaster has 0 to 15: move the key at the source, or list it in a cluster's skipKeys"
     )]
     Database { key: String, db: u64 },
 }

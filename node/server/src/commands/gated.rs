@@ -22,6 +22,7 @@ const TOO_FEW_COPIES: &str = "NOREPLICAS Not enough good replicas to write.";
 const DISK_STOPPED: &str =
     "MISCONF The disk takes no writes, and storage.sync is always: see the status of the cluster.";
 const LOADING: &str = "LOADING The cluster is being restored from a backup";
+const LOADING_STANDALONE: &str = "LOADING The server is loading the dataset in memory";
 /// On a connection that clients share, a request waits for a script only until that script has run this long.
 const SHARED_WAIT_MAX: Duration = Duration::from_millis(20);
 /// A read with a longer reply is executed again on a private connection.
@@ -115,7 +116,7 @@ pub(crate) fn run_gated_with_session(
             reply.truncate(mark);
             let diversion = match verdict.get() {
                 Some(Admission::Refused) if thread.rings.was_restoring() && !ignores_restore => {
-                    Diversion::Refuse(LOADING)
+                    Diversion::Refuse(if thread.config.is_standalone { LOADING_STANDALONE } else { LOADING })
                 }
                 Some(Admission::Refused) if thread.shared.gate.disk_is_stopped() => Diversion::Refuse(DISK_STOPPED),
                 Some(Admission::Refused) => Diversion::Refuse(TOO_FEW_COPIES),

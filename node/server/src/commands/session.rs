@@ -160,7 +160,7 @@ impl<'a> Call<'a> {
                 reply.ok();
             }
             SessionCommand::Replconf => sync::replconf(&mut self, reply),
-            SessionCommand::Replicaof | SessionCommand::Slaveof => process::replicaof(reply),
+            SessionCommand::Replicaof | SessionCommand::Slaveof => process::replicaof(&self, reply),
             SessionCommand::Reset => {
                 self.session.reset(&self.shared().acl, reply);
                 reply.simple("RESET");

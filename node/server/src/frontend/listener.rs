@@ -28,6 +28,7 @@ use super::{handshake, over_limit, ring_updates};
 use crate::net::stream::ClientStream;
 use crate::proxy::source;
 use crate::state::command_log::Stopwatch;
+use crate::state::config::Change;
 use crate::state::handovers::record_ring;
 use crate::state::limits::CachedLimits;
 use crate::state::options::{ProxyPort, ServeConfig};
@@ -67,6 +68,8 @@ pub enum ServeError {
     Bind(String),
     #[error("cannot listen on {address}")]
     Listen { address: SocketAddr, source: io::Error },
+    #[error("the setting {0} is invalid")]
+    Setting(String),
     #[error("cannot start a serving thread")]
     Thread(#[from] io::Error),
     #[error("a serving thread ended before it listened")]
@@ -91,6 +94,12 @@ pub fn start(config: ServeConfig, shared: Arc<Shared>) -> Result<ServeHandle, Se
     shared.tracking.set_keys_max(config.limits.tracked_keys_max());
     shared.limit_clients(|limits| *limits = config.limits);
     shared.registry.seed_ids(shared.holder.member);
+    apply_initial_settings(&shared, &config)?;
+    if config.is_standalone {
+        // The threads share the port by `SO_REUSEPORT`, which would let a second server in too.
+        let address = SocketAddr::new(ip, config.client_port);
+        drop(listen_shared(address).map_err(|source| ServeError::Listen { address, source })?);
+    }
     let count = config.threads.max(1);
     let config = Arc::new(config);
     let (stop, stopped) = watch::channel(false);
@@ -122,6 +131,13 @@ pub fn start(config: ServeConfig, shared: Arc<Shared>) -> Result<ServeHandle, Se
         handle.port = port.map_err(|source| ServeError::Listen { address, source })?;
     }
     Ok(handle)
+}
+
+fn apply_initial_settings(shared: &Shared, config: &ServeConfig) -> Result<(), ServeError> {
+    for (name, value) in &config.settings {
+        Change::parse(shared, config, name, value).map_err(|_| ServeError::Setting(name.clone()))?.apply(shared);
+    }
+    Ok(())
 }
 
 impl ServeHandle {

@@ -7,6 +7,7 @@
 //! rejects invalid changes, and [`Change::apply`] cannot fail.
 
 mod names;
+pub(crate) mod standalone;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
@@ -293,8 +294,7 @@ pub(crate) struct Change {
 impl Change {
     /// Parses and validates a change from a client.
     pub(crate) fn parse(shared: &Shared, config: &ServeConfig, name: &str, value: &str) -> Result<Self, Refusal> {
-        let name = name.to_ascii_lowercase();
-        let name = ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name.as_str(), |(_, name)| name);
+        let name = &*canonical_setting_name(name);
         if let Some(live) = LIVE.iter().find(|live| live.name == name) {
             return Ok(Self { name: live.name, value: live.form.read(value)? });
         }
@@ -312,6 +312,9 @@ impl Change {
                 Some(()) => Ok(Self { name: setting.name, value: (setting.show)(&limits) }),
                 None => Err("argument couldn't be parsed into what it is to be".to_owned().into()),
             };
+        }
+        if let Some(change) = standalone::parse(shared, name, value).filter(|_| config.is_standalone) {
+            return Ok(change?);
         }
         if name == FENCE && ["0", FENCED].contains(&value) && shared.can_be_followed() {
             return Ok(Self { name: FENCE, value: value.to_owned() });
@@ -350,6 +353,20 @@ impl Change {
 pub fn setting_names() -> impl Iterator<Item = &'static str> {
     let with_effect = LIVE.iter().map(|live| live.name).chain(SETTINGS.iter().map(|setting| setting.name));
     with_effect.chain(WITHOUT_EFFECT.iter().map(|(name, ..)| *name))
+}
+
+/// A setting's name in lower case, and today's name for an alias.
+#[must_use]
+pub fn canonical_setting_name(name: &str) -> String {
+    let name = name.to_ascii_lowercase();
+    ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, name)| (*name).to_owned())
+}
+
+/// Whether CONFIG SET of this setting changes what a member does. `None` if Valkey has no such setting.
+#[must_use]
+pub fn setting_has_effect(name: &str) -> Option<bool> {
+    let has_effect = LIVE.iter().any(|live| live.name == name) || SETTINGS.iter().any(|setting| setting.name == name);
+    setting_names().chain(fixed().map(|(name, ..)| name)).any(|known| known == name).then_some(has_effect)
 }
 
 /// Validates a setting of a `CacheCluster`, and returns the problem if there is one.

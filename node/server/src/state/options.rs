@@ -37,6 +37,10 @@ pub struct ServeConfig {
     pub write_stall_ms_max: u64,
     /// Who may use DEBUG.
     pub debug_command: DebugCommand,
+    /// Names and values as for CONFIG SET, which apply from the start.
+    pub settings: Vec<(String, String)>,
+    /// Whether this is a standalone server, whose clients may change what a cluster's resource decides.
+    pub is_standalone: bool,
     /// For tests: each connection that has a sidecar is moved after this many requests, and whenever it is idle.
     pub moves_after_requests: Option<u64>,
 }
@@ -61,6 +65,8 @@ impl Default for ServeConfig {
             script_memory_bytes_max: 256 << 20,
             write_stall_ms_max: 60_000,
             debug_command: DebugCommand::No,
+            settings: Vec::new(),
+            is_standalone: false,
             moves_after_requests: None,
         }
     }

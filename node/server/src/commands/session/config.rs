@@ -74,7 +74,16 @@ fn set(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
         Some(_) => ring_config.change(shared, config, &changes, &session.client, &mut session.pending.proposal),
     };
     match status {
-        ChangeStatus::Applied => reply.ok(),
+        ChangeStatus::Applied => {
+            if config.is_standalone {
+                changes.iter().for_each(|change| config::standalone::apply(shared, change));
+                // Otherwise the housekeeper does this.
+                if !session.request.holds_lanes {
+                    shared.engine.apply_eviction();
+                }
+            }
+            reply.ok();
+        }
         ChangeStatus::InProgress => return RequestOutcome::Parked,
         ChangeStatus::Refused(why) => reply.error(&format!("ERR CONFIG SET failed - {why}")),
     }

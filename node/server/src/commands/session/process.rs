@@ -8,8 +8,13 @@ use super::{Call, RequestOutcome};
 const NO_REPLICAOF: &str = "ERR REPLICAOF is not allowed: the operator decides which member copies which. Change 'copies' of the CacheCluster to \
                                have more or fewer copies; cordon or drain a node to move its primaries elsewhere";
 
-pub(super) fn replicaof(reply: &mut ReplyBuf) {
-    reply.error(NO_REPLICAOF);
+pub(super) fn replicaof(call: &Call<'_>, reply: &mut ReplyBuf) {
+    let is_alone = call.thread.config.is_standalone;
+    reply.error(if is_alone {
+        "ERR REPLICAOF is not allowed: a standalone server has no replication"
+    } else {
+        NO_REPLICAOF
+    });
 }
 
 /// `MODULE`: client libraries and desktop tools list the modules to detect features.
