@@ -28,6 +28,7 @@ use ringmaster_ring::{
 use serde::Deserialize;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::standalone;
 use crate::status::Reporter;
 
 /// The maximum size of a request body.
@@ -117,7 +118,7 @@ pub fn router(reporter: Arc<Reporter>, secrets: Secrets, requests: mpsc::Sender<
 async fn readyz(State(http): State<HttpState>) -> Response {
     let holder = http.reporter.holder();
     if let Some(ring) = http.reporter.ring() {
-        http.ready.store(ring.is_ready(holder), Ordering::Release);
+        http.ready.store(ring.is_ready(holder) && !standalone::is_importing(&ring), Ordering::Release);
     }
     if http.ready.load(Ordering::Acquire) {
         (StatusCode::OK, "ready\n").into_response()
@@ -134,6 +135,7 @@ fn why_not_ready(ring: Option<&Ring>, holder: Holder) -> String {
         Some(member) if member.boot() != Some(holder.boot) => {
             "not ready: this process is not announced yet\n".to_owned()
         }
+        Some(_) if standalone::is_importing(ring) => "not ready: the files of Redis are being loaded\n".to_owned(),
         Some(_) => "not ready: this copy is not in sync\n".to_owned(),
     }
 }

@@ -10,6 +10,7 @@ mod http;
 mod memory_monitor;
 mod metrics;
 mod options;
+mod redis_cli;
 mod run;
 mod sidecar;
 mod standalone;

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use clap::{Parser, ValueEnum};
 use ringmaster_cluster::storage::StorageConfig;
 use ringmaster_engine::Eviction;
-use ringmaster_ring::{ClusterUuid, Generation, MemberId, Settings, ShardId, SyncMode};
+use ringmaster_ring::{ClusterUuid, Generation, MemberId, ShardId, SyncMode};
 use ringmaster_runtime::env::Quota;
 use ringmaster_runtime::log::LogFormat;
 use ringmaster_server::{ClientLimits, DebugCommand, ProtocolPort, ProxyPort, SentinelConfig, ServeConfig, set_limit};
@@ -25,9 +25,10 @@ pub(crate) const PEER_PORT: u16 = 7379;
 pub(crate) const HTTP_PORT: u16 = 8379;
 /// `cli.rs` recognizes these before the options are parsed.
 const COMMANDS: &str = "Commands:
-  standalone  Run one server without Kubernetes, for development and tests
+  standalone  Run one server without Kubernetes, for development and tests. It can also be started as redis-server or valkey-server
   sidecar     Keep an application's connections open while members are replaced
-  health      Check whether the server on this host is ready";
+  health      Check whether the server on this host is ready
+  redis-cli   Send one command to a server, as redis-cli or valkey-cli does";
 
 /// Runs one member of a Ringmaster cache cluster, which serves Redis clients and replicates its shard.
 #[derive(Clone, Debug, Parser)]
@@ -211,9 +212,9 @@ pub struct Options {
     /// The log format.
     #[arg(long, env = "RINGMASTER_LOG_FORMAT", value_enum, default_value_t)]
     pub log_format: LogFormat,
-    /// For a standalone server, the settings of the ring that it forms.
+    /// Set only for a standalone server.
     #[arg(skip)]
-    pub standalone: Option<Settings>,
+    pub standalone: Option<crate::standalone::Setup>,
 }
 
 /// Redis's `maxmemory-policy`, and two more.

@@ -103,6 +103,7 @@ pub(crate) fn run_member(options: Options) -> ExitCode {
         eprintln!("error: {why}");
         return ExitCode::FAILURE;
     }
+    options.standalone.iter().flat_map(|setup| &setup.notes).for_each(|note| tracing::warn!("{note}"));
     raise_file_limit();
     // Only the main thread can take over the memory of threads that have exited, so the memory monitor runs on the main
     // thread.
@@ -160,7 +161,7 @@ fn connections_max(wanted: usize, cluster_mode: bool) -> usize {
     let possible = files.saturating_sub(FILES_RESERVED + files / ringmaster_runtime::env::OPEN_DIVISOR)
         / if cluster_mode { 1 } else { 2 };
     if possible < wanted {
-        tracing::warn!(files, "there are files for {possible} clients, not for {wanted}");
+        tracing::warn!(files, "the limit on open files (ulimit -n) allows {possible} clients instead of {wanted}");
     }
     wanted.min(possible.max(1))
 }
@@ -298,8 +299,8 @@ impl Member {
         if carryover.is_some_and(|carryover| carryover.is_leaving) {
             control.leave();
         }
-        if let Some(settings) = options.standalone.clone() {
-            let started = standalone::start(Arc::clone(&control), reporter, settings);
+        if let Some(setup) = options.standalone.clone() {
+            let started = standalone::start(Arc::clone(&control), reporter, setup, options.data_dir.clone());
             control_runtime.spawn(async { started.await.unwrap_or_else(|error| exit_for(&format!("{error:#}"))) });
         }
         tracing::info!(
@@ -526,6 +527,8 @@ fn serve_config(options: &Options) -> ServeConfig {
         cluster_mode: options.cluster_mode,
         debug_command: options.enable_debug_command,
         sentinel: options.sentinel.clone(),
+        settings: options.standalone.iter().flat_map(|standalone| standalone.server_settings.clone()).collect(),
+        is_standalone: options.standalone.is_some(),
         moves_after_requests: std::env::var(MOVES_VARIABLE).ok().and_then(|requests| requests.parse().ok()),
         ..ServeConfig::default()
     }
@@ -594,7 +597,10 @@ fn start_housekeeper(
             let requested = control.view().ring().and_then(|ring| ring.settings.memory_bytes_max);
             let evicts = driver.engine().limits.eviction().is_all_keys();
             let demand = driver.memory_demand();
-            let configured = size.limit(requested, evicts, || memory::room(overhead));
+            // Like Redis, a standalone server loads all of Redis's data first, and evicts afterwards.
+            let is_importing = control.view().ring().is_some_and(|ring| standalone::is_importing(&ring));
+            let of_standalone = is_importing.then_some(0).or(*server.memory_max_of_clients.lock());
+            let configured = of_standalone.unwrap_or_else(|| size.limit(requested, evicts, || memory::room(overhead)));
             let limit = match demand.bound(configured) {
                 target if target == configured => configured,
                 target => {
@@ -612,6 +618,7 @@ fn start_housekeeper(
                 is_restored && !is_paused() && serve::permits(gate, access, ringmaster_runtime::env::boot_now())
             };
             driver.engine().catch_up();
+            driver.engine().apply_eviction();
             if !has_compressor && driver.engine().compression.is_in_use() {
                 has_compressor = crate::compressor::start(Arc::downgrade(&control), Arc::clone(&server)).is_ok();
             }

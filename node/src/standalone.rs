@@ -2,18 +2,26 @@
 //!
 //! It is an ordinary member, which forms a ring of its own.
 
+mod directives;
+mod import;
+mod password;
+mod redis_settings;
 mod start;
 
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::Write;
+use std::net::{IpAddr, ToSocketAddrs};
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use clap::builder::BoolishValueParser;
 use clap::{Arg, ArgAction, Parser, ValueEnum};
-use ringmaster_ring::{ClusterUuid, MemberId, OnDataLoss, Settings, ShardId};
+use import::RedisFiles;
+use redis_settings::RedisSettings;
+use ringmaster_ring::{ClusterUuid, MemberId, OnDataLoss, Ring, Settings, ShardId};
 use rustix::fs::{MemfdFlags, memfd_create};
 pub(crate) use start::start;
 use tempfile::TempDir;
@@ -24,6 +32,9 @@ use crate::options::{LOOPBACK, Options, Policy, StorageSync};
 const CLUSTER: ClusterUuid = ClusterUuid(1);
 const MEMBER: MemberId = MemberId(0);
 const SHARD: ShardId = ShardId(0);
+const CLIENT_PORT: u16 = 6379;
+/// The server's own folder inside `--dir`.
+const FOLDER: &str = "standalone";
 /// Any of these means that the process belongs to a cluster.
 const MEMBER_VARIABLES: [&str; 4] =
     ["RINGMASTER_MEMBER", "RINGMASTER_CLUSTER", "RINGMASTER_CONFIG", "RINGMASTER_SEEDS"];
@@ -41,9 +52,10 @@ pub(crate) struct Standalone {
     /// The memory for keys and values, such as 256Mi, 1gb or a number of bytes. 0 means no limit.
     #[arg(long, env = "RINGMASTER_MEMORY_MAX", default_value = "0", value_parser = parse_size)]
     memory_max: usize,
-    /// The eviction policy: which keys are evicted when memory is full.
-    #[arg(long, env = "RINGMASTER_POLICY", value_enum, default_value_t = Policy::AllkeysLru)]
-    policy: Policy,
+    /// The eviction policy: which keys are evicted when memory is full. Default: allkeys-lru, or noeviction with Redis's
+    /// arguments.
+    #[arg(long, env = "RINGMASTER_POLICY", value_enum)]
+    policy: Option<Policy>,
     /// Compress strings.
     #[arg(long, env = "RINGMASTER_COMPRESSION")]
     compression: bool,
@@ -63,7 +75,7 @@ pub(crate) struct Standalone {
     #[arg(long, env = "RINGMASTER_BIND")]
     bind: Option<String>,
     /// The port for Redis clients.
-    #[arg(long, env = "RINGMASTER_CLIENT_PORT", default_value_t = 6379)]
+    #[arg(long, env = "RINGMASTER_CLIENT_PORT", default_value_t = CLIENT_PORT)]
     client_port: u16,
     /// The port for memcached clients, such as 11211. 0 disables it.
     #[arg(long, env = "RINGMASTER_MEMCACHED_PORT", default_value_t = 0)]
@@ -79,6 +91,17 @@ pub(crate) struct Standalone {
     peer_port: u16,
 }
 
+/// What a standalone server needs beyond the options of a member.
+#[derive(Clone, Debug)]
+pub struct Setup {
+    settings: Settings,
+    redis_files: RedisFiles,
+    /// Names and values as for CONFIG SET.
+    pub(crate) server_settings: Vec<(String, String)>,
+    /// Warnings about the options, for the log.
+    pub(crate) notes: Vec<String>,
+}
+
 /// The files that a standalone server needs only while it runs.
 #[derive(Debug, Default)]
 pub(crate) struct TemporaryFiles {
@@ -88,9 +111,9 @@ pub(crate) struct TemporaryFiles {
 
 impl TemporaryFiles {
     /// Returns the path of a file with this text, which no disk holds.
-    fn add_secret(&mut self, text: &str) -> anyhow::Result<PathBuf> {
+    fn add_secret(&mut self, text: impl AsRef<[u8]>) -> anyhow::Result<PathBuf> {
         let mut file = File::from(memfd_create("secret", MemfdFlags::CLOEXEC)?);
-        file.write_all(text.as_bytes())?;
+        file.write_all(text.as_ref())?;
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
         self.secrets.push(file);
         Ok(path.into())
@@ -100,6 +123,11 @@ impl TemporaryFiles {
 /// Whether a variable shows that the process is a member of a cluster.
 pub(crate) fn is_member() -> bool {
     MEMBER_VARIABLES.into_iter().any(|name| std::env::var_os(name).is_some())
+}
+
+/// Whether this is the ring of a standalone server that has not loaded the files of its Redis yet.
+pub(crate) fn is_importing(ring: &Ring) -> bool {
+    ring.cluster == CLUSTER && ring.settings.restoring.is_some()
 }
 
 fn refuse_variables_of_members() -> anyhow::Result<()> {
@@ -117,10 +145,46 @@ fn refuse_variables_of_members() -> anyhow::Result<()> {
 }
 
 impl Standalone {
-    /// The options of the member. Its other variables, such as `RINGMASTER_THREADS`, apply too.
-    pub(crate) fn into_options(self, files: &mut TemporaryFiles) -> anyhow::Result<Options> {
+    /// The options of the member. Its other variables, such as `RINGMASTER_THREADS`, apply too. `redis_arguments` are
+    /// those after `redis-server`, if it was started by that name.
+    pub(crate) fn into_options(
+        mut self,
+        redis_arguments: Option<&[OsString]>,
+        files: &mut TemporaryFiles,
+    ) -> anyhow::Result<Options> {
         refuse_variables_of_members()?;
-        let dir = self.dir.filter(|dir| !dir.is_empty()).map(|dir| open_folder(dir.as_ref())).transpose()?;
+        let mut directives = directives::read(redis_arguments.unwrap_or_default())?;
+        if redis_arguments.is_some() {
+            self.dir.get_or_insert_with(|| ".".into());
+        } else {
+            // Another image's variables may come from a file that all services share.
+            directives.retain(|directive| !self.has_own(&directive.name));
+        }
+        if redis_arguments.is_some() || !directives.is_empty() && self.memory_max == 0 {
+            self.policy.get_or_insert(Policy::Noeviction);
+        }
+        let mut notes = Vec::from_iter(self.take_password_variables()?);
+        if Path::new("/bitnami").exists() {
+            notes.push("a volume below /bitnami is not used: mount it at /data".to_owned());
+        }
+        let redis = RedisSettings::apply(directives, &mut self)?;
+        if !redis.ignored.is_empty() {
+            let names = Vec::from_iter(redis.ignored.iter().cloned()).join(", ");
+            notes.push(format!("these settings are ignored: {names}"));
+        }
+        if (1..1 << 20).contains(&self.memory_max) {
+            notes.push(format!("the memory limit is only {} bytes: for megabytes, add the unit mb", self.memory_max));
+        }
+        let redis_files =
+            RedisFiles { dir: self.dir.take().filter(|dir| !dir.is_empty()).map(PathBuf::from), ..redis.files.clone() };
+        // Data that is stored already stays in use. Otherwise Redis's older files would be served in its place.
+        let has_folder = redis_files.dir.as_ref().is_some_and(|dir| dir.join(FOLDER).exists());
+        if !has_folder {
+            // The user who can read these files could not write to a folder that this user has created.
+            redis_files.check_readable()?;
+        }
+        let dir = redis_files.dir.as_deref().filter(|_| has_folder || !redis.is_memory_only());
+        let dir = dir.map(open_folder).transpose()?;
         ensure!(dir.is_some() || self.sync != StorageSync::Always, "--sync always needs --dir");
         let ring_dir = match &dir {
             Some(dir) => dir.join("ring"),
@@ -129,15 +193,8 @@ impl Standalone {
                 files.ring.insert(created).path().to_owned()
             }
         };
-        let password_file = match self.password.filter(|password| !password.is_empty()) {
-            Some(password) => {
-                ensure!(self.password_file.is_none(), "--password cannot be used with --password-file");
-                ensure!(!password.contains(['\n', '\r']), "--password contains a line break");
-                Some(files.add_secret(&password)?)
-            }
-            None => self.password_file,
-        };
-        let policy = self.policy.to_possible_value().context("--policy")?;
+        let password_file = self.password_file(files, &mut notes)?;
+        let policy = self.policy.unwrap_or(Policy::AllkeysLru).to_possible_value().context("--policy")?;
         // These options are required, or their variables may have a form that only `standalone` accepts. Flags take
         // precedence over variables. The other options are set as fields.
         let flags = [
@@ -145,45 +202,80 @@ impl Standalone {
             format!("--member={MEMBER}"),
             format!("--shard={SHARD}"),
             format!("--cluster={CLUSTER}"),
-            format!("--token-file={}", files.add_secret(&rand::random::<u128>().to_string())?.display()),
+            format!("--token-file={}", files.add_secret(rand::random::<u128>().to_string())?.display()),
             format!("--data-dir={}", ring_dir.display()),
             format!("--memory-max={}", self.memory_max),
             format!("--policy={}", policy.get_name()),
             format!("--cluster-mode={}", self.cluster_mode),
         ];
+        let member = Options::try_parse_from(flags)?;
+        let settings =
+            Settings { copies: 1, on_data_loss: OnDataLoss::Wait, compresses: self.compression, ..Settings::default() };
+        let users = (!redis.users.is_empty()).then(|| files.add_secret(redis.users.concat())).transpose()?;
         Ok(Options {
-            standalone: Some(Settings {
-                copies: 1,
-                on_data_loss: OnDataLoss::Wait,
-                compresses: self.compression,
-                ..Settings::default()
-            }),
+            standalone: Some(Setup { settings, redis_files, server_settings: redis.live, notes }),
             password_file,
+            acl_file: users.or(redis.acl_file).or(member.acl_file),
+            connections_max: redis.connections_max.unwrap_or(member.connections_max),
+            enable_debug_command: redis.debug_command.unwrap_or(member.enable_debug_command),
+            log: redis.log.map_or(member.log, str::to_owned),
             // The flag cannot carry a path that is not UTF-8.
             data_dir: ring_dir,
             storage_lasts: dir.is_some(),
             storage_dir: dir.map(|dir| dir.join("shard")),
             storage_sync: self.sync,
             announce_host: if self.cluster_mode { self.announce_host } else { LOOPBACK.to_owned() },
-            bind: self.bind,
+            bind: self.bind.as_deref().map(resolve).transpose()?,
             client_port: self.client_port,
             outside_port: Some(0),
             memcached_port: Some(self.memcached_port),
             http_api_port: Some(self.http_api_port),
             http_port: self.http_port,
-            peer_port: self.peer_port,
-            ..Options::try_parse_from(flags)?
+            // 7379 is a popular port for a second Redis.
+            peer_port: self.peer_port.wrapping_add((self.peer_port == self.client_port).into()),
+            ..member
         })
+    }
+
+    /// Whether a flag or a variable of ours has chosen what this setting of Redis would.
+    fn has_own(&self, setting: &str) -> bool {
+        match setting {
+            "requirepass" => self.has_password(),
+            "maxmemory" => self.memory_max > 0,
+            "maxmemory-policy" => self.policy.is_some(),
+            "port" => self.client_port != CLIENT_PORT,
+            "bind" => self.bind.is_some(),
+            _ => false,
+        }
     }
 }
 
 /// Creates the server's own folder inside `--dir`, so that it never touches the files of a cluster's member.
 fn open_folder(dir: &Path) -> anyhow::Result<PathBuf> {
-    let (folder, user) = (dir.join("standalone"), rustix::process::geteuid().as_raw());
+    let (folder, user) = (dir.join(FOLDER), rustix::process::geteuid().as_raw());
     std::fs::create_dir_all(&folder)
         .and_then(|()| Ok(rustix::fs::access(&folder, rustix::fs::Access::WRITE_OK)?))
-        .with_context(|| format!("--dir {} must be writable by user {user}", dir.display()))?;
+        .with_context(|| {
+            format!("--dir: {} must be writable by user {user}{}", folder.display(), advice_about_owner(&folder))
+        })?;
     Ok(folder)
+}
+
+/// The end of a message about a file of another user, as in the volume of another image.
+fn advice_about_owner(path: &Path) -> String {
+    let owner = path.ancestors().find_map(|path| path.metadata().ok()).map(|metadata| metadata.uid());
+    match owner.filter(|owner| *owner != rustix::process::geteuid().as_raw()) {
+        None => String::new(),
+        Some(0) => " (it belongs to root: change its owner with chown)".to_owned(),
+        Some(owner) => format!(" (it belongs to user {owner}: in Compose, add `user: \"{owner}\"`)"),
+    }
+}
+
+/// Prefers a name's IPv4 address.
+fn resolve(host: &str) -> anyhow::Result<String> {
+    let addresses = (host, 0).to_socket_addrs().with_context(|| format!("cannot resolve {host}, to listen there"))?;
+    let address = addresses.map(|address| address.ip()).min_by_key(IpAddr::is_ipv6);
+    Ok(address.with_context(|| format!("{host} has no address"))?.to_string())
 }
 
 /// Lets a switch also take a value, such as `true` or `no`.
@@ -195,10 +287,11 @@ fn with_optional_value(option: Arg) -> Arg {
     switch.required(false).default_value("false").default_missing_value("true").value_name("BOOL")
 }
 
-/// Accepts the units of Redis and of Kubernetes.
+/// Accepts the units of Redis and of Kubernetes. An empty text, as of a variable that Compose did not set, is 0.
 fn parse_size(text: &str) -> Result<usize, &'static str> {
     let text = text.trim().to_ascii_lowercase().replace("ib", "b").replace('i', "b");
-    ringmaster_server::parse_bytes(&text).ok_or("expected a whole number with an optional unit, such as 256Mi")
+    ringmaster_server::parse_bytes(if text.is_empty() { "0" } else { &text })
+        .ok_or("expected a whole number with an optional unit, such as 256Mi")
 }
 
 #[cfg(test)]
@@ -210,7 +303,7 @@ mod tests {
         for text in ["268435456", "256Mi", "256MiB", "256mb", "256MB", "262144Ki", " 256Mi "] {
             assert_eq!(parse_size(text), Ok(256 << 20), "{text}");
         }
-        assert_eq!(parse_size("1G"), Ok(1_000_000_000));
-        assert!(["", "much", "-1", "1.5Gi", "99999999999999Gi"].into_iter().all(|text| parse_size(text).is_err()));
+        assert_eq!([parse_size("1G"), parse_size("")], [Ok(1_000_000_000), Ok(0)]);
+        assert!(["much", "-1", "1.5Gi", "99999999999999Gi"].into_iter().all(|text| parse_size(text).is_err()));
     }
 }

@@ -62,6 +62,10 @@ impl Reporter {
         self.clients.acl.default_accepts_digest(digest.as_bytes())
     }
 
+    pub(crate) fn requires_authentication(&self) -> bool {
+        self.clients.acl.is_authentication_required()
+    }
+
     pub fn has_passwords(&self) -> bool {
         self.clients.has_passwords()
     }

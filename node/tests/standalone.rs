@@ -1,5 +1,8 @@
 //! Tests `ringmaster-node standalone` and `health` as real processes.
 
+mod as_redis;
+mod full_volume;
+
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::path::Path;
@@ -26,13 +29,14 @@ struct Server {
     scratch: TempDir,
 }
 
-/// `ringmaster-node` with these words. Those of the form `RINGMASTER_NAME=value` are passed as variables.
+/// `ringmaster-node` with these words. Those of the form `NAME=value` are passed as variables.
 fn command(port: u16, words: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ringmaster-node"));
     for (name, port) in ["CLIENT", "PEER", "HTTP"].into_iter().zip(port..) {
         command.env(format!("RINGMASTER_{name}_PORT"), port.to_string());
     }
-    let (variables, arguments): (Vec<&str>, Vec<&str>) = words.iter().partition(|word| word.starts_with("RINGMASTER_"));
+    let (variables, arguments): (Vec<&str>, Vec<&str>) =
+        words.iter().partition(|word| word.starts_with(char::is_uppercase) && word.contains('='));
     command.envs(variables.iter().filter_map(|it| it.split_once('='))).args(arguments).stdin(Stdio::null());
     command
 }
@@ -186,11 +190,19 @@ fn a_second_server_on_the_same_folder_exits() {
 }
 
 #[test]
+fn a_second_server_on_the_same_port_exits() {
+    let first = Server::start(&["RINGMASTER_THREADS=2"]);
+    let (status, message) = failure(&["standalone", &format!("--client-port={}", first.port)]);
+    assert!(status == Some(1) && message.contains("cannot listen"), "{status:?}, {message}");
+}
+
+#[test]
 fn a_member_that_gets_the_default_argument_of_the_image_stays_a_member() {
     let (dir, port) = (TempDir::new().unwrap(), free_ports(3));
     std::fs::write(dir.path().join("token"), "token").unwrap();
     let mut member = command(port, &["standalone", "RINGMASTER_MEMBER=7", "RINGMASTER_BIND=127.0.0.1"]);
     member.env("RINGMASTER_CLUSTER", "f".repeat(32)).env("RINGMASTER_TOKEN_FILE", dir.path().join("token"));
+    member.env("REDIS_ARGS", "--tls-port 1");
     let process = KillOnDrop(member.env("RINGMASTER_DATA_DIR", dir.path()).spawn().unwrap());
     until("the member", || {
         String::from_utf8(command(port, &["health"]).output().unwrap().stderr).unwrap().contains("knows no ring")
@@ -205,7 +217,7 @@ fn an_error_names_its_cause() {
         (&[], 2, "--member"),
         (&["standalone", "--memory-max=much"], 2, "256Mi"),
         (&["standalone", "--password=a", "--password-file=b"], 2, "--password-file"),
-        (&["standalone", "--dir=/dev/null"], 2, "--dir /dev/null must be writable"),
+        (&["standalone", "--dir=/dev/null"], 2, "/dev/null/standalone"),
         (&["standalone", "--sync=always"], 2, "needs --dir"),
         (&["standalone", "RINGMASTER_STORAGE_SYNC=always"], 2, "RINGMASTER_SYNC"),
         (&["standalone", "--cluster-mode", "RINGMASTER_MEMBER=1"], 2, "RINGMASTER_MEMBER is for a member"),

@@ -1,0 +1,210 @@
+//! Starts the server with the arguments, files and variables of Redis's image, and uses its `redis-cli`.
+
+use std::path::PathBuf;
+
+use super::*;
+
+/// A server in its own folder, with its log in a file.
+struct AsRedis {
+    server: Server,
+    log: PathBuf,
+}
+
+impl AsRedis {
+    /// `files` are created in its folder first.
+    fn start(words: &[&str], files: &[(&str, &str)]) -> Self {
+        let (scratch, port) = (TempDir::new().unwrap(), free_ports(3));
+        files.iter().for_each(|(name, text)| std::fs::write(scratch.path().join(name), text).unwrap());
+        let (mut server, log) = (command(port, words), scratch.path().join("log"));
+        server.current_dir(&scratch).env("RINGMASTER_DIR", scratch.path()).stderr(std::fs::File::create(&log).unwrap());
+        let process = KillOnDrop(server.spawn().unwrap());
+        until("a healthy server", || command(port, &["health"]).output().unwrap().status.success());
+        Self { server: Server { process, port, scratch }, log }
+    }
+
+    /// What `redis-cli` prints for these words, with spaces for line ends.
+    fn cli(&self, words: &str) -> String {
+        let port = self.server.port.to_string();
+        let output = command(0, &["redis-cli", "-p", &port]).args(words.split(' ')).output().unwrap();
+        assert!(output.status.success(), "{words}: {output:?}");
+        String::from_utf8(output.stdout).unwrap().trim().replace('\n', " ")
+    }
+
+    fn log(&self) -> String {
+        std::fs::read_to_string(&self.log).unwrap()
+    }
+}
+
+#[test]
+fn the_usual_commands_of_compose_files_work() {
+    let flags = AsRedis::start(&["--requirepass", "secret", "--maxmemory-policy", "volatile-ttl"], &[]);
+    assert_eq!(flags.cli("-a secret config get maxmemory-policy"), "maxmemory-policy volatile-ttl");
+    assert!(flags.cli("ping").starts_with("NOAUTH") && !flags.log().contains("no password"));
+
+    let words = ["redis-server", "--appendonly", "yes", "--appendfsync", "always", "--requirepass", "secret"];
+    let stored = AsRedis::start(&words, &[]);
+    assert_eq!(stored.cli("--no-auth-warning -a secret --raw incr ping"), "1");
+    assert_eq!(
+        stored.server.get::<MemberStatus>("/v1/status").storage.unwrap().sync,
+        ringmaster_ring::SyncMode::Always
+    );
+
+    let limited =
+        AsRedis::start(&["valkey-server", "--save", "60", "1", "--loglevel", "warning", "--maxmemory", "128mb"], &[]);
+    assert_eq!(limited.cli("config get maxmemory maxmemory-policy"), "maxmemory 134217728 maxmemory-policy noeviction");
+    until("the warning", || limited.log().contains("there is no password"));
+    assert!(!limited.log().contains("INFO"), "{}", limited.log());
+}
+
+#[test]
+fn arguments_override_variables_and_those_the_file() {
+    let file = "timeout 1000\ntcp-keepalive 1\nslowlog-max-len 1\ndaemonize yes\ndynamic-hz no\ninclude more.conf\n";
+    let more = "notify-keyspace-events \"Ex\"\nsave \"\"\nuser ann on >pw ~* +get\n";
+    let words = ["redis-server", "redis.conf", "--timeout", "3000", "REDIS_ARGS=--timeout 2000 --tcp-keepalive 2"];
+    let redis = AsRedis::start(&words, &[("redis.conf", file), ("more.conf", more)]);
+    assert_eq!(
+        redis.cli("config get timeout tcp-keepalive slowlog-max-len notify-keyspace-events"),
+        "notify-keyspace-events xE slowlog-max-len 1 tcp-keepalive 2 timeout 3000"
+    );
+    assert!(redis.cli("--user ann --pass pw set a b").starts_with("NOPERM"));
+    assert!(redis.cli("config set requirepass new").starts_with("ERR"), "reloading the users would undo it");
+    assert!(redis.log().contains("ignored: daemonize, dynamic-hz\n"), "{}", redis.log());
+    assert!(!redis.server.scratch.path().join("standalone").exists(), "`save \"\"` stores nothing");
+}
+
+#[test]
+fn the_variables_of_other_images_set_a_password_unless_it_has_its_own() {
+    for (words, password) in [
+        (&["standalone", "REDIS_PASSWORD=theirs"][..], "theirs"),
+        (&["standalone", "VALKEY_PASSWORD_FILE=file"], "saved"),
+        (&["standalone", "VALKEY_EXTRA_FLAGS=--requirepass flag"], "flag"),
+        (&["standalone", "--password=own", "REDIS_PASSWORD=theirs"], "own"),
+        (&["standalone", "--password=own", "REDIS_ARGS=--requirepass theirs"], "own"),
+        (&["--requirepass", "flag", "REDIS_PASSWORD_FILE=file"], "flag"),
+        (&["--requirepass", "", "REDIS_PASSWORD=theirs"], "theirs"),
+    ] {
+        let redis = AsRedis::start(words, &[("file", "\u{feff}saved\r\n")]);
+        assert_eq!(redis.cli(&format!("-u redis://:{password}@127.0.0.1:{} ping", redis.server.port)), "PONG");
+        assert!(redis.cli("-a wrong ping").starts_with("NOAUTH"), "{words:?}");
+    }
+}
+
+#[test]
+fn protected_mode_without_a_password_admits_only_local_clients() {
+    for (words, is_open) in [
+        ("--requirepass ", false),
+        ("--requirepass secret", true),
+        ("--user ann on >secret", false),
+        ("--user default on >secret", true),
+    ] {
+        let words = format!("--protected-mode yes --bind * -::* {words}");
+        let redis = AsRedis::start(&words.split(' ').collect::<Vec<_>>(), &[]);
+        assert_eq!(TcpStream::connect((OTHER_HOST, redis.server.port)).is_ok(), is_open, "{words}");
+    }
+}
+
+#[test]
+fn a_setting_that_cannot_be_ignored_is_refused_with_its_place() {
+    for (words, cause) in [
+        (&["--rename-command", "FLUSHALL", ""][..], "-flushall"),
+        (&["--tls-port", "6380"], "spec.tls"),
+        (&["--slaveof", "other", "6379"], "cannot be a replica"),
+        (&["--min-replicas-to-write", "1"], "minInSync"),
+        (&["--loadmodule", "json.so"], "modules"),
+        (&["--requirepas", "secret"], "requirepas: neither Redis nor Valkey"),
+        (&["--requirepass", "secret", "too"], "one value"),
+        (&["--requirepass"], "one value"),
+        (&["--daemonize no --requirepass secret"], "an argument of its own"),
+        (&["--databases", "16", "-requirepass", "secret"], "one value"),
+        (&["--logfile", "--requirepass=secret"], "needs a value"),
+        (&["--bind", "127.0.0.1", "redis.conf"], "must precede"),
+        (&["--maxmemory-policy", "lru"], "allkeys-lru"),
+        (&["--timeout", "soon"], "the arguments: timeout"),
+        (&["missing.conf"], "cannot read missing.conf"),
+        (&["standalone", "REDIS_TLS_ENABLED=yes"], "REDIS_TLS_ENABLED"),
+        (&["standalone", "REDIS_DISABLE_COMMANDS=FLUSHALL"], "REDIS_DISABLE_COMMANDS"),
+        (&["sh", "-c", "redis-server"], "no shell"),
+        (&["redis-server", "RINGMASTER_MEMBER=1"], "is for a member"),
+    ] {
+        let (status, message) = failure(words);
+        assert!(status == Some(2) && message.contains(cause) && !message.contains("secret"), "{words:?}: {message}");
+    }
+}
+
+#[test]
+fn config_set_changes_the_limit_the_policy_and_the_password() {
+    let redis = AsRedis::start(&["redis-server"], &[]);
+    let mut client = redis.server.client();
+    assert_eq!(redis.cli("config set maxmemory 4mb timeout 500"), "OK");
+    let refused = (0..200).find_map(|key| client.set::<_, _, ()>(key, vec![7_u8; 50_000]).err());
+    assert_eq!(refused.unwrap().code(), Some("OOM"));
+    assert_eq!(redis.cli("config set maxmemory-policy ALLKEYS-LFU"), "OK");
+    (200..400).for_each(|key| client.set(key, vec![7_u8; 50_000]).unwrap());
+    assert_eq!(redis.cli("config set maxmemory 1mb"), "OK");
+    until("evictions", || redis.cli("dbsize").parse::<u32>().unwrap() < 25);
+    assert!(redis.cli("config set maxmemory 0 maxmemory-policy none").starts_with("ERR"));
+    assert_eq!(redis.cli("config get maxmemory"), "maxmemory 1048576");
+
+    redis::cmd("CONFIG").arg(&["SET", "requirepass", "new"]).exec(&mut client).unwrap();
+    assert!(redis.cli("ping").starts_with("NOAUTH"));
+    redis::cmd("PING").exec(&mut client).expect("an open connection stays authenticated");
+    assert_eq!([redis.cli("-a new config set requirepass "), redis.cli("ping")], ["OK", "PONG"]);
+}
+
+#[test]
+fn a_link_with_the_name_of_the_client_is_the_client() {
+    let redis = AsRedis::start(&["redis-server"], &[]);
+    let link = redis.server.scratch.path().join("valkey-cli");
+    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_ringmaster-node"), &link).unwrap();
+    let status = |port: u16, words: &[&str]| {
+        Command::new(&link)
+            .args(["-h", "localhost", "-p", &port.to_string()])
+            .args(words)
+            .output()
+            .unwrap()
+            .status
+            .code()
+    };
+    let port = redis.server.port;
+    assert_eq!([status(port, &["incrby", "a", "-1"]), status(port, &["nosuch"])], [Some(0); 2]);
+    assert_eq!([status(port, &["-e", "nosuch"]), status(free_ports(1), &["ping"])], [Some(1); 2]);
+    assert_eq!(redis.cli("mget a missing a"), "-1  -1");
+}
+
+#[test]
+fn a_failed_import_serves_nothing_and_is_repeated_until_it_succeeds() {
+    let dir = TempDir::new().unwrap();
+    let (file, set) = (dir.path().join("appendonly.aof"), "*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1\r\n1\r\n");
+    std::fs::write(&file, format!("{set}*1\r\n$8\r\nJSON.SET\r\n")).unwrap();
+    for _ in 0..2 {
+        let (status, message) = failure(&["standalone", &dir_flag(&dir)]);
+        assert!(status == Some(1) && message.contains("appendonly.aof") && message.contains("module"), "{message}");
+    }
+    std::fs::write(&file, set).unwrap();
+    // Each server is killed as soon as it has answered. Only the first one reads the file.
+    for _ in 0..2 {
+        assert_eq!(Server::start(&[&dir_flag(&dir)]).client().get::<_, u8>("a").unwrap(), 1);
+        std::fs::write(&file, "damaged").unwrap();
+    }
+    let unsaved = format!("REDIS_ARGS=--save '' --dir {}", dir.path().display());
+    assert_eq!(Server::start(&[&unsaved]).client().get::<_, u8>("a").unwrap(), 1, "stored data stays in use");
+}
+
+#[test]
+fn files_that_exceed_the_memory_limit_are_loaded_and_then_evicted() {
+    let set = |key: u32| format!("*3\r\n$3\r\nSET\r\n$4\r\n{key}\r\n$4000\r\n{key:04000}\r\n");
+    let log: String = (1_000..5_000).map(set).collect();
+    let start =
+        |policy| AsRedis::start(&["--maxmemory 4mb", "--maxmemory-policy", policy], &[("appendonly.aof", &log)]);
+    let keeping = start("noeviction");
+    assert_eq!(keeping.cli("dbsize"), "4000");
+    until("the limit", || keeping.cli("set 1000 new").starts_with("OOM"));
+    let evicting = start("allkeys-lru");
+    until("evictions", || (1..1_100).contains(&evicting.cli("dbsize").parse::<u32>().unwrap()));
+}
+
+#[test]
+fn the_log_says_so_if_it_starts_empty_beside_files_of_redis() {
+    let redis = AsRedis::start(&["--appendonly", "no"], &[("appendonly.aof", "*1\r\n$6\r\nNOSUCH\r\n")]);
+    until("the warning", || redis.log().contains("its folder has files of Redis"));
+}
