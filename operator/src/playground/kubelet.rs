@@ -215,8 +215,9 @@ impl Kubelet {
         } else {
             let log = self.folder.join(id.to_string()).join("log");
             let message = format!("the process exited with {status}, see {}", log.display());
-            pod.observed.problem =
-                (!status.success()).then(|| PodProblem { reason: "CrashLoopBackOff".to_owned(), message });
+            // As with a kubelet, the first restart is not a loop.
+            let is_looping = !status.success() && pod.observed.restarts > 0;
+            pod.observed.problem = is_looping.then(|| PodProblem { reason: "CrashLoopBackOff".to_owned(), message });
         }
     }
 
