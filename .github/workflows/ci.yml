@@ -46,10 +46,11 @@ jobs:
       - uses: actions/checkout@v4
       - run: |
           for target in operator node; do
-            docker build --build-arg GUIDED=no --target "$target" --tag "$target" .
+            docker build --target "$target" --tag "$target" .
             docker run --rm "$target" --version
           done
           docker run --detach --name cache --volume cache:/data node
-          timeout 30 sh -c 'until docker exec cache /ringmaster-node health; do sleep 1; done'
+          timeout 30 sh -c 'until docker inspect cache | grep -q "Status.: .healthy"; do sleep 1; done'
+          test "$(docker exec cache redis-cli ping)" = PONG
           docker stop cache
           test "$(docker wait cache)" = 0

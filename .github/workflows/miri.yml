@@ -22,4 +22,6 @@ jobs:
       - run: cargo +nightly miri test --package ringmaster-engine --lib -- keyspace::block keyspace::thin keyspace::tagged keyspace::table keyspace::entry keyspace::slabs
         env:
           PROPTEST_CASES: 4
+          # proptest reads the working directory, which Miri's isolation forbids.
+          MIRIFLAGS: -Zmiri-disable-isolation
       - run: "cargo +nightly miri test --package ringmaster-script --lib -- current::"

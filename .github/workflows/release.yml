@@ -56,8 +56,8 @@ jobs:
       - name: Images
         run: |
           tag=${GITHUB_REF_NAME#v}-$ARCH
-          docker buildx build --push --sbom true --target operator --tag "$IMAGE:$tag" .
-          docker buildx build --push --sbom true --target node --tag "$IMAGE-node:$tag" .
+          docker buildx build --push --sbom true --build-arg GUIDED=yes --target operator --tag "$IMAGE:$tag" .
+          docker buildx build --push --sbom true --build-arg GUIDED=yes --target node --tag "$IMAGE-node:$tag" .
       - name: The plugin is the operator's program
         run: |
           docker cp "$(docker create "$IMAGE:${GITHUB_REF_NAME#v}-$ARCH"):/ringmaster" kubectl-ringmaster

@@ -1,4 +1,4 @@
-//! Runs the node's image without arguments, as `docker run` does.
+//! Runs the node's image as `docker run` and Compose do: without arguments, and with those of Redis's image.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use ringmaster_e2e::fixture::Fixture;
 use ringmaster_e2e::kubernetes::{is_ready, restarts_of};
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, run_with_input, wait_for};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::run_test;
 use crate::volumes::{self, CLASSES, Medium};
@@ -51,6 +51,66 @@ fn the_image_serves_without_arguments_and_keeps_its_data_through_both_signals() 
         ensure!(address_of(&first)? != address_of(&second)?, "the pod has the same address");
         remove().await
     });
+}
+
+/// Writes a key, and prints the memory settings.
+const CLIENT_WITH_PASSWORD: &str = "
+import sys
+sys.path.insert(0, '/clients/python')
+import redis
+cache = redis.Redis(sys.argv[1], password=sys.argv[2] or None, socket_timeout=30, decode_responses=True)
+assert cache.set('key', 'value') and cache.get('key') == 'value'
+print(*(cache.config_get(name)[name] for name in ('maxmemory', 'maxmemory-policy')))
+";
+
+#[test]
+fn the_image_takes_the_commands_and_health_checks_of_redis_and_valkey() {
+    run_test("the_image_takes_the_commands_and_health_checks_of_redis_and_valkey", |fixture| async move {
+        fixture.ensure_ledgers().await?;
+        let cases = [
+            ("--requirepass secret --maxmemory-policy noeviction", "secret", "0 noeviction"),
+            ("redis-server --appendonly yes --requirepass secret", "secret", "0 noeviction"),
+            ("valkey-server --save 60 1 --loglevel warning --maxmemory 128mb", "", "134217728 noeviction"),
+            ("redis-server /data/redis.conf", "filed", "1048576 allkeys-lfu"),
+        ];
+        let file = json!({ "redis.conf": "requirepass filed\nmaxmemory 1mb\nmaxmemory-policy allkeys-lfu\ndir ./\n" });
+        let metadata = |name: &str| json!({ "name": name, "labels": { "test": NAME } });
+        let mut items =
+            vec![json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata(NAME), "data": file })];
+        for (number, (arguments, password, _)) in cases.iter().enumerate() {
+            let spec = pod_as_redis(&fixture, arguments, password);
+            items.push(json!({ "apiVersion": "v1", "kind": "Pod", "metadata": metadata(&format!("{NAME}-{number}")), "spec": spec }));
+        }
+        let list = json!({ "apiVersion": "v1", "kind": "List", "items": items }).to_string();
+        run_with_input("kubectl", &["-n", NAMESPACE, "apply", "-f", "-"], &list).await?;
+        let client = fixture.ledger_pod(&[]).await?;
+        for (number, (arguments, password, expected)) in cases.into_iter().enumerate() {
+            let name = format!("{NAME}-{number}");
+            kubectl(&["-n", NAMESPACE, "wait", "pod", &name, "--for=condition=Ready", "--timeout=120s"]).await?;
+            let pod = fixture.kubernetes.pods().get(&name).await?;
+            let python = ["-n", NAMESPACE, "exec", &client, "--", "/usr/bin/python3", "-c", CLIENT_WITH_PASSWORD];
+            let shown = kubectl(&[&python[..], &[address_of(&pod)?, password]].concat()).await?;
+            ensure!(shown.trim() == expected, "{arguments}: {shown}");
+        }
+        kubectl(&["-n", NAMESPACE, "delete", "pod,configmap", "--selector", &format!("test={NAME}")]).await.map(drop)
+    });
+}
+
+fn pod_as_redis(fixture: &Fixture, arguments: &str, password: &str) -> Value {
+    let mut spec = fixture.restricted_pod(NAME);
+    spec["volumes"] = json!([{ "name": "data", "emptyDir": {} }, { "name": "file", "configMap": { "name": NAME } }]);
+    let container = &mut spec["containers"][0];
+    container["image"] = json!(fixture.settings.node_image);
+    container["args"] = json!(arguments.split(' ').collect::<Vec<_>>());
+    container["volumeMounts"] = json!([
+        { "name": "data", "mountPath": "/data" },
+        { "name": "file", "mountPath": "/data/redis.conf", "subPath": "redis.conf" },
+    ]);
+    container["startupProbe"] =
+        json!({ "exec": { "command": ["redis-cli", "ping"] }, "periodSeconds": 1, "failureThreshold": 60 });
+    container["readinessProbe"] =
+        json!({ "exec": { "command": ["redis-cli", "-e", "-a", password, "ping"] }, "periodSeconds": 1 });
+    spec
 }
 
 async fn create(fixture: &Fixture) -> Result<()> {
