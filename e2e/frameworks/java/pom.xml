@@ -44,6 +44,11 @@
       <artifactId>spring-session-data-redis</artifactId>
       <version>3.5.7</version>
     </dependency>
+    <dependency>
+      <groupId>org.springframework.boot</groupId>
+      <artifactId>spring-boot-autoconfigure</artifactId>
+      <version>3.5.16</version>
+    </dependency>
     <!-- What a web server brings to Spring Session. -->
     <dependency>
       <groupId>org.springframework</groupId>
