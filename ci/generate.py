@@ -112,7 +112,9 @@ def validation_messages(schema: dict[str, Any]) -> Iterator[str]:
 
 def command(program: str, *words: str) -> Iterator[str]:
     """The sections for a command and its subcommands, from clap's short help, which has one line for each entry."""
-    about, usage, *sections = run(program, *words, "-h").strip().split("\n\n")
+    # For redis-cli, -h names the host.
+    flag = "--help" if "redis-cli" in words else "-h"
+    about, usage, *sections = run(program, *words, flag).strip().split("\n\n")
     usage = usage.removeprefix("Usage: ")
     name = " ".join(["ringmaster", *words]).replace("ringmaster node", "ringmaster-node")
     yield f"## {name}\n\n{about}.\n\n```text\n{usage}\n```\n"
