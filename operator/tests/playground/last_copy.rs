@@ -17,13 +17,15 @@ spec:
 #[test]
 fn a_replica_that_has_left_the_in_sync_set_keeps_its_data_when_the_primary_dies() {
     let playground = Playground::start_from(CLUSTER);
-    let members = playground.wait("two copies", |members| {
+    let members = playground.wait("two copies and three voters", |members| {
         members.iter().filter(|m| m.keys.is_some() && m.shard.is_some() && m.state == "InSync").count() == 2
+            && members.iter().filter(|m| m.votes()).count() == 3
     });
     let [primary, replica] = ["Primary", "Copy"].map(|role| members.iter().find(|member| member.role == role).unwrap());
     let connect =
         |member: &Member| redis::Client::open(("127.0.0.1", member.ports.client)).unwrap().get_connection().unwrap();
     let mut writer = connect(primary);
+    writer.set_read_timeout(Some(TIMEOUT)).unwrap();
     writer.rpush::<_, _, ()>("jobs", Vec::from_iter(0..1_000)).unwrap();
 
     signal(replica.pid, Signal::STOP);
