@@ -51,7 +51,7 @@ const DURATION_MS: u64 = 500;
 /// Measures Ringmaster beside its peers. A run with --quick, --only, --row or --before changes no page, unless it has --record.
 #[derive(Debug, Parser)]
 struct Options {
-    /// Which pieces to run; without a name those of docs/benchmarks/performance.md. `readme` runs those of the README's table, and needs --traces.
+    /// Which pieces to run; without a name those of docs/benchmarks/performance.md. `readme` runs those of the README's table.
     /// `report` runs none, and writes the tables anew.
     #[arg(value_parser = PossibleValuesParser::new(BENCHMARKS.iter().map(|entry| entry.name).chain(["readme", "report"])))]
     pieces: Vec<String>,

@@ -10,46 +10,34 @@ use crate::results::{Measure, Spread};
 use crate::sweep;
 
 /// The benchmarks that supply the rows, in the order of [`table`]'s argument.
-pub(crate) const BENCHMARKS: [&str; 6] = ["one-address", "sweep", "memory", "idle", "traces", "maintenance"];
+pub(crate) const BENCHMARKS: [&str; 4] = ["one-address", "sweep", "memory", "maintenance"];
 
-/// Each label, and the column of `one-address`.
-const PAIR_ROWS: [(&str, &str); 4] = [
-    ("CPU of a pair per `GET`, µs", "GET, P=1"),
-    ("the same in pipelines of 16", "GET, P=16"),
-    ("CPU of a pair per `SET`, µs", "SET, P=1"),
-    ("the same in pipelines of 16", "SET, P=16"),
+/// Each label, and the measure's name.
+const PLAIN_ROWS: [(&str, &str); 3] = [
+    ("failed requests in a node drain", "drain: failed requests"),
+    ("longest wait of a write after a primary's crash, s", "kill-9: longest stall, s"),
+    ("memory for a short string, bytes", "string of 16 + 64 bytes"),
 ];
-/// Each label, the measure's name, and the columns of Ringmaster and of Valkey. No policy was tuned on `web12`.
-const OTHER_ROWS: [(&str, &str, [&str; 2]); 7] = [
-    ("CPU of an idle primary, % of a core", "CPU, % of one", ["Ringmaster, inSync", "Valkey"]),
-    ("memory per short string, bytes", "string of 16 + 64 bytes", BOTH),
-    ("misses on a web shop's trace with `allkeys-lru`, %", "web12, requests", ["Ringmaster lru", "Valkey lru"]),
-    ("the same with `allkeys-density`, and Valkey's LFU", "web12, requests", ["Ringmaster density", "Valkey lfu"]),
-    ("failed requests in a node drain", "drain: failed requests", BOTH),
-    ("failed requests after `kill -9` of a primary", "kill-9: failed requests", BOTH),
-    ("longest wait of a write after that, s", "kill-9: longest stall, s", BOTH),
-];
-const BOTH: [&str; 2] = ["Ringmaster", "Valkey"];
+/// The column of `one-address` with the everyday request that compares worst.
+const SET: &str = "SET, P=1";
 
 pub(crate) fn table([one_address, swept, others @ ..]: &[Vec<Measure>; BENCHMARKS.len()]) -> anyhow::Result<String> {
     let mut text = "| | Ringmaster | Valkey | ratio |\n|---|--:|--:|--:|\n".to_owned();
     // Writing to a string cannot fail.
     let mut add = |label: &str, cells: [String; 3]| _ = writeln!(text, "| {label} | {} |", cells.join(" | "));
-    for (label, column) in PAIR_ROWS {
-        let ratios = rounds(find(one_address, BOTH_MEMBERS_NAME)?, column)?;
-        let theirs = rounds(find(one_address, BASELINE_NAME)?, column)?;
-        let ours: Vec<f64> = ratios.iter().zip(theirs).map(|(ratio, theirs)| ratio * theirs).collect();
-        add(label, cells(&ours, theirs));
+    let others = others.concat();
+    for (label, name) in PLAIN_ROWS {
+        add(label, compare(find(&others, name)?)?);
     }
+    let ratios = rounds(find(one_address, BOTH_MEMBERS_NAME)?, SET)?;
+    let theirs = rounds(find(one_address, BASELINE_NAME)?, SET)?;
+    let ours: Vec<f64> = ratios.iter().zip(theirs).map(|(ratio, theirs)| ratio * theirs).collect();
+    add("CPU for a `SET`, µs", cells(&ours, theirs));
     let ranked = sweep::ranked(swept);
     let (worst, _) = ranked.first().context("the sweep has no ratios")?;
     let mean = [String::new(), String::new(), format_number(sweep::mean(&ranked))];
-    add(&format!("CPU of a pair, geometric mean of {} commands and sizes", ranked.len()), mean);
-    add(&format!("the worst of them, in µs: {}", worst.name), compare(worst, BOTH)?);
-    let others = others.concat();
-    for (label, name, columns) in OTHER_ROWS {
-        add(label, compare(find(&others, name)?, columns)?);
-    }
+    add(&format!("CPU, geometric mean of {} commands and sizes", ranked.len()), mean);
+    add(&format!("the worst of them, in µs: {}", worst.name), compare(worst)?);
     Ok(text)
 }
 
@@ -61,8 +49,8 @@ fn rounds<'a>(measure: &'a Measure, column: &str) -> anyhow::Result<&'a [f64]> {
     Ok(measure.rounds.get(column).with_context(|| format!("the row {} lacks {column}", measure.name))?)
 }
 
-fn compare(measure: &Measure, [ours, theirs]: [&str; 2]) -> anyhow::Result<[String; 3]> {
-    Ok(cells(rounds(measure, ours)?, rounds(measure, theirs)?))
+fn compare(measure: &Measure) -> anyhow::Result<[String; 3]> {
+    Ok(cells(rounds(measure, "Ringmaster")?, rounds(measure, "Valkey")?))
 }
 
 /// The two medians, and the median ratio of the rounds. Counts have no decimals.
