@@ -90,6 +90,18 @@ fn a_sync_that_would_outlast_its_drain_is_reported_when_it_starts() {
 }
 
 #[test]
+fn a_sync_that_is_nearly_done_has_a_second_left() {
+    let mut world = settled_world("{shards: 1, copies: 3}");
+    world.cordon("node1", true);
+    (0..3).for_each(|_| drop(world.turn(|| true)));
+    let mut observed = world.observed();
+    let sync = SyncProgress { bytes_done: 1 << 20, bytes_total: 2 << 20, bytes_per_second: 1 << 25 };
+    observed.statuses.get_mut(&MemberId(4)).unwrap().sync = Some(sync);
+    let replacing = format!("{:?}", plan(&observed, world.now).status.replacing);
+    assert!(replacing.contains("50% (1 of 2 MiB, about 1 s left)"), "{replacing}");
+}
+
+#[test]
 fn a_spare_waits_for_the_node_that_an_autoscaler_starts() {
     let seconds_until_cancelled = |is_scaling_up: bool| {
         // The witness is on the third node.

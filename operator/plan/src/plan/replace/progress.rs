@@ -176,6 +176,6 @@ pub(in crate::plan) fn waiting_for(view: &View<'_>, id: MemberId, member: &Membe
     let percent = sync.bytes_done.saturating_mul(100).checked_div(sync.bytes_total).unwrap_or(0).min(100);
     let left = sync.bytes_total.saturating_sub(sync.bytes_done);
     let seconds = left.checked_div(sync.bytes_per_second);
-    let about = seconds.map(|seconds| format!(", about {seconds} s left")).unwrap_or_default();
+    let about = seconds.map(|seconds| format!(", about {} s left", seconds.max(1))).unwrap_or_default();
     format!("{name} to sync: {percent}% ({} of {} MiB{about})", mebibytes(sync.bytes_done), mebibytes(sync.bytes_total))
 }

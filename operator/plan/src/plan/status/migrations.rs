@@ -44,5 +44,5 @@ fn percent(progress: SyncProgress) -> i32 {
 fn seconds_left(progress: SyncProgress) -> Option<i64> {
     let SyncProgress { bytes_done, bytes_total, bytes_per_second } = progress;
     let seconds = bytes_total.saturating_sub(bytes_done).checked_div(bytes_per_second)?;
-    i64::try_from(rounded(seconds)).ok()
+    i64::try_from(rounded(seconds.max(1))).ok()
 }
