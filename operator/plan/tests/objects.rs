@@ -228,7 +228,7 @@ fn quantities_may_be_written_as_plain_numbers() {
     // The limit is the sum of the data, a quarter of the data, 64Mi for the log, and 128Mi each for clients and the program.
     assert_eq!(
         built["resources"],
-        json!({"requests": {"cpu": "0.5", "memory": "416Mi"}, "limits": {"cpu": "2", "memory": "640Mi"}})
+        json!({"requests": {"cpu": "0.5", "memory": "640Mi"}, "limits": {"cpu": "2", "memory": "640Mi"}})
     );
     let memory = |container: &serde_json::Value| container["env"].as_array().unwrap().last().cloned().unwrap();
     assert_eq!(memory(&built), json!({"name": "RINGMASTER_CLIENT_MEMORY", "value": "134217728"}));
