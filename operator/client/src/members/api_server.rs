@@ -78,7 +78,8 @@ impl ApiServer {
         };
         let (status, body) = members.receive(pod, &call, response).await?;
         match status {
-            StatusCode::FORBIDDEN => Err(MemberError::Forbidden),
+            // A member uses this status only for requests with a token.
+            StatusCode::FORBIDDEN if call.token.is_none() => Err(MemberError::Forbidden),
             // The API server reports in this way that it cannot connect.
             _ if status.is_server_error() => Err(unexpected(pod, status, &body)),
             _ => {
