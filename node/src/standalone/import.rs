@@ -1,7 +1,7 @@
 //! Loads the files that a Redis or Valkey has left in the folder, as a restore of the shard. It never changes them.
 
 use std::fs::File;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -84,7 +84,10 @@ impl RedisFiles {
 }
 
 fn existing(path: PathBuf) -> anyhow::Result<Option<PathBuf>> {
-    Ok(path.try_exists().with_context(|| unreadable(&path))?.then_some(path))
+    match path.try_exists() {
+        Err(error) if error.kind() == ErrorKind::NotADirectory => Ok(None),
+        exists => Ok(exists.with_context(|| unreadable(&path))?.then_some(path)),
+    }
 }
 
 fn modified(paths: &[PathBuf]) -> Option<SystemTime> {
