@@ -225,7 +225,8 @@ def s3_secret(large, tmp_path_factory):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "path", ["daily", "daily/node [1].rdb", "snapshot", "data", "data/appendonlydir/a.aof.manifest", "both/appendonlydir"]
+    "path",
+    ["daily", "daily/node [1].rdb", "snapshot", "data", "data/appendonlydir/a.aof.manifest", "both/appendonlydir"],
 )
 def test_a_file_or_a_folder_is_imported_from_s3(large, s3_secret, targets, path):
     assert_same(large, targets.start(restoreFrom={"url": f"s3://old/{path}", "secretName": "source"}, secret=s3_secret))
