@@ -7,7 +7,7 @@ use k8s_openapi::jiff::SignedDuration;
 use proptest::prelude::*;
 use ringmaster_plan::crd::OnNoRoom;
 use ringmaster_plan::{Step, build, plan};
-use ringmaster_ring::{MemberId, ShardId};
+use ringmaster_ring::{BootId, MemberId, ShardId};
 
 use crate::world::World;
 
@@ -219,6 +219,19 @@ fn a_new_cluster_adopts_the_volumes_of_a_deleted_one_and_so_does_the_next() {
         assert_intact(&world);
         assert_eq!(members(&world), before);
         assert!(world.storage.pvcs.values().flatten().all(|pvc| !pvc.is_retained && !pvc.deleting));
+    }
+}
+
+#[test]
+fn a_member_that_is_back_with_its_volume_is_not_replaced_before_it_has_announced_itself() {
+    let world = World::settled("{shards: 1, copies: 2, storage: {type: Volume}}");
+    for is_terminating in [false, true] {
+        let mut observed = world.observed();
+        observed.ring.as_mut().unwrap().members.get_mut(&MemberId(2)).unwrap().leaving = true;
+        let status = observed.statuses.get_mut(&MemberId(2)).unwrap();
+        (status.presence.boot, status.terminating) = (BootId(999), is_terminating);
+        let steps = format!("{:?}", plan(&observed, world.now).steps);
+        assert_eq!(steps.contains("Replacing sessions-2"), is_terminating, "{steps}");
     }
 }
 

@@ -58,7 +58,15 @@ pub(super) fn reason(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member
 pub(super) fn is_leaving(view: &View<'_>, id: MemberId, member: &Member) -> bool {
     let is_pod_deleting = view.pod(id).is_some_and(Pod::is_deleting);
     let is_set_deleting = view.stateful_set(id).is_some_and(|set| set.deleting);
-    is_pod_deleting || is_set_deleting || (member.leaving && !is_marked_only(view, id, member))
+    is_pod_deleting
+        || is_set_deleting
+        || (member.leaving && !is_marked_only(view, id, member) && !is_back_with_disk(view, id, member))
+}
+
+/// Whether a new process has the member's disk. Its announcement will clear the mark that the former process left.
+fn is_back_with_disk(view: &View<'_>, id: MemberId, member: &Member) -> bool {
+    let is_new = |status: &MemberStatus| !status.terminating && Some(status.presence.boot) != member.boot();
+    view.status(id).is_some_and(|status| status.storage.is_some() && is_new(status))
 }
 
 /// Whether the ring marks the member as leaving only because the operator wanted to move its vote. The process itself
