@@ -73,6 +73,8 @@ fn a_new_cluster_adopts_all_data_from_the_volumes_of_a_deleted_one() {
             cache.apply(&adopting).await?;
             cache.wait_settled(SETTLE_TIMEOUT + ringmaster_ring::LONG_LEASE).await?;
             record(&fixture.settings, "adoption", "settled after", format!("{} s", started.elapsed().as_secs()))?;
+            // A shard may have resumed just now, and kube-proxy updates its stable addresses only once a second.
+            tokio::time::sleep(Duration::from_secs(2)).await;
             fixture.preload_other(&cache, keys(&fixture), "check").await?;
             ensure!(pvcs_of(&cache).await? == pvcs, "the cluster has other volumes");
             cache.wait_for_condition("DataLost", "False", Duration::ZERO).await?;
