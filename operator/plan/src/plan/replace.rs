@@ -29,7 +29,7 @@ pub(super) use canary::report as report_canary;
 
 pub use in_place::KILL_GRACE_S;
 pub(super) use in_place::make_room;
-pub(super) use progress::{password_problem, problem, rounded, waiting_for};
+pub(super) use progress::{password_problem, problem, rounded, seconds_left, waiting_for};
 pub(super) use retirement::{RetirementBlocker, blocks_retirement};
 use swap::Swap;
 

@@ -1,6 +1,6 @@
 //! Describes a spare's progress, and diagnoses why a member does not start.
 
-use ringmaster_ring::{Member, MemberId};
+use ringmaster_ring::{Member, MemberId, SyncProgress};
 
 use crate::names;
 use crate::observed::{Pod, PodProblem, StatefulSet, Workload};
@@ -141,6 +141,11 @@ pub(in crate::plan) fn rounded(records: u64) -> u64 {
     if records == 0 { 0 } else { records.checked_next_power_of_two().unwrap_or(u64::MAX) }
 }
 
+/// The time that a sync still needs at its current rate, at least a second. `None` while no data arrives.
+pub(in crate::plan) fn seconds_left(sync: SyncProgress) -> Option<u64> {
+    Some(sync.bytes_total.saturating_sub(sync.bytes_done).checked_div(sync.bytes_per_second)?.max(1))
+}
+
 pub(in crate::plan) fn waiting_for(view: &View<'_>, id: MemberId, member: &Member) -> String {
     let name = view.name(id);
     if let Some((retired, node)) = awaited_node(view, id) {
@@ -174,8 +179,6 @@ pub(in crate::plan) fn waiting_for(view: &View<'_>, id: MemberId, member: &Membe
     };
     let mebibytes = |bytes: u64| bytes >> 20;
     let percent = sync.bytes_done.saturating_mul(100).checked_div(sync.bytes_total).unwrap_or(0).min(100);
-    let left = sync.bytes_total.saturating_sub(sync.bytes_done);
-    let seconds = left.checked_div(sync.bytes_per_second);
-    let about = seconds.map(|seconds| format!(", about {} s left", seconds.max(1))).unwrap_or_default();
+    let about = seconds_left(sync).map(|seconds| format!(", about {seconds} s left")).unwrap_or_default();
     format!("{name} to sync: {percent}% ({} of {} MiB{about})", mebibytes(sync.bytes_done), mebibytes(sync.bytes_total))
 }

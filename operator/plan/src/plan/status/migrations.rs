@@ -2,8 +2,8 @@
 
 use ringmaster_ring::{Ring, SlotMove, SyncProgress};
 
-use super::rounded;
 use crate::crd::MoveReport;
+use crate::plan::replace::{rounded, seconds_left};
 use crate::plan::shards::Migration;
 use crate::plan::view::View;
 
@@ -29,7 +29,7 @@ pub(in crate::plan) fn of_move(view: &View<'_>, ring: &Ring, moved: &Migration) 
         from: i32::from(moved.from.0),
         to: i32::from(moved.to.0),
         percent: progress.map_or(0, percent),
-        seconds_left: progress.and_then(seconds_left),
+        seconds_left: progress.and_then(seconds_left).and_then(|seconds| i64::try_from(rounded(seconds)).ok()),
     }
 }
 
@@ -39,10 +39,4 @@ fn percent(progress: SyncProgress) -> i32 {
     let SyncProgress { bytes_done, bytes_total, bytes_per_second: _ } = progress;
     let percent = bytes_done.saturating_mul(100) / bytes_total.max(1) / PERCENT_STEP * PERCENT_STEP;
     i32::try_from(percent.min(100 - PERCENT_STEP)).unwrap_or(0)
-}
-
-fn seconds_left(progress: SyncProgress) -> Option<i64> {
-    let SyncProgress { bytes_done, bytes_total, bytes_per_second } = progress;
-    let seconds = bytes_total.saturating_sub(bytes_done).checked_div(bytes_per_second)?;
-    i64::try_from(rounded(seconds.max(1))).ok()
 }
