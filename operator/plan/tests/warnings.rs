@@ -15,6 +15,14 @@ fn settled_world(spec: &str) -> World {
     world
 }
 
+/// Three copies, and member 4 as the spare for the one on a cordoned node.
+fn world_with_spare() -> World {
+    let mut world = settled_world("{shards: 1, copies: 3}");
+    world.cordon("node1", true);
+    (0..3).for_each(|_| drop(world.turn(|| true)));
+    world
+}
+
 fn condition(world: &World, observed: &Observed, kind: &str) -> (String, String) {
     let conditions = plan(observed, world.now).status.conditions;
     let found = conditions.into_iter().find(|condition| condition.type_ == kind).unwrap();
@@ -56,9 +64,7 @@ fn budgets_that_allow_no_eviction_are_reported_on_aks() {
 
 #[test]
 fn a_spare_is_reported_absent_only_after_some_seconds() {
-    let mut world = settled_world("{shards: 1, copies: 3}");
-    world.cordon("node1", true);
-    (0..3).for_each(|_| drop(world.turn(|| true)));
+    let mut world = world_with_spare();
     let mut observed = world.observed();
     let spare = MemberId(4);
     observed.statuses.remove(&spare).unwrap();
@@ -71,9 +77,7 @@ fn a_spare_is_reported_absent_only_after_some_seconds() {
 
 #[test]
 fn a_sync_that_would_outlast_its_drain_is_reported_when_it_starts() {
-    let mut world = settled_world("{shards: 1, copies: 3}");
-    world.cordon("node1", true);
-    (0..3).for_each(|_| drop(world.turn(|| true)));
+    let mut world = world_with_spare();
     let spare = MemberId(4);
     let degraded = |world: &World, gib: u64| {
         let mut observed = world.observed();
@@ -91,9 +95,7 @@ fn a_sync_that_would_outlast_its_drain_is_reported_when_it_starts() {
 
 #[test]
 fn a_sync_that_is_nearly_done_has_a_second_left() {
-    let mut world = settled_world("{shards: 1, copies: 3}");
-    world.cordon("node1", true);
-    (0..3).for_each(|_| drop(world.turn(|| true)));
+    let world = world_with_spare();
     let mut observed = world.observed();
     let sync = SyncProgress { bytes_done: 1 << 20, bytes_total: 2 << 20, bytes_per_second: 1 << 25 };
     observed.statuses.get_mut(&MemberId(4)).unwrap().sync = Some(sync);
