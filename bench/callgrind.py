@@ -12,6 +12,15 @@ from typing import NamedTuple
 
 # The hit ratio's estimate, usage hints and copy checks.
 BUDGETED_FUNCTIONS = ["*HitCurves::replay", "*HintQueue::push", "*::apply_primary_hints", "*Engine>::compare"]
+# Makes short timers fire after 25 ms. A primary sends a heartbeat when 2 ms have passed without a write. Under Valgrind a write takes about that
+# long, so the number of heartbeats would depend on the machine's speed.
+COARSE_TIMERS = """
+int epoll_wait(int epoll, void *events, int count, int timeout_ms) {
+    static int (*next)(int, void *, int, int);
+    if (!next) next = dlsym(RTLD_NEXT, "epoll_wait");
+    return next(epoll, events, count, timeout_ms > 0 && timeout_ms < 25 ? 25 : timeout_ms);
+}
+"""
 
 
 class Counts(NamedTuple):
@@ -21,12 +30,18 @@ class Counts(NamedTuple):
     clock_reads: float
 
 
-def write_launcher(node: Path, folder: Path, preload: Path | None = None) -> Path:
-    """A program that stands in for `node`. It runs members with data under Callgrind, and a witness as it is."""
+def write_launcher(node: Path, folder: Path, wrappers: str = "") -> Path:
+    """A program that stands in for `node`. It runs members with data under Callgrind, and a witness as it is.
+
+    `wrappers` is C source whose functions replace those of the C library.
+    """
+    library = folder / "wrappers.so"
+    compiler = ["cc", "-O1", "-shared", "-fPIC", "-D_GNU_SOURCE", "-include", "dlfcn.h", "-x", "c", "-"]
+    subprocess.run([*compiler, "-o", library], input=COARSE_TIMERS + wrappers, text=True, check=True)
     options = ["--tool=callgrind", "--quiet", "--fair-sched=yes", "--separate-threads=yes", "--collect-systime=yes"]
     options += [*(f"--toggle-collect={name}" for name in BUDGETED_FUNCTIONS), "--collect-atstart=yes"]
     options += ["--compress-strings=no", f"--callgrind-out-file={folder}/out.%p", f"--vgdb-prefix={folder}/pipe"]
-    program, variables = shlex.quote(str(node.resolve())), f"LD_PRELOAD={shlex.quote(str(preload or ''))}"
+    program, variables = shlex.quote(str(node.resolve())), f"LD_PRELOAD={shlex.quote(str(library))}"
     launcher = folder / "launcher"
     launcher.write_text(
         f'#!/bin/sh\ncase "$*" in *--shard=*) {variables} exec valgrind {shlex.join(options)} {program} "$@" ;; esac\n'
