@@ -78,16 +78,9 @@ pub(crate) fn write_pages(folder: &Path, docs: &Path) -> anyhow::Result<()> {
     let rows = |all: Vec<Results>| all.into_iter().flat_map(|results| results.measures);
     for (name, tables) in PAGES {
         let path = docs.join(name);
-        let mut page = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-        let mut conditions = Vec::new();
-        for (name, benchmarks) in tables {
-            let Some(all) = read(benchmarks) else { continue };
-            conditions.extend(all.iter().cloned());
-            page = replace_section(&page, name, &table(&rows(all).collect::<Vec<_>>()))?;
-        }
-        if !conditions.is_empty() {
-            fs::write(&path, replace_section(&page, "conditions", &conditions_of(&conditions))?)?;
-        }
+        let page = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
+        let results: Vec<_> = tables.iter().map(|(name, benchmarks)| (*name, read(benchmarks))).collect();
+        fs::write(&path, update_page(page, &results)?)?;
     }
     let charted = CHART_SECTIONS
         .map(|(title, benchmarks)| Some(rows(read(benchmarks)?).map(|row| (title, row)).collect::<Vec<_>>()));
@@ -100,6 +93,21 @@ pub(crate) fn write_pages(folder: &Path, docs: &Path) -> anyhow::Result<()> {
         fs::write(&path, replace_section(&fs::read_to_string(&path)?, "readme", &readme::table(&measures)?)?)?;
     }
     Ok(())
+}
+
+/// Rewrites the tables that have results. If others have none, the page's conditions still apply to those, and each
+/// new table states its own.
+fn update_page(mut page: String, tables: &[(&str, Option<Vec<Results>>)]) -> anyhow::Result<String> {
+    let is_complete = tables.iter().all(|(_, results)| results.is_some());
+    let mut all = Vec::new();
+    for (name, results) in tables {
+        let Some(results) = results else { continue };
+        let rows: Vec<Measure> = results.iter().flat_map(|results| results.measures.clone()).collect();
+        let conditions = if is_complete { String::new() } else { format!("\nThis table: {}", conditions_of(results)) };
+        page = replace_section(&page, name, &(table(&rows) + &conditions))?;
+        all.extend_from_slice(results);
+    }
+    if is_complete { replace_section(&page, "conditions", &conditions_of(&all)) } else { Ok(page) }
 }
 
 fn replace_section(page: &str, name: &str, section: &str) -> anyhow::Result<String> {
@@ -184,6 +192,16 @@ mod tests {
         let new = "\n|  | Ringmaster | Valkey | Redis | ratio |\n|---|--:|--:|--:|--:|\n\
                    | GET | 3.00 | 5.00 | **4.00** | 0.75 |\n\n";
         assert_eq!(replace_section(page, "one", &table(&[measure])).unwrap(), page.replace("old\n", new));
+    }
+
+    #[test]
+    fn tables_that_were_not_measured_again_keep_their_conditions() {
+        let page = "<!-- bench: conditions -->\nXeon\n<!-- end --><!-- bench: a -->\n<!-- end --><!-- bench: b -->\n<!-- end -->";
+        let measured = || Some(vec![Results { machine: "EPYC".to_owned(), ..Results::default() }]);
+        let partial = update_page(page.to_owned(), &[("a", measured()), ("b", None)]).unwrap();
+        assert!(partial.contains("Xeon") && partial.contains("This table: EPYC"), "{partial}");
+        let whole = update_page(partial, &[("a", measured()), ("b", measured())]).unwrap();
+        assert!(!whole.contains("Xeon") && whole.matches("EPYC").count() == 1, "{whole}");
     }
 
     #[test]
