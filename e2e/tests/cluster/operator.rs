@@ -24,6 +24,12 @@ fn an_idle_cluster_causes_no_api_writes() {
         let log = fixture.settings.audit_log.clone().context("no audit log")?;
         fixture.ensure_preloaded().await?;
         fixture.cache.wait_settled(Duration::from_secs(60)).await?;
+        // The operator notices only at its next reconciliation that an earlier load has ended.
+        let before = wait_for("the status to count no connections", Duration::from_secs(90), || async {
+            let status = fixture.cache.object().await?["status"].take();
+            Ok(if status["connections"].is_null() { Ok(status) } else { Err(status["connections"].to_string()) })
+        })
+        .await?;
         let from = std::fs::metadata(&log)?.len();
         // This sleep is the observation period, not a wait for a condition.
         tokio::time::sleep(Duration::from_secs(fixture.settings.quiet_s)).await;
@@ -34,7 +40,8 @@ fn an_idle_cluster_causes_no_api_writes() {
             &format!("writing requests of the operator in {} s", fixture.settings.quiet_s),
             format!("{} and {renewals} renewals of its Lease", others.len()),
         )?;
-        ensure!(others.is_empty(), "the operator wrote: {others:#?}");
+        let after = fixture.cache.object().await?["status"].take();
+        ensure!(others.is_empty(), "the operator wrote: {others:#?}\nstatus before: {before}\nafter: {after}");
         ensure!(renewals > 0, "not even the Lease was renewed: the log or its reading is wrong");
         Ok(())
     });
