@@ -98,7 +98,8 @@ impl Sidecar {
         for Route { local_port, target } in self.routes {
             let listeners = listen_locally(local_port).with_context(|| format!("local port {local_port}"))?;
             tracing::info!(tls = tls.is_some(), "relaying localhost:{local_port} to {target}");
-            let target = Target { address: Box::new(move || Some(target.clone())), tls: tls.clone(), is_plain: false };
+            let address = Box::new(move || Some(target.clone()));
+            let target = Target { address, is_service: true, tls: tls.clone(), is_plain: false };
             tokio::spawn(ringmaster_sidecar::serve(listeners, target, Arc::clone(&counters)));
         }
         if self.http_port != 0 {

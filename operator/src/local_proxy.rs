@@ -29,7 +29,7 @@ impl LocalProxy {
         let port = listener.local_addr()?.port();
         let (member, newest) = watch::channel(None);
         let address = Box::new(move || newest.borrow().map(|port: u16| format!("{HOST}:{port}")));
-        let target = Target { address, tls: None, is_plain: !keeps_connections };
+        let target = Target { address, is_service: false, tls: None, is_plain: !keeps_connections };
         let accepting = tokio::spawn(ringmaster_sidecar::serve(vec![listener], target, Arc::default()));
         Ok(Self { port, member, accepting })
     }

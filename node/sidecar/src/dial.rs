@@ -90,8 +90,13 @@ impl Dialer {
 
     async fn race<T, F: Future<Output = io::Result<T>>>(&self, attempt: impl Fn(u32) -> F) -> T {
         let (mut attempts, mut started, mut next) = (FuturesUnordered::new(), 0_u32, Instant::now());
+        let mut address = None;
+        let mut has_new_address = || std::mem::replace(&mut address, (self.target.address)()) != address;
         loop {
-            attempts.push(timeout(DIAL_TIMEOUT, attempt(started)));
+            // A second attempt at the same member would only add to the load of a slow path, such as a port forwarding.
+            if self.target.is_service || has_new_address() || attempts.is_empty() {
+                attempts.push(timeout(DIAL_TIMEOUT, attempt(started)));
+            }
             started = started.saturating_add(1);
             next += (QUICK_INTERVAL * started.saturating_sub(QUICK_ATTEMPTS).max(1)).min(INTERVAL_MAX);
             loop {
@@ -169,4 +174,34 @@ async fn look_up(name: String, names: Arc<Mutex<Lookup>>) -> io::Result<()> {
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    /// How many attempts begin until one succeeds, if each takes four intervals.
+    async fn attempts(is_service: bool, address: impl Fn() -> String + Send + Sync + 'static) -> u32 {
+        let target = Target { address: Box::new(move || Some(address())), is_service, tls: None, is_plain: false };
+        let count = Cell::new(0);
+        let attempt = |_| {
+            count.set(count.get() + 1);
+            async {
+                tokio::time::sleep(QUICK_INTERVAL * 4).await;
+                Ok(())
+            }
+        };
+        Dialer::new(target).race(attempt).await;
+        count.get()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn attempts_race_only_if_they_may_reach_different_members() {
+        assert_eq!(attempts(true, String::new).await, 4);
+        assert_eq!(attempts(false, String::new).await, 1);
+        let began = Instant::now();
+        assert_eq!(attempts(false, move || (began.elapsed() > QUICK_INTERVAL).to_string()).await, 2);
+    }
 }

@@ -39,6 +39,8 @@ const MOVES_MAX: usize = 32;
 pub struct Target {
     /// Returns the `HOST:PORT` to dial, or `None` while there is none. It is called for each attempt.
     pub address: Box<dyn Fn() -> Option<String> + Send + Sync>,
+    /// Whether two attempts at the same address may reach different members.
+    pub is_service: bool,
     /// If set, links use TLS, and the certificate must be valid for the host.
     pub tls: Option<watch::Receiver<Arc<ClientConfig>>>,
     /// Bytes are only copied, so each connection ends with its member.

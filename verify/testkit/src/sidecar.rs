@@ -25,7 +25,8 @@ impl Sidecar {
         let listener = listener.expect("a free port");
         let port = listener.local_addr().expect("an address").port();
         let address = Box::new(move || service().map(|port| format!("127.0.0.1:{port}")));
-        let target = Target { address, tls: tls.map(|config| watch::channel(config).1), is_plain: false };
+        let tls = tls.map(|config| watch::channel(config).1);
+        let target = Target { address, is_service: true, tls, is_plain: false };
         let (counters, (_stop, stopped)) = (Arc::<Counters>::default(), oneshot::channel());
         runtime.spawn(ringmaster_sidecar::serve(vec![listener], target, Arc::clone(&counters)));
         std::thread::spawn(move || runtime.block_on(stopped));
