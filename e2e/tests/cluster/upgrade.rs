@@ -3,13 +3,14 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use ringmaster_e2e::cache::{Cache, condition};
 use ringmaster_e2e::figures::record;
 use ringmaster_e2e::fixture::{COPIES, LINGER_S, SHARDS, SKIPPED};
 use ringmaster_e2e::kubernetes::processes;
 use ringmaster_e2e::run::Run;
-use ringmaster_e2e::tools::wait_for;
+use ringmaster_e2e::settings::NAMESPACE;
+use ringmaster_e2e::tools::{run, wait_for};
 use ringmaster_ring::{Feature, FeatureLevel, MemberId};
 use serde_json::json;
 
@@ -156,6 +157,40 @@ fn the_documented_rollback_of_the_operator_keeps_newer_fields_and_the_password()
         let pods = serde_json::to_value(cache.pods().await?)?;
         let mut pods = pods.as_object().into_iter().flatten();
         ensure!(pods.all(|(_, pod)| pod.to_string().contains("rolled-back-password")), "a member has no password");
+        cache.delete().await
+    });
+}
+
+#[test]
+fn the_four_documented_steps_upgrade_the_operator_and_a_cluster() {
+    run_test("the_four_documented_steps_upgrade_the_operator_and_a_cluster", |fixture| async move {
+        let (settings, cache) = (&fixture.settings, &fixture.cache);
+        let Some(release) = &settings.first_release else {
+            bail!("{SKIPPED}: E2E_FIRST_RELEASE names no release");
+        };
+        fixture.uninstall().await?;
+        fixture.install(&release.chart, &[]).await?;
+        fixture.ensure_operator().await?;
+        let maintenance = json!({ "lingerSeconds": LINGER_S });
+        cache.apply(&json!({ "shards": 1, "copies": 2, "maintenance": maintenance })).await?;
+        cache.wait_settled(SETTLE_TIMEOUT).await?;
+
+        let page = std::fs::read_to_string(settings.root.join("docs/operate/upgrades.md"))?;
+        // Only the commands of the numbered steps are indented this far.
+        let commands: Vec<_> = page.lines().filter_map(|line| line.strip_prefix("       ")).collect();
+        // The tests' images do not have the chart's version as their tag.
+        let (_, tag) = settings.operator_image.rsplit_once(':').context("the operator's image has no tag")?;
+        let script = commands
+            .join("\n")
+            .replace("helm upgrade", &format!("helm upgrade --set image.operator.tag={tag}"))
+            .replace("kubectl", &format!("kubectl -n {NAMESPACE}"))
+            .replace("REGISTRY/ringmaster-node:NEW", &settings.node_image);
+        run("env", &["--chdir", &settings.root.to_string_lossy(), "bash", "-e", "-c", &script]).await?;
+
+        check_all_images(cache, &settings.node_image).await?;
+        let operator = fixture.kubernetes.leading_operator().await?;
+        let image = operator.spec.and_then(|spec| spec.containers.into_iter().next()?.image);
+        ensure!(image.as_ref() == Some(&settings.operator_image), "the operator runs {image:?}");
         cache.delete().await
     });
 }
