@@ -91,6 +91,9 @@ fn a_rolling_update_under_a_full_quota_and_a_limit_range_finishes_in_place() {
 #[test]
 fn a_new_priority_class_on_a_full_node_preempts_no_member() {
     run_test("a_new_priority_class_on_a_full_node_preempts_no_member", |fixture| async move {
+        // The shared cluster of earlier tests may have filled the node.
+        fixture.ensure_operator().await?;
+        fixture.cache.delete().await?;
         let node = fixture.kubernetes.workers().await?.remove(0);
         let cores: f64 = kubectl(&["get", "node", &node, "-o", "jsonpath={.status.allocatable.cpu}"]).await?.parse()?;
         let resources = json!({ "requests": { "cpu": format!("{:.0}m", cores * 550.0) } });
