@@ -182,7 +182,7 @@ fn the_four_documented_steps_upgrade_the_operator_and_a_cluster() {
         let (_, tag) = settings.operator_image.rsplit_once(':').context("the operator's image has no tag")?;
         let script = commands
             .join("\n")
-            .replace("helm upgrade", &format!("helm upgrade --set image.operator.tag={tag}"))
+            .replace("helm upgrade", &format!("helm upgrade --set image.operator.tag={tag},image.node.tag={tag}"))
             .replace("kubectl", &format!("kubectl -n {NAMESPACE}"))
             .replace("REGISTRY/ringmaster-node:NEW", &settings.node_image);
         run("env", &["--chdir", &settings.root.to_string_lossy(), "bash", "-e", "-c", &script]).await?;
