@@ -75,7 +75,6 @@ pub(crate) fn write_pages(folder: &Path, docs: &Path) -> anyhow::Result<()> {
     let read = |benchmarks: &[&str]| {
         benchmarks.iter().map(|benchmark| Results::read(folder, benchmark)).collect::<Option<Vec<_>>>()
     };
-    let rows = |all: Vec<Results>| all.into_iter().flat_map(|results| results.measures);
     for (name, tables) in PAGES {
         let path = docs.join(name);
         let page = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
@@ -83,7 +82,7 @@ pub(crate) fn write_pages(folder: &Path, docs: &Path) -> anyhow::Result<()> {
         fs::write(&path, update_page(page, &results)?)?;
     }
     let charted = CHART_SECTIONS
-        .map(|(title, benchmarks)| Some(rows(read(benchmarks)?).map(|row| (title, row)).collect::<Vec<_>>()));
+        .map(|(title, benchmarks)| Some(rows(&read(benchmarks)?).map(|row| (title, row)).collect::<Vec<_>>()));
     if let Some(charted) = charted.into_iter().collect::<Option<Vec<_>>>() {
         fs::write(docs.join("benchmarks/ratios.svg"), chart::ratios(&charted.concat()))?;
     }
@@ -102,12 +101,15 @@ fn update_page(mut page: String, tables: &[(&str, Option<Vec<Results>>)]) -> any
     let mut all = Vec::new();
     for (name, results) in tables {
         let Some(results) = results else { continue };
-        let rows: Vec<Measure> = results.iter().flat_map(|results| results.measures.clone()).collect();
         let conditions = if is_complete { String::new() } else { format!("\nThis table: {}", conditions_of(results)) };
-        page = replace_section(&page, name, &(table(&rows) + &conditions))?;
+        page = replace_section(&page, name, &(table(&Vec::from_iter(rows(results))) + &conditions))?;
         all.extend_from_slice(results);
     }
     if is_complete { replace_section(&page, "conditions", &conditions_of(&all)) } else { Ok(page) }
+}
+
+fn rows(all: &[Results]) -> impl Iterator<Item = Measure> {
+    all.iter().flat_map(|results| results.measures.clone())
 }
 
 fn replace_section(page: &str, name: &str, section: &str) -> anyhow::Result<String> {
