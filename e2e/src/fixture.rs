@@ -58,11 +58,7 @@ impl Fixture {
 
     /// `helm upgrade --install`.
     pub async fn install(&self, chart: &Chart, extra_args: &[&str]) -> Result<()> {
-        let images = [("operator", &chart.operator_image), ("node", &chart.node_image)].map(|(part, image)| {
-            let (repository, tag) = image.rsplit_once(':').unwrap_or((image, "latest"));
-            format!("image.{part}.repository={repository},image.{part}.tag={tag}")
-        });
-        let images = images.join(",");
+        let images = chart.image_values();
         let folder = chart.folder.to_string_lossy();
         let mut arguments = vec![
             "upgrade",

@@ -94,6 +94,18 @@ pub struct Chart {
     pub node_image: String,
 }
 
+impl Chart {
+    /// The argument of `helm --set` that selects the images.
+    #[must_use]
+    pub fn image_values(&self) -> String {
+        let images = [("operator", &self.operator_image), ("node", &self.node_image)].map(|(part, image)| {
+            let (repository, tag) = image.rsplit_once(':').unwrap_or((image, "latest"));
+            format!("image.{part}.repository={repository},image.{part}.tag={tag}")
+        });
+        images.join(",")
+    }
+}
+
 /// The artifacts of a released commit.
 #[derive(Clone, Debug)]
 pub struct Release {

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use ringmaster_e2e::cache::{Cache, condition};
 use ringmaster_e2e::figures::record;
 use ringmaster_e2e::fixture::{COPIES, LINGER_S, SHARDS, SKIPPED};
@@ -179,10 +179,9 @@ fn the_four_documented_steps_upgrade_the_operator_and_a_cluster() {
         // Only the commands of the numbered steps are indented this far.
         let commands: Vec<_> = page.lines().filter_map(|line| line.strip_prefix("       ")).collect();
         // The tests' images do not have the chart's version as their tag.
-        let (_, tag) = settings.operator_image.rsplit_once(':').context("the operator's image has no tag")?;
         let script = commands
             .join("\n")
-            .replace("helm upgrade", &format!("helm upgrade --set image.operator.tag={tag},image.node.tag={tag}"))
+            .replace("helm upgrade", &format!("helm upgrade --set {}", settings.chart().image_values()))
             .replace("kubectl", &format!("kubectl -n {NAMESPACE}"))
             .replace("REGISTRY/ringmaster-node:NEW", &settings.node_image);
         run("env", &["--chdir", &settings.root.to_string_lossy(), "bash", "-e", "-c", &script]).await?;
