@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
+use ringmaster_ring::RingEpoch;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
@@ -31,6 +32,9 @@ pub struct Message {
     /// Tells this message from equal ones, for a subscriber that moves to another member. Older members give it none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub number: Option<u64>,
+    /// The epoch of the sender's ring when it published the message. The sender's own copy has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub epoch: Option<RingEpoch>,
 }
 
 /// Which members receive a message.
@@ -45,7 +49,7 @@ impl Message {
     #[must_use]
     pub fn new(scope: Scope, channel: &[u8], payload: &[u8]) -> Self {
         let (channel, payload) = (channel.to_vec(), payload.to_vec());
-        Self { scope, channel, payload, bucket: None, leaves_shard: false, number: None }
+        Self { scope, channel, payload, bucket: None, leaves_shard: false, number: None, epoch: None }
     }
 
     pub fn bytes(&self) -> usize {

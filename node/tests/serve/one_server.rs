@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use ringmaster_node::bus::{Message, Scope};
+use ringmaster_node::bus::{Bus, Message, Scope};
+use ringmaster_node::serve::Services;
 use ringmaster_ring::{FeatureLevel, MemberId, ShardId, SlotRange};
 
 use super::forwarding::Pair;
@@ -10,7 +11,11 @@ use super::harness::{Client, Node, until, with_secrets};
 
 /// Two members at the current feature level. The first one is the primary.
 fn pair() -> Pair {
-    let mut pair = Pair::with_services(with_secrets, |_| {});
+    pair_with(with_secrets)
+}
+
+fn pair_with(services: impl Fn() -> Services) -> Pair {
+    let mut pair = Pair::with_services(services, |_| {});
     pair.publish_ring(|ring| {
         ring.feature_level = FeatureLevel::SUPPORTED;
         // The harness's second shard is not running, and requests to all members would wait for it.
@@ -154,6 +159,28 @@ fn a_subscriber_gets_every_message_once_while_the_primary_changes() {
         listener.expect_silence();
     }
     assert_eq!(client.ask("PUBLISH news after"), "4");
+    for listener in &mut listeners {
+        assert_eq!(listener.reply(), "[message news after]");
+    }
+}
+
+#[test]
+fn a_message_that_reaches_the_next_primary_late_is_not_repeated() {
+    let (bus, mut outgoing) = Bus::new();
+    let mut pair = pair_with(|| Services { bus: Some(bus.clone()), ..with_secrets() });
+    let mut listeners = [pair.first.connect(), pair.second.connect()];
+    for listener in &mut listeners {
+        assert_eq!(listener.ask("SUBSCRIBE news"), "[subscribe news 1]");
+    }
+    let mut client = pair.first.connect();
+    assert_eq!(client.ask("PUBLISH news before"), "2");
+    for listener in &mut listeners {
+        assert_eq!(listener.reply(), "[message news before]");
+    }
+    pair.hand_over();
+    until("both have subscribed at the next primary", || client.ask("PUBSUB NUMSUB news") == "[news 2]");
+    pair.second.shared.deliver(&outgoing.queued.blocking_recv().unwrap());
+    assert_eq!(client.ask("PUBLISH news after"), "2");
     for listener in &mut listeners {
         assert_eq!(listener.reply(), "[message news after]");
     }

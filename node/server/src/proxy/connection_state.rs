@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringmaster_engine::Protocol;
+use ringmaster_ring::RingEpoch;
 use serde::{Deserialize, Serialize};
 
 use super::pool::Sharing;
@@ -30,6 +31,7 @@ enum Setting {
     Writer,
     LostWatch,
     Sidecar,
+    Since,
 }
 
 /// Which replies a client wants (CLIENT REPLY).
@@ -172,6 +174,15 @@ impl ConnectionState {
         match is_lost {
             true => self.set(Setting::LostWatch, &[b"CLIENT", b"FORWARDED", b"LOSTWATCH"]),
             false => drop(self.settings.remove(&Setting::LostWatch)),
+        }
+    }
+
+    /// Makes the primary skip the messages that other members have published before `epoch`, and that may still be on
+    /// their way to it. Older members ignore this.
+    pub(crate) fn skip_messages_before(&mut self, epoch: Option<RingEpoch>) {
+        match epoch {
+            Some(epoch) => self.set(Setting::Since, &[b"CLIENT", b"FORWARDED", b"SINCE", epoch.to_string().as_bytes()]),
+            None => drop(self.settings.remove(&Setting::Since)),
         }
     }
 

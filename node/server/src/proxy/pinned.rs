@@ -372,13 +372,15 @@ impl PinnedConnection {
     fn dial(&mut self, primary: Option<(Holder, String, u16)>, marks: bool) {
         // The keys were watched on an earlier connection.
         self.state.set_lost_watch(self.watches && self.temporary.is_none());
+        let topology = self.thread.rings.newest();
+        let resubscribes = self.state.is_subscribed() && self.temporary.is_none();
+        self.state.skip_messages_before(topology.as_ref().filter(|_| resubscribes).map(|topology| topology.ring.epoch));
         let Self { state, begun, answered, .. } = &*self;
         let pause = RETRY.saturating_mul(self.attempts);
         let pause = if self.sent.is_empty() { pause.min(RETRY_MAX) } else { pause.min(RETRY) };
         let introduction = Introduction { user: state.user().map(<[u8]>::to_vec), addr: self.client.addr.effective() };
         let secrets = self.thread.shared.secrets.as_ref().filter(|_| marks);
         let introduction = primary.as_ref().zip(secrets).map(|((to, ..), secrets)| introduction.sign(*to, secrets));
-        let topology = self.thread.rings.newest();
         let tls = topology.and_then(|topology| {
             tls_to_members(self.thread.shared.tls.as_deref(), &topology.ring, self.stream.is_over_tls())
         });

@@ -100,7 +100,8 @@ impl Shared {
     pub(crate) fn publish(&self, message: Message) -> usize {
         let reached = self.pubsub.deliver(&message);
         if let Some(bus) = &self.bus {
-            bus.send(message);
+            let epoch = self.rings.get().and_then(|rings| Some(rings.borrow().as_ref()?.epoch));
+            bus.send(Message { epoch, ..message });
         }
         reached
     }

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use ringmaster_engine::{Protocol, ReplyBuf};
@@ -29,6 +29,9 @@ pub(crate) struct Mail {
     namespace: Mutex<Namespace>,
     /// The connection carries requests from another member's proxy port.
     pub(crate) is_proxied: AtomicBool,
+    /// The client gets no message that another member has published before this ring epoch. Its former primary has
+    /// delivered those.
+    pub(crate) since_epoch: AtomicU64,
     /// For CLIENT LIST.
     pub(crate) tracking: Mutex<Option<Options>>,
     /// Set by `CLIENT MAINT_NOTIFICATIONS`.

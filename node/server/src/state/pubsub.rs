@@ -122,8 +122,9 @@ impl PubSub {
     }
 
     fn deliver_now(&self, message: &Message) -> usize {
-        let Message { scope, bucket, channel, payload, number, leaves_shard: _ } = message;
-        let send = |namespace| self.send(namespace, *scope, [channel, payload], *number, |_| true);
+        let Message { scope, bucket, channel, payload, number, epoch, leaves_shard: _ } = message;
+        let is_new = |client: &Client| epoch.is_none_or(|at| at.0 >= client.mail.since_epoch.load(Ordering::Relaxed));
+        let send = |namespace| self.send(namespace, *scope, [channel, payload], *number, is_new);
         self.audience(*bucket, channel).map(send).sum()
     }
 

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use ringmaster_replica::Mono;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::push::is_numbered;
 use crate::net::link::OVERLAP;
 
 /// The member that sent a message.
@@ -67,8 +68,9 @@ impl Duplicates {
             return true;
         }
         let mut ahead = self.ahead.get_mut(&hash(message)).into_iter().flatten().rev();
+        let is_copy = |first: &EarlyMessage| is_numbered(message) || now.since(first.sent) <= OVERLAP;
         // Match the latest copy first: an earlier one may never be repeated.
-        if let Some(first) = ahead.find(|first| first.repeated.is_none() && now.since(first.sent) <= OVERLAP) {
+        if let Some(first) = ahead.find(|first| first.repeated.is_none() && is_copy(first)) {
             first.repeated = Some(now);
             return false;
         }
@@ -96,4 +98,19 @@ impl Duplicates {
 /// Tickets hold these hashes, so all versions must compute the same.
 pub(crate) fn hash(message: &[u8]) -> u64 {
     xxh3_64(message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::push::message;
+    use super::*;
+
+    #[test]
+    fn a_late_copy_is_recognized_by_its_number() {
+        let (mut duplicates, now) = (Duplicates::default(), Mono::ZERO);
+        let news = message(&[b"message"], [b"news", b"hi"], Some(1));
+        assert!(duplicates.should_deliver(now, Sender::Former, &news));
+        assert!(!duplicates.should_deliver(now.plus(OVERLAP * 2), Sender::Current, &news));
+        assert!(duplicates.end().unwrap().is_empty());
+    }
 }
