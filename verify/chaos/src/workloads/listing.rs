@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use rand::rngs::StdRng;
+use ringmaster_differential::reply::Reply;
 
 use super::memcached::{self, exchange_line};
 use super::{Client, NewWorkload, Workload};
 use crate::cluster::{Connection, unless_disconnected};
-use crate::request::request;
+use crate::request::{Outcome, request};
 use crate::session::Session;
 
 const PAUSE: Duration = Duration::from_millis(250);
@@ -38,6 +39,8 @@ impl Workload for Listing<'_> {
         let Some(listed) = unless_disconnected(self.list())?.flatten() else { return Ok(()) };
         self.client.history.record(format_args!("listed {} keys", listed.len()));
         self.has_listed = true;
+        // A full tenant may refuse every write of this workload.
+        self.client.count(&Outcome::Executed(Reply::Null));
         ensure!(listed.iter().all(|key| key.starts_with(&prefix)), "the listing has another tenant's keys: {listed:?}");
         let missing: Vec<_> = self.stored.difference(&listed).collect();
         ensure!(missing.is_empty() || self.client.tenant.may_evict_any_key(), "the listing lacks {missing:?}");
