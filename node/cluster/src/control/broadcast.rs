@@ -1,10 +1,10 @@
 //! Sends each new ring from the leader to all members (ADR 0031).
 //!
-//! A member gets a delta from the ring version that it was last sent, and the whole ring only if it lacks that version.
-//! Each message is encoded once. Only one message per member is in flight, so a slow member gets several commits in
-//! one.
+//! A member gets a delta from the ring version that it was last sent, or else from an earlier one. It gets the whole
+//! ring only if it has none of those versions. Each message is encoded once. Only one message per member is in flight,
+//! so a slow member gets several commits in one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,10 +19,13 @@ use crate::peer::{CallError, Request, Response, RingDelta, RingUpdate};
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many times to try sending a ring when the connection breaks or times out. After that, the member has to pull it.
 const SEND_TRIES: u8 = 3;
+/// How many versions of the ring are kept. A new leader may have applied commits that no leader has sent yet.
+const RECENT_MAX: usize = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct Broadcast {
-    newest: Option<Arc<Ring>>,
+    /// The last versions of the ring, the newest first.
+    recent: VecDeque<Arc<Ring>>,
     /// The encoded messages for the newest ring, keyed by the delta's base epoch. `None` is the key of the whole ring.
     encoded: BTreeMap<Option<RingEpoch>, Vec<u8>>,
     /// The members to which a task is currently sending.
@@ -39,12 +42,21 @@ impl Broadcast {
     /// Makes `ring` the newest one, and returns its predecessor.
     fn advance(&mut self, ring: &Arc<Ring>) -> Arc<Ring> {
         self.encoded.clear();
-        self.newest.replace(Arc::clone(ring)).unwrap_or_else(|| Arc::clone(ring))
+        let base = Arc::clone(self.recent.front().unwrap_or(ring));
+        self.recent.retain(|recent| recent.epoch < ring.epoch);
+        self.recent.push_front(Arc::clone(ring));
+        self.recent.truncate(RECENT_MAX);
+        base
+    }
+
+    /// The newest known version that is older than `ring`.
+    fn version_before(&self, ring: &Ring) -> Option<Arc<Ring>> {
+        self.recent.iter().find(|recent| recent.epoch < ring.epoch).cloned()
     }
 
     /// Returns the newest ring and its message for a member that has `base`, or `None` if no tries are left.
     fn next_try(&mut self, to: &Address, base: Option<&Ring>, leader: MemberId) -> Option<(Arc<Ring>, Vec<u8>)> {
-        let (recipient, ring) = (self.recipients.get_mut(to)?, self.newest.clone()?);
+        let (recipient, ring) = (self.recipients.get_mut(to)?, Arc::clone(self.recent.front()?));
         recipient.tries_left = recipient.tries_left.checked_sub(1)?;
         let base = base.filter(|_| recipient.reads_deltas);
         let bytes =
@@ -95,10 +107,11 @@ impl<E: Env> Control<E> {
             let Some((ring, bytes)) = next else { break };
             let answer = self.peers.call_encoded(&to, bytes, SEND_TIMEOUT).await;
             let mut broadcast = self.broadcast.lock();
+            let earlier = base.as_ref().and_then(|base| broadcast.version_before(base));
             let Some(recipient) = broadcast.recipients.get_mut(&to) else { break };
             let is_due_again = recipient.tries_left == SEND_TRIES;
             match answer {
-                Ok(Response::NeedsWholeRing) if base.is_some() => (base, recipient.tries_left) = (None, SEND_TRIES),
+                Ok(Response::NeedsWholeRing) if base.is_some() => (base, recipient.tries_left) = (earlier, SEND_TRIES),
                 Err(CallError::Broken | CallError::TimedOut) => {}
                 _ if is_due_again => base = Some(ring),
                 _ => break,
@@ -116,5 +129,22 @@ impl<E: Env> Control<E> {
             self.view.offer(&Arc::new(ring));
         }
         Response::Done
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ringmaster_runtime::fixture::ring_of_one;
+
+    use super::*;
+
+    #[test]
+    fn a_new_leader_falls_back_to_the_versions_before_its_last_commit() {
+        let mut broadcast = Broadcast::default();
+        // It passes the newest ring again when it starts to lead.
+        let bases = [1, 2, 3, 5, 6, 6]
+            .map(|epoch| broadcast.advance(&Arc::new(Ring { epoch: RingEpoch(epoch), ..ring_of_one() })));
+        let tried = std::iter::successors(bases.last().cloned(), |base| broadcast.version_before(base));
+        assert_eq!(Vec::from_iter(tried.map(|base| base.epoch.0)), [6, 5, 3, 2]);
     }
 }
