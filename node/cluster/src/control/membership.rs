@@ -61,8 +61,15 @@ impl<E: Env> Control<E> {
                 answered = self.pull_from_ring(&ring, turn).await;
                 (turn, skipped) = (turn.wrapping_add(1), 0);
             }
-            self.env.sleep(if settled { PULL_INTERVAL } else { JOIN_INTERVAL }).await;
+            self.env.sleep(if settled { self.pull_interval(skipped_max > 0) } else { JOIN_INTERVAL }).await;
         }
+    }
+
+    /// A pull during a broadcast may fetch the whole ring. In a large ring the interval varies, so that members which
+    /// have started together do not all do that at once.
+    fn pull_interval(&self, is_large: bool) -> Duration {
+        let percent = if is_large { 50 + self.env.random() % 100 } else { 100 };
+        PULL_INTERVAL * percent as u32 / 100
     }
 
     /// Proposes any change to this process's entry that the ring lacks. Returns whether the entry is up to date.
