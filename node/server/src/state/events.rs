@@ -100,7 +100,7 @@ impl Shared {
     pub(crate) fn publish(&self, message: Message) -> usize {
         let reached = self.pubsub.deliver(&message);
         if let Some(bus) = &self.bus {
-            let epoch = self.rings.get().and_then(|rings| Some(rings.borrow().as_ref()?.epoch));
+            let epoch = self.ring().map(|ring| ring.epoch);
             bus.send(Message { epoch, ..message });
         }
         reached
