@@ -47,6 +47,10 @@ fn failure(words: &[&str]) -> (Option<i32>, String) {
     (output.status.code(), String::from_utf8(output.stderr).unwrap())
 }
 
+fn is_healthy(port: u16) -> bool {
+    command(port, &["health"]).output().unwrap().status.success()
+}
+
 impl Server {
     fn start(words: &[&str]) -> Self {
         Self::start_at(free_ports(3), words)
@@ -55,7 +59,7 @@ impl Server {
     fn start_at(port: u16, words: &[&str]) -> Self {
         let scratch = TempDir::new().unwrap();
         let process = command(port, &[&["standalone"], words].concat()).env("TMPDIR", scratch.path()).spawn().unwrap();
-        until("a healthy server", || command(port, &["health"]).output().unwrap().status.success());
+        until("a healthy server", || is_healthy(port));
         Self { process: KillOnDrop(process), port, scratch }
     }
 

@@ -1,6 +1,7 @@
 //! Starts the server with the arguments, files and variables of Redis's image, and uses its `redis-cli`.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use super::*;
 
@@ -18,7 +19,7 @@ impl AsRedis {
         let (mut server, log) = (command(port, words), scratch.path().join("log"));
         server.current_dir(&scratch).env("RINGMASTER_DIR", scratch.path()).stderr(std::fs::File::create(&log).unwrap());
         let process = KillOnDrop(server.spawn().unwrap());
-        until("a healthy server", || command(port, &["health"]).output().unwrap().status.success());
+        until("a healthy server", || is_healthy(port));
         Self { server: Server { process, port, scratch }, log }
     }
 
@@ -188,6 +189,31 @@ fn a_failed_import_serves_nothing_and_is_repeated_until_it_succeeds() {
     }
     let unsaved = format!("REDIS_ARGS=--save '' --dir {}", dir.path().display());
     assert_eq!(Server::start(&[&unsaved]).client().get::<_, u8>("a").unwrap(), 1, "stored data stays in use");
+}
+
+#[test]
+fn an_interrupted_import_neither_loses_nor_repeats_a_command() {
+    const PUSHES: usize = 20_000;
+    let log = format!("*3\r\n$5\r\nRPUSH\r\n$4\r\nlist\r\n$200\r\n{:0200}\r\n", 0).repeat(PUSHES);
+    // The signals come later each time, until the server is ready before them.
+    for delay in (0..).map(|round| Duration::from_millis(10 << round)) {
+        let mut was_ready = false;
+        for signal in [Signal::KILL, Signal::TERM] {
+            let (dir, port) = (TempDir::new().unwrap(), free_ports(3));
+            std::fs::write(dir.path().join("appendonly.aof"), &log).unwrap();
+            let mut first = KillOnDrop(command(port, &["standalone", &dir_flag(&dir)]).spawn().unwrap());
+            thread::sleep(delay);
+            was_ready = is_healthy(port);
+            assert_eq!(first.try_wait().unwrap(), None, "the first server exited by itself");
+            first.signal(signal);
+            until("the first server to exit", || first.try_wait().unwrap());
+            let length: usize = Server::start(&[&dir_flag(&dir)]).client().llen("list").unwrap();
+            assert_eq!(length, PUSHES, "{signal:?} after {delay:?}");
+        }
+        if was_ready {
+            return;
+        }
+    }
 }
 
 #[test]
