@@ -42,8 +42,7 @@ fn on_a_full_volume_it_serves_its_data_or_exits() {
     let has_exited = (0..20).any(|_| {
         let port = free_ports(3);
         let mut process = KillOnDrop(command(port, &["standalone", &dir_flag(&volume.path)]).spawn().unwrap());
-        let is_healthy = || command(port, &["health"]).output().unwrap().status.success();
-        let exit = until("an outcome", || process.try_wait().unwrap().map(Some).or(is_healthy().then_some(None)));
+        let exit = until("an outcome", || process.try_wait().unwrap().map(Some).or(is_healthy(port).then_some(None)));
         match exit {
             Some(status) => assert_eq!(status.code(), Some(1)),
             None => {
