@@ -191,7 +191,7 @@ impl FeatureLevel {
     /// The level of the first release.
     pub const FIRST: Self = Self(1);
     /// The highest level that this version supports.
-    pub const SUPPORTED: Self = Self(15);
+    pub const SUPPORTED: Self = Self(16);
 
     /// Whether `feature` may be used at this level.
     #[must_use]

@@ -17,7 +17,7 @@ use ringmaster_ring::{Command, Formation, Rejection, Ring};
 use serde_json::{Value, from_value, json, to_value};
 
 /// The highest feature level of each release.
-const RELEASED: [u64; 4] = [1, 9, 13, 14];
+const RELEASED: [u64; 5] = [1, 9, 13, 14, 15];
 const SEEDS: u64 = 50;
 const STEPS: usize = 120;
 
