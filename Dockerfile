@@ -1,6 +1,6 @@
 # Both images from one build: `docker build --target node .` and `docker build --target operator .`
 # The compiler runs natively, also for another `--platform`.
-FROM --platform=$BUILDPLATFORM rust:1.95-bookworm AS build
+FROM --platform=$BUILDPLATFORM rust:1.100-bookworm AS build
 ARG TARGETARCH
 ARG BUILDARCH
 # Any user may write to a new volume. The links let Compose files for Redis and Valkey work unchanged.

@@ -18,7 +18,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # e2e/cluster runs kind on a container engine of its own.
       options: --init --privileged --cgroupns host
     steps:

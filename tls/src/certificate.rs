@@ -74,7 +74,7 @@ impl Certificate {
         let key = ring::sign::any_supported_type(&key).map_err(|_| unreadable("the key", SUPPORTED_KEYS))?;
         // The check in rustls rejects X.509 version 1, which many clients accept.
         let has_key = |certificate: &x509_cert::Certificate| {
-            let public = certificate.tbs_certificate.subject_public_key_info.to_der().ok();
+            let public = certificate.tbs_certificate().subject_public_key_info().to_der().ok();
             public.zip(key.public_key()).is_some_and(|(public, own)| public == own.as_ref())
         };
         let parsed: Vec<_> = chain.iter().map(|der| x509_cert::Certificate::from_der(der)).collect();
@@ -119,7 +119,7 @@ impl Certificate {
 }
 
 pub(crate) fn validity_s(certificate: &x509_cert::Certificate) -> (u64, u64) {
-    let validity = &certificate.tbs_certificate.validity;
+    let validity = certificate.tbs_certificate().validity();
     (validity.not_before.to_unix_duration().as_secs(), validity.not_after.to_unix_duration().as_secs())
 }
 

@@ -43,11 +43,11 @@ impl UserField {
     #[must_use]
     pub fn values(self, certificate: &[u8]) -> Vec<String> {
         let Ok(certificate) = x509_cert::Certificate::from_der(certificate) else { return Vec::new() };
-        let fields = certificate.tbs_certificate;
+        let fields = certificate.tbs_certificate();
         if self == Self::CommonName {
-            return common_name(&fields.subject).into_iter().collect();
+            return common_name(fields.subject()).into_iter().collect();
         }
-        let names = fields.get::<SubjectAltName>().ok().flatten();
+        let names = fields.get_extension::<SubjectAltName>().ok().flatten();
         let value = |name| match (self, name) {
             (Self::Uri, GeneralName::UniformResourceIdentifier(value)) | (Self::Dns, GeneralName::DnsName(value)) => {
                 Some(value.to_string())
@@ -60,7 +60,7 @@ impl UserField {
 
 /// Returns the last common name, which is the most specific: Active Directory puts `CN=Users` before it.
 fn common_name(subject: &x509_cert::name::Name) -> Option<String> {
-    let name = &subject.0.iter().flat_map(|part| part.0.iter()).rfind(|part| part.oid == COMMON_NAME)?.value;
+    let name = &subject.iter().filter(|part| part.oid == COMMON_NAME).last()?.value;
     let is_text = matches!(name.tag(), Tag::Utf8String | Tag::PrintableString | Tag::Ia5String | Tag::TeletexString);
     String::from_utf8(name.value().to_vec()).ok().filter(|_| is_text)
 }

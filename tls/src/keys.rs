@@ -10,7 +10,7 @@ use std::io;
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring, verify_tls13_signature_with_raw_key};
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
 use rustls::pki_types::{
     CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, SubjectPublicKeyInfoDer, UnixTime,
 };
@@ -61,11 +61,11 @@ impl MemberKeys {
     /// # Errors
     /// rustls rejects the keys.
     pub fn mutual(secrets: &Secrets) -> Result<Self, Error> {
-        Self::with_verifier(secrets, Arc::new(RingKeyVerifier::new(secrets, &ring::default_provider())?))
+        Self::with_verifier(secrets, Arc::new(RingKeyVerifier::new(secrets, &crate::provider())?))
     }
 
     fn with_verifier(secrets: &Secrets, callers: Arc<dyn ClientCertVerifier>) -> Result<Self, Error> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = crate::provider();
         let server = Arc::new(server_config(secrets, &provider, callers)?);
         Ok(Self { server, connector: MemberConnector::new(secrets, &provider)? })
     }
@@ -98,7 +98,7 @@ pub enum TlsFailure {
 /// # Errors
 /// The handshake failed. The connection cannot be reused.
 pub async fn connect_over_tls(socket: TcpStream, secrets: &Secrets) -> Result<TlsStream<TcpStream>, TlsFailure> {
-    let connector = MemberConnector::new(secrets, &Arc::new(ring::default_provider())).map_err(io::Error::other)?;
+    let connector = MemberConnector::new(secrets, &crate::provider()).map_err(io::Error::other)?;
     let failure = |error: io::Error| match error.get_ref().and_then(|cause| cause.downcast_ref()) {
         Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => TlsFailure::Plain,
         Some(Error::InvalidCertificate(_)) => TlsFailure::OtherSecret,
@@ -298,7 +298,7 @@ mod tests {
 
     #[test]
     fn the_name_of_members_does_not_replace_a_client_certificate() {
-        let (secrets, provider) = (Secrets::parse("secret").unwrap(), Arc::new(ring::default_provider()));
+        let (secrets, provider) = (Secrets::parse("secret").unwrap(), crate::provider());
         let (open, mutual) = (MemberKeys::new(&secrets).unwrap(), MemberKeys::mutual(&secrets).unwrap());
         let member = open.connector.0.config();
         assert_eq!((handshake(member, &open), handshake(member, &mutual)), (Ok(()), Ok(())));

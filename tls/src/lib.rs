@@ -19,5 +19,12 @@ pub use pem::certificates;
 pub use secrets::Secrets;
 pub use trust::{Authorities, explain};
 
+/// The cryptography of every TLS connection.
+#[must_use]
+#[expect(deprecated, reason = "it lacks post-quantum key exchange, but the alternative is a much larger C build")]
+pub fn provider() -> std::sync::Arc<rustls::crypto::CryptoProvider> {
+    rustls::crypto::ring::default_provider().into()
+}
+
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,6 @@
 //! The ring's secrets, and the proofs and keys that are derived from them.
 
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit, Mac};
 use ringmaster_ring::ClusterUuid;
 use sha2::Sha256;
 

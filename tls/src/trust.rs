@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WantsClientCert, verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
@@ -28,7 +28,7 @@ pub struct Authorities {
 
 impl Default for Authorities {
     fn default() -> Self {
-        let algorithms = ring::default_provider().signature_verification_algorithms;
+        let algorithms = crate::provider().signature_verification_algorithms;
         Self { given: Vec::new(), roots: Arc::new(RootCertStore::empty()), algorithms }
     }
 }
@@ -57,7 +57,7 @@ impl Authorities {
     /// # Errors
     /// There are no authorities.
     pub fn client_verifier(self, is_required: bool) -> Result<Arc<dyn ClientCertVerifier>, CertificateProblem> {
-        let builder = WebPkiClientVerifier::builder_with_provider(self.roots, Arc::new(ring::default_provider()));
+        let builder = WebPkiClientVerifier::builder_with_provider(self.roots, crate::provider());
         if is_required { builder } else { builder.allow_unauthenticated() }.build().map_err(unreadable)
     }
 
@@ -66,7 +66,7 @@ impl Authorities {
     /// # Errors
     /// rustls supports no protocol version.
     pub fn client_config(self) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, Error> {
-        let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+        let builder = ClientConfig::builder_with_provider(crate::provider());
         Ok(builder.with_safe_default_protocol_versions()?.dangerous().with_custom_certificate_verifier(Arc::new(self)))
     }
 }

@@ -1,5 +1,6 @@
 //! Frames: a length (u32, little endian), then that many bytes of postcard.
 
+use std::convert::Infallible;
 use std::io;
 
 use serde::Serialize;
@@ -20,7 +21,9 @@ pub enum FrameError {
     #[error("a frame of {bytes} bytes is too long")]
     TooLong { bytes: usize },
     #[error("a frame does not decode")]
-    Malformed(#[from] postcard::Error),
+    Malformed(#[from] postcard::DeserializerError<postcard::UnexpectedEnd, Infallible>),
+    #[error("a message does not encode")]
+    Unencodable(#[from] postcard::SerializerError<Infallible, Infallible>),
 }
 
 /// Writes one frame. The caller flushes.
@@ -54,7 +57,7 @@ pub fn encode_frame(message: &impl Serialize) -> Result<Vec<u8>, FrameError> {
 fn encode_head(message: &impl Serialize, following_bytes: usize) -> Result<Vec<u8>, FrameError> {
     let mut bytes = Vec::with_capacity(SHORT_FRAME_BYTES);
     bytes.extend_from_slice(&[0; 4]);
-    let mut bytes = postcard::to_extend(message, bytes)?;
+    postcard::to_extend(message, &mut bytes)?;
     let length = bytes.len() - 4 + following_bytes;
     let prefix = u32::try_from(length).ok().filter(|_| length <= FRAME_BYTES_MAX);
     let prefix = prefix.ok_or(FrameError::TooLong { bytes: length })?;

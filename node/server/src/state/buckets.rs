@@ -65,7 +65,7 @@ impl Rate {
         let due = |turn_ns: u64| turn_ns.saturating_add(interval_ns.min(BURST_NS)).saturating_sub(BURST_NS);
         let take =
             |turn_ns: u64| (waits || due(turn_ns) <= now_ns).then(|| turn_ns.max(now_ns).saturating_add(interval_ns));
-        let (Ok(turn_ns) | Err(turn_ns)) = self.next_turn_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
+        let (Ok(turn_ns) | Err(turn_ns)) = self.next_turn_ns.try_update(Ordering::Relaxed, Ordering::Relaxed, take);
         Mono(due(turn_ns))
     }
 

@@ -193,7 +193,7 @@ impl Registry {
 
 /// Increments a count, unless it has reached `max`. Returns whether it did.
 fn take_one(count: &AtomicUsize, max: usize) -> bool {
-    count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| (count < max).then(|| count + 1)).is_ok()
+    count.try_update(Ordering::Relaxed, Ordering::Relaxed, |count| (count < max).then(|| count + 1)).is_ok()
 }
 
 /// A connection's entry in the registry. Dropping it unregisters the connection.

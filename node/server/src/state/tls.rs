@@ -18,7 +18,6 @@ use ringmaster_runtime::env::wall_now_ms;
 use ringmaster_runtime::peer::Secrets;
 use ringmaster_runtime::peer::keys::{MemberConnector, MemberKeys};
 use ringmaster_tls::{Certificate, CertificateFiles, CertificateProblem, ClientCertificates};
-use rustls::crypto::ring;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{Error, ServerConfig, ServerConnection};
@@ -73,7 +72,7 @@ impl Tls {
         me: MemberId,
         secrets: &Secrets,
     ) -> Result<Self, Error> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = ringmaster_tls::provider();
         let current = Arc::new(CurrentCertificate(Mutex::new(None)));
         let resolver: Arc<dyn ResolvesServerCert> = Arc::clone(&current) as _;
         let for_clients = ServerConfig::builder_with_provider(provider)

@@ -38,7 +38,7 @@ fn is_listed(server: &Uri, default_port: u16, no_proxy: &str) -> bool {
     let entries = no_proxy.split(',').map(str::trim).map(|entry| entry.strip_suffix(&port).unwrap_or(entry));
     let entries: Vec<_> = entries.map(|entry| entry.trim_matches(['[', ']']).replace("*.", ".")).collect();
     entries.iter().any(|entry| entry == "*")
-        || Matcher::builder().all("http://proxy").no(entries.join(",")).build().intercept(server).is_none()
+        || Matcher::builder().all("http://proxy").no(entries.join(",")).build_lossy().intercept(server).is_none()
 }
 
 #[cfg(test)]
