@@ -254,6 +254,38 @@ fn a_cluster_that_finds_no_volumes_to_adopt_does_not_start_empty() {
 }
 
 #[test]
+fn a_recreated_cluster_does_not_start_empty_until_its_retained_volumes_are_deleted() {
+    for consistency in ["{}", "{onDataLoss: ResumeStale}"] {
+        let spec = format!("{{shards: 1, copies: 2, storage: {{type: Volume}}, consistency: {consistency}}}");
+        let mut world = World::new(serde_yaml::from_str(&spec).unwrap(), &NODES);
+        world.environment.retained_volumes.insert("former-uid".to_owned(), 3);
+        world.run(10);
+        let stalled = world.condition("Stalled");
+        assert!(stalled.starts_with("True WouldStartEmpty"), "{stalled}");
+        assert!(world.identity.is_none() && stalled.contains("`adoptVolumesOf: former-uid`"));
+        world.environment.retained_volumes.clear();
+        world.settle(100);
+        assert_eq!(world.rings_formed, 1);
+    }
+}
+
+#[test]
+fn a_cluster_that_velero_restored_starts_empty_only_without_volumes_or_on_request() {
+    for (fields, starts) in [
+        ("storage: {type: Volume}", false),
+        ("storage: {type: Volume}, restoreFrom: {url: 's3://bucket/sessions/first'}", true),
+        ("storage: {type: Volume}, consistency: {onDataLoss: StartEmpty}", true),
+        ("storage: {type: Memory}", true),
+    ] {
+        let spec = format!("{{shards: 1, copies: 2, {fields}}}");
+        let mut world = World::new(serde_yaml::from_str(&spec).unwrap(), &NODES);
+        world.cluster.metadata.labels = Some([("velero.io/restore-name".to_owned(), "monday".to_owned())].into());
+        world.run(3);
+        assert_eq!(world.identity.is_some(), starts, "{fields}");
+    }
+}
+
+#[test]
 fn a_deleted_bootstrap_record_does_not_lose_the_volumes() {
     let mut world = World::settled("{shards: 1, copies: 2, storage: {type: Volume, sync: always}}");
     members(&world).into_iter().for_each(|id| world.kill_pod(id));

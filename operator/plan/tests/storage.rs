@@ -154,6 +154,7 @@ fn fs_group_is_set_except_on_openshift() {
 #[test]
 fn a_recreated_cluster_gets_new_pvcs_and_reports_the_retained_ones() {
     let mut recreated = new_world("{type: Volume}");
+    recreated.cluster.spec.consistency.on_data_loss = Some(ringmaster_plan::crd::OnDataLoss::StartEmpty);
     recreated.cluster.metadata.uid = Some("0badcafe-0000-4000-8000-000000000002".to_owned());
     recreated.environment.retained_volumes = [("uid".to_owned(), 3)].into();
     let status = recreated.settle(60).status;

@@ -58,7 +58,9 @@ pub(super) async fn observe(
     for pvc in &pvcs {
         let ring_uid = pvc.labels().get(names::LABEL_RING).or(pvc.labels().get(names::LABEL_CLUSTER));
         if let Some(other) = ring_uid.filter(|ring_uid| *ring_uid != cluster.ring_uid()) {
-            *found.retained.entry(other.clone()).or_default() += 1;
+            if pvc.metadata.deletion_timestamp.is_none() {
+                *found.retained.entry(other.clone()).or_default() += 1;
+            }
         } else if let Some((member, pvc)) = member_of(pvc.labels()).zip(volume_claim(pvc, &uid)) {
             found.own.entry(member).or_default().push(pvc);
         }

@@ -1,9 +1,12 @@
 //! Starts a cluster from the retained volumes of a deleted one (ADR 0037).
 //!
 //! The new cluster takes the old ring's identity. From then on it is a cluster whose pods have all been lost: its
-//! members restart from their volumes.
+//! members restart from their volumes. A cluster that takes the place of an earlier one does not start empty by accident.
 
 use std::collections::BTreeSet;
+
+use kube::ResourceExt;
+use ringmaster_ring::OnDataLoss;
 
 use super::draft::Draft;
 use super::view::View;
@@ -34,6 +37,26 @@ pub(super) fn adopt(view: &View<'_>, draft: &mut Draft) {
     let image = view.observed.defaults.image.clone();
     let identity = Identity { uuid: view.spec.uuid, generation, first_serial, image, recovered };
     draft.step(Step::CreateIdentity(identity), why);
+}
+
+/// Blocks a new cluster with volumes that would start empty in the place of an earlier one, unless its spec accepts
+/// that. Its clients would find their data gone, and their new writes would conflict with it. Returns whether it blocked.
+pub(super) fn refuse_empty_start(view: &View<'_>, draft: &mut Draft) -> bool {
+    let cluster = &view.observed.cluster;
+    let has_origin = cluster.spec.restore_from.is_some() || cluster.spec.follow.is_some();
+    if has_origin || view.spec.volumes().is_none() || view.spec.on_data_loss == OnDataLoss::StartEmpty {
+        return false;
+    }
+    let label = names::LABEL_VELERO_RESTORE;
+    let message = match retained(view) {
+        Some(found) => format!("{found}. To start empty instead, delete those PVCs"),
+        None if cluster.labels().contains_key(label) => format!(
+            "Velero restored this resource without its data: create it again with restoreFrom. To start empty instead, remove its label {label}"
+        ),
+        None => return false,
+    };
+    draft.block("WouldStartEmpty", message);
+    true
 }
 
 /// Names the volumes that earlier clusters with this name have left, and what can be done with them.

@@ -78,6 +78,9 @@ fn write_identity(view: &View<'_>, draft: &mut Draft) {
     if view.spec.ring_uid != view.spec.uid {
         return adoption::adopt(view, draft);
     }
+    if adoption::refuse_empty_start(view, draft) {
+        return;
+    }
     draft.activities.push("creating the ring's identity".to_owned());
     let identity = Identity {
         uuid: view.spec.uuid,

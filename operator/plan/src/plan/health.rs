@@ -14,8 +14,9 @@ pub(crate) const STALLED: &str = "Stalled";
 
 /// Problems that never resolve on their own. Tools stop waiting at `Stalled`, so a missing Secret or node is not
 /// listed.
-const PERMANENT: [&str; 8] = [
+const PERMANENT: [&str; 9] = [
     "VolumesMissing",
+    "WouldStartEmpty",
     INVALID_SPEC,
     ROLL_ABORTED,
     "ImageTooOld",

@@ -41,6 +41,29 @@ async fn a_missing_storage_class_is_reported_from_the_events_of_the_pvc() {
 }
 
 #[tokio::test]
+async fn a_new_cluster_waits_until_the_retained_pvc_is_being_deleted() {
+    let (api, context) = fixture().await;
+    api.change(CLUSTER, |cluster| cluster["spec"]["storage"] = json!({"type": "Volume"}));
+    let path = format!("{PVCS}/retained");
+    let labels = json!({
+        "app.kubernetes.io/component": "cache",
+        "app.kubernetes.io/managed-by": "ringmaster",
+        "app.kubernetes.io/instance": "sessions",
+        "ringmaster.dev/cluster": "another",
+    });
+    api.put(&path, json!({"metadata": {"name": "retained", "uid": "claim", "labels": labels}}));
+    for is_deleted in [false, true] {
+        if is_deleted {
+            api.change(&path, |pvc| pvc["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z"));
+        }
+        for _ in 0..3 {
+            reconcile_once(&context).await;
+        }
+        assert_eq!(api.object(&format!("{SETS}/sessions-1")).is_object(), is_deleted);
+    }
+}
+
+#[tokio::test]
 async fn a_pvc_gets_its_owner_once_and_that_of_an_earlier_cluster_is_left_alone() {
     let (api, context) = with_pvc(json!({"type": "Volume", "onDelete": "Delete"})).await;
     let mut retained = api.object(&format!("{PVCS}/{NAME}"));
