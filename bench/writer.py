@@ -161,7 +161,7 @@ def ask(port: int, *words: bytes) -> bytes:
             while len(rest) < int(head[1:]) + 2:
                 rest += server.recv(1 << 20)
             return rest[:-2]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return b""
 
 

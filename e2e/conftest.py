@@ -70,7 +70,7 @@ def cache(playground):
             client = redis.RedisCluster(host="127.0.0.1", port=playground.port, decode_responses=True)
             client.set("ready", "yes")
             return client
-        except (redis.RedisError, RedisClusterException):
+        except redis.RedisError, RedisClusterException:
             if time.monotonic() > deadline:
                 raise
             time.sleep(0.2)

@@ -74,7 +74,7 @@ node_programs() {
   local root=$node_work/rootfs kind_files programs=$node_work/trixie/usr/bin
   kind_files=$(kind_source)/images/base/files
   # The module cache is read-only, and a copy of its modes would keep the owner from writing.
-  cp -r --no-preserve=mode "$kind_files/." "$root/"
+  cp -R --no-preserve=mode "$kind_files/." "$root/"
   chmod 0755 "$root"/usr/local/bin/* "$root"/kind/bin/*
 
   local units=$root/etc/systemd/system wants=$root/etc/systemd/system/multi-user.target.wants

@@ -22,7 +22,7 @@ def until(works, within_s=30):
     while True:
         try:
             return works()
-        except (redis.RedisError, RedisClusterException, AssertionError):
+        except redis.RedisError, RedisClusterException, AssertionError:
             if time.monotonic() > deadline:
                 raise
             time.sleep(0.1)

@@ -56,7 +56,7 @@ def insist(work, *arguments):
     while True:
         try:
             return work(*arguments)
-        except (redis.ConnectionError, redis.TimeoutError, ClusterError, RedisClusterException, TryAgainError):
+        except redis.ConnectionError, redis.TimeoutError, ClusterError, RedisClusterException, TryAgainError:
             if time.monotonic() > deadline:
                 raise
             time.sleep(0.1)

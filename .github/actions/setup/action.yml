@@ -17,10 +17,22 @@ runs:
         cache: false
     - uses: actions/setup-node@v4
       with:
-        node-version: 20
+        node-version: 26
+    - uses: actions/setup-java@v4
+      with:
+        distribution: temurin
+        java-version: 25
     - uses: mamba-org/setup-micromamba@v2
       with:
         init-shell: none
+    # Debian's are too old, and the builds of actions/setup-python need Ubuntu's C library.
+    - shell: bash
+      run: |
+        ci/conda python "$(cat .python-version)" >>"$GITHUB_PATH"
+        maven=3.10.3
+        curl --fail --silent --show-error "https://repo.maven.apache.org/maven2/org/apache/maven/apache-maven/$maven/apache-maven-$maven-bin.tar.gz" |
+          tar -xz -C /opt
+        echo "/opt/apache-maven-$maven/bin" >>"$GITHUB_PATH"
     - uses: actions/cache@v4
       with:
         path: ~/.cache/ringmaster/released

@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeVar
 
 import redis
 from memory import Counter, Register
@@ -31,7 +31,7 @@ PADDING = "v" * 64
 # The cluster client does not pause between two attempts, whatever its backoff says: it only reads the topology.
 PATIENT_RETRIES = 1_000
 
-Client: TypeAlias = redis.RedisCluster | redis.Redis
+type Client = redis.RedisCluster | redis.Redis
 Answer = TypeVar("Answer")
 # Reads a thing by the key that holds it ("" for a key itself) and its name; None: it is absent.
 Read = Callable[[str, str], str | None]
@@ -144,7 +144,7 @@ def server_client(flags: argparse.Namespace, options: dict[str, Any]) -> Client:
     return WatchedServer(flags.host, flags.port, **options)
 
 
-def obey(flags: argparse.Namespace, record: Record, stopped: threading.Event, workers: list["Worker"]) -> None:
+def obey(flags: argparse.Namespace, record: Record, stopped: threading.Event, workers: list[Worker]) -> None:
     """Follows the lines of standard input; without a time of its own the ledger stops where they end."""
     for line in sys.stdin:
         if line.startswith("phase "):
@@ -159,7 +159,7 @@ def obey(flags: argparse.Namespace, record: Record, stopped: threading.Event, wo
         stopped.set()
 
 
-def move(workers: list["Worker"], client: Client) -> None:
+def move(workers: list[Worker], client: Client) -> None:
     """Gives the workers a new client, and closes the old one when its last request has ended."""
     old = workers[0].client
     for worker in workers:

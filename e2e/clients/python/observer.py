@@ -19,7 +19,6 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Iterator
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 SLOTS = 16_384
 LOOK_EVERY_S = 0.1
@@ -32,7 +31,6 @@ CONNECT_S = 0.2
 PATIENCE_S = 1.0
 
 Address = tuple[str, int]
-T = TypeVar("T")
 
 
 @dataclass
@@ -80,7 +78,7 @@ class Seen:
             phase.fewest_copies = copies if phase.fewest_copies is None else min(phase.fewest_copies, copies)
 
 
-async def within(limit_s: float, work: Awaitable[T]) -> T:
+async def within[T](limit_s: float, work: Awaitable[T]) -> T:
     """As `asyncio.wait_for`, which before Python 3.12 can swallow the cancellation by which the observer's tasks end."""
     task = asyncio.ensure_future(work)
     try:
@@ -99,7 +97,7 @@ class Connection:
         self.reader, self.writer = reader, writer
 
     @classmethod
-    async def to(cls, address: Address) -> "Connection":
+    async def to(cls, address: Address) -> Connection:
         return cls(*await within(CONNECT_S, asyncio.open_connection(*address)))
 
     async def ask(self, *words: str) -> str:

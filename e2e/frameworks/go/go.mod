@@ -1,10 +1,10 @@
 module ringmaster.dev/e2e/frameworks
 
-go 1.26.0
+go 1.27.0
 
 require (
-	github.com/redis/go-redis/v9 v9.23.0
-	github.com/valkey-io/valkey-go v1.0.80
+	github.com/redis/go-redis/v9 v9.24.1
+	github.com/valkey-io/valkey-go v1.0.81
 )
 
 require (

@@ -1,7 +1,7 @@
 // Pins the memcached_exporter that the tests run.
 module ringmaster.dev/e2e/memcached_exporter
 
-go 1.26.0
+go 1.27.0
 
 tool github.com/prometheus/memcached_exporter/cmd/memcached_exporter
 

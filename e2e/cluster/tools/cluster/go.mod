@@ -1,6 +1,6 @@
 module ringmaster/e2e/tools/cluster
 
-go 1.26.0
+go 1.27.0
 
 require (
 	cel.dev/expr v0.25.2 // indirect

@@ -34,7 +34,7 @@ class Bucket:
             response = self.connection.getresponse()
             self.retry_after = response.getheader("Retry-After")
             return response.status, response.read()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             self.connection.close()
             raise
 
@@ -44,7 +44,7 @@ class Bucket:
     def redis(self) -> redis.Redis:
         return redis.Redis(self.host, username=self.user, password=self.password, socket_timeout=PATIENCE_S)
 
-    def anew(self, password: str | None = None) -> "Bucket":
+    def anew(self, password: str | None = None) -> Bucket:
         return Bucket(self.host, self.user, password or self.password)
 
 
