@@ -12,6 +12,7 @@ mod bucket_scripts;
 mod buckets;
 mod cluster;
 mod control_plane;
+mod denied_commands;
 mod draining;
 mod events;
 mod forwarding;

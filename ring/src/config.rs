@@ -10,6 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Rejection, Version};
 
+/// The setting that lists the commands which no user may run. Members below [`Feature::DeniedCommands`](crate::Feature)
+/// ignore it.
+pub const DENIED_COMMANDS: &str = "denied-commands";
+
 /// Limits on the number and size of settings, because every member stores the ring and receives it after each change.
 const SETTINGS_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 64;

@@ -148,6 +148,8 @@ pub enum Feature {
     /// Members accept the links of sidecars, and each other's tickets: `CLIENT FORWARDED SIDECAR` and `LEAVING`, the mark
     /// `WITHDRAWN`, numbered messages, and leaving subscribers in announced counts.
     Sidecars,
+    /// Members enforce the setting [`DENIED_COMMANDS`](crate::DENIED_COMMANDS).
+    DeniedCommands,
 }
 
 impl Feature {
@@ -183,6 +185,7 @@ impl Feature {
             | Self::ReplicaReads
             | Self::Compression => FeatureLevel(14),
             Self::StaleCopies | Self::HiddenForwarding | Self::BusyReplicas | Self::Sidecars => FeatureLevel(15),
+            Self::DeniedCommands => FeatureLevel(16),
         }
     }
 }

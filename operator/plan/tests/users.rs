@@ -218,6 +218,16 @@ fn users_and_settings_wait_until_the_members_support_them() {
 }
 
 #[test]
+fn the_status_says_so_while_members_are_too_old_to_deny_commands() {
+    let mut world = World::new(spec("config: {denied-commands: flushall}"), &NODES);
+    world.level = FeatureLevel(Feature::DeniedCommands.level().0 - 1);
+    world.settle(60);
+    assert!(ring(&world).config.is_of_resource("denied-commands"));
+    assert_eq!(degraded(&world).0, "MembersTooOld");
+    assert_ne!(degraded(&settled_world("config: {denied-commands: flushall}")).0, "MembersTooOld");
+}
+
+#[test]
 fn users_are_left_unchanged_if_they_were_not_observed() {
     let mut world = settled_world(&format!("auth: {{users: [{DEFAULT_OFF}]}}"));
     let mut observed = world.observed();

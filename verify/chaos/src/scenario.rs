@@ -246,6 +246,9 @@ impl Scenario {
         if self.compresses {
             spec["memory"]["compression"] = json!("Zstd");
         }
+        if self.seed % 2 == 1 {
+            spec["config"] = json!({"denied-commands": "flushall"});
+        }
         if self.has_tls {
             spec["tls"] = json!({"secretName": "tls"});
         }

@@ -8,6 +8,7 @@
 
 mod buckets;
 mod catalog;
+mod denied;
 mod file;
 mod log;
 mod selector;
@@ -21,6 +22,8 @@ use std::sync::{Arc, OnceLock};
 
 pub(crate) use buckets::OwnBucket;
 pub(crate) use catalog::CommandId;
+use denied::DeniedCommands;
+pub(crate) use denied::denied_commands_problem;
 pub(crate) use file::{AclFileAction, AclFileRequest};
 pub use file::{UserFileError, UserFiles};
 use log::Log;
@@ -38,7 +41,7 @@ pub(crate) const DEFAULT: &[u8] = b"default";
 
 #[derive(Debug)]
 pub struct Acl {
-    /// Locked before `users`.
+    /// Locked before `users` and `bucket_users`.
     sources: Mutex<Sources>,
     /// The effective users.
     users: RwLock<UsersByName>,
@@ -167,8 +170,19 @@ impl Acl {
 
     /// Applies the buckets from the ring.
     pub(crate) fn set_buckets(&self, ring: &ringmaster_ring::Ring) {
-        *self.bucket_users.write() = buckets::users_of(&ring.buckets, ring.feature_level);
+        let mut users = buckets::users_of(&ring.buckets, ring.feature_level);
+        let sources = self.sources.lock();
+        sources.denied.apply_to(&mut users);
+        *self.bucket_users.write() = users;
         self.version.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Applies the setting `denied-commands` to all present and future users.
+    pub(crate) fn set_denied_commands(&self, text: &str) {
+        self.change(|sources| {
+            sources.denied = DeniedCommands::parse(text);
+            sources.denied.apply_to(&mut self.bucket_users.write());
+        });
     }
 
     /// Converts a user to the form in which the ring stores it. `None` if that is impossible: the ring needs UTF-8
@@ -206,7 +220,9 @@ impl Acl {
     fn change<T>(&self, change: impl FnOnce(&mut Sources) -> T) -> T {
         let mut sources = self.sources.lock();
         let changed = change(&mut sources);
-        *self.users.write() = sources.effective_users();
+        let mut users = sources.effective_users();
+        sources.denied.apply_to(&mut users);
+        *self.users.write() = users;
         self.version.fetch_add(1, Ordering::AcqRel);
         changed
     }

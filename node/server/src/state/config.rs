@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use ringmaster_engine::DATABASES;
 
 use super::Shared;
+use super::acl::denied_commands_problem;
 use super::command_log::Measure;
 use super::limits::{ClientLimits, SETTINGS, parse_bytes};
 use super::notifications::Classes;
@@ -52,7 +53,8 @@ const MAX: i64 = i64::MAX;
 const PERCENTILES: &str = "latency-tracking-info-percentiles";
 const TRACKING: &str = "latency-tracking";
 const DEFRAG: &str = "activedefrag";
-// Valkey has none of these three.
+// Valkey has none of these four.
+const DENIED: &str = ringmaster_ring::DENIED_COMMANDS;
 const REPLICA_READS: &str = "linearizable-replica-reads";
 const SCRIPT_TIME: &str = "bucket-script-time-limit";
 const SPLIT: &str = "proxy-split-transactions";
@@ -127,6 +129,15 @@ const LIVE: &[LiveSetting] = &[
         form: ValueType::Integer(0, MAX),
         show: |shared| shared.command_logs.of(Measure::Time).len_max().to_string(),
         set: |shared, len| shared.command_logs.of(Measure::Time).set_len_max(number(len)),
+    },
+    LiveSetting {
+        name: DENIED,
+        form: ValueType::Text,
+        show: |shared| shared.stored_settings.get(DENIED).unwrap_or_default(),
+        set: |shared, names| {
+            shared.acl.set_denied_commands(names);
+            shared.stored_settings.put(DENIED, names);
+        },
     },
     LiveSetting {
         name: "latency-monitor-threshold",
@@ -293,6 +304,16 @@ pub(crate) struct Change {
 
 impl Change {
     /// Parses and validates a change from a client.
+    pub(crate) fn of_client(shared: &Shared, config: &ServeConfig, name: &str, value: &str) -> Result<Self, Refusal> {
+        let change = Self::parse(shared, config, name, value)?;
+        if change.name == DENIED && change.value != shared.stored_settings.get(DENIED).unwrap_or_default() {
+            let why = "only 'config' of the CacheCluster, or the configuration of a standalone server, can change it";
+            return Err(why.to_owned().into());
+        }
+        Ok(change)
+    }
+
+    /// Parses and validates a change from any source.
     pub(crate) fn parse(shared: &Shared, config: &ServeConfig, name: &str, value: &str) -> Result<Self, Refusal> {
         let name = &*canonical_setting_name(name);
         if let Some(live) = LIVE.iter().find(|live| live.name == name) {
@@ -329,10 +350,10 @@ impl Change {
         Err(why.to_owned().into())
     }
 
-    /// Whether applying the change does anything. A fixed setting may be set to its current value, which has no effect.
+    /// Whether a client's change does anything. A setting that it cannot change may be set to its current value.
     pub(crate) fn has_effect(&self, pause: &Pause) -> bool {
         let moves_fence = self.name == FENCE && (self.value == FENCED) != pause.is_fenced.load(Relaxed);
-        moves_fence || !fixed().any(|(name, ..)| name == self.name)
+        moves_fence || self.name != DENIED && !fixed().any(|(name, ..)| name == self.name)
     }
 
     pub(crate) fn apply(&self, shared: &Shared) {
@@ -376,6 +397,9 @@ pub fn setting_problem(name: &str, value: &str) -> Option<String> {
     // One setting under two names would have two values.
     if let Some((_, name)) = ALIASES.iter().find(|(alias, _)| *alias == name) {
         return Some(format!("is called {name} now"));
+    }
+    if name == DENIED {
+        return denied_commands_problem(value);
     }
     let live = LIVE.iter().map(|live| (live.name, live.form));
     let mut forms = live.chain(WITHOUT_EFFECT.iter().map(|(name, _, form)| (*name, *form)));
@@ -442,7 +466,7 @@ mod tests {
         let mut names: Vec<&str> = names.chain(WITHOUT_EFFECT.iter().map(|(name, ..)| *name)).collect();
         assert!(ALIASES.iter().all(|(_, name)| names.contains(name)));
         names.extend(ALIASES.iter().map(|(alias, _)| *alias));
-        names.retain(|name| ![REPLICA_READS, SCRIPT_TIME, SPLIT].contains(name));
+        names.retain(|name| ![DENIED, REPLICA_READS, SCRIPT_TIME, SPLIT].contains(name));
         names.sort_unstable();
         assert_eq!(names, NAMES_OF_VALKEY.lines().collect::<Vec<_>>());
     }
@@ -455,6 +479,7 @@ mod tests {
             ("maxmemory-clients", "5%"),
             ("commandlog-slow-execution-max-len", "7"),
             ("appendfsync", "no"),
+            (DENIED, "FLUSHALL, config|set bgrewriteaof"),
         ] {
             assert_eq!(setting_problem(name, value), None, "{name}");
         }
@@ -463,6 +488,9 @@ mod tests {
             ("timeout", "long"),
             ("port", "1"),
             ("nosuch", "1"),
+            (DENIED, "flushdb flushal"),
+            (DENIED, "config|sett"),
+            (DENIED, "auth"),
             ("slowlog-max-len", "7"),
             ("requirepass", "secret"),
         ] {

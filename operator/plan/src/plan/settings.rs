@@ -1,7 +1,7 @@
 //! Reconciles the ring's settings with the spec. The ring's `copies` is raised only once every shard has the new
 //! copies, and lowered before any is removed, so that no plan counts on copies that do not exist.
 
-use ringmaster_ring::{Author, Command, ConfigChange, Feature, Ring, Settings};
+use ringmaster_ring::{Author, Command, ConfigChange, DENIED_COMMANDS, Feature, Ring, Settings};
 
 use super::draft::Draft;
 use super::view::View;
@@ -23,6 +23,10 @@ pub(super) fn reconcile(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
 /// Applies `spec.config`. Other settings that clients have changed with `CONFIG SET` are kept.
 fn reconcile_config(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let settings = &view.spec.config;
+    // The setting is proposed all the same, so that the members that know it enforce it.
+    if settings.contains_key(DENIED_COMMANDS) && !ring.has(Feature::DeniedCommands) {
+        users::report_missing_feature(ring, Feature::DeniedCommands, "config.denied-commands", draft);
+    }
     if !ring.has(Feature::SharedConfig) {
         if !settings.is_empty() {
             users::report_missing_feature(ring, Feature::SharedConfig, "config", draft);

@@ -4,6 +4,7 @@ use anyhow::ensure;
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
+use ringmaster_ring::{DENIED_COMMANDS, Feature};
 
 use super::{Client, NewWorkload, Workload};
 use crate::cluster::wait_for;
@@ -38,6 +39,14 @@ impl Workload for Refill<'_> {
             // A cluster client flushes only the shards that it knows, so refresh its topology first.
             wait_for("the topology", || Ok(client.cluster.refresh_topology()))?;
             first.reconnect();
+        }
+        let ring = &client.cluster.topology().ring;
+        if ring.has(Feature::DeniedCommands) && ring.config.is_of_resource(DENIED_COMMANDS) {
+            let outcome = second.call(request!("FLUSHALL"))?;
+            ensure!(
+                !matches!(outcome, Outcome::Executed(reply) if !reply.is_error("NOPERM")),
+                "FLUSHALL was not denied"
+            );
         }
         let flush = request!("{}", pick(rng, &["FLUSHDB", "FLUSHDB ASYNC", "FLUSHTAG refill"]));
         let keys: Vec<usize> = (0..KEYS).filter(|_| rng.r#gen()).collect();

@@ -111,7 +111,7 @@ fn parse_changes(call: &Call<'_>) -> Result<Vec<Change>, String> {
             return Err(format!("NOPERM a bucket can only set {EVENTS}"));
         }
         let refused = |why: &str| format!("ERR CONFIG SET failed (possibly related to argument '{given}') - {why}");
-        match Change::parse(call.shared(), &call.thread.config, &given, &text_of(value)) {
+        match Change::of_client(call.shared(), &call.thread.config, &given, &text_of(value)) {
             Ok(change) if changes.iter().any(|other| other.name == change.name) => {
                 return Err(refused("duplicate parameter"));
             }

@@ -208,7 +208,7 @@ impl Session {
         }
         let denied = self.identity.user.check(request).err()?;
         let why = match denied {
-            Denial::Command { .. } => "no permission to execute the command or subcommand",
+            Denial::BySetting { .. } | Denial::Command { .. } => "no permission to execute the command or subcommand",
             Denial::Key { .. } => "no permission to touch the specified keys",
             Denial::Channel { .. } => "no permission to access one of the channels used as arguments",
             Denial::Database { .. } => "no permission",
@@ -282,7 +282,7 @@ fn is_client_subcommand(spec: &CommandSpec, args: &[&[u8]], name: &[u8]) -> bool
 /// The error for the client. It reveals no more than necessary.
 fn brief_error(denied: &Denial, user: &User) -> String {
     match denied {
-        Denial::Command { .. } => detailed_error(denied, user),
+        Denial::BySetting { .. } | Denial::Command { .. } => detailed_error(denied, user),
         Denial::Key { .. } => "No permissions to access a key".to_owned(),
         Denial::Channel { .. } => "No permissions to access a channel".to_owned(),
         Denial::Database { .. } => "No permissions to access database".to_owned(),
@@ -294,6 +294,9 @@ pub(super) fn detailed_error(denied: &Denial, user: &User) -> String {
     let user = String::from_utf8_lossy(user.name());
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     match denied {
+        Denial::BySetting { name } => {
+            format!("User {user} has no permissions to run the '{name}' command, because denied-commands lists it")
+        }
         Denial::Command { name } => format!("User {user} has no permissions to run the '{name}' command"),
         Denial::Key { key, .. } => format!("User {user} has no permissions to access the '{}' key", text(key)),
         Denial::Channel { channel, .. } => {
@@ -305,6 +308,7 @@ pub(super) fn detailed_error(denied: &Denial, user: &User) -> String {
 
 fn record_denial(shared: &Shared, client: &Client, user: &User, denied: Denial, context: Context) {
     let (reason, object) = match denied {
+        Denial::BySetting { name } => ("command", name.into()),
         Denial::Command { name } => ("command", name.into_bytes()),
         Denial::Key { key, .. } => ("key", key),
         Denial::Channel { channel, .. } => ("channel", channel),

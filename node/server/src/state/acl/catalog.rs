@@ -101,6 +101,11 @@ impl CommandId {
         CATALOG.entries.get(usize::from(self.0)).map_or("", |entry| &entry.name)
     }
 
+    /// A subcommand has the flags of its command.
+    pub(super) fn has_flag(self, flag: Flags) -> bool {
+        CATALOG.entries.get(usize::from(self.0)).is_some_and(|entry| entry.spec.flags.has(flag))
+    }
+
     fn is_of_category(self, category: &str) -> bool {
         match CATALOG.entries.get(usize::from(self.0)) {
             Some(Entry { spec, subcommand: Some(subcommand), .. }) => {

@@ -41,6 +41,10 @@ pub enum RuleError {
 /// Why a request is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Denial {
+    /// The setting `denied-commands` lists the command.
+    BySetting {
+        name: &'static str,
+    },
     Command {
         name: String,
     },
@@ -62,7 +66,7 @@ impl Denial {
     /// How far the request got through the checks. The denial that got furthest is reported.
     fn progress(&self) -> (u8, usize) {
         match self {
-            Self::Database { .. } => (0, 0),
+            Self::BySetting { .. } | Self::Database { .. } => (0, 0),
             Self::Command { .. } => (1, 0),
             Self::Key { at, .. } => (2, *at),
             Self::Channel { at, .. } => (3, *at),

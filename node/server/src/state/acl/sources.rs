@@ -9,6 +9,7 @@ use std::sync::Arc;
 use ringmaster_ring::{Author, RingUser, UserRules};
 
 use super::catalog::CommandId;
+use super::denied::DeniedCommands;
 use super::selector::Selector;
 use super::user::{PasswordDigest, User};
 use super::{DEFAULT, RuleError, merge_parentheses};
@@ -22,6 +23,7 @@ pub(super) struct Sources {
     has_acl_file: bool,
     /// The passwords of `default`, if they come from a file.
     passwords: Option<Vec<PasswordDigest>>,
+    pub(super) denied: DeniedCommands,
 }
 
 /// A parsed user from the ring, and the ring entry that it was parsed from.
@@ -34,7 +36,13 @@ struct SharedUser {
 impl Default for Sources {
     fn default() -> Self {
         let default = (DEFAULT.to_vec(), Arc::new(User::default_user()));
-        Self { own: BTreeMap::from([default]), shared: BTreeMap::new(), has_acl_file: false, passwords: None }
+        Self {
+            own: BTreeMap::from([default]),
+            shared: BTreeMap::new(),
+            has_acl_file: false,
+            passwords: None,
+            denied: DeniedCommands::default(),
+        }
     }
 }
 
@@ -87,7 +95,7 @@ impl Sources {
 
     /// Stores a user on this member only.
     pub(super) fn put_own(&mut self, user: User) {
-        self.own.insert(user.name.clone(), Arc::new(user));
+        self.own.insert(user.name.clone(), Arc::new(User { denied: DeniedCommands::default(), ..user }));
     }
 
     /// Removes a local user. Returns whether it existed.

@@ -27,6 +27,7 @@ fn refused_in(user: &User, db: u8, request: &str) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     match user.check(&AccessRequest { spec: lookup(args[0]).unwrap(), args: &args, db: Database::from_byte(db) }) {
         Ok(()) => String::new(),
+        Err(Denial::BySetting { name }) => format!("setting {name}"),
         Err(Denial::Command { name }) => format!("command {name}"),
         Err(Denial::Key { key, .. }) => format!("key {}", text(&key)),
         Err(Denial::Channel { channel, .. }) => format!("channel {}", text(&channel)),

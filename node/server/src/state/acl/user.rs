@@ -4,6 +4,8 @@ use ringmaster_ring::Database;
 use sha2::{Digest, Sha256};
 
 use super::buckets::OwnBucket;
+use super::catalog::CommandId;
+use super::denied::DeniedCommands;
 use super::selector::{AccessRequest, Denial, RuleError, Selector};
 
 /// SHA-256 of a password. Passwords themselves are never kept.
@@ -21,6 +23,8 @@ pub(crate) struct User {
     pub(super) selectors: Vec<Selector>,
     /// Restricts the user to this bucket's databases.
     pub(super) bucket: Option<OwnBucket>,
+    /// The same for all users. No rule changes or shows it.
+    pub(super) denied: DeniedCommands,
 }
 
 /// A user as `ACL GETUSER` shows it.
@@ -42,6 +46,7 @@ impl User {
             root: Selector::nothing(),
             selectors: Vec::new(),
             bucket: None,
+            denied: DeniedCommands::default(),
         }
     }
 
@@ -73,8 +78,13 @@ impl User {
         self.bucket.as_ref().map(|bucket| bucket.db)
     }
 
+    /// Whether `denied-commands` lists a command that scripts could call.
+    pub(crate) fn has_denied_script_commands(&self) -> bool {
+        self.denied.restricts_scripts
+    }
+
     pub(crate) fn permits_everything(&self) -> bool {
-        self.root.permits_everything()
+        self.root.permits_everything() && self.denied.is_empty()
     }
 
     /// Whether the user is enabled and accepts this password. Timing reveals nothing about a wrong password: only
@@ -96,7 +106,7 @@ impl User {
             b"resetpass" => (self.no_password, self.passwords) = (false, Vec::new()),
             // RESTORE payloads are always validated.
             b"sanitize-payload" | b"skip-sanitize-payload" => {}
-            b"reset" => *self = Self::new(&self.name),
+            b"reset" => *self = Self { denied: self.denied.clone(), ..Self::new(&self.name) },
             b"clearselectors" => self.selectors.clear(),
             _ => return self.apply_with_argument(rule),
         }
@@ -149,6 +159,10 @@ impl User {
     /// Checks that one of the user's selectors permits the whole request. The error comes from the selector whose
     /// checks got furthest.
     pub(crate) fn check(&self, request: &AccessRequest<'_>) -> Result<(), Denial> {
+        let id = || CommandId::of_request(request.spec, request.args);
+        if self.denied.has(id) {
+            return Err(Denial::BySetting { name: id().name() });
+        }
         if self.bucket_db().is_some_and(|db| db != request.db.with_number(0)) {
             return Err(Denial::Database { object: request.db.number().to_string() });
         }

@@ -16,6 +16,8 @@ use crate::state::acl::AccessRequest;
 use crate::state::permits;
 use crate::state::pubsub::Kind;
 
+const UNCHECKED_SCRIPTS: &str = "NOPERM Until the cut-over, the source runs scripts and cannot apply denied-commands \
+    to them: deny those commands at the source, and list them here after the cut-over";
 const NO_BUCKETS: &str = "FOLLOWING Buckets are not available until the cut-over";
 const NO_EXTENSIONS: &str = "FOLLOWING Tags, refill tokens and MC commands are not available until the cut-over";
 const NO_CLUSTERSCAN: &str = "FOLLOWING CLUSTERSCAN is not available until the cut-over: use SCAN";
@@ -55,6 +57,9 @@ pub(in crate::commands::session) fn classify(
             Function | Publish | Pubsub | Spublish | Watch => CommandClass::Single,
             Exec => CommandClass::Exec,
             Wait => CommandClass::Wait,
+            _ if spec.flags.has(Flags::SCRIPT) && call.session.identity.user().has_denied_script_commands() => {
+                CommandClass::Refused(UNCHECKED_SCRIPTS)
+            }
             _ if spec.flags.has(Flags::SCRIPT) => CommandClass::Single,
             _ => CommandClass::Local,
         },
