@@ -96,6 +96,7 @@ pub fn router(reporter: Arc<Reporter>, secrets: Secrets, requests: mpsc::Sender<
         .route("/v1/digests", get(digests::digests))
         .route("/v1/check", post(check))
         .route("/v1/accepts", post(accepts))
+        .route("/v1/flushes", post(flushes))
         .route("/v1/propose", post(propose))
         .route("/v1/form", post(form))
         .route("/v1/disband", post(disband))
@@ -216,6 +217,11 @@ async fn accepts(State(http): State<HttpState>, headers: HeaderMap, digest: Stri
         return refused;
     }
     if http.reporter.accepts_digest(&digest) { StatusCode::NO_CONTENT } else { StatusCode::FORBIDDEN }.into_response()
+}
+
+/// Returns the flushes of clients since the last call. The operator turns them into events.
+async fn flushes(State(http): State<HttpState>, headers: HeaderMap) -> Response {
+    check_token(&http, &headers).unwrap_or_else(|| Json(http.reporter.server().audit.take_flushes()).into_response())
 }
 
 async fn propose(State(http): State<HttpState>, headers: HeaderMap, Json(command): Json<Command>) -> Response {

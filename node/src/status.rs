@@ -97,6 +97,7 @@ impl Reporter {
             storage,
             hit_curves: crate::hit_curves::by_name(self.engine(), self.ring().as_deref()),
             compression: self.engine().compression.usage(),
+            has_flushes: self.clients.audit.has_flushes(),
             ..self.control.status(&*self.clients)
         };
         match &self.former {

@@ -6,6 +6,7 @@ mod acl;
 mod admin;
 mod announcements;
 mod any_member;
+mod audit;
 mod blocking;
 mod bucket_ports;
 mod bucket_scripts;

@@ -150,6 +150,8 @@ pub enum Feature {
     Sidecars,
     /// Members enforce the setting [`DENIED_COMMANDS`](crate::DENIED_COMMANDS).
     DeniedCommands,
+    /// On a pooled connection, a member names the client of a request that may be logged: `NEXTCLIENT`.
+    NamedClients,
 }
 
 impl Feature {
@@ -185,7 +187,7 @@ impl Feature {
             | Self::ReplicaReads
             | Self::Compression => FeatureLevel(14),
             Self::StaleCopies | Self::HiddenForwarding | Self::BusyReplicas | Self::Sidecars => FeatureLevel(15),
-            Self::DeniedCommands => FeatureLevel(16),
+            Self::DeniedCommands | Self::NamedClients => FeatureLevel(16),
         }
     }
 }

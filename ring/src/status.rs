@@ -1,6 +1,7 @@
 //! A member's status report for the operator, tools and users: the body of `GET /v1/status`.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -103,6 +104,28 @@ pub struct MemberStatus {
     /// By bucket number, with 0 for the strings outside buckets. Entries without a dictionary are omitted.
     #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
     pub compression: std::collections::BTreeMap<u8, crate::CompressionUse>,
+    /// Whether `POST /v1/flushes` would return any. Only that route names users and addresses, since it needs the token.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_flushes: bool,
+}
+
+/// A client's flush, as the member that executed it reports it to the operator.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct FlushReport {
+    /// Such as `FLUSHALL`, or `FLUSHDB in database 2`.
+    pub command: String,
+    pub user: String,
+    pub host: IpAddr,
+    pub unix_ms: u64,
+}
+
+impl FlushReport {
+    /// Whether the two differ only in their time.
+    #[must_use]
+    pub fn repeats(&self, other: &Self) -> bool {
+        self.command == other.command && self.user == other.user && self.host == other.host
+    }
 }
 
 /// The default port of a sidecar's probe and metrics.

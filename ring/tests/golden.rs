@@ -81,6 +81,7 @@ fn status() -> MemberStatus {
         presence: presence(1),
         ring_epoch: Some(RingEpoch(5)),
         ring_epoch_of_data: None,
+        has_flushes: false,
         ring_leader: Some(MemberId(2)),
         role: Role::Primary,
         serves: true,

@@ -1,5 +1,6 @@
 //! Executes a client's requests, and holds each reply until it is safe to send.
 
+pub(crate) mod audit;
 pub(crate) mod blocked;
 pub(crate) mod counting;
 pub(crate) mod data;

@@ -25,6 +25,7 @@ mod state;
 pub use frontend::listener::{ServeError, ServeHandle, start};
 pub use ringmaster_runtime::control_plane::{ControlPlane, OnFlushed, OnProposed, Replication};
 pub use state::acl::{Acl, RuleError, UserFileError, UserFiles, user_problem};
+pub use state::audit::AuditLog;
 pub use state::buckets::maintain_buckets;
 pub use state::config::{canonical_setting_name, setting_has_effect, setting_names, setting_problem};
 pub use state::limits::{ClientLimits, OutputLimit, parse_bytes, set_limit};

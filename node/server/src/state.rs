@@ -1,6 +1,7 @@
 //! The state that serving threads share: clients, users, settings, channels, tracked keys and counters.
 
 pub(crate) mod acl;
+pub(crate) mod audit;
 pub(crate) mod buckets;
 pub(crate) mod client_quirks;
 pub(crate) mod client_totals;
@@ -45,6 +46,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use acl::Acl;
+use audit::AuditLog;
 use clock::Clock;
 use command_log::CommandLogs;
 use config::StoredSettings;
@@ -99,6 +101,7 @@ pub struct Shared {
     pub(crate) hub: WakeHub,
     /// The users, which may be changed while clients are served.
     pub acl: Acl,
+    pub audit: AuditLog,
     pub(crate) registry: Arc<Registry>,
     pub(crate) pubsub: Arc<PubSub>,
     pub(crate) scripts: Scripts,
@@ -149,6 +152,7 @@ impl Shared {
             storage,
             hub: WakeHub::default(),
             acl: Acl::default(),
+            audit: AuditLog::default(),
             registry: Arc::default(),
             pubsub: Arc::default(),
             scripts: Scripts::default(),

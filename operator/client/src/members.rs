@@ -23,8 +23,8 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use ringmaster_plan::names::HTTP_PORT;
 use ringmaster_ring::{
-    BridgeReport, Command, Feature, FeatureLevel, Formation, Generation, MemberId, MemberStatus, ProposalFailure,
-    ProposalSuccess, Rejection, Ring, RingEpoch, STATUS_WAIT, Succession,
+    BridgeReport, Command, Feature, FeatureLevel, FlushReport, Formation, Generation, MemberId, MemberStatus,
+    ProposalFailure, ProposalSuccess, Rejection, Ring, RingEpoch, STATUS_WAIT, Succession,
 };
 use ringmaster_tls::TlsFailure;
 use serde::Serialize;
@@ -251,6 +251,12 @@ impl Members {
         let (status, _) =
             self.send(endpoint, Method::POST, "/v1/accepts", Some(token), body, READ_TIMEOUT).await.ok()?;
         [StatusCode::NO_CONTENT, StatusCode::FORBIDDEN].contains(&status).then(|| status.is_success())
+    }
+
+    /// The flushes that a member has executed since the last call. Empty if the member does not respond.
+    pub async fn take_flushes(&self, endpoint: &Endpoint, token: &str) -> Vec<FlushReport> {
+        let reply = self.send(endpoint, Method::POST, "/v1/flushes", Some(token), Bytes::new(), READ_TIMEOUT).await;
+        reply.ok().and_then(|(_, body)| serde_json::from_slice(&body).ok()).unwrap_or_default()
     }
 
     /// The newest ring of the newest generation, read from a member that has it. Without the token, the ring's users

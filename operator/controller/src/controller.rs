@@ -149,6 +149,7 @@ async fn lead(client: &Client, options: &Options, metrics: &Arc<Metrics>, tokens
         endpoints: TtlCache::default(),
         connection_secrets: TtlCache::default(),
         reported_pods: TtlCache::default(),
+        reported_flushes: TtlCache::default(),
         rendered: TtlCache::default(),
         tokens: tokens.clone(),
         clocks: Clocks::default(),

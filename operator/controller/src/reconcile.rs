@@ -85,6 +85,8 @@ pub(crate) struct Context {
     pub(crate) rendered: TtlCache<u64>,
     /// The pods of deleted clusters that the log has said cannot be told to exit.
     pub(crate) reported_pods: TtlCache<()>,
+    /// The clusters whose flushes became events a moment ago.
+    pub(crate) reported_flushes: TtlCache<()>,
     pub(crate) buckets: BucketCache,
     /// The clusters that have backups.
     pub(crate) backups: ReferencedClusters,

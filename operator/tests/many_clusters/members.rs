@@ -250,6 +250,7 @@ async fn status(State(Member(cluster, id)): State<Member>, Query(query): Query<B
         presence: presence.clone(),
         ring_epoch: ring.map(|ring| ring.epoch),
         ring_epoch_of_data: None,
+        has_flushes: false,
         ring_leader: ring.map(|_| id),
         role: match (is_primary, shard) {
             (true, _) => Role::Primary,

@@ -56,6 +56,7 @@ impl<E: Env> Control<E> {
             hit_curves: Default::default(),
             compression: Default::default(),
             storage: None,
+            has_flushes: false,
         }
     }
 }

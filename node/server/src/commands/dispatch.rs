@@ -21,11 +21,12 @@ use super::session::following::{self, SourceRequest};
 use super::session::{
     Call, NEEDS_AUTH, RequestOutcome, Session, is_immediate, is_internal, queue_command, unknown_command,
 };
-use super::{own_copy, pausing, rate_limit, sentinel};
+use super::{audit, own_copy, pausing, rate_limit, sentinel};
 use crate::proxy::sidecar::greeting_in;
 use crate::proxy::upstream::DONE;
 use crate::routing::scope::is_subscription_command;
 use crate::state::acl::{Acl, CommandId};
+use crate::state::audit::Action;
 use crate::state::thread::Thread;
 use crate::state::{buckets, tracking};
 
@@ -219,7 +220,11 @@ impl<'a> Request<'a> {
                 plan.send(self.call(session), reply.protocol())
             }
             (Destination::Source(request), _) => {
+                let flush = audit::flush_for_source(session, spec, args);
                 let sent = request.send(self.call(session), reply.protocol());
+                if let Some(command) = flush.filter(|_| sent.is_ok()) {
+                    audit::log(&thread.shared, session, Action::Flush, command.as_bytes());
+                }
                 sent.unwrap_or_else(|diversion| diversion.apply(thread, reply))
             }
         }
@@ -285,9 +290,13 @@ impl<'a> Request<'a> {
     }
 }
 
-/// Answers a request that is not in the command table: a sidecar's greeting, a Sentinel command, or an unknown one.
+/// Answers a request that is not in the command table: a sidecar's greeting, a member's note about its next client, a
+/// Sentinel command, or an unknown one.
 #[cold]
 fn answer_unknown(thread: &Thread, session: &mut Session, args: &[&[u8]], reply: &mut ReplyBuf) -> RequestOutcome {
+    if audit::take_next_client(session, args) {
+        return RequestOutcome::Replied;
+    }
     if session.client.last_command().is_none()
         && let Some(greeting) = greeting_in(thread, &session.client, args)
     {

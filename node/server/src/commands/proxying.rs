@@ -16,6 +16,7 @@ use ringmaster_engine::{CommandSpec, Flags, Handler, Keys, Merge, Protocol, Repl
 use ringmaster_ring::{Acks, Feature, Slot};
 use ringmaster_runtime::feed::Barrier;
 
+use super::audit;
 use super::diversion::{Diversion, NO_RING};
 use super::session::{Call, RequestOutcome, Session};
 use crate::proxy::merge::Join;
@@ -169,6 +170,9 @@ impl PooledPlan {
             return RequestOutcome::Parked;
         }
         parts.iter().for_each(|part| part.is_private.set(caller.is_slow()));
+        if audit::may_be_logged(spec) && topology.ring.has(Feature::NamedClients) {
+            parts.iter().for_each(|part| part.names_client.set(true));
+        }
         let own_part = parts.iter().position(|part| part.target.member() == Some(thread.shared.holder));
         let only_counts = parts.iter().any(|part| part.target == Target::Optional(thread.shared.holder));
         let proxied = ProxiedRequest::new(caller, &settings, parts, join);

@@ -46,6 +46,7 @@ use ringmaster_runtime::feed::Barrier;
 pub(crate) use state::{Peer, Session};
 pub(crate) use transaction::{Transaction, execute as execute_transaction, is_immediate, queue_command};
 
+use super::audit;
 use super::blocked::BlockedRequest;
 use super::moment::Moment;
 use crate::proxy::proxied::ProxiedRequest;
@@ -107,7 +108,7 @@ impl<'a> Call<'a> {
     pub(crate) fn run(mut self, command: SessionCommand, reply: &mut ReplyBuf) -> RequestOutcome {
         match command {
             SessionCommand::Acl => {
-                let outcome = acl::acl(&mut self, reply);
+                let outcome = audit::run_and_log(&mut self, acl::acl, reply);
                 self.session.identity.awaits_own_change = matches!(outcome, RequestOutcome::Parked);
                 return outcome;
             }
@@ -119,7 +120,7 @@ impl<'a> Call<'a> {
             SessionCommand::Cluster => cluster::cluster(&self, reply),
             SessionCommand::Command => command::command(self.args, reply),
             SessionCommand::Commandlog => command_log::commandlog(&self, reply),
-            SessionCommand::Config => return config::config(&mut self, reply),
+            SessionCommand::Config => return audit::run_and_log(&mut self, config::config, reply),
             SessionCommand::Debug => return debug::debug(&mut self, reply),
             SessionCommand::Eval
             | SessionCommand::EvalRo
@@ -233,7 +234,7 @@ impl<'a> Call<'a> {
         self.args.get(index..).unwrap_or_default()
     }
 
-    fn subcommand(&self) -> String {
+    pub(super) fn subcommand(&self) -> String {
         subcommand(self.args)
     }
 

@@ -28,6 +28,8 @@ use crate::state::Shared;
 use crate::state::thread::Thread;
 use crate::state::topology::{Topology, ring_changes};
 
+/// `NEXTCLIENT address` names the client of the following request on a pooled connection. It gets no reply.
+pub(crate) const NEXT_CLIENT: &[u8] = b"NEXTCLIENT";
 /// A connection is closed after one or two such periods without a request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many times in a row a member may refuse a connection before the clients get an error. The member may learn of a
@@ -461,7 +463,14 @@ impl PooledConnection {
         while requests.len() < READ_AHEAD_BYTES_MAX
             && let Some((proxied, number)) = queue.get(self.sent.get())
         {
-            requests.extend_from_slice(proxied.part(*number).map_or(&[], |part| part.requests.wire()));
+            if let Some(part) = proxied.part(*number) {
+                if part.names_client.get() {
+                    let mut note = Requests::default();
+                    note.add_unanswered(&[NEXT_CLIENT, proxied.caller.client.addr.to_string().as_bytes()]);
+                    requests.extend_from_slice(note.wire());
+                }
+                requests.extend_from_slice(part.requests.wire());
+            }
             self.sent.set(self.sent.get().saturating_add(1));
         }
         upstream.iter_mut().for_each(Upstream::flush);

@@ -164,6 +164,8 @@ pub(crate) struct Part {
     pub(crate) is_read: bool,
     /// The part needs a connection that no other client is using.
     pub(crate) is_private: Cell<bool>,
+    /// The member that executes the part needs the client's address, for its audit log.
+    pub(crate) names_client: Cell<bool>,
     reply: RefCell<PartReply>,
     /// The part was already lost once. If its reply is too long, the primary closes the connection, which loses every
     /// request on it.
@@ -185,6 +187,7 @@ impl Part {
             requests,
             is_read,
             is_private: Cell::default(),
+            names_client: Cell::default(),
             reply: RefCell::new(PartReply::Unsent),
             was_lost: Cell::default(),
             has_failed: Cell::default(),

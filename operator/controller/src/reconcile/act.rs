@@ -1,6 +1,7 @@
 //! Executes the steps of a plan. A step may fail, run twice, or come too late: the next reconciliation plans again from
 //! the current state.
 
+mod flushes;
 mod network_policy;
 mod services;
 mod workloads;
@@ -96,6 +97,7 @@ pub(super) async fn act(
             for note in executed {
                 executor.report_step(note).await;
             }
+            flushes::report(context, observed, handles).await;
         };
         if tokio::time::timeout(super::REQUEST_TIMEOUT, publishing).await.is_err() {
             tracing::warn!(cluster = %name, "writing events timed out, so some were dropped");

@@ -10,6 +10,7 @@ mod backups;
 mod buckets;
 mod connection;
 mod copies;
+mod flushes;
 mod following;
 mod mistakes;
 mod pods;
@@ -65,6 +66,7 @@ async fn fixture() -> (FakeApi, Context) {
         endpoints: TtlCache::default(),
         connection_secrets: TtlCache::default(),
         reported_pods: TtlCache::default(),
+        reported_flushes: TtlCache::default(),
         rendered: TtlCache::default(),
         tokens: Tokens::default(),
         clocks: Clocks::default(),

@@ -527,6 +527,7 @@ impl World {
             presence: self.presence(id),
             ring_epoch: process.known_epoch,
             ring_epoch_of_data: None,
+            has_flushes: false,
             ring_leader: ring.filter(|ring| self.is_participating(id) && self.has_quorum(ring)).map(|_| id),
             role: match (retired, is_primary, shard) {
                 (true, _, _) => Role::Retired,

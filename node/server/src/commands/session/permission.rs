@@ -54,7 +54,7 @@ impl Identity {
         self.authenticated
     }
 
-    pub(super) fn user(&self) -> &Arc<User> {
+    pub(crate) fn user(&self) -> &Arc<User> {
         &self.user
     }
 

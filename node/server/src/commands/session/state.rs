@@ -35,6 +35,8 @@ pub(crate) struct Session {
     pub(crate) client: Arc<Client>,
     pub(crate) identity: Identity,
     pub(crate) peer: Peer,
+    /// On a pooled connection: the address of the client that the other member has named last.
+    pub(crate) pooled_client: Option<SocketAddr>,
     pub(crate) request: CurrentRequest,
     pub(crate) pending: PendingOperations,
     pub(crate) turn: Turn,
@@ -153,6 +155,13 @@ pub(crate) struct PendingOperations {
     pub(super) tracking_setup: Option<(Interest, Option<Barrier>)>,
 }
 
+impl PendingOperations {
+    /// Whether the current request has already started a change of settings or users.
+    pub(crate) fn awaits_change(&self) -> bool {
+        self.proposal.is_some() || self.acl_file_request.is_some()
+    }
+}
+
 /// State of the connection's current scheduling turn, which lasts until it yields the serving thread.
 #[derive(Debug, Default)]
 pub(crate) struct Turn {
@@ -172,6 +181,7 @@ impl Session {
             client,
             identity: Identity::new(acl),
             peer: Peer { at_proxy_port, ..Peer::default() },
+            pooled_client: None,
             request: CurrentRequest { may_wait: true, ..CurrentRequest::default() },
             pending: PendingOperations::default(),
             turn: Turn::default(),

@@ -8,10 +8,10 @@ use ringmaster_ring::Feature;
 
 use super::waits::alarm_at;
 use super::{ALARM_SLACK, Connection, Front, WaitCommand};
-use crate::commands::dispatch;
 use crate::commands::moment::Moment;
 use crate::commands::pending::RerunSource;
 use crate::commands::session::{RequestOutcome, RerunKind};
+use crate::commands::{audit, dispatch};
 use crate::net::link::OVERLAP;
 use crate::proxy::connection_state::ReplyMode;
 use crate::proxy::upstream::{NOT_PRIMARY, TOO_LARGE};
@@ -67,7 +67,8 @@ impl Connection {
             let is_returned = session.is_subscribed() && replies.buf().as_bytes().get(mark..) == Some(NOT_PRIMARY);
             self.pushes_until = is_returned.then(|| moment.now.plus(2 * OVERLAP));
         }
-        if let Some(flush) = session.request.flushed.take()
+        if let Some(flush) =
+            session.request.flushed.take().inspect(|flush| audit::log_flush(&thread.shared, session, flush))
             && thread.config.cluster_mode
             && let RequestOutcome::Gated { ticket, after, .. } = outcome
             && let Some(flushing) = PendingFlush::of_moved_slots(
@@ -152,6 +153,8 @@ impl Connection {
                     replies.hold_for_gate(mark, (ticket, after), None, since);
                 }
             }
+            // A request without a reply must not keep the reads around it from being executed elsewhere.
+            RequestOutcome::Replied if replies.mark() == mark => {}
             RequestOutcome::Replied | RequestOutcome::Close => replies.hold_for_order(mark),
             RequestOutcome::Gated { ticket, after, rerun } => {
                 let source = rerun.map(|kind| match kind {
