@@ -18,7 +18,9 @@ FROM gcr.io/distroless/cc-debian13:nonroot AS node
 COPY --from=build /out/ringmaster-node /ringmaster-node
 COPY --from=build /node/ /
 USER 65532:65532
-ENV RINGMASTER_DIR=/data
+# As in Redis's image, other containers may connect without a password. Members read neither variable.
+ENV RINGMASTER_DIR=/data RINGMASTER_PROTECTED_MODE=false
+VOLUME /data
 WORKDIR /data
 EXPOSE 6379
 # Kubernetes ignores this. Loading a large volume may take minutes.

@@ -4,6 +4,7 @@
 
 mod directives;
 mod import;
+mod mounts;
 mod password;
 mod redis_settings;
 mod start;
@@ -22,6 +23,8 @@ use clap::{Arg, ArgAction, Parser, ValueEnum};
 use import::RedisFiles;
 use redis_settings::RedisSettings;
 use ringmaster_ring::{ClusterUuid, MemberId, OnDataLoss, Ring, Settings, ShardId};
+use ringmaster_runtime::memory::cgroup::{self, Cgroup};
+use ringmaster_server::ClientLimits;
 use rustix::fs::{MemfdFlags, memfd_create};
 pub(crate) use start::start;
 use tempfile::TempDir;
@@ -35,6 +38,8 @@ const SHARD: ShardId = ShardId(0);
 const CLIENT_PORT: u16 = 6379;
 /// The server's own folder inside `--dir`.
 const FOLDER: &str = "standalone";
+/// The memory monitor keeps the container's limit divided by this free for clients.
+const CLIENTS_DIVISOR: u64 = 8;
 /// Any of these means that the process belongs to a cluster.
 const MEMBER_VARIABLES: [&str; 4] =
     ["RINGMASTER_MEMBER", "RINGMASTER_CLUSTER", "RINGMASTER_CONFIG", "RINGMASTER_SEEDS"];
@@ -52,8 +57,8 @@ pub(crate) struct Standalone {
     /// The memory for keys and values, such as 256Mi, 1gb or a number of bytes. 0 means no limit.
     #[arg(long, env = "RINGMASTER_MEMORY_MAX", default_value = "0", value_parser = parse_size)]
     memory_max: usize,
-    /// The eviction policy: which keys are evicted when memory is full. Default: allkeys-lru, or noeviction with Redis's
-    /// arguments.
+    /// The eviction policy: which keys are evicted when memory is full. Default: allkeys-lru with --memory-max, and
+    /// otherwise noeviction.
     #[arg(long, env = "RINGMASTER_POLICY", value_enum)]
     policy: Option<Policy>,
     /// Compress strings.
@@ -71,9 +76,13 @@ pub(crate) struct Standalone {
     /// When a write is flushed to disk: within two seconds after it is acknowledged, or before.
     #[arg(long, env = "RINGMASTER_SYNC", value_enum, default_value_t = StorageSync::EverySecond)]
     sync: StorageSync,
-    /// The address at which clients connect. Default: all IPv4 addresses.
+    /// The address at which clients connect. Default: all IPv4 addresses, but see --protected-mode.
     #[arg(long, env = "RINGMASTER_BIND")]
     bind: Option<String>,
+    /// Listen only on loopback if there is neither a password nor --bind. The image sets false.
+    #[arg(long, env = "RINGMASTER_PROTECTED_MODE", value_name = "BOOL", default_value_t = true)]
+    #[arg(action = ArgAction::Set, value_parser = BoolishValueParser::new())]
+    protected_mode: bool,
     /// The port for Redis clients.
     #[arg(long, env = "RINGMASTER_CLIENT_PORT", default_value_t = CLIENT_PORT)]
     client_port: u16,
@@ -136,6 +145,8 @@ fn refuse_variables_of_members() -> anyhow::Result<()> {
             "cannot be used with `standalone`"
         } else if name.starts_with("RINGMASTER_STORAGE_") || name == "RINGMASTER_DATA_DIR" {
             "`standalone` has RINGMASTER_DIR and RINGMASTER_SYNC instead"
+        } else if name.starts_with("RINGMASTER_TLS_") {
+            "a standalone server has no TLS"
         } else {
             continue;
         };
@@ -160,13 +171,11 @@ impl Standalone {
             // Another image's variables may come from a file that all services share.
             directives.retain(|directive| !self.has_own(&directive.name));
         }
-        if redis_arguments.is_some() || !directives.is_empty() && self.memory_max == 0 {
+        if redis_arguments.is_some() || self.memory_max == 0 {
             self.policy.get_or_insert(Policy::Noeviction);
         }
         let mut notes = Vec::from_iter(self.take_password_variables()?);
-        if Path::new("/bitnami").exists() {
-            notes.push("a volume below /bitnami is not used: mount it at /data".to_owned());
-        }
+        notes.extend(self.use_bitnami_data_dir()?);
         let redis = RedisSettings::apply(directives, &mut self)?;
         if !redis.ignored.is_empty() {
             let names = Vec::from_iter(redis.ignored.iter().cloned()).join(", ");
@@ -184,6 +193,7 @@ impl Standalone {
             redis_files.check_readable()?;
         }
         let dir = redis_files.dir.as_deref().filter(|_| has_folder || !redis.is_memory_only());
+        ensure!(dir.is_some() || !redis.asks_for_files(), "`appendonly` and `save` need --dir");
         let dir = dir.map(open_folder).transpose()?;
         ensure!(dir.is_some() || self.sync != StorageSync::Always, "--sync always needs --dir");
         let ring_dir = match &dir {
@@ -209,13 +219,19 @@ impl Standalone {
             format!("--cluster-mode={}", self.cluster_mode),
         ];
         let member = Options::try_parse_from(flags)?;
+        let acl_file = redis.acl_file.clone().or(member.acl_file.clone());
+        ensure!(redis.users.is_empty() || acl_file.is_none(), "`user` cannot be used with an ACL file");
+        self.protect(&redis, acl_file.as_deref(), &mut notes)?;
+        let container_bytes = cgroup::own().and_then(Cgroup::limit);
+        let client_memory = container_bytes.map(|limit| client_memory_within(limit, self.memory_max as u64) as usize);
         let settings =
             Settings { copies: 1, on_data_loss: OnDataLoss::Wait, compresses: self.compression, ..Settings::default() };
         let users = (!redis.users.is_empty()).then(|| files.add_secret(redis.users.concat())).transpose()?;
         Ok(Options {
             standalone: Some(Setup { settings, redis_files, server_settings: redis.live, notes }),
             password_file,
-            acl_file: users.or(redis.acl_file).or(member.acl_file),
+            acl_file: users.or(acl_file),
+            client_memory: member.client_memory.or(client_memory),
             connections_max: redis.connections_max.unwrap_or(member.connections_max),
             enable_debug_command: redis.debug_command.unwrap_or(member.enable_debug_command),
             log: redis.log.map_or(member.log, str::to_owned),
@@ -245,9 +261,33 @@ impl Standalone {
             "maxmemory-policy" => self.policy.is_some(),
             "port" => self.client_port != CLIENT_PORT,
             "bind" => self.bind.is_some(),
+            "save" => self.dir.as_ref().is_some_and(|dir| !dir.is_empty() && !mounts::is_image_dir(dir.as_ref())),
             _ => false,
         }
     }
+
+    /// Replaces the image's `--dir` by the volume of Bitnami's image, unless it has data. Returns a note if it has.
+    fn use_bitnami_data_dir(&mut self) -> anyhow::Result<Option<String>> {
+        let own = self.dir.as_ref().map(PathBuf::from).filter(|dir| mounts::is_image_dir(dir));
+        let Some((own, theirs)) = own.zip(mounts::bitnami_data_dir()?).filter(|(own, theirs)| own != theirs) else {
+            return Ok(None);
+        };
+        if own.join(FOLDER).exists() {
+            return Ok(Some(format!("{} is not used, because {} has data", theirs.display(), own.display())));
+        }
+        self.dir = Some(theirs.into());
+        Ok(None)
+    }
+}
+
+/// The memory for all clients in a container with this limit. `data_bytes_max` is 0 if the data may fill the container.
+fn client_memory_within(container_bytes: u64, data_bytes_max: u64) -> u64 {
+    let reserved = container_bytes / CLIENTS_DIVISOR;
+    if data_bytes_max == 0 {
+        return reserved;
+    }
+    let beside_data = container_bytes.saturating_sub(data_bytes_max);
+    ClientLimits::default_memory(data_bytes_max).min(reserved.max(beside_data / 2))
 }
 
 /// Creates the server's own folder inside `--dir`, so that it never touches the files of a cluster's member.
@@ -297,6 +337,12 @@ fn parse_size(text: &str) -> Result<usize, &'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn clients_get_no_more_memory_than_the_container_has_left() {
+        let mebibytes = [0, 64, 200, 4_096].map(|data| client_memory_within(256 << 20, data << 20) >> 20);
+        assert_eq!(mebibytes, [32, 64, 32, 32]);
+    }
 
     #[test]
     fn sizes_have_the_units_of_redis_or_kubernetes() {

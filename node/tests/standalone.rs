@@ -83,14 +83,44 @@ fn dir_flag(dir: impl AsRef<Path>) -> String {
 }
 
 #[test]
-fn by_default_it_is_one_server_whose_internal_ports_stay_on_loopback() {
-    let server = Server::start(&["RINGMASTER_DIR=", "RINGMASTER_PASSWORD="]);
+fn the_image_runs_one_open_server_whose_internal_ports_stay_on_loopback() {
+    let dockerfile = include_str!("../../Dockerfile");
+    assert!(dockerfile.contains("\nVOLUME /data\n"));
+    let of_image = dockerfile.lines().filter_map(|line| line.strip_prefix("ENV ")).flat_map(|line| line.split(' '));
+    let server = Server::start(&Vec::from_iter(of_image.chain(["RINGMASTER_DIR=", "RINGMASTER_PASSWORD="])));
     let mut client = server.client();
     let () = client.mset(&[("a", 1), ("b", 2)]).unwrap();
     assert_eq!(client.mget::<_, [u8; 2]>(&["a", "b"]).unwrap(), [1, 2]);
     assert_eq!([0, 1, 2].map(|it| TcpStream::connect((OTHER_HOST, server.port + it)).is_ok()), [true, false, false]);
     drop(redis::cmd("SHUTDOWN").exec(&mut client));
     server.assert_exits();
+}
+
+#[test]
+fn other_machines_need_a_password_or_an_address_to_be_admitted() {
+    let users = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&users, "user default on >secret +@all").unwrap();
+    for (flag, is_open) in [
+        ("--password=", false),
+        ("--password=secret", true),
+        ("--bind=0.0.0.0", true),
+        (&format!("RINGMASTER_ACL_FILE={}", users.path().display()), true),
+    ] {
+        let server = Server::start(&[flag]);
+        assert_eq!(TcpStream::connect((OTHER_HOST, server.port)).is_ok(), is_open, "{flag}");
+    }
+}
+
+#[test]
+fn in_a_container_it_limits_its_clients_and_evicts_nothing() {
+    let group = TempDir::new().unwrap();
+    std::fs::write(group.path().join("memory.max"), (256 << 20).to_string()).unwrap();
+    let server = Server::start(&[&format!("RINGMASTER_CGROUP_DIR={}", group.path().display())]);
+    let mut client = server.client();
+    let mut setting =
+        |name: &str| redis::cmd("CONFIG").arg("GET").arg(name).query::<(String, String)>(&mut client).unwrap().1;
+    assert_eq!(setting("maxmemory-policy"), "noeviction");
+    assert_eq!(setting("maxmemory-clients"), (32 << 20).to_string());
 }
 
 #[test]
@@ -124,7 +154,7 @@ fn variables_give_it_a_password_a_memory_limit_and_more_protocols() {
 
 #[test]
 fn cluster_clients_get_the_announced_host() {
-    let server = Server::start(&["--cluster-mode", "--announce-host", OTHER_HOST]);
+    let server = Server::start(&["--cluster-mode", "--announce-host", OTHER_HOST, "--bind=0.0.0.0"]);
     let nodes: String = redis::cmd("CLUSTER").arg("NODES").query(&mut server.client()).unwrap();
     assert!(nodes.contains(&format!("{OTHER_HOST}:{}", server.port)) && nodes.contains("0-16383"), "{nodes}");
     let cluster = redis::cluster::ClusterClient::new([format!("redis://127.0.0.1:{}", server.port)]).unwrap();
@@ -223,6 +253,11 @@ fn an_error_names_its_cause() {
         (&["standalone", "--password=a", "--password-file=b"], 2, "--password-file"),
         (&["standalone", "--dir=/dev/null"], 2, "/dev/null/standalone"),
         (&["standalone", "--sync=always"], 2, "needs --dir"),
+        (&["standalone", "REDIS_ARGS=--appendonly yes"], 2, "need --dir"),
+        (&["redis-server", "--save", "60", "1", "RINGMASTER_DIR="], 2, "need --dir"),
+        (&["standalone", "REDIS_ARGS=--user ann on", "RINGMASTER_ACL_FILE=users"], 2, "an ACL file"),
+        (&["standalone", "REDIS_PASSWORD=", "ALLOW_EMPTY_PASSWORD=no"], 2, "no password"),
+        (&["standalone", "RINGMASTER_TLS_CLIENT_CA_FILE=ca.pem"], 2, "no TLS"),
         (&["standalone", "RINGMASTER_STORAGE_SYNC=always"], 2, "RINGMASTER_SYNC"),
         (&["standalone", "--cluster-mode", "RINGMASTER_MEMBER=1"], 2, "RINGMASTER_MEMBER is for a member"),
     ] {

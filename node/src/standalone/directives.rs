@@ -1,23 +1,27 @@
 //! Reads what configures a `redis-server` or `valkey-server`: its file, its arguments, and its images' variables.
 
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use encoding_rs::Encoding;
 use ringmaster_replay::split_words;
 use ringmaster_server::{canonical_setting_name, setting_has_effect};
 
+use super::mounts;
+use crate::options::LOOPBACK;
+
 const INCLUDE_DEPTH_MAX: usize = 8;
 const FILE_BYTES_MAX: u64 = 16 << 20;
 /// The variables of the common images that hold arguments, without their prefix `REDIS_` or `VALKEY_`.
 const ARGUMENT_VARIABLES: [&str; 2] = ["ARGS", "EXTRA_FLAGS"];
 /// Those that hold one setting each.
-const SETTING_VARIABLES: [(&str, &str); 6] = [
+const SETTING_VARIABLES: [(&str, &str); 7] = [
     ("PORT_NUMBER", "port"),
     ("AOF_ENABLED", "appendonly"),
     ("ACLFILE", "aclfile"),
-    ("DISABLE_COMMANDS", "rename-command"),
+    ("DISABLE_COMMANDS", "denied-commands"),
+    ("ALLOW_REMOTE_CONNECTIONS", "bind"),
     ("TLS_ENABLED", "tls-port"),
     ("REPLICATION_MODE", "replicaof"),
 ];
@@ -32,30 +36,48 @@ pub(super) struct Directive {
     pub(super) origin: String,
 }
 
-/// The directives in the order in which they apply: the file's, the variables', and then the arguments'.
+/// The directives in the order in which they apply: the file's, the variables', and then the arguments'. Mounted files
+/// are read only if the arguments name none.
 pub(super) fn read(arguments: &[OsString]) -> anyhow::Result<Vec<Directive>> {
     let mut all = from_words(to_text(arguments.iter().map(|word| word.as_encoded_bytes()))?, "the arguments")?;
     let mut of_variables = Vec::new();
     for (suffix, name) in SETTING_VARIABLES {
-        // These values turn TLS and replication off.
-        let is_off =
-            |value: &str| matches!((name, value), ("tls-port", "no" | "false") | ("replicaof", "master" | "primary"));
-        let given = variable(suffix)?.filter(|(_, value)| !is_off(&value.to_ascii_lowercase()));
-        of_variables.extend(given.map(|(origin, value)| Directive {
-            name: name.to_owned(),
-            values: vec![value],
-            origin,
-        }));
+        let Some((origin, value)) = setting_variable(suffix)? else { continue };
+        let value = match (name, value.to_ascii_lowercase().as_str()) {
+            // These values ask for what a standalone server does anyway.
+            ("tls-port", "no" | "false") | ("replicaof", "master" | "primary") | ("bind", "yes" | "true" | "1") => {
+                continue;
+            }
+            ("bind", _) => LOOPBACK.to_owned(),
+            _ => value,
+        };
+        of_variables.push(Directive { name: name.to_owned(), values: vec![value], origin });
+    }
+    let files = all.iter().take_while(|directive| directive.name == "include").count();
+    if files == 0 {
+        let include = |path: PathBuf| {
+            let path = path.display().to_string();
+            Directive { name: "include".to_owned(), values: vec![path.clone()], origin: path }
+        };
+        of_variables.splice(..0, mounts::config_file().map(include));
+        of_variables.extend(mounts::overrides_file()?.map(include));
     }
     for suffix in ARGUMENT_VARIABLES {
-        if let Some((name, text)) = variable(suffix)? {
+        if let Some((name, text)) = setting_variable(suffix)? {
             let words = split(text.replace(['\r', '\n'], " ").as_bytes()).context(name.clone())?;
             of_variables.extend(from_words(words, &name)?);
         }
     }
-    let files = all.iter().take_while(|directive| directive.name == "include").count();
     all.splice(files..files, of_variables);
     expand_includes(all, 0)
+}
+
+/// Like [`variable`], but as in Bitnami's images, a variable whose name ends in `_FILE` may name a file with the value.
+pub(super) fn setting_variable(suffix: &str) -> anyhow::Result<Option<(String, String)>> {
+    let Some((name, path)) = variable(&format!("{suffix}_FILE"))? else { return variable(suffix) };
+    let text = read_text(Path::new(&path)).and_then(|text| Ok(String::from_utf8(text)?));
+    let value = text.with_context(|| format!("{name}: cannot read {path}"))?.trim().to_owned();
+    Ok((!value.is_empty()).then_some((name, value)))
 }
 
 /// The name and the value of `REDIS_<suffix>` or `VALKEY_<suffix>`, unless both are empty.

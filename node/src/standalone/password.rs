@@ -1,10 +1,12 @@
-//! Finds the password of a standalone server's user `default`, and hands it to the member as a file.
+//! Finds the password of a standalone server's user `default`, hands it to the member as a file, and protects a server
+//! that has none.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 
-use super::{Standalone, TemporaryFiles, directives};
+use super::{RedisSettings, Standalone, TemporaryFiles, directives};
+use crate::options::LOOPBACK;
 
 impl Standalone {
     pub(super) fn has_password(&self) -> bool {
@@ -28,6 +30,28 @@ impl Standalone {
             (None, None) => return Ok(None),
         };
         Ok(Some(format!("clients need the password in {name}, unless requirepass names another")))
+    }
+
+    /// Keeps other machines out of a server that needs no password, unless it was told to admit them.
+    pub(super) fn protect(
+        &mut self,
+        redis: &RedisSettings,
+        acl_file: Option<&Path>,
+        notes: &mut Vec<String>,
+    ) -> anyhow::Result<()> {
+        if self.has_password() || redis.locks_default_user(acl_file) {
+            return Ok(());
+        }
+        let allows_empty = std::env::var("ALLOW_EMPTY_PASSWORD").unwrap_or_default().to_ascii_lowercase();
+        ensure!(
+            !["no", "false", "0"].contains(&allows_empty.as_str()),
+            "there is no password, and ALLOW_EMPTY_PASSWORD forbids that"
+        );
+        if redis.is_protected(self) {
+            self.bind = Some(LOOPBACK.to_owned());
+            notes.push("protected mode admits only clients on this machine: set a password to admit others".to_owned());
+        }
+        Ok(())
     }
 
     /// The file from which the member reads its passwords.

@@ -4,16 +4,17 @@
 //! unknown one, which may be a misspelled `requirepass`. The rest is ignored, and the log names it.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::ValueEnum;
+use ringmaster_ring::DENIED_COMMANDS;
 use ringmaster_server::{DebugCommand, setting_has_effect, setting_problem};
 
 use super::directives::Directive;
 use super::import::RedisFiles;
-use super::{Standalone, parse_size};
-use crate::options::{LOOPBACK, Policy, StorageSync};
+use super::{Standalone, mounts, parse_size};
+use crate::options::{Policy, StorageSync};
 
 /// The harmless settings of Redis 6 to 8 that Valkey lacks or hides.
 const ONLY_OF_REDIS: &str = "aof-load-corrupt-tail-max-size array-slice-size array-sparse-kmax array-sparse-kmin \
@@ -41,12 +42,16 @@ pub(super) struct RedisSettings {
     pub(super) debug_command: Option<DebugCommand>,
     pub(super) log: Option<&'static str>,
     pub(super) ignored: BTreeSet<String>,
-    /// Whether the last `save` turned snapshots off.
-    never_saves: bool,
+    /// Whether the last `save` turned snapshots on.
+    saves: Option<bool>,
+    /// Whether Redis would write an append-only file.
+    appends: bool,
+    denied_commands: Vec<String>,
     /// The password and its file that variables have set. An empty `requirepass` does not remove them.
     password_before: (Option<String>, Option<PathBuf>),
     syncs_always: bool,
-    is_protected: bool,
+    /// The setting `protected-mode`, if it is given.
+    is_protected: Option<bool>,
 }
 
 impl RedisSettings {
@@ -60,24 +65,33 @@ impl RedisSettings {
                 name.split(|it: char| !it.is_ascii_alphanumeric() && !"-_".contains(it)).next().unwrap_or_default();
             settings.apply_one(&name, &values, server).with_context(|| format!("{origin}: {shown}"))?;
         }
-        ensure!(settings.users.is_empty() || settings.acl_file.is_none(), "`user` cannot be used with `aclfile`");
-        if settings.syncs_always && settings.files.is_append_only == Some(true) {
+        settings.appends = settings.files.is_append_only.unwrap_or(mounts::appends_by_default()?);
+        if settings.syncs_always && settings.appends {
             server.sync = StorageSync::Always;
         }
-        if settings.is_protected && !server.has_password() && !settings.locks_default_user() {
-            server.bind = Some(LOOPBACK.to_owned());
-        }
+        settings.live.push((DENIED_COMMANDS.to_owned(), settings.denied_commands.join(" ")));
         Ok(settings)
     }
 
     /// Whether Redis would write no data to disk.
     pub(super) fn is_memory_only(&self) -> bool {
-        self.never_saves && self.files.is_append_only != Some(true)
+        self.saves == Some(false) && !self.appends
+    }
+
+    /// Whether a setting asks for data on disk.
+    pub(super) fn asks_for_files(&self) -> bool {
+        self.saves == Some(true) || self.files.is_append_only == Some(true)
+    }
+
+    /// Whether a server without a password has to keep other machines out. As in Redis, `protected-mode yes` overrides
+    /// `bind`.
+    pub(super) fn is_protected(&self, server: &Standalone) -> bool {
+        self.is_protected.unwrap_or(server.protected_mode && server.bind.is_none())
     }
 
     /// Whether the users' rules keep clients without a password out.
-    fn locks_default_user(&self) -> bool {
-        let of_file = self.acl_file.as_ref().and_then(|path| std::fs::read_to_string(path).ok());
+    pub(super) fn locks_default_user(&self, acl_file: Option<&Path>) -> bool {
+        let of_file = acl_file.and_then(|path| std::fs::read_to_string(path).ok());
         of_file.unwrap_or_else(|| self.users.concat()).lines().any(|line| {
             let words: Vec<&str> = line.split_ascii_whitespace().collect();
             words.get(1) == Some(&"default")
@@ -107,7 +121,7 @@ impl RedisSettings {
                 server.client_port = one()?.parse().ok().filter(|port| *port > 0).context("it must be 1 to 65535")?
             }
             "bind" => server.bind = Some(self.choose_address(&all)?),
-            "protected-mode" => self.is_protected = is_yes()?,
+            "protected-mode" => self.is_protected = Some(is_yes()?),
             "dir" => server.dir = Some(one()?.into()),
             "dbfilename" => self.files.snapshot = one()?.into(),
             "appenddirname" => self.files.log_folder = one()?.into(),
@@ -119,7 +133,7 @@ impl RedisSettings {
             }
             "save" => {
                 let numbers = all.split_ascii_whitespace().map(str::parse).collect::<Result<Vec<u64>, _>>().ok();
-                self.never_saves = numbers.context("it takes numbers, or \"\"")?.is_empty();
+                self.saves = Some(!numbers.context("it takes numbers, or \"\"")?.is_empty());
             }
             "cluster-enabled" => server.cluster_mode = is_yes()?,
             "cluster-announce-ip" | "cluster-announce-hostname" if !one()?.is_empty() => server.announce_host = all,
@@ -140,9 +154,11 @@ impl RedisSettings {
                 ensure!(!values.iter().any(is_split), "a rule contains a space: give such a password as #SHA256");
                 self.users.push(format!("user {all}\n"));
             }
-            "rename-command" => bail!(
-                "commands cannot be renamed. Deny them instead, as in `user default on >PASSWORD ~* &* +@all -flushall`"
-            ),
+            "rename-command" => match values {
+                [command, new_name] if new_name.is_empty() => self.deny(command)?,
+                _ => bail!("commands cannot be renamed. Deny one to every user with `rename-command NAME \"\"`"),
+            },
+            DENIED_COMMANDS => self.deny(&all)?,
             "loadmodule" => bail!("modules cannot be loaded. Remove it if the application needs none"),
             "tls-port" if all != "0" => bail!("a standalone server has no TLS. Use a CacheCluster with spec.tls"),
             "replicaof" if !all.eq_ignore_ascii_case("no one") => {
@@ -169,6 +185,12 @@ impl RedisSettings {
                 self.ignored.insert(name.to_owned());
             }
         }
+        Ok(())
+    }
+
+    fn deny(&mut self, commands: &str) -> anyhow::Result<()> {
+        setting_problem(DENIED_COMMANDS, commands).map_or(Ok(()), |problem| Err(anyhow!(problem)))?;
+        self.denied_commands.push(commands.to_owned());
         Ok(())
     }
 

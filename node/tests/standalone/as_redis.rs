@@ -12,12 +12,17 @@ struct AsRedis {
 }
 
 impl AsRedis {
-    /// `files` are created in its folder first.
+    /// `files` are created in its folder first, which also stands for the container's root.
     fn start(words: &[&str], files: &[(&str, &str)]) -> Self {
         let (scratch, port) = (TempDir::new().unwrap(), free_ports(3));
-        files.iter().for_each(|(name, text)| std::fs::write(scratch.path().join(name), text).unwrap());
+        for (name, text) in files {
+            let path = scratch.path().join(name);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+        }
         let (mut server, log) = (command(port, words), scratch.path().join("log"));
-        server.current_dir(&scratch).env("RINGMASTER_DIR", scratch.path()).stderr(std::fs::File::create(&log).unwrap());
+        server.env("RINGMASTER_TEST_ROOT", scratch.path()).env("RINGMASTER_DIR", scratch.path().join("data"));
+        server.current_dir(&scratch).stderr(std::fs::File::create(&log).unwrap());
         let process = KillOnDrop(server.spawn().unwrap());
         until("a healthy server", || is_healthy(port));
         Self { server: Server { process, port, scratch }, log }
@@ -70,7 +75,7 @@ fn arguments_override_variables_and_those_the_file() {
     assert!(redis.cli("--user ann --pass pw set a b").starts_with("NOPERM"));
     assert!(redis.cli("config set requirepass new").starts_with("ERR"), "reloading the users would undo it");
     assert!(redis.log().contains("ignored: daemonize, dynamic-hz\n"), "{}", redis.log());
-    assert!(!redis.server.scratch.path().join("standalone").exists(), "`save \"\"` stores nothing");
+    assert!(!redis.server.scratch.path().join("data/standalone").exists(), "`save \"\"` stores nothing");
 }
 
 #[test]
@@ -105,9 +110,99 @@ fn protected_mode_without_a_password_admits_only_local_clients() {
 }
 
 #[test]
+fn variables_and_settings_decide_whether_other_machines_are_admitted() {
+    for (words, is_open) in [
+        (&["redis-server"][..], false),
+        (&["--protected-mode", "no"], true),
+        (&["--protected-mode", "yes", "RINGMASTER_PROTECTED_MODE=false"], false),
+        (&["standalone", "REDIS_PASSWORD=secret", "REDIS_ALLOW_REMOTE_CONNECTIONS=no"], false),
+        (&["standalone", "REDIS_PASSWORD=secret", "REDIS_ALLOW_REMOTE_CONNECTIONS=yes"], true),
+    ] {
+        let redis = AsRedis::start(words, &[]);
+        assert_eq!(TcpStream::connect((OTHER_HOST, redis.server.port)).is_ok(), is_open, "{words:?}");
+    }
+}
+
+#[test]
+fn a_password_in_a_file_that_another_image_reads_unasked_is_required() {
+    for (variable, path, text) in [
+        ("A=", "opt/bitnami/redis/mounted-etc/redis.conf", "requirepass secret"),
+        ("A=", "opt/bitnami/redis/mounted-etc/overrides.conf", "requirepass secret"),
+        ("A=", "opt/bitnami/redis/etc/redis.conf", "requirepass secret"),
+        ("A=", "opt/bitnami/valkey/mounted-etc/valkey.conf", "user default on >secret +@all"),
+        ("A=", "redis-stack.conf", "requirepass secret"),
+        ("REDIS_OVERRIDES_FILE=more", "more", "requirepass secret"),
+        ("REDIS_EXTRA_FLAGS_FILE=flags", "flags", "--requirepass secret\n"),
+    ] {
+        let redis = AsRedis::start(&["standalone", variable], &[(path, text)]);
+        assert!(redis.cli("ping").starts_with("NOAUTH"), "{path}");
+        assert_eq!(redis.cli("-a secret ping"), "PONG", "{path}");
+    }
+}
+
+#[test]
+fn the_volume_of_bitnami_is_loaded_and_takes_every_write() {
+    let log = ("bitnami/redis/data/appendonly.aof", "*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1\r\n1\r\n");
+    let overrides = ("opt/bitnami/redis/mounted-etc/overrides.conf", "save \"\"\nappendfsync always");
+    let redis = AsRedis::start(&["standalone"], &[log, overrides]);
+    assert_eq!(redis.cli("get a"), "1");
+    assert!(redis.server.scratch.path().join("bitnami/redis/data/standalone/shard").exists());
+    assert_eq!(redis.server.get::<MemberStatus>("/v1/status").storage.unwrap().sync, ringmaster_ring::SyncMode::Always);
+
+    let moved = AsRedis::start(&["standalone"], &[log, ("data/standalone/earlier", "")]);
+    assert!(moved.cli("dbsize") == "0" && moved.log().contains("is not used"), "{}", moved.log());
+}
+
+#[test]
+fn its_own_folder_is_used_although_a_variable_turns_snapshots_off() {
+    let redis = AsRedis::start(&["standalone", "--dir=own", "REDIS_ARGS=--save ''"], &[]);
+    assert!(redis.server.scratch.path().join("own/standalone/shard").exists());
+}
+
+#[test]
+fn a_command_that_is_renamed_to_nothing_is_denied() {
+    let words = ["redis.conf", "--rename-command", "KEYS", "", "REDIS_DISABLE_COMMANDS=FLUSHDB,MIGRATE"];
+    let redis = AsRedis::start(&words, &[("redis.conf", "rename-command FLUSHALL \"\"\nuser ann on >pw ~* +@all")]);
+    for request in ["flushall", "keys *", "flushdb", "--user ann --pass pw flushall"] {
+        assert!(redis.cli(request).starts_with("NOPERM"), "{request}");
+    }
+    assert_eq!(redis.cli("set a 1"), "OK");
+}
+
+#[test]
+fn flushes_and_changes_are_logged_with_their_client_and_without_passwords() {
+    let redis = AsRedis::start(&["redis-server"], &[]);
+    assert_eq!(redis.cli("acl setuser ann on >secret ~* +@all"), "OK");
+    let mut client = redis.server.client();
+    redis::cmd("AUTH").arg(&["ann", "secret"]).exec(&mut client).unwrap();
+    let about: String = redis::cmd("CLIENT").arg("INFO").query(&mut client).unwrap();
+    let addr = about.split(' ').find(|field| field.starts_with("addr=")).unwrap();
+    for request in ["CONFIG SET timeout 500 requirepass secret", "FLUSHALL", "CONFIG SET port 1", "ACL DELUSER bob"] {
+        let words = Vec::from_iter(request.split(' '));
+        drop(redis::cmd(words[0]).arg(&words[1..]).exec(&mut client));
+    }
+    let log = redis.log();
+    let lines = Vec::from_iter(log.lines().filter_map(|line| Some(line.split_once("a client ")?.1)));
+    assert!(lines[0].starts_with("changed users user=\"default\"") && lines[0].contains("setuser ann"), "{log}");
+    let expected = [
+        ("changed settings", "CONFIG SET timeout 500 requirepass (redacted)"),
+        ("flushed keys", "FLUSHALL"),
+        ("changed users", "ACL DELUSER bob"),
+    ];
+    assert_eq!(lines[1..], expected.map(|(what, command)| format!("{what} user=\"ann\" {addr} command=\"{command}\"")));
+    assert!(!log.contains("secret"), "{log}");
+
+    let status: serde_json::Value = redis.server.get("/v1/status");
+    assert!(status["hasFlushes"] == true && !status.to_string().contains("\"ann\""), "{status}");
+    let without_token = Request { method: "POST", path: "/v1/flushes", headers: &[], body: b"" };
+    assert_eq!(without_token.send(redis.server.port + 2, TIMEOUT).unwrap().0, 401);
+}
+
+#[test]
 fn a_setting_that_cannot_be_ignored_is_refused_with_its_place() {
     for (words, cause) in [
-        (&["--rename-command", "FLUSHALL", ""][..], "-flushall"),
+        (&["--rename-command", "FLUSHALL", "secret"][..], "cannot be renamed"),
+        (&["--rename-command", "FLUSHAL", ""], "there is no command FLUSHAL"),
         (&["--tls-port", "6380"], "spec.tls"),
         (&["--slaveof", "other", "6379"], "cannot be a replica"),
         (&["--min-replicas-to-write", "1"], "minInSync"),
@@ -123,7 +218,7 @@ fn a_setting_that_cannot_be_ignored_is_refused_with_its_place() {
         (&["--timeout", "soon"], "the arguments: timeout"),
         (&["missing.conf"], "cannot read missing.conf"),
         (&["standalone", "REDIS_TLS_ENABLED=yes"], "REDIS_TLS_ENABLED"),
-        (&["standalone", "REDIS_DISABLE_COMMANDS=FLUSHALL"], "REDIS_DISABLE_COMMANDS"),
+        (&["standalone", "REDIS_DISABLE_COMMANDS=FLUSHALL,KEY"], "REDIS_DISABLE_COMMANDS"),
         (&["sh", "-c", "redis-server"], "no shell"),
         (&["redis-server", "RINGMASTER_MEMBER=1"], "is for a member"),
     ] {
@@ -221,7 +316,7 @@ fn files_that_exceed_the_memory_limit_are_loaded_and_then_evicted() {
     let set = |key: u32| format!("*3\r\n$3\r\nSET\r\n$4\r\n{key}\r\n$4000\r\n{key:04000}\r\n");
     let log: String = (1_000..5_000).map(set).collect();
     let start =
-        |policy| AsRedis::start(&["--maxmemory 4mb", "--maxmemory-policy", policy], &[("appendonly.aof", &log)]);
+        |policy| AsRedis::start(&["--maxmemory 4mb", "--maxmemory-policy", policy], &[("data/appendonly.aof", &log)]);
     let keeping = start("noeviction");
     assert_eq!(keeping.cli("dbsize"), "4000");
     until("the limit", || keeping.cli("set 1000 new").starts_with("OOM"));
@@ -231,6 +326,6 @@ fn files_that_exceed_the_memory_limit_are_loaded_and_then_evicted() {
 
 #[test]
 fn the_log_says_so_if_it_starts_empty_beside_files_of_redis() {
-    let redis = AsRedis::start(&["--appendonly", "no"], &[("appendonly.aof", "*1\r\n$6\r\nNOSUCH\r\n")]);
+    let redis = AsRedis::start(&["--appendonly", "no"], &[("data/appendonly.aof", "*1\r\n$6\r\nNOSUCH\r\n")]);
     until("the warning", || redis.log().contains("its folder has files of Redis"));
 }
