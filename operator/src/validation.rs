@@ -8,12 +8,15 @@ use ringmaster_plan::crd::CacheCluster;
 #[cfg(feature = "node")]
 pub(crate) fn validate_acl_and_config(cluster: &CacheCluster) -> Vec<SpecProblem> {
     use ringmaster_node::serve::{setting_problem, user_problem};
+    use ringmaster_plan::crd::StorageSync;
     let users = cluster.spec.auth.users.iter().filter_map(|user| {
         let why = user_problem(&user.name, &user.rules)?;
         Some(SpecProblem { field: "spec.auth.users.rules", why: format!("of {}: {why}", user.name) })
     });
     let settings = cluster.spec.config.iter().filter_map(|(name, value)| {
-        let why = setting_problem(name, value)?;
+        let asks_for_sync = name.eq_ignore_ascii_case("appendfsync") && value.eq_ignore_ascii_case("always");
+        let lacks_sync = asks_for_sync && cluster.spec.storage.sync != Some(StorageSync::Always);
+        let why = setting_problem(name, value).or(lacks_sync.then(|| "needs storage.sync: always".to_owned()))?;
         Some(SpecProblem { field: "spec.config", why: format!("{name}: {why}") })
     });
     users.chain(settings).collect()
@@ -39,6 +42,20 @@ mod tests {
             std::fs::write(path, &text).unwrap();
         }
         assert_eq!(std::fs::read_to_string(path).unwrap(), text);
+    }
+
+    #[test]
+    fn settings_that_would_not_do_what_they_say_are_explained() {
+        for (fields, why) in [
+            ("config: {appendfsync: always}", Some("needs storage.sync: always")),
+            ("config: {appendfsync: always}, storage: {type: Volume, sync: always}", None),
+            ("config: {denied-commands: flushdb flushal}", Some("there is no command flushal")),
+        ] {
+            let spec = serde_yaml::from_str(&format!("{{shards: 1, copies: 2, {fields}}}")).unwrap();
+            let problems = validate_acl_and_config(&CacheCluster::new("sessions", spec));
+            assert_eq!(problems.len(), usize::from(why.is_some()), "{problems:?}");
+            assert!(problems.iter().zip(why).all(|(problem, why)| problem.why.contains(why)), "{problems:?}");
+        }
     }
 
     #[test]

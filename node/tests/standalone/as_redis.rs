@@ -49,6 +49,8 @@ fn the_usual_commands_of_compose_files_work() {
 
     let words = ["redis-server", "--appendonly", "yes", "--appendfsync", "always", "--requirepass", "secret"];
     let stored = AsRedis::start(&words, &[]);
+    assert_eq!(stored.cli("-a secret config set appendfsync always"), "OK");
+    assert!(flags.cli("-a secret config set appendfsync always").contains("--sync"));
     assert_eq!(stored.cli("--no-auth-warning -a secret --raw incr ping"), "1");
     assert_eq!(
         stored.server.get::<MemberStatus>("/v1/status").storage.unwrap().sync,

@@ -15,6 +15,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use names::{ALIASES, FIXED, WITHOUT_EFFECT};
 use parking_lot::Mutex;
 use ringmaster_engine::DATABASES;
+use ringmaster_ring::SyncMode;
+use ringmaster_runtime::env::boot_now;
 
 use super::Shared;
 use super::acl::denied_commands_problem;
@@ -309,6 +311,11 @@ impl Change {
         if change.name == DENIED && change.value != shared.stored_settings.get(DENIED).unwrap_or_default() {
             let why = "only 'config' of the CacheCluster, or the configuration of a standalone server, can change it";
             return Err(why.to_owned().into());
+        }
+        // Other values of this setting have no effect either, but they promise no more than a member does.
+        let syncs_always = || shared.storage().is_some_and(|disk| disk.status(boot_now()).sync == SyncMode::Always);
+        if change.name == "appendfsync" && change.value == "always" && !syncs_always() {
+            return Err("set storage.sync of the CacheCluster, or --sync of a standalone server".to_owned().into());
         }
         Ok(change)
     }
