@@ -172,6 +172,7 @@ fn completed(backup: &CacheBackup, stats: Option<JobStats>, now: Timestamp) -> C
         size: stats.as_ref().map(|stats| size(stats.bytes)).unwrap_or_default(),
         keys: stats.as_ref().map(|stats| signed(stats.keys)),
         verified: true,
+        kept_before_drop: stats.as_ref().map(|stats| stats.kept_before_drop.clone()).unwrap_or_default(),
         oldest_kept: stats.map(|stats| stats.oldest_kept).unwrap_or_default(),
         ..status(backup, BackupPhase::Completed, why, now)
     }

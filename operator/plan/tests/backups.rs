@@ -229,6 +229,10 @@ fn a_schedule_creates_each_backup_once_and_deletes_the_resources_of_pruned_backu
     let names: Vec<_> =
         obsolete(&cluster, &created).into_iter().map(|backup| backup.metadata.name.clone().unwrap()).collect();
     assert_eq!(names, ["sessions-20270116-0300", "sessions-20270118-0300"]);
+    for status in created.iter_mut().filter_map(|backup| backup.status.as_mut()) {
+        status.kept_before_drop.push("20270116-0300".to_owned());
+    }
+    assert_eq!(obsolete(&cluster, &created), [&created[2]]);
 
     for wrong in ["daily", "* * * * * *", "0 0 30 2 *"] {
         world.cluster.spec.backup.as_mut().unwrap().schedule = wrong.to_owned();

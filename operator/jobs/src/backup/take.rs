@@ -69,8 +69,12 @@ pub async fn take(
     if let BackupTrigger::Schedule { keep } = trigger
         && client.ring().await.is_ok_and(|ring| schedule_run_name(&ring) == owner.run)
     {
-        match tokio::time::timeout_at(deadline + CLEANUP_TIMEOUT, prune::delete_older(&folder, &owner, *keep)).await {
-            Ok(Ok(oldest)) => stats.oldest_kept = oldest.to_string(),
+        let pruning = prune::delete_older(&folder, stats.keys, &owner, *keep);
+        match tokio::time::timeout_at(deadline + CLEANUP_TIMEOUT, pruning).await {
+            Ok(Ok(retained)) => {
+                stats.oldest_kept = retained.oldest.to_string();
+                stats.kept_before_drop = retained.before_drop.iter().map(|at| at.split().1.to_owned()).collect();
+            }
             Ok(Err(failure)) => stats.warning = format!("older backups were not deleted: {}", failure.message),
             Err(_) => {
                 stats.warning = "deleting older backups timed out, and the next backup will continue it".to_owned()

@@ -54,8 +54,10 @@ pub enum JobReport {
 pub struct JobStats {
     pub bytes: u64,
     pub keys: u64,
-    /// The URL of the oldest remaining scheduled backup, if all older ones were deleted.
+    /// The URL of the oldest scheduled backup within `keep`, if the older ones were deleted.
     pub oldest_kept: String,
+    /// The folders beside it that stay although they are older.
+    pub kept_before_drop: Vec<String>,
     /// A problem that did not affect the backup itself.
     pub warning: String,
 }

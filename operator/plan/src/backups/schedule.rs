@@ -121,12 +121,16 @@ pub fn obsolete<'a>(cluster: &CacheCluster, present: &'a [CacheBackup]) -> Vec<&
     let mut scheduled: Vec<&CacheBackup> = present.iter().filter(|backup| is_scheduled(backup, cluster)).collect();
     scheduled.sort_by_key(|backup| std::cmp::Reverse(backup.name_any()));
     let statuses = scheduled.iter().filter_map(|backup| backup.status.as_ref());
-    let kept: Vec<Location> = statuses.filter_map(|status| status.oldest_kept.parse().ok()).collect();
+    let kept: Vec<(Location, &Vec<String>)> =
+        statuses.filter_map(|status| Some((status.oldest_kept.parse().ok()?, &status.kept_before_drop))).collect();
     let is_deleted = |backup: &&CacheBackup| {
         let Some(at) = backup.status.as_ref().and_then(|status| status.url.parse::<Location>().ok()) else {
             return false;
         };
-        kept.iter().any(|kept| at.split().0 == kept.split().0 && at < *kept)
+        let (parent, name) = at.split();
+        kept.iter().any(|(oldest, before_drop)| {
+            parent == oldest.split().0 && at < *oldest && before_drop.iter().all(|kept| kept != name)
+        })
     };
     let in_phase = |phase| scheduled.iter().copied().filter(move |backup| phase_of(backup) == phase);
     in_phase(BackupPhase::Completed).filter(is_deleted).chain(in_phase(BackupPhase::Failed).skip(FAILED_KEPT)).collect()

@@ -95,9 +95,14 @@ pub struct CacheBackupStatus {
     /// When the backup completed or failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub finished_at: Option<Time>,
-    /// For a scheduled backup, the URL of the oldest backup that was retained. Older scheduled backups were deleted.
+    /// For a scheduled backup, the URL of the oldest backup within `keep`. Older scheduled backups were deleted, except
+    /// those in `keptBeforeDrop`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub oldest_kept: String,
+    /// The folders beside `oldestKept` that were retained beyond `keep`, because the next backup has less than half of
+    /// their keys.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub kept_before_drop: Vec<String>,
 }
 
 #[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -134,7 +139,7 @@ pub struct BackupSettings {
     #[schemars(extend("maxLength" = 256))]
     pub schedule: String,
     /// The number of scheduled backups to retain, from 1 to 1000. When one completes, this cluster's older scheduled
-    /// backups are deleted. Default: `7`.
+    /// backups are deleted, except the last one before a large drop in keys. Default: `7`.
     #[serde(default = "default_keep")]
     #[schemars(extend("x-kubernetes-validations" = cel("self >= 1 && self <= 1000", "backup.keep must be between 1 and 1000")))]
     pub keep: i32,
