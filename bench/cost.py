@@ -19,7 +19,7 @@ ONE_SHARD = """
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheCluster
 metadata: {name: playground}
-spec: {shards: 1, copies: %d, threads: 1, memory: {max: 1Gi}, consistency: {acks: %s}}
+spec: {shards: 1, copies: %d, threads: 1, memory: {max: 1Gi}, consistency: {acks: %s}, auth: {generatePassword: false}}
 """
 
 

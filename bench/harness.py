@@ -29,6 +29,8 @@ spec:
   copies: 2
   clusterMode: false
   memory: {max: 4Gi, policy: noeviction}
+  auth: {generatePassword: false}
+  storage: {type: Memory}
   maintenance: {lingerSeconds: 2, repairAfterSeconds: 10}
 """
 

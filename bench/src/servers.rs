@@ -357,7 +357,7 @@ fn cluster_manifest(kind: Kind, ServerConfig { threads, memory, is_plain_pair }:
     format!(
         "apiVersion: cache.ringmaster.dev/v1alpha1\nkind: CacheCluster\nmetadata: {{name: bench}}\nspec:\n  shards: 1\n  \
          copies: {copies}\n  threads: {threads}\n  memory: {{max: \"{max_bytes}\", policy: {policy}}}\n  consistency: {{acks: {acks}}}\n  \
-         storage: {{{storage}}}\n  maintenance: {{lingerSeconds: 1}}\n{cluster_mode}"
+         storage: {{{storage}}}\n  auth: {{generatePassword: false}}\n  maintenance: {{lingerSeconds: 1}}\n{cluster_mode}"
     )
 }
 

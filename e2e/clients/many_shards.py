@@ -23,6 +23,8 @@ spec:
   shards: {SHARDS}
   copies: 2
   memory: {{max: 64Mi, policy: noeviction}}
+  auth: {{generatePassword: false}}
+  storage: {{type: Memory}}
   maintenance: {{lingerSeconds: 15}}
 """
 

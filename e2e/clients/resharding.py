@@ -31,6 +31,8 @@ spec:
   shards: 3
   copies: 2
   memory: {{max: 768Mi, policy: noeviction}}
+  auth: {{generatePassword: false}}
+  storage: {{type: Memory}}
   maintenance: {{lingerSeconds: 15, syncBytesPerSecond: "{SYNC_BYTES_PER_S}"}}
 """
 

@@ -9,4 +9,5 @@ spec:
   clusterMode: false
   # Queues must not lose what they keep.
   memory: {max: 256Mi, policy: noeviction}
+  auth: {generatePassword: false}
   maintenance: {lingerSeconds: 2, repairAfterSeconds: 10}

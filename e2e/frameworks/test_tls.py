@@ -35,7 +35,7 @@ CLUSTER = """
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheCluster
 metadata: {name: sessions}
-spec: {shards: 3, copies: 1, memory: {max: 64Mi}, tls: {secretName: sessions-tls}}
+spec: {shards: 3, copies: 1, memory: {max: 64Mi}, tls: {secretName: sessions-tls}, auth: {generatePassword: false}}
 """
 
 

@@ -16,7 +16,7 @@ MANIFEST = """
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheCluster
 metadata: {name: zones}
-spec: {shards: 1, copies: 3, memory: {max: 64Mi}}
+spec: {shards: 1, copies: 3, memory: {max: 64Mi}, auth: {generatePassword: false}}
 """
 
 

@@ -7,4 +7,5 @@ spec:
   shards: 2
   copies: 2
   memory: {max: 256Mi}
+  auth: {generatePassword: false}
   maintenance: {lingerSeconds: 2}

@@ -129,7 +129,7 @@ fn members_of_a_cordoned_node_are_replaced_under_writes_without_an_error() {
 #[test]
 fn a_connection_to_the_proxy_port_outlives_every_member() {
     let playground = Playground::start_from(
-        "{apiVersion: cache.ringmaster.dev/v1alpha1, kind: CacheCluster, metadata: {name: pair}, spec: {shards: 1, copies: 2, maintenance: {lingerSeconds: 2}}}",
+        "{apiVersion: cache.ringmaster.dev/v1alpha1, kind: CacheCluster, metadata: {name: pair}, spec: {shards: 1, copies: 2, auth: {generatePassword: false}, maintenance: {lingerSeconds: 2}}}",
     );
     let is_copy = |member: &&Member| member.shard.is_some() && member.state == "InSync";
     let members = playground.wait("two copies", |members| members.iter().filter(is_copy).count() == 2);

@@ -18,6 +18,7 @@ spec:
   shards: 1
   copies: 2
   memory: {max: 64Mi}
+  auth: {generatePassword: false}
   maintenance: {lingerSeconds: 1, repairAfterSeconds: 5}
 ";
 

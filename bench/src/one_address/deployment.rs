@@ -26,7 +26,7 @@ const ONE_SHARD: &str = "
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheCluster
 metadata: {name: bench}
-spec: {shards: 1, copies: 2, threads: 1, memory: {max: 2Gi}, clusterMode: false}
+spec: {shards: 1, copies: 2, threads: 1, memory: {max: 2Gi}, clusterMode: false, auth: {generatePassword: false}}
 ";
 const THREE_SHARDS: &str = "
 apiVersion: cache.ringmaster.dev/v1alpha1
@@ -37,12 +37,12 @@ spec: {shards: 3, copies: 2, threads: 1, memory: {max: 2Gi}, auth: {passwordSecr
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheBucket
 metadata: {name: spread}
-spec: {cluster: bench, memory: 512Mi}
+spec: {cluster: bench, memory: 512Mi, auth: {generatePassword: false}}
 ---
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheBucket
 metadata: {name: one-shard}
-spec: {cluster: bench, memory: 512Mi, placement: OneShard}
+spec: {cluster: bench, memory: 512Mi, placement: OneShard, auth: {generatePassword: false}}
 ---
 {apiVersion: v1, kind: Secret, metadata: {name: one-shard}, stringData: {password: bench}}
 ---

@@ -15,6 +15,7 @@ const FAR_FUTURE_MS: u64 = 4_102_444_800_000;
 pub(super) fn manifest(shards: u16, mut spec: Value, others: &[Value]) -> String {
     spec["shards"] = json!(shards);
     spec["copies"] = spec.get("copies").cloned().unwrap_or(json!(2));
+    spec["auth"] = spec.get("auth").cloned().unwrap_or(json!({"generatePassword": false}));
     spec["maintenance"] = json!({"lingerSeconds": 2, "repairAfterSeconds": 600});
     let cluster = object("CacheCluster", "playground", spec);
     std::iter::once(&cluster).chain(others).map(|document| format!("---\n{document}\n")).collect()
@@ -362,6 +363,22 @@ fn keep_deletes_only_its_own_backups_and_bad_credentials_or_backups_are_reported
     let target = Playground::start_from(&small(tiered));
     let mut client = target.client();
     assert!((0..30).all(|key| client.get::<_, Vec<u8>>(key).unwrap() == vec![b'x'; 1 << 20]));
+}
+
+#[test]
+fn backups_of_an_emptied_cluster_do_not_displace_the_last_good_one() {
+    let s3 = S3::start();
+    let source = Playground::start_from(&manifest(1, json!({"copies": 1}), &[]));
+    let mut client = source.client();
+    let names = ["1", "2", "3", "4", "5", "6", "7"];
+    let mut left_after = |name: &str, keys: u32| {
+        redis::cmd("FLUSHALL").exec(&mut client).unwrap();
+        (0..keys).for_each(|key| client.set::<_, _, ()>(key, key).unwrap());
+        succeeds(backup(&source, &s3, name).args(["--keep", "2"]));
+        names.into_iter().filter(|name| !s3.list(&format!("playground/{name}")).is_empty()).collect::<String>()
+    };
+    let left = names.into_iter().zip([100, 90, 0, 0, 5, 60, 70]).map(|(name, keys)| left_after(name, keys));
+    assert_eq!(left.collect::<Vec<_>>(), ["1", "12", "23", "234", "245", "256", "67"]);
 }
 
 impl Playground {

@@ -9,7 +9,7 @@ fn with_altered_replica(settings: &str) -> (Playground, Member) {
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheCluster
 metadata: {{name: playground}}
-spec: {{shards: 1, copies: 2, memory: {{max: 64Mi}}, maintenance: {{lingerSeconds: 2}}, {settings}}}
+spec: {{shards: 1, copies: 2, memory: {{max: 64Mi}}, maintenance: {{lingerSeconds: 2}}, auth: {{generatePassword: false}}, {settings}}}
 "
     ));
     let replica = wait_for_replica(&playground, |_| true);

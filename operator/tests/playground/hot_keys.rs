@@ -14,7 +14,7 @@ fn pair(settings: &str) -> Playground {
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheCluster
 metadata: {{name: playground}}
-spec: {{shards: 1, copies: 2, memory: {{max: 32Mi}}, maintenance: {{lingerSeconds: 1}}, {settings}}}
+spec: {{shards: 1, copies: 2, memory: {{max: 32Mi}}, maintenance: {{lingerSeconds: 1}}, auth: {{generatePassword: false}}, {settings}}}
 "
     ));
     copies(&playground, &[]);

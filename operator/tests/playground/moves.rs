@@ -12,6 +12,7 @@ spec:
   shards: 3
   copies: 2
   memory: {max: 256Mi}
+  auth: {generatePassword: false}
   maintenance: {lingerSeconds: 2, repairAfterSeconds: 10, syncBytesPerSecond: 1Mi}
 ";
 
@@ -114,7 +115,7 @@ impl Values {
 fn scaling_down_stops_for_good_when_the_data_cannot_move_to_the_tier() {
     let playground = Playground::start_from(
         "{apiVersion: cache.ringmaster.dev/v1alpha1, kind: CacheCluster, metadata: {name: playground}, spec: {shards: 2, \
-        copies: 1, memory: {max: 16Mi, policy: noeviction}, storage: {type: Volume, tier: {size: 64Mi}}}}",
+        copies: 1, auth: {generatePassword: false}, memory: {max: 16Mi, policy: noeviction}, storage: {type: Volume, tier: {size: 64Mi}}}}",
     );
     let (mut client, value) = (playground.client(), "x".repeat(10_000));
     for key in 0..2_200 {

@@ -6,7 +6,7 @@ const CLUSTER: &str = "
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheCluster
 metadata: {name: playground}
-spec: {shards: 4, copies: 2, memory: {max: 64Mi}, maintenance: {repairAfterSeconds: 600}}
+spec: {shards: 4, copies: 2, memory: {max: 64Mi}, maintenance: {repairAfterSeconds: 600}, auth: {generatePassword: false}}
 ";
 
 #[test]

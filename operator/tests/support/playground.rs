@@ -31,7 +31,7 @@ pub const SLOW_REPAIR_CLUSTER: &str = "
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheCluster
 metadata: {name: playground}
-spec: {shards: 3, copies: 2, memory: {max: 256Mi}, maintenance: {lingerSeconds: 2, repairAfterSeconds: 600}}
+spec: {shards: 3, copies: 2, memory: {max: 256Mi}, maintenance: {lingerSeconds: 2, repairAfterSeconds: 600}, auth: {generatePassword: false}}
 ";
 
 impl Playground {

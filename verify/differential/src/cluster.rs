@@ -80,6 +80,8 @@ impl Cluster {
                 "copies": copies,
                 "clusterMode": cluster_mode,
                 "memory": {"max": "1Gi", "policy": "noeviction"},
+                "auth": {"generatePassword": false},
+                "storage": {"type": "Memory"},
             },
         });
         if compresses {

@@ -71,6 +71,7 @@ impl Kubernetes {
             "spec": {
                 "shards": scenario.shards,
                 "copies": scenario.copies,
+                "auth": { "generatePassword": false },
                 "consistency": { "minInSync": scenario.min_in_sync },
                 "maintenance": { "lingerSeconds": 1, "repairAfterSeconds": 10, "maxSurge": scenario.surge, "canarySeconds": canary_s },
             },

@@ -9,3 +9,6 @@ pub mod ports;
 pub mod process;
 pub mod sidecar;
 pub mod wait;
+
+// It is a dependency only for its features: see `Cargo.toml`.
+use redis as _;
