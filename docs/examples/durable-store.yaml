@@ -8,14 +8,12 @@ spec:
   copies: 3
   memory:
     max: 256Mi
-    # Never evict data: reject writes when memory is full.
+    # Never evict data: reject writes when memory is full, and keep it on volumes of the default StorageClass.
     policy: noeviction
   consistency:
     # Reject writes unless two copies can store them. With three copies, one may fail without stopping writes.
     minInSync: 2
   storage:
-    # Each member gets a PersistentVolumeClaim of the default StorageClass.
-    type: Volume
     # Acknowledge a write only after every in-sync copy has flushed it to disk, so that a power cut loses nothing.
     sync: always
   # Replication does not protect against a mistaken FLUSHALL. For nightly backups, create a Secret with

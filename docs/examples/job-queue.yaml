@@ -1,4 +1,5 @@
-# A job queue for Sidekiq, Celery, RQ or BullMQ. Workers connect to redis://jobs:6379, as to a single Redis server.
+# A job queue for Sidekiq, Celery, RQ or BullMQ. Workers connect to the `uri` in the Secret jobs-connection, as to a
+# single Redis server.
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheCluster
 metadata:
@@ -12,11 +13,9 @@ spec:
   memory:
     max: 512Mi
     # The default, `allkeys-lru`, would silently drop jobs when memory is full. With this, enqueueing fails instead.
+    # Members also get volumes of the default StorageClass, so jobs survive a power cut, apart from the last two seconds.
     policy: noeviction
   consistency:
     # If the last in-sync copy is lost, continue from one that had fallen behind. The newest jobs may be missing, and
     # finished ones may run again. The default with volumes, `Wait`, stops the queue until you decide.
     onDataLoss: ResumeStale
-  storage:
-    # Jobs survive the loss of both pods, apart from the last two seconds. Volumes use the default StorageClass.
-    type: Volume

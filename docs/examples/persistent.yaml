@@ -10,6 +10,5 @@ spec:
     max: 256Mi
     policy: noeviction
   storage:
-    type: Volume
     # Acknowledge a write only once it is on the disks of both copies.
     sync: always

@@ -1,15 +1,7 @@
 # One cluster that several applications share. Each CacheBucket has its own keyspace, password and limits.
 #
 # For each bucket, the operator creates a Service and a Secret with the bucket's name. The Secret holds the address and
-# the generated password.
-apiVersion: v1
-kind: Secret
-metadata:
-  name: shared-admin
-stringData:
-  # Replace this before you apply the file, for example with the output of `openssl rand -hex 24`.
-  password: change-me
----
+# the generated password. The cluster's own password, in the Secret shared-connection, is for administrators.
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheCluster
 metadata:
@@ -22,9 +14,8 @@ spec:
     max: 512Mi
     # Buckets that evict follow this policy, too.
     policy: allkeys-density
-  # A cluster with buckets must require a password. This one is for administrators, not for tenants.
-  auth:
-    passwordSecret: {name: shared-admin}
+  # This policy has no volumes by default, but the jobs of `mailer` must survive a power cut.
+  storage: {type: Volume}
 ---
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheBucket

@@ -35,8 +35,18 @@ impl Cache {
         Self { name: name.to_owned(), kubernetes: kubernetes.clone() }
     }
 
-    /// Creates or updates the cluster with this spec.
+    /// Creates or updates the cluster with this spec. Unless the spec has `auth` or `storage`, the cluster has no
+    /// password, which the sampler could not send, and no volumes, which a test would have to create.
     pub async fn apply(&self, spec: &Value) -> Result<()> {
+        let mut whole = serde_json::json!({ "auth": { "generatePassword": false }, "storage": { "type": "Memory" } });
+        for (field, value) in spec.as_object().context("a spec is an object")? {
+            whole[field] = value.clone();
+        }
+        self.apply_unchanged(&whole).await
+    }
+
+    /// Creates or updates the cluster with exactly this spec.
+    pub async fn apply_unchanged(&self, spec: &Value) -> Result<()> {
         let manifest = serde_json::json!({
             "apiVersion": "cache.ringmaster.dev/v1alpha1",
             "kind": "CacheCluster",

@@ -162,6 +162,13 @@ impl UnsampledLedgers {
         Self::start_writers(fixture, name, host, &writers.collect::<Vec<_>>()).await
     }
 
+    /// Starts one ledger that logs in to a cluster with `clusterMode: false`.
+    pub async fn plain(fixture: &Fixture, name: &'static str, host: &str, password: &str) -> Result<Self> {
+        let [(language, command, share, workers)] = PLAIN_WRITERS;
+        let command = [command, &["--password", password]].concat();
+        Self::start_writers(fixture, name, host, &[(language, &command[..], share, workers)]).await
+    }
+
     /// Starts one ledger that writes to the shared cluster over TLS, and trusts the PEM `certificates`.
     pub async fn over_tls(fixture: &Fixture, certificates: &str) -> Result<Self> {
         let command = ["python3", "/clients/python/ledger.py", &format!("--trust={certificates}")];
@@ -202,15 +209,20 @@ impl UnsampledLedgers {
 
     /// Stops the load and reads everything back. Fails if a write was lost or duplicated, or if a client saw an error.
     pub async fn finish_and_check(self) -> Result<()> {
+        self.finish_without_loss().await?.iter().try_for_each(|(writer, summary)| summary.check_no_errors(writer))
+    }
+
+    /// Like [`Self::finish_and_check`], but clients may have seen errors.
+    pub async fn finish_without_loss(self) -> Result<BTreeMap<String, WriterSummary>> {
         self.ledgers.wait_writing().await?;
-        for (writer, summary) in self.ledgers.finish().await? {
+        let summaries = self.ledgers.finish().await?;
+        for (writer, summary) in &summaries {
             let WriterSummary { acknowledged, lost, doubled, errors, .. } = summary;
             let line = format!("{acknowledged} acknowledged, {lost} lost, {doubled} doubled, {errors} errors");
             record(&self.settings, self.name, &format!("ledger {writer}"), line)?;
-            summary.check_no_loss(&writer)?;
-            summary.check_no_errors(&writer)?;
+            summary.check_no_loss(writer)?;
         }
-        Ok(())
+        Ok(summaries)
     }
 }
 

@@ -45,7 +45,8 @@ use crate::migration::{CutOverOptions, VerifyOptions, copy_again, cut_over, veri
 use crate::status_json::Output;
 use crate::view::LivePage;
 
-/// The cluster that runs if no file is given. It is small, and its retired members linger only briefly.
+/// The cluster that runs if no file is given. It is small, and its retired members linger only briefly. It
+/// needs no password, because it listens only on loopback.
 const DEFAULT_CLUSTER: &str = "
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheCluster
@@ -54,6 +55,7 @@ spec:
   shards: 3
   copies: 2
   memory: {max: 256Mi}
+  auth: {generatePassword: false}
   maintenance: {lingerSeconds: 2, repairAfterSeconds: 10}
 ";
 

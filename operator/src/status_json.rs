@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use kube::ResourceExt;
 use ringmaster_plan::crd::{CacheCluster, MemberReport};
-use ringmaster_plan::names;
+use ringmaster_plan::{accepted, names};
 use ringmaster_ring::{MemberId, MemberStatus};
 use serde_json::{Value, json};
 
@@ -36,7 +36,8 @@ pub(crate) fn render(
         merge([json!(member), json!(data), member_fields(member)])
     });
     let members: Vec<Value> = members.collect();
-    format!("{:#}\n", merge([json!(status), json!({"name": name, "members": members}), fields]))
+    let effective = accepted::recorded(cluster).map(|spec| spec.effective());
+    format!("{:#}\n", merge([json!(status), json!({"name": name, "effective": effective, "members": members}), fields]))
 }
 
 /// The member's own status. `None` if it did not respond.

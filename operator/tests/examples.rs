@@ -1,14 +1,18 @@
 //! Runs every manifest in `docs/examples` in a playground.
 
+use std::time::Duration;
+
 use kube::ResourceExt;
 use redis::cluster::ClusterClient;
-use redis::{Client, ConnectionLike};
+use redis::{Client, Cmd, ConnectionLike};
 use ringmaster_plan::crd::CacheCluster;
 use ringmaster_testkit::wait::Wait;
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::support::playground::{Playground, TIMEOUT};
+
+const GENERATED: &str = "The generated password is ";
 
 #[test]
 fn every_example_serves_in_its_mode_with_its_eviction_policy() {
@@ -19,16 +23,22 @@ fn every_example_serves_in_its_mode_with_its_eviction_policy() {
 }
 
 #[test]
-fn the_readme_example_requires_its_generated_password() {
+fn the_readme_queue_requires_its_generated_password_and_survives_a_power_cut() {
     let manifest = include_str!("../../README.md").split("```").find_map(|block| block.strip_prefix("yaml")).unwrap();
-    let (playground, password) = Playground::start_until(manifest, "The generated password is ");
+    let (playground, password) = Playground::start_until(manifest, GENERATED);
     let playground = playground.when_ready();
-    let set = |login: &str| {
+    let query = |login: &str, command: &Cmd| {
         let client = Client::open(format!("redis://{login}127.0.0.1:{}", playground.port))?;
-        redis::cmd("SET").arg("greeting").arg("hello").exec(&mut client.get_connection()?)
+        command.query::<usize>(&mut client.get_connection()?)
     };
-    Wait::up_to(TIMEOUT).every_ms(200).until("a write", || set(&format!("default:{password}@")));
-    assert_eq!(set("").unwrap_err().code(), Some("NOAUTH"));
+    let login = format!("default:{password}@");
+    let push = Cmd::rpush("queue", Vec::from_iter(0..1_000));
+    Wait::up_to(TIMEOUT).every_ms(200).until("a write", || query(&login, &push));
+    assert_eq!(query("", &push).unwrap_err().code(), Some("NOAUTH"));
+    // The disks may lag by two seconds.
+    std::thread::sleep(Duration::from_secs(3));
+    playground.driver.run(&["power-cut"]).unwrap();
+    assert_eq!(Wait::up_to(TIMEOUT).every_ms(200).until("a read", || query(&login, &Cmd::llen("queue"))), 1_000);
 }
 
 fn serves(manifest: &str) {
@@ -37,13 +47,15 @@ fn serves(manifest: &str) {
     let of_kind = |kind: &'static str| objects.iter().filter(move |object| object["kind"] == kind);
     let cluster = CacheCluster::deserialize(of_kind("CacheCluster").next().unwrap()).unwrap();
     let name = cluster.name_any();
-    let login = cluster.spec.auth.default_secret().map_or_else(String::new, |wanted| {
-        let secret = of_kind("Secret").find(|secret| secret["metadata"]["name"] == wanted.name).unwrap();
-        format!(":{}@", secret["stringData"][&wanted.key].as_str().unwrap())
-    });
-
-    let playground = Playground::start_from(manifest);
-    let url = format!("redis://{login}127.0.0.1:{}", playground.port);
+    let mut playground = Playground::start_from(manifest);
+    let password = match cluster.spec.auth.default_secret() {
+        Some(wanted) => {
+            let secret = of_kind("Secret").find(|secret| secret["metadata"]["name"] == wanted.name).unwrap();
+            secret["stringData"][&wanted.key].as_str().unwrap().to_owned()
+        }
+        None => playground.driver.wait_for_line(GENERATED).unwrap(),
+    };
+    let url = format!("redis://:{password}@127.0.0.1:{}", playground.port);
     let mut member = Client::open(url.as_str()).unwrap().get_connection().unwrap();
     let (_, policy): (String, String) =
         redis::cmd("CONFIG").arg("GET").arg("maxmemory-policy").query(&mut member).unwrap();

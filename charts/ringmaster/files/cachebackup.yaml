@@ -140,6 +140,13 @@ spec:
                 format: date-time
                 nullable: true
                 type: string
+              keptBeforeDrop:
+                description: |-
+                  The folders beside `oldestKept` that were retained beyond `keep`, because the next backup has less than half of
+                  their keys.
+                items:
+                  type: string
+                type: array
               keys:
                 description: The approximate number of keys in the backup.
                 format: int64
@@ -155,7 +162,9 @@ spec:
                 nullable: true
                 type: integer
               oldestKept:
-                description: For a scheduled backup, the URL of the oldest backup that was retained. Older scheduled backups were deleted.
+                description: |-
+                  For a scheduled backup, the URL of the oldest backup within `keep`. Older scheduled backups were deleted, except
+                  those in `keptBeforeDrop`.
                 type: string
               phase:
                 default: Pending

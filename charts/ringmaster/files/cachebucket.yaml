@@ -141,13 +141,15 @@ spec:
                       rule: self.matches('^([0-9]+h)?([0-9]+m)?([0-9]+s)?$')
                 type: object
               whenFull:
-                default: Evict
                 description: |-
                   What happens above the memory quota. `Evict`: the bucket's own keys are evicted. `Reject`: writes that need
-                  memory fail with `OOM`; use this for job queues. Default: `Evict`.
+                  memory fail with `OOM`; use this for job queues. Default: `Evict` if the cluster's `memory.policy` is
+                  `allkeys-…`, otherwise `Reject`.
                 enum:
                 - Evict
                 - Reject
+                - null
+                nullable: true
                 type: string
             required:
             - cluster

@@ -75,7 +75,8 @@ async fn install(fixture: &Fixture, release: &Release) -> Result<StoredData> {
     let mut spec = fixture.spec();
     (spec["shards"], spec["memory"]["max"], spec["storage"]) = (json!(SHARDS), json!("512Mi"), storage("everySecond"));
     (spec["maintenance"]["maxSurge"], spec["maintenance"]["canarySeconds"]) = (json!(SHARDS), json!(CANARY_S));
-    fixture.cache.apply(&spec).await?;
+    // Without `auth`, the release makes an open cluster, and the upgrade must not close it.
+    fixture.cache.apply_unchanged(&spec).await?;
     let filled = async {
         fixture.cache.wait_settled(SETTLE_TIMEOUT).await?;
         fixture.preload("load").await?;

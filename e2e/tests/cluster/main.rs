@@ -13,6 +13,7 @@ mod certificates;
 mod compare;
 mod copies;
 mod crashes;
+mod defaults;
 mod evictions;
 mod examples;
 mod gitops;

@@ -4,17 +4,14 @@ use anyhow::{Context, Result, ensure};
 use ringmaster_e2e::fixture::Fixture;
 use ringmaster_e2e::tools::{kubectl, run};
 
-use crate::run_test;
-
-/// Names on the page, and their equivalents in the cluster of `e2e/run`.
-const REPLACEMENTS: [(&str, &str); 2] =
-    [("ringmaster-quickstart", "ringmaster"), ("valkey/valkey:8", "localhost/valkey:e2e")];
+use crate::{run_test, volumes};
 
 #[test]
 fn the_quickstart_commands_print_the_documented_output() {
     run_test("the_quickstart_commands_print_the_documented_output", |fixture| async move {
         fixture.require_node_access()?;
         fixture.uninstall().await?;
+        volumes::create_default_volumes(&fixture, 6).await?;
         let outcome = follow_the_page(&fixture).await;
         let cleanup = clean_up().await;
         outcome.and(cleanup)
@@ -25,13 +22,14 @@ async fn follow_the_page(fixture: &Fixture) -> Result<()> {
     let settings = &fixture.settings;
     let root = settings.root.to_string_lossy();
     let page = std::fs::read_to_string(settings.root.join("docs/quickstart.md"))?;
-    let page = REPLACEMENTS.iter().fold(page, |page, (from, to)| page.replace(from, to));
+    let page = page.replace("ringmaster-quickstart", "ringmaster");
     // With these, the script skips `kind create cluster` and `docker build`.
     let variables = [
         "CLUSTER=ringmaster".to_owned(),
         format!("IMAGE_ARCHIVES={root}/target/e2e/images/operator.tar:{root}/target/e2e/images/node.tar"),
         format!("OPERATOR_IMAGE={}", settings.operator_image),
         format!("NODE_IMAGE={}", settings.node_image),
+        "CLIENT_IMAGE=localhost/valkey:e2e".to_owned(),
     ];
     let steps = steps(&page)?;
     ensure!(steps.iter().any(|(command, _)| command.starts_with("kubectl drain")), "the page has no drain: {steps:?}");
@@ -56,7 +54,8 @@ async fn clean_up() -> Result<()> {
     kubectl(&["uncordon", "ringmaster-worker"]).await?;
     kubectl(&["delete", "deployment/client", "cachecluster/sessions", "--ignore-not-found"]).await?;
     kubectl(&["wait", "pod", "--for=delete", "-l", "app.kubernetes.io/instance=sessions", "--timeout=120s"]).await?;
-    Ok(())
+    kubectl(&["delete", "pvc", "-l", "app.kubernetes.io/instance=sessions"]).await?;
+    volumes::delete_volumes().await
 }
 
 /// Each command in the page's `console` blocks, with the output that follows it.

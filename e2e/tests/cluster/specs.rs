@@ -44,8 +44,8 @@ fn a_wrong_spec_is_refused_with_a_message_that_explains_the_fix() {
             ("w", json!({ "shards": 3, "copies": 2, "maintenance": { "maxSurge": 0 } }), "maxSurge must be between 1"),
             (
                 "w",
-                with_users(json!([{ "name": "shop", "rules": "~* +@all", "passwordSecret": secret }])),
-                "or list default",
+                with("auth", json!({ "generatePassword": false, "users": [{ "name": "shop", "rules": "off" }] })),
+                "exactly one definition of the default user",
             ),
             (
                 "w",

@@ -208,7 +208,7 @@ fn storage_that_is_invalid_is_refused_or_reported() {
         let cache = Cache::new(&fixture.kubernetes, "unstored");
         let spec = |storage: Value, acks: &str| json!({ "shards": 1, "copies": 1, "storage": storage, "consistency": { "acks": acks } });
         for (storage, acks, message) in [
-            (json!({ "size": "4Gi" }), "inSync", "need storage.type: Volume or Ephemeral"),
+            (json!({ "type": "Memory", "size": "4Gi" }), "inSync", "need storage.type: Volume or Ephemeral"),
             (json!({ "type": "Ephemeral", "className": "ssd" }), "inSync", "need storage.type: Volume"),
             (json!({ "type": "Volume", "size": "large" }), "inSync", "storage.size must be a quantity"),
             (json!({ "type": "Volume", "size": "512Mi" }), "inSync", "storage.size must be at least memory.max"),

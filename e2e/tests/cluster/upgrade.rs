@@ -172,7 +172,7 @@ fn the_four_documented_steps_upgrade_the_operator_and_a_cluster() {
         fixture.install(&release.chart, &[]).await?;
         fixture.ensure_operator().await?;
         let maintenance = json!({ "lingerSeconds": LINGER_S });
-        cache.apply(&json!({ "shards": 1, "copies": 2, "maintenance": maintenance })).await?;
+        cache.apply_unchanged(&json!({ "shards": 1, "copies": 2, "maintenance": maintenance })).await?;
         cache.wait_settled(SETTLE_TIMEOUT).await?;
 
         let page = std::fs::read_to_string(settings.root.join("docs/operate/upgrades.md"))?;

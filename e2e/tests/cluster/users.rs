@@ -123,7 +123,7 @@ fn user_changes_apply_everywhere_at_once_while_members_are_replaced() {
         users.check_login("job", "changed", "ACL SETUSER job <one >two", "two", "yes").await?;
         users.check_login("job", "removed", "ACL DELUSER job", "two", "no").await?;
         run.phase("the users go").await?;
-        fixture.cache.patch(&json!({ "auth": Value::Null })).await?;
+        fixture.cache.patch(&json!({ "auth": { "users": Value::Null } })).await?;
         users.check_shop_login("withdrawn by the resource", "", "second", "no").await?;
         run.finish().await?.check_no_disruption(COPIES)
     });

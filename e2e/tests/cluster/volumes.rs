@@ -23,6 +23,8 @@ const LABEL: &str = "e2e.ringmaster.dev/storage";
 pub(crate) enum Medium {
     /// Folders on the node's disk, which survive a restart of the node. Their nominal size of 1Gi is not enforced.
     Folders,
+    /// The same with a nominal size that is enough for the default `storage.size`.
+    LargeFolders,
     /// tmpfs mounts of exactly this many MiB.
     Tmpfs(u32),
 }
@@ -31,6 +33,7 @@ pub(crate) enum Medium {
 pub(crate) async fn create_volumes(fixture: &Fixture, classes: &[&str], medium: Medium, count: usize) -> Result<()> {
     let (size, mount) = match medium {
         Medium::Folders => ("1Gi".to_owned(), "true".to_owned()),
+        Medium::LargeFolders => ("8Gi".to_owned(), "true".to_owned()),
         Medium::Tmpfs(mib) => (format!("{mib}Mi"), format!("mount -t tmpfs -o size={mib}m,mode=755 volume $path")),
     };
     let metadata = |name: &str| json!({ "name": name, "labels": { LABEL: "true" } });
@@ -67,6 +70,16 @@ pub(crate) async fn create_volumes(fixture: &Fixture, classes: &[&str], medium: 
     }
     let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
     run_with_input("kubectl", &["apply", "-f", "-"], &list.to_string()).await.map(drop)
+}
+
+/// The annotation of a default StorageClass.
+pub(crate) const IS_DEFAULT: &str = "storageclass.kubernetes.io/is-default-class";
+
+/// Creates `count` volumes on each worker for clusters that name no class. Of several default classes, Kubernetes takes
+/// the newest.
+pub(crate) async fn create_default_volumes(fixture: &Fixture, count: usize) -> Result<()> {
+    create_volumes(fixture, &CLASSES[..1], Medium::LargeFolders, count).await?;
+    kubectl(&["annotate", "--overwrite", "storageclass", CLASSES[0], &format!("{IS_DEFAULT}=true")]).await.map(drop)
 }
 
 /// Deletes the cluster, its PVCs, and all volumes.

@@ -1,12 +1,53 @@
-//! The last accepted spec, from which the operator continues while the resource's own spec is refused.
+//! The last accepted spec, from which the operator continues while the resource's own spec is refused, or while a
+//! default would harm the running cluster.
 //!
 //! Each status records the spec that it was planned from. The caller of [`plan()`](crate::plan()) puts that spec in the
 //! place of a refused one, so that nothing else has to know which of the two it reads.
 
-use crate::crd::{CacheCluster, CacheClusterSpec, Maintenance, Memory, OnDelete, Storage};
-use crate::plan::default_image;
+use crate::connection::mounted_password;
+use crate::crd::{CacheCluster, CacheClusterSpec, Maintenance, Memory, OnDelete, Storage, StorageType};
+use crate::plan::{default_image, of_resource};
 use crate::spec::describe_problems;
-use crate::{Observed, Spec};
+use crate::{Blocker, Observed, Spec};
+
+/// The reason reported while a cluster without a password waits for an explicit `auth.generatePassword`.
+pub(crate) const PASSWORD_UNDECIDED: &str = "PasswordUndecided";
+/// The reason reported while a cache with volumes waits for an explicit `storage.type`.
+pub(crate) const STORAGE_UNDECIDED: &str = "StorageUndecided";
+
+/// Keeps what a running cluster has where a default would lock out its clients or delete its volumes. Such a change
+/// waits until the spec asks for it by name. The rest of the spec applies.
+pub fn hold_back(observed: &mut Observed) {
+    let former = recorded(&observed.cluster);
+    let was_open = former.as_ref().map_or_else(|| are_members_open(observed), CacheClusterSpec::admits_anyone);
+    let has_volumes = former.is_none_or(|former| former.storage_type() == StorageType::Volume)
+        && observed.volumes.values().flatten().any(|pvc| pvc.capacity.is_some());
+    let spec = &mut observed.cluster.spec;
+    let mut report = |reason: &str, message: &str| {
+        observed.environment.held_back.push(Blocker { reason: reason.to_owned(), message: message.to_owned() });
+    };
+    if was_open && spec.auth.generate_password.is_none() && spec.generates_password() {
+        spec.auth.generate_password = Some(false);
+        report(
+            PASSWORD_UNDECIDED,
+            "the cluster still admits clients without a password, because the default password would lock them out. Set auth.generatePassword to false to keep it open, or to true once the clients send a password",
+        );
+    }
+    if has_volumes && spec.storage.r#type.is_none() && spec.storage_type() != StorageType::Volume {
+        spec.storage.r#type = Some(StorageType::Volume);
+        report(
+            STORAGE_UNDECIDED,
+            "the cluster keeps its volumes, although its memory.policy has none by default. Set storage.type to Volume to keep them, or to Memory to delete them",
+        );
+    }
+}
+
+/// Whether there are members, and nothing gives them a password.
+fn are_members_open(observed: &Observed) -> bool {
+    let has_default_user = observed.ring.as_ref().is_some_and(|ring| of_resource(ring, "default").is_some());
+    let has_password_file = observed.workloads.values().any(|workload| mounted_password(workload).is_some());
+    !observed.workloads.is_empty() && !has_default_user && !has_password_file
+}
 
 /// Replaces the observed spec with the last accepted one if it is invalid, or if the caller gives a `refusal`. Without
 /// an earlier spec, it changes nothing.
@@ -14,18 +55,26 @@ pub fn fall_back(observed: &mut Observed, refusal: Option<String>) {
     let problems = || Spec::of(&observed.cluster, default_image(observed)).err();
     let Some(refusal) = refusal.or_else(|| Some(describe_problems(&problems()?))) else { return };
     let Some(mut spec) = recorded(&observed.cluster).or_else(|| of_members(observed)) else { return };
-    // A pause and `onDelete: Retain` only prevent harm, so they take effect whatever else the spec says.
+    // A pause, `onDelete: Retain` and the removal of a user only prevent harm, so they take effect whatever else the
+    // spec says.
     let own = &observed.cluster.spec;
     spec.maintenance.paused = own.maintenance.paused;
     spec.storage.on_delete.take_if(|_| own.storage.on_delete != Some(OnDelete::Delete));
+    remove_users(&mut spec, |name| own.auth.users.iter().any(|user| user.name == name));
     observed.cluster.spec = spec;
     observed.environment.spec_refusal = Some(refusal);
+}
+
+/// Removes the users that a refused spec no longer lists. `default` stays, because without its entry the accepted spec
+/// would require no password.
+pub fn remove_users(accepted: &mut CacheClusterSpec, is_listed: impl Fn(&str) -> bool) {
+    accepted.auth.users.retain(|user| user.name == "default" || is_listed(&user.name));
 }
 
 /// The spec that the status records.
 #[must_use]
 pub fn recorded(cluster: &CacheCluster) -> Option<CacheClusterSpec> {
-    serde_json::from_str(&cluster.status.as_ref()?.accepted_spec).ok()
+    CacheClusterSpec::from_record(&cluster.status.as_ref()?.accepted_spec)
 }
 
 /// The resource's spec and the last accepted one, if both are valid and their members differ. The caller can then ask
@@ -33,7 +82,7 @@ pub fn recorded(cluster: &CacheCluster) -> Option<CacheClusterSpec> {
 #[must_use]
 pub fn member_change(observed: &Observed) -> Option<[Spec; 2]> {
     let (cluster, image) = (&observed.cluster, default_image(observed));
-    let spec = recorded(cluster).filter(|spec| *spec != cluster.spec)?;
+    let spec = recorded(cluster).filter(|spec| *spec != cluster.spec.spelled_out())?;
     let former = Spec::of(&CacheCluster { metadata: cluster.metadata.clone(), spec, status: None }, image).ok()?;
     let new = Spec::of(cluster, image).ok()?;
     (new.template != former.template).then_some([new, former])
@@ -61,7 +110,7 @@ fn with_recipe(cluster: &CacheCluster, recipe: &str) -> Option<CacheClusterSpec>
         memcached,
         sentinel,
         ..
-    } = serde_json::from_str(recipe).ok()?;
+    } = CacheClusterSpec::from_record(recipe)?;
     let own = cluster.spec.clone();
     let spec = CacheClusterSpec {
         image,

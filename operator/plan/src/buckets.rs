@@ -194,7 +194,7 @@ fn admit(
         return Err(blocker("NameTaken", format!("the cluster already has a user {name}: rename the bucket")));
     }
     if is_open_to_all(observed, ring) {
-        let why = "the cluster accepts clients without a password, and they could monitor and flush all buckets: set auth.passwordSecret in the CacheCluster";
+        let why = "the cluster accepts clients without a password, and they could monitor and flush all buckets: set auth.generatePassword: true or auth.passwordSecret in the CacheCluster";
         return Err(blocker("ClusterHasNoPassword", why.to_owned()));
     }
     if known.is_some_and(|known| known.placement != (*placement).into()) {
@@ -222,7 +222,7 @@ fn admit(
         ttl_max_ms,
         is_open: *memcached == MemcachedAccess::Open,
         placement: (*placement).into(),
-        rejects_when_full: *when_full == WhenFull::Reject,
+        rejects_when_full: when_full.unwrap_or(cluster.default_when_full()) == WhenFull::Reject,
         compresses: !compression.unwrap_or(cluster.memory.compression).is_none() && ring.has(Feature::Compression),
     };
     if bucket.needs_one_server() && !ring.has(Feature::OneServer) {
@@ -242,8 +242,8 @@ fn is_open_to_all(observed: &Observed, ring: &Ring) -> bool {
         serde_json::from_str::<CacheClusterSpec>(recipe).is_ok_and(|spec| spec.auth.password_secret.is_none())
     };
     let mut recipes = observed.workloads.values().filter_map(|workload| workload.set.as_ref()?.recipe.as_ref());
-    let auth = &observed.cluster.spec.auth;
-    let all_have_file = (auth.generate_password || auth.password_secret.is_some()) && !recipes.any(lacks_file);
+    let spec = &observed.cluster.spec;
+    let all_have_file = (spec.generates_password() || spec.auth.password_secret.is_some()) && !recipes.any(lacks_file);
     // A member's password file overrides changes that clients have made to the `default` user.
     let Some(user) = ring.users.users.get("default").filter(|user| user.author == Author::Resource || !all_have_file)
     else {

@@ -44,7 +44,7 @@ pub fn password_sources(observed: &Observed) -> Vec<Option<SecretKey>> {
     let mounted: Vec<_> = observed.workloads.values().rev().map(mounted_password).filter(Option::is_some).collect();
     // Until a member mounts the spec's Secret, the next edit would revoke its password at once, so it comes last. A
     // user in `auth.users` is not mounted, but applied through the ring.
-    let is_listed = observed.cluster.spec.auth.users.iter().any(|user| user.name == "default");
+    let is_listed = observed.cluster.spec.auth.listed_default().is_some();
     let is_first = wanted.is_none() || is_listed || mounted.contains(&wanted);
     let mut sources = Vec::new();
     for source in is_first.then(|| wanted.clone()).into_iter().chain(mounted).chain([wanted]) {

@@ -11,6 +11,7 @@ mod backup;
 mod bucket;
 mod canary;
 mod config;
+mod defaults;
 mod definition;
 mod embedded;
 mod expose;
@@ -37,6 +38,7 @@ pub(crate) use auth::{PASSWORDS_MAX, RULES_LENGTH_MAX, USERS_MAX};
 pub use backup::{BackupPhase, BackupSettings, CacheBackup, CacheBackupSpec, CacheBackupStatus, RestoreFrom};
 pub use bucket::{BucketTtl, CacheBucket, CacheBucketSpec, CacheBucketStatus, KeyPlacement, MemcachedAccess, WhenFull};
 pub use canary::*;
+pub use defaults::Effective;
 pub use definition::definitions;
 pub use embedded::Embedded;
 pub use expose::{Expose, ExposeType};
@@ -106,8 +108,8 @@ const LESS_MEMORY: &str = "!has(self.spec.memory) || !has(oldSelf.spec.memory) \
         .message("storage.sync: always needs consistency.acks: inSync, because acks: primary acknowledges a write before the replicas have it"),
     validation = Rule::new("!has(self.clusterMode) || self.clusterMode || self.shards == 1")
         .message("clusterMode: false needs shards: 1, because clients without cluster support can reach only one shard"),
-    validation = Rule::new("!has(self.auth) || !has(self.auth.users) || self.auth.users.size() == 0 || (has(self.auth.passwordSecret) || has(self.auth.generatePassword) && self.auth.generatePassword) != self.auth.users.exists(user, user.name == 'default')")
-        .message("auth.users requires exactly one definition of the default user, which clients without a username log in as: set auth.passwordSecret or auth.generatePassword, or list default in auth.users (rules: off rejects those clients)"),
+    validation = Rule::new("!has(self.auth) || !has(self.auth.users) || self.auth.users.size() == 0 || !has(self.auth.passwordSecret) && !has(self.auth.generatePassword) || (has(self.auth.passwordSecret) || self.auth.generatePassword) != self.auth.users.exists(user, user.name == 'default')")
+        .message("auth.users requires exactly one definition of the default user, which clients without a username log in as: a generated password, auth.passwordSecret, or default in auth.users (rules: off rejects those clients)"),
     validation = Rule::new("!has(self.auth) || !has(self.auth.passwordSecret) || !has(self.auth.generatePassword) || !self.auth.generatePassword")
         .message("auth.generatePassword cannot be combined with auth.passwordSecret: remove one of them"),
     validation = Rule::new("has(self.tls) == has(oldSelf.tls) || (has(self.tls) ? self.tls.mode : oldSelf.tls.mode) == 'Optional'")
@@ -161,8 +163,8 @@ pub struct CacheClusterSpec {
     /// every in-sync copy has it. Changes apply without replacing members.
     #[serde(default)]
     pub consistency: Consistency,
-    /// Persistence: whether members also write their data to disk. Default: memory only. Example: `{type: Volume, size:
-    /// 40Gi}`.
+    /// Persistence: whether members also write their data to disk. Default: volumes, unless `memory.policy` is
+    /// `allkeys-…`. Example: `{type: Volume, size: 40Gi}`.
     #[serde(default)]
     pub storage: Storage,
     /// Which nodes the members may run on. Default: any node, with the copies of a shard spread across zones. Changing
@@ -177,7 +179,7 @@ pub struct CacheClusterSpec {
     /// needed. Changes apply without replacing members.
     #[serde(default)]
     pub maintenance: Maintenance,
-    /// Client authentication: passwords and ACL users. Default: none, so any client can connect without a password.
+    /// Client authentication: passwords and ACL users. Default: a generated password.
     #[serde(default)]
     pub auth: Auth,
     /// Server settings, by their `CONFIG SET` names. Clients cannot change a setting that is listed here. Quote the
@@ -292,7 +294,8 @@ pub struct Memory {
     /// The eviction policy: which keys are evicted when memory is full. The names are those of `maxmemory-policy` in
     /// Redis. `noeviction` rejects writes instead. `allkeys-s3fifo` keeps frequently used keys when many others are
     /// used only once. `allkeys-density` prefers small and frequently used keys, which usually gives the fewest misses;
-    /// it needs members of version 0.3.0 or later. Default: `allkeys-lru`.
+    /// it needs members of version 0.3.0 or later. Default: `allkeys-lru`. A policy other than `allkeys-…` changes the
+    /// defaults of `storage.type`, `consistency.onDataLoss` and the buckets' `whenFull`, so that the data is kept.
     pub policy: EvictionPolicy,
     /// With `Zstd`, members compress strings of 128 bytes to 256 KiB with dictionaries that they train themselves, so
     /// that more of them fit in `max`. Clients see the same values, at the cost of CPU time. It needs members of
@@ -402,7 +405,7 @@ pub struct Consistency {
     /// What a shard does after losing its last in-sync copy. `StartEmpty`: it resumes without its data.
     /// `ResumeStale`: it resumes from the most advanced copy that is left, which may lack the latest writes and
     /// deletions, or empty if there is none. `Wait`: it stays unavailable until you choose one of these. Default: `Wait`
-    /// with `storage.type: Volume`, otherwise `StartEmpty`.
+    /// with volumes. Without them, `StartEmpty` if `memory.policy` is `allkeys-…`, and otherwise `ResumeStale`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_data_loss: Option<OnDataLoss>,
 }

@@ -78,6 +78,8 @@ pub struct Environment {
     /// Why the resource's own spec is refused. [`Observed::cluster`] then has the last accepted one: see
     /// [`accepted`](crate::accepted).
     pub spec_refusal: Option<String>,
+    /// The defaults that wait for the user's decision: see [`hold_back`](crate::accepted::hold_back).
+    pub held_back: Vec<Blocker>,
     /// The ACL rules and config settings in the resource that members would reject.
     pub invalid_settings: Vec<SpecProblem>,
     /// What is wrong with the Secret that `tls.secretName` names.

@@ -2,7 +2,7 @@
 
 use ringmaster_ring::ShardId;
 
-use crate::crd::{OnDelete, Storage, StorageSync, StorageType};
+use crate::crd::{CacheClusterSpec, OnDelete, Storage, StorageSync, StorageType};
 use crate::{Bytes, SpecProblem};
 
 /// A member retains 1Gi of its log for peers that restart. Even with very little data, it lets the log grow by 1Gi
@@ -79,10 +79,11 @@ impl VolumePart {
 
 impl Persistence {
     /// Parses `spec.storage`. Returns `None` if data is kept only in memory.
-    pub(crate) fn of(storage: &Storage, memory_max: Bytes) -> Result<Option<Self>, SpecProblem> {
-        let Storage { r#type, size, limit, class_name, log_volume, sync, on_delete, tier } = storage;
+    pub(crate) fn of(spec: &CacheClusterSpec, memory_max: Bytes) -> Result<Option<Self>, SpecProblem> {
+        let Storage { r#type: _, size, limit, class_name, log_volume, sync, on_delete, tier } = &spec.storage;
+        let r#type = spec.storage_type();
         let reject = |field, why: &str| Err(SpecProblem { field, why: why.to_owned() });
-        if *r#type != StorageType::Volume && (!class_name.is_empty() || log_volume.is_some() || on_delete.is_some()) {
+        if r#type != StorageType::Volume && (!class_name.is_empty() || log_volume.is_some() || on_delete.is_some()) {
             return reject("spec.storage.type", "must be Volume for className, logVolume and onDelete");
         }
         let size = parse_size("spec.storage.size", size)?;
@@ -93,7 +94,7 @@ impl Persistence {
             );
         }
         let limit = parse_size("spec.storage.limit", limit)?;
-        if limit.is_some() && *r#type != StorageType::Ephemeral {
+        if limit.is_some() && r#type != StorageType::Ephemeral {
             return reject("spec.storage.type", "must be Ephemeral for limit");
         }
         if limit.is_some_and(|limit| limit < size.unwrap_or(memory_max)) {

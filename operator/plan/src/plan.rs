@@ -23,6 +23,7 @@ mod loss;
 mod node_interest;
 mod oom;
 mod ownership;
+mod pause;
 mod placement;
 mod pods;
 mod preemption;
@@ -66,6 +67,7 @@ pub use replace::{KILL_GRACE_S, URGENT_MAX};
 pub use status::standstill::{UNKNOWN, blocked_status};
 pub(crate) use status::whole_seconds;
 pub use status::{IDLE_REASONS, INVALID_SPEC, ROLL_ABORTED, SETTLED, is_same_loss};
+pub(crate) use users::of_resource;
 use view::View;
 pub use volumes::{VolumeChange, VolumeStep};
 
@@ -305,8 +307,7 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
         draft.block(INVALID_SPEC, format!("{refusal}. The operator continues with the last accepted spec"));
     }
     if spec.paused {
-        draft.pause();
-        draft.steps.extend(cleanup::gone_steps(observed));
+        pause::apply(&view, &mut draft);
     }
     // Clients are waiting for these steps, so they come first, and a pause does not apply to them.
     draft.steps.splice(0..0, readiness::steps(&view));

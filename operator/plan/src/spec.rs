@@ -125,10 +125,7 @@ impl Spec {
         let config = validate::config(spec, &mut reject);
         let image = validate::image(&spec.image, image, &mut reject);
         let Some(uuid) = uuid.filter(|_| problems.is_empty()) else { return Err(problems) };
-        let on_data_loss = consistency.on_data_loss.unwrap_or(match spec.storage.r#type {
-            crd::StorageType::Volume => crd::OnDataLoss::Wait,
-            crd::StorageType::Memory | crd::StorageType::Ephemeral => crd::OnDataLoss::StartEmpty,
-        });
+        let on_data_loss = spec.on_data_loss();
         Ok(Self {
             name,
             namespace: meta.namespace.clone().unwrap_or_default(),
@@ -185,8 +182,9 @@ impl Spec {
             source: CacheClusterSpec {
                 image: image.to_owned(),
                 consistency: crd::Consistency { on_data_loss: Some(on_data_loss), ..consistency.clone() },
+                storage: crd::Storage { r#type: Some(spec.storage_type()), ..spec.storage.clone() },
                 // Users and config are stored in the ring, not in a member's spec.
-                auth: crd::Auth { users: Vec::new(), ..spec.auth.clone() },
+                auth: crd::Auth { password_secret: spec.auth.password_secret.clone(), ..crd::Auth::default() },
                 config: BTreeMap::new(),
                 // These fields do not affect members.
                 backup: None,
@@ -227,10 +225,11 @@ impl Spec {
         if self.volumes().is_some_and(|volumes| volumes.log.is_some() == has_log) {
             return None;
         }
-        let (r#type, log_volume) = (crd::StorageType::Volume, has_log.then(crd::LogVolume::default));
+        let r#type = Some(crd::StorageType::Volume);
+        let log_volume = has_log.then(crd::LogVolume::default);
         let storage = crd::Storage { r#type, log_volume, limit: crd::Amount::default(), ..self.source.storage.clone() };
-        let persistence = Persistence::of(&storage, self.memory_max).ok()?;
         let source = CacheClusterSpec { storage, ..self.source.clone() };
+        let persistence = Persistence::of(&source, self.memory_max).ok()?;
         Some(Self { template: TemplateHash::of(&source, &self.image), persistence, source, ..self.clone() })
     }
 
@@ -245,7 +244,7 @@ impl Spec {
     /// `copies`, come from the current spec.
     #[must_use]
     pub fn from_recipe(cluster: &CacheCluster, recipe: &str) -> Option<Self> {
-        let former: CacheClusterSpec = serde_json::from_str(recipe).ok()?;
+        let former = CacheClusterSpec::from_record(recipe)?;
         let CacheClusterSpec { shards, copies, consistency, maintenance, expose, addresses, .. } = cluster.spec.clone();
         // The current `acks` may conflict with the old `storage.sync`. Overriding it is safe, because `acks` is not
         // part of a member's template.
@@ -295,6 +294,11 @@ impl Spec {
             Medium::Volumes(volumes) => Some(volumes),
             Medium::Ephemeral { .. } => None,
         }
+    }
+
+    /// Whether the data matters, and exists only as long as the pods do.
+    pub(crate) fn is_store_without_volumes(&self) -> bool {
+        self.source.is_store() && self.volumes().is_none()
     }
 
     pub fn shard_ids(&self) -> impl Iterator<Item = ShardId> + use<> {

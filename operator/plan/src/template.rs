@@ -72,7 +72,7 @@ fn parts(spec: &CacheClusterSpec, image: &str) -> Map<String, Value> {
         "resources.requests.cpu": &*resources.requests.cpu,
         "resources.limits.cpu": &*resources.limits.cpu,
         "threads": threads,
-        "storage.type": storage.r#type,
+        "storage.type": spec.storage_type(),
         "storage.size": canonical(&storage.size),
         "storage.limit": canonical(&storage.limit),
         "storage.className": storage.class_name,
@@ -179,8 +179,10 @@ mod tests {
     fn the_hash_of_a_given_spec_never_changes() {
         let defaults = TemplateHash::of(&spec("{shards: 3, copies: 2}"), "ringmaster-node:1");
         assert_eq!(defaults.0, "91c6aaa5fd");
-        let tuned =
-            spec("{shards: 3, copies: 2, memory: {max: 2Gi, policy: noeviction}, resources: {requests: {cpu: 500m}}}");
+        // The API server stored the type in every resource that an earlier operator has members for.
+        let tuned = spec(
+            "{shards: 3, copies: 2, memory: {max: 2Gi, policy: noeviction}, resources: {requests: {cpu: 500m}}, storage: {type: Memory}}",
+        );
         assert_eq!(TemplateHash::of(&tuned, "ringmaster-node:1").0, "98c076514a");
     }
 

@@ -13,6 +13,7 @@ use ringmaster_ring::{
 };
 
 const NODES: [(&str, &str); 3] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3")];
+const OPEN: &str = "auth: {generatePassword: false}";
 const WITH_PASSWORD: &str = "auth: {passwordSecret: {name: admin}}";
 
 fn world(fields: &str) -> World {
@@ -63,6 +64,17 @@ impl Fixture {
 }
 
 #[test]
+fn a_bucket_of_a_store_rejects_writes_when_full_unless_it_asks_to_evict() {
+    let all = [desired_bucket("jobs", "memory: 1Mi"), desired_bucket("pages", "memory: 1Mi, whenFull: Evict")];
+    for (policy, rejects) in [("allkeys-lru", false), ("volatile-lru", true), ("noeviction", true)] {
+        let mut fixture = new_fixture("");
+        fixture.observed.cluster.spec.memory.policy = serde_yaml::from_str(policy).unwrap();
+        assert_eq!(fixture.reconcile(&all), ["True Served"; 2]);
+        assert_eq!(["jobs", "pages"].map(|name| fixture.bucket(name).rejects_when_full), [rejects, false], "{policy}");
+    }
+}
+
+#[test]
 fn a_bucket_gets_its_limits_and_a_service_and_a_second_reconcile_changes_nothing() {
     let mut fixture = new_fixture(WITH_PASSWORD);
     let all = [
@@ -96,6 +108,10 @@ fn an_adopted_bucket_keeps_its_database_until_its_new_resource_is_deleted() {
     fixture.reconcile(&[]);
     let mut shop = desired_bucket("shop", "");
     shop.resource.metadata.uid = Some("new".to_owned());
+    let mut smaller = shop.clone();
+    smaller.resource.spec.memory = "32Mi".into();
+    assert_eq!(fixture.reconcile(&[smaller]), ["False InvalidSpec"]);
+    assert_eq!(fixture.bucket("shop").memory_bytes, 64 << 20);
     assert_eq!(fixture.reconcile(&[shop]), ["True Served"]);
     assert_eq!(fixture.bucket("shop").db, database);
     fixture.reconcile(&[]);
@@ -116,7 +132,7 @@ fn each_rejection_names_its_cause_and_blocks_no_other_bucket() {
     let states =
         ["True Served", "False NameTaken", "False NoRoom", "False InvalidSpec", "False InvalidSpec", "True Served"];
     assert_eq!(new_fixture(users).reconcile(&all), states);
-    assert_eq!(new_fixture("").reconcile(&all[..1]), ["False ClusterHasNoPassword"]);
+    assert_eq!(new_fixture(OPEN).reconcile(&all[..1]), ["False ClusterHasNoPassword"]);
     let mut other = new_fixture(WITH_PASSWORD);
     other.observed.cluster.spec.maintenance.paused = true;
     assert_eq!(other.reconcile(&all[..1]), ["False Paused"]);
@@ -142,7 +158,7 @@ fn a_user_with_the_name_of_a_bucket_blocks_no_other_user() {
 
 #[test]
 fn a_password_that_the_members_do_not_have_yet_does_not_count() {
-    let mut fixture = new_fixture("");
+    let mut fixture = new_fixture(OPEN);
     fixture.observed.cluster.spec.auth = serde_yaml::from_str("{passwordSecret: {name: admin}}").unwrap();
     assert_eq!(fixture.reconcile(&[desired_bucket("shop", "")]), ["False ClusterHasNoPassword"]);
 }
@@ -154,7 +170,7 @@ fn a_change_that_is_refused_leaves_the_bucket_as_it_was() {
     let before = fixture.bucket("shop").clone();
     assert_eq!(fixture.reconcile(&[desired_bucket("shop", "memory: 1Gi")]), ["True NoRoom"]);
     assert_eq!(fixture.reconcile(&[desired_bucket("shop", "ttl: {max: soon}")]), ["True InvalidSpec"]);
-    fixture.observed.cluster.spec.auth.password_secret = None;
+    fixture.observed.cluster.spec.auth = serde_yaml::from_str("{generatePassword: false}").unwrap();
     assert_eq!(fixture.reconcile(&[desired_bucket("shop", "")]), ["True ClusterHasNoPassword"]);
     assert_eq!(*fixture.bucket("shop"), before);
 }
@@ -232,7 +248,7 @@ fn in_a_new_ring_no_existing_service_points_to_another_bucket() {
 fn authentication_cannot_be_turned_off_while_buckets_exist() {
     let open = "{users: [{name: default, rules: 'nopass ~* +@all'}]}";
     for closed in [WITH_PASSWORD, "auth: {users: [{name: default, rules: 'off'}]}"] {
-        for opened in ["{}", open] {
+        for opened in ["{generatePassword: false}", open] {
             let mut world = world(closed);
             world.environment.user_passwords = Some(Default::default());
             world.settle(60);

@@ -40,7 +40,12 @@ fn states(world: &mut World, fields: &str, seconds: usize) -> Vec<String> {
 #[test]
 fn a_cluster_is_healthy_only_once_its_creation_or_update_has_finished() {
     let mut world = new_world();
-    for fields in ["", "auth: {generatePassword: true}", "image: 'ringmaster-node:2'", "memory: {max: 2Gi}"] {
+    for fields in [
+        "auth: {generatePassword: false}",
+        "auth: {generatePassword: true}",
+        "image: 'ringmaster-node:2'",
+        "memory: {max: 2Gi}",
+    ] {
         assert_eq!(states(&mut world, fields, 500), ["Reconciling", "Healthy"], "{fields}");
     }
 }

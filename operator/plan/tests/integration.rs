@@ -15,6 +15,7 @@ mod buckets;
 mod canary;
 mod cases;
 mod crd;
+mod defaults;
 mod differences;
 mod following;
 mod health;

@@ -342,7 +342,8 @@ fn the_grace_period_grows_with_the_time_that_a_full_sync_takes() {
 #[test]
 fn the_stateful_set_stays_compatible_with_the_images_of_every_release() {
     for (name, shard) in [("copy", Some(0)), ("witness", None)] {
-        let rendered = serde_yaml::to_string(&stateful_set("{shards: 1, copies: 2}", shard)).unwrap();
+        let open = "{shards: 1, copies: 2, auth: {generatePassword: false}}";
+        let rendered = serde_yaml::to_string(&stateful_set(open, shard)).unwrap();
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/{name}.yaml"));
         if std::env::var_os("WRITE_GOLDEN").is_some() {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();

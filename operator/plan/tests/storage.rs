@@ -177,13 +177,13 @@ fn shards_with_volumes_wait_after_a_data_loss_by_default() {
 #[test]
 fn invalid_storage_is_rejected_with_the_name_of_the_field() {
     for (fields, field) in [
-        ("storage: {size: 4Gi}", "spec.storage.type"),
-        ("storage: {sync: always}", "spec.storage.type"),
+        ("storage: {type: Memory, size: 4Gi}", "spec.storage.type"),
+        ("storage: {type: Memory, sync: always}", "spec.storage.type"),
         ("storage: {type: Ephemeral, className: ssd}", "spec.storage.type"),
         ("storage: {type: Volume, size: large}", "spec.storage.size"),
         ("storage: {type: Volume, size: 512Mi}", "spec.storage.size"),
         ("storage: {type: Volume, logVolume: {size: 1Mi}}", "spec.storage.logVolume.size"),
-        ("storage: {tier: {size: 4Gi}}", "spec.storage.type"),
+        ("storage: {type: Memory, tier: {size: 4Gi}}", "spec.storage.type"),
         ("storage: {type: Volume, tier: {size: 1Mi}}", "spec.storage.tier.size"),
         ("storage: {type: Volume, tier: {size: ''}}", "spec.storage.tier.size"),
         ("storage: {type: Volume, size: 12Gi, tier: {size: 4Gi}}", "spec.storage.size"),

@@ -16,6 +16,8 @@ const NEW: &str = "#11507a0e2f5e69d5dfa40a62a1bd7b6ee57e6bcd85c67c9b8431b36fff21
 const SHOP: &str = "{name: shop, rules: '~shop:* +@read', passwordSecret: {name: shop-cache}}";
 const DEFAULT_OFF: &str = "{name: default, rules: 'off'}";
 
+const OPEN: &str = "auth: {generatePassword: false}";
+
 fn spec(fields: &str) -> CacheClusterSpec {
     serde_yaml::from_str(&format!("{{shards: 1, copies: 3, {fields}}}")).unwrap()
 }
@@ -58,7 +60,7 @@ fn degraded(world: &World) -> (String, String) {
 
 #[test]
 fn a_password_is_rotated_in_its_secret_without_replacing_a_member() {
-    let mut world = settled_world("");
+    let mut world = settled_world(OPEN);
     let before = members(&world);
     set_spec(&mut world, &format!("auth: {{users: [{SHOP}, {DEFAULT_OFF}]}}"));
     set_secret(&mut world, Ok("old\n"));
@@ -76,7 +78,7 @@ fn a_password_is_rotated_in_its_secret_without_replacing_a_member() {
     assert!(!planned.steps.is_empty() && !format!("{planned:?}").contains(&NEW[1..]), "{planned:?}");
     world.settle(10);
     assert_eq!(users(&world)[1].1, shop(NEW));
-    set_spec(&mut world, "");
+    set_spec(&mut world, OPEN);
     world.settle(10);
     assert!(users(&world).is_empty());
     assert_eq!(members(&world), before);
@@ -84,7 +86,7 @@ fn a_password_is_rotated_in_its_secret_without_replacing_a_member() {
 
 #[test]
 fn a_pause_does_not_block_revoking_a_password() {
-    let mut world = settled_world("");
+    let mut world = settled_world(OPEN);
     set_spec(&mut world, &format!("auth: {{users: [{SHOP}, {DEFAULT_OFF}]}}"));
     set_secret(&mut world, Ok("old\nnew"));
     world.settle(10);
@@ -97,7 +99,7 @@ fn a_pause_does_not_block_revoking_a_password() {
 
 #[test]
 fn a_missing_secret_is_reported_and_locks_nobody_out() {
-    let mut world = settled_world("");
+    let mut world = settled_world(OPEN);
     set_spec(&mut world, &format!("auth: {{users: [{SHOP}, {DEFAULT_OFF}]}}"));
     set_secret(&mut world, Err(PasswordProblem::SecretMissing));
     world.settle(10);
@@ -120,7 +122,7 @@ fn a_missing_secret_is_reported_and_locks_nobody_out() {
 
 #[test]
 fn a_late_secret_does_not_disable_an_existing_user() {
-    let mut world = settled_world("");
+    let mut world = settled_world(OPEN);
     let by_client = BTreeMap::from([("shop".to_owned(), UserRules("on nopass ~* +@all".to_owned()))]);
     let (if_version, deleted) = (ring(&world).users.version, Default::default());
     let change = UsersChange { if_version, author: Author::Client, users: by_client, deleted };
@@ -254,7 +256,7 @@ fn settings_follow_the_resource_and_leave_those_of_clients() {
 
 #[test]
 fn invalid_users_or_settings_are_not_applied_but_block_nothing_else() {
-    let mut world = settled_world("");
+    let mut world = settled_world(OPEN);
     set_spec(
         &mut world,
         &format!("config: {{timeout: 60}}, auth: {{users: [{DEFAULT_OFF}]}}, maintenance: {{lingerSeconds: 7}}"),
@@ -295,8 +297,8 @@ fn invalid_users_are_rejected_by_name() {
     assert_eq!(refusal(&format!("users: [{SHOP}, {DEFAULT_OFF}]")), "");
     assert_eq!(refusal(&format!("passwordSecret: {{name: all}}, users: [{SHOP}]")), "");
     for (users, why) in [
-        (format!("users: [{SHOP}]"), "set auth.passwordSecret or list default"),
-        (format!("passwordSecret: {{name: all}}, users: [{DEFAULT_OFF}]"), "set auth.passwordSecret or list default"),
+        (format!("generatePassword: false, users: [{SHOP}]"), "the default user exactly once"),
+        (format!("passwordSecret: {{name: all}}, users: [{DEFAULT_OFF}]"), "the default user exactly once"),
         (format!("users: [{DEFAULT_OFF}, {DEFAULT_OFF}]"), "lists a user twice"),
         (ann("on ~* +@all"), "ann needs passwordSecret, or nopass or off"),
         (ann("on >secret ~*"), "of ann contain a password: put passwords into a Secret"),

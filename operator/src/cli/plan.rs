@@ -60,6 +60,7 @@ async fn steps(client: &Client, nodes: &NodeSummary, options: &Plan) -> anyhow::
     }
     let observed = observe(client, nodes, cluster).await?;
     print!("{}", describe_plan(&ringmaster_plan::plan(&observed, Timestamp::now())));
+    println!("{}", observed.cluster.spec.effective());
     Ok(())
 }
 

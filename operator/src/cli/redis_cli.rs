@@ -1,4 +1,4 @@
-//! `ringmaster cli`: connects redis-cli or valkey-cli to a shard's primary, with the cluster's password.
+//! `ringmaster cli`: connects redis-cli or valkey-cli to the cluster, with its password.
 
 #[cfg(unix)]
 mod tunnel;
@@ -12,8 +12,9 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::api::Api;
 use kube::{Client, ResourceExt};
 use ringmaster_controller::reconcile;
+use ringmaster_plan::accepted;
 use ringmaster_plan::crd::{CacheCluster, MemberRole, TlsMode};
-use ringmaster_plan::names::{self, CLIENT_PORT};
+use ringmaster_plan::names::{self, CLIENT_PORT, PROXY_PORT};
 use tokio::process::Command;
 
 use super::{Target, blocking, client, kubectl, read};
@@ -22,9 +23,10 @@ use super::{Target, blocking, client, kubectl, read};
 pub(crate) struct RedisCli {
     #[command(flatten)]
     target: Target,
-    /// Connect to the primary of this shard.
-    #[arg(long, default_value_t = 0)]
-    shard: i32,
+    /// Connect to the primary of this shard. Default: the whole cluster, through the proxy port if it has several
+    /// shards.
+    #[arg(long)]
+    shard: Option<i32>,
     /// Arguments for the client, for example `INFO clients` or `--bigkeys`.
     #[arg(last = true)]
     arguments: Vec<String>,
@@ -36,20 +38,21 @@ const CLIENTS: [&str; 2] = ["valkey-cli", "redis-cli"];
 pub(crate) fn redis_cli(options: RedisCli) -> anyhow::Result<()> {
     blocking(async {
         let client = client()?;
-        let cluster = read(&client, &options.target).await?;
+        let mut cluster = read(&client, &options.target).await?;
+        cluster.spec = accepted::recorded(&cluster).unwrap_or(cluster.spec);
         let status = cluster.status.clone().unwrap_or_default();
-        let is_wanted = |role, shard| role == MemberRole::Primary && shard == Some(options.shard);
-        let primary = status.members.iter().find(|member| is_wanted(member.role, member.shard));
-        let primary = primary.with_context(|| format!("shard {} has no primary", options.shard))?;
-        if status.shards.wanted > 1 {
-            eprintln!(
-                "Connecting to {}, which has the keys of shard {}. Use --shard to choose another shard.",
-                primary.name, options.shard
-            );
-        }
+        let mut primaries = status.members.iter().filter(|member| member.role == MemberRole::Primary);
+        let is_sharded = primaries.clone().count() > 1;
+        let port = if is_sharded && options.shard.is_none() { PROXY_PORT } else { CLIENT_PORT };
+        let primary = match options.shard {
+            Some(shard) => {
+                primaries.find(|it| it.shard == Some(shard)).context(format!("shard {shard} has no primary"))
+            }
+            None => primaries.next().context("the cluster has no primary"),
+        }?;
         let password = password(&client, &cluster).await?;
         let namespace = cluster.namespace().unwrap_or_default();
-        let forward = kubectl().forward(&namespace, &names::pod_of(&primary.name), CLIENT_PORT).await?;
+        let forward = kubectl().forward(&namespace, &names::pod_of(&primary.name), port).await?;
         #[cfg(unix)]
         let tunnel;
         let transport: Vec<OsString> = match &cluster.spec.tls {

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, Client, ResourceExt};
 use ringmaster_controller::{certificate, reconcile};
 use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus, ConnectionCount};
-use ringmaster_plan::{Bytes, Timestamp};
+use ringmaster_plan::{Bytes, Timestamp, accepted};
 use ringmaster_ring::{MemberId, MemberStatus};
 use serde_json::Value;
 
@@ -92,6 +92,9 @@ fn overview(
         ]);
     }
     text.push('\n');
+    if let Some(spec) = accepted::recorded(cluster) {
+        text += &format!("{}\n\n", spec.effective());
+    }
     if !status.compression_ratio.is_empty() {
         text += &format!(
             "Compression: the data would need {} times as much memory without it.\n\n",

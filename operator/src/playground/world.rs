@@ -110,6 +110,7 @@ impl World {
                         "The Secret {} is not in the file, so the playground runs without a password.",
                         wanted.name
                     );
+                    cluster.spec.auth.generate_password = Some(false);
                     // Other users are only allowed if the spec configures the `default` user.
                     cluster.spec.auth.users.clear();
                 }
@@ -227,7 +228,7 @@ impl World {
     /// Kills all members at once. Returns a message for the user.
     pub(super) async fn cut_power(&mut self) -> String {
         let killed = self.kubelet.cut_power().await;
-        let then = match self.cluster.spec.storage.r#type {
+        let then = match self.cluster.spec.storage_type() {
             StorageType::Memory => "without their data (spec.storage would keep it)",
             StorageType::Ephemeral | StorageType::Volume => "from their data directories",
         };

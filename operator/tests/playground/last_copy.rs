@@ -10,8 +10,9 @@ spec:
   clusterMode: false
   shards: 1
   copies: 2
-  memory: {max: 1Gi, clients: 512Mi}
-  consistency: {onDataLoss: ResumeStale}
+  memory: {max: 1Gi, clients: 512Mi, policy: noeviction}
+  auth: {generatePassword: false}
+  storage: {type: Memory}
 ";
 
 #[test]

@@ -178,8 +178,10 @@ impl Scenario {
                 may_get_oom: may_get_oom || is_full && rejects,
                 eviction: if is_full && !rejects { Eviction::AllKeys } else { Eviction::Never },
             });
-            let when_full = if rejects { "Reject" } else { "Evict" };
-            let spec = json!({"cluster": NAME, "placement": placement, "memory": quota, "whenFull": when_full});
+            let mut spec = json!({"cluster": NAME, "placement": placement, "memory": quota});
+            if rejects != self.is_store() {
+                spec["whenFull"] = json!(if rejects { "Reject" } else { "Evict" });
+            }
             self.buckets.push(resource("CacheBucket", name, spec));
         }
     }
@@ -222,6 +224,12 @@ impl Scenario {
         self.events.iter().any(|(_, event)| matches!(event, Event::Scale { .. }))
     }
 
+    /// Whether the policy gives the cluster the defaults that keep data.
+    fn is_store(&self) -> bool {
+        !self.policy.starts_with("allkeys")
+    }
+
+    /// The resource, which names a setting only where the scenario differs from its default.
     pub fn cluster(&self) -> Value {
         let mut spec = json!({
             "shards": self.shards,
@@ -229,15 +237,16 @@ impl Scenario {
             "clusterMode": self.cluster_mode,
             "threads": self.threads,
             "memory": {"max": MEMORY_BYTES, "policy": self.policy},
-            "auth": {"passwordSecret": {"name": "default"}},
             "memcached": true,
             "sentinel": {"name": NAME},
             "maintenance": {"lingerSeconds": 2},
         });
         if let Some(sync) = self.sync {
-            spec["storage"] = json!({"type": "Volume", "sync": sync});
+            spec["storage"] = json!({"sync": sync});
+        } else if self.is_store() {
+            spec["storage"] = json!({"type": "Memory"});
         }
-        if self.loses_last_copy {
+        if self.loses_last_copy && !self.is_store() {
             spec["consistency"] = json!({"onDataLoss": "ResumeStale"});
         }
         if self.has_tier {
@@ -258,7 +267,11 @@ impl Scenario {
     /// The cluster, its buckets and their Secrets. The certificate and its key are in PEM.
     pub fn manifest(&self, certificate: &str, key: &str) -> String {
         let mut documents = vec![self.cluster(), secret("tls", json!({"tls.crt": certificate, "tls.key": key}))];
-        documents.extend(self.tenants.iter().map(|tenant| secret(tenant.name, json!({"password": tenant.name}))));
+        for Tenant { name, .. } in &self.tenants {
+            // The operator generates a password only if its Secret is missing.
+            let secret_name = if *name == "default" { &format!("{NAME}-password") } else { *name };
+            documents.push(secret(secret_name, json!({"password": name})));
+        }
         documents.iter().chain(&self.buckets).map(Value::to_string).collect::<Vec<_>>().join("\n---\n")
     }
 }
@@ -269,6 +282,7 @@ pub fn successor_manifest(shards: usize, port: u16) -> String {
         "shards": shards,
         "copies": 1,
         "clusterMode": shards > 1,
+        "auth": {"generatePassword": false},
         "follow": {"url": format!("redis://127.0.0.1:{port}"), "secretName": "source"},
     });
     format!(

@@ -92,7 +92,7 @@ impl Sweep {
             "copies": 2,
             "clusterMode": false,
             "memory": {"max": MEMORY_BYTES_MIN.max(elements * BYTES_PER_ELEMENT), "policy": "noeviction"},
-            "storage": {"type": "Volume"},
+            "auth": {"generatePassword": false},
             "maintenance": {"lingerSeconds": 0},
         });
         let cluster = resource("CacheCluster", NAME, spec);

@@ -27,6 +27,8 @@ pub(crate) struct UnreadableObject {
     pub(crate) status: Value,
     /// Whether `spec.maintenance.paused` is set.
     pub(crate) is_paused: bool,
+    /// The entries of `spec.auth.users`.
+    pub(crate) users: Vec<Value>,
     /// The field, and what is wrong with it.
     pub(crate) why: String,
 }
@@ -49,7 +51,9 @@ impl<'de, K: DeserializeOwned> Deserialize<'de> for MaybeDecoded<K> {
             tracing::warn!(%error, name = ?metadata.name, namespace = ?metadata.namespace, "failed to decode an object");
             let status = value.get("status").cloned().unwrap_or_default();
             let is_paused = value.pointer("/spec/maintenance/paused") == Some(&Value::Bool(true));
-            Ok(Self::Unreadable(Box::new(UnreadableObject { metadata, status, is_paused, why: error.to_string() })))
+            let users = value.pointer("/spec/auth/users").and_then(Value::as_array).cloned().unwrap_or_default();
+            let why = error.to_string();
+            Ok(Self::Unreadable(Box::new(UnreadableObject { metadata, status, is_paused, users, why })))
         })
     }
 }

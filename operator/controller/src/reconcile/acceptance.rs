@@ -29,6 +29,7 @@ pub(super) async fn usable(
         let refusal = format!("the operator cannot decode this resource: {}", object.why);
         if let Some(mut spec) = accepted::recorded(&cluster) {
             spec.maintenance.paused = object.is_paused;
+            accepted::remove_users(&mut spec, |name| object.users.iter().any(|user| user["name"] == name));
             return Ok((CacheCluster { spec, ..cluster }, Some(refusal)));
         }
         write_standstill(context, &cluster, INVALID_SPEC, refusal).await;

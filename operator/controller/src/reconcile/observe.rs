@@ -126,14 +126,16 @@ pub(super) async fn observe_at(
         environment: Environment::default(),
     };
     // From here on, the Secrets that are read are those of the spec in effect.
+    accepted::hold_back(&mut observed);
     let refusal = if spec_refusal.is_some() { spec_refusal } else { acceptance::refusal(client, &observed).await };
     accepted::fall_back(&mut observed, refusal);
     let passwords = passwords.of_users(client, &observed.cluster);
     let (environment, passwords) = tokio::join!(observe_environment(client, &observed, &pods), passwords);
     // A ring that was read without the token omits its users.
     let user_passwords = (members.can_send_tokens() && token.is_some()).then_some(passwords);
-    let (retained_volumes, spec_refusal) = (volumes.retained, observed.environment.spec_refusal.take());
-    observed.environment = Environment { user_passwords, retained_volumes, spec_refusal, ..environment };
+    let Environment { spec_refusal, held_back, .. } = observed.environment;
+    observed.environment =
+        Environment { user_passwords, retained_volumes: volumes.retained, spec_refusal, held_back, ..environment };
     if let Some(token) = token.as_ref().filter(|_| members.can_send_tokens()) {
         observed.environment.bridge = bridge_report(members, &endpoints, token, &observed).await;
     }

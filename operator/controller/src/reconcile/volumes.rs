@@ -81,7 +81,7 @@ pub(super) async fn observe(
 fn may_have_volumes(cluster: &CacheCluster, sets: &ObjectList<StatefulSet>) -> bool {
     let mut templates = sets.iter().filter_map(|set| set.spec.as_ref()?.volume_claim_templates.as_ref()).flatten();
     let mut conditions = cluster.status.iter().flat_map(|status| &status.conditions);
-    cluster.spec.storage.r#type == StorageType::Volume
+    cluster.spec.storage_type() == StorageType::Volume
         || !cluster.spec.adopt_volumes_of.is_empty()
         || templates.next().is_some()
         || conditions.any(|condition| condition.type_ == PERSISTENT)

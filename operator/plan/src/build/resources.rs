@@ -77,13 +77,17 @@ impl MemberMemory {
     }
 
     /// The memory request: what a full member holds, without bursts of its clients. An image that does not guard its
-    /// memory limit may fragment up to the limit, so it requests all of it.
+    /// memory limit may fragment up to the limit, so it requests all of it. So does a store without volumes: a node
+    /// that runs out of memory first evicts the pods above their request, and all copies get there together.
     pub(super) fn request(self, spec: &Spec, guards_memory: bool) -> Bytes {
         if !guards_memory || is_guaranteed(spec) {
             return self.limit();
         }
         if self.data == Bytes(0) {
             return WITNESS_MEMORY_REQUEST;
+        }
+        if spec.is_store_without_volumes() {
+            return self.limit();
         }
         let process = Bytes(self.process.0.saturating_sub(PROCESS - PROCESS_REQUEST));
         let copy_headroom = self.copy_headroom.max(HEADROOM_REQUEST_MIN);

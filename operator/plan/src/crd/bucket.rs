@@ -59,9 +59,10 @@ pub struct CacheBucketSpec {
     #[x_kube(validation = Rule::new("self == oldSelf").message("placement cannot be changed, because the keys would not be migrated: create a new CacheBucket"))]
     pub placement: KeyPlacement,
     /// What happens above the memory quota. `Evict`: the bucket's own keys are evicted. `Reject`: writes that need
-    /// memory fail with `OOM`; use this for job queues. Default: `Evict`.
-    #[serde(default)]
-    pub when_full: WhenFull,
+    /// memory fail with `OOM`; use this for job queues. Default: `Evict` if the cluster's `memory.policy` is
+    /// `allkeys-…`, otherwise `Reject`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub when_full: Option<WhenFull>,
     /// The memory quota for the keys and values in all of the bucket's databases, at least `1Mi`. It is divided among
     /// the shards that store the bucket. If the data would no longer fit, one change can reduce it by at most half.
     /// Default: `64Mi`.
@@ -136,9 +137,8 @@ impl From<KeyPlacement> for BucketPlacement {
     }
 }
 
-#[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(JsonSchema, Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WhenFull {
-    #[default]
     Evict,
     Reject,
 }

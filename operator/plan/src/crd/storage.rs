@@ -1,7 +1,6 @@
 //! Where members keep their data.
 //!
-//! Only `type` has a default in the schema. The API server would write any other default into every cluster, including
-//! memory-only ones.
+//! No field has a default in the schema. The API server would write it into every cluster, including memory-only ones.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -20,26 +19,28 @@ const IS_SIZE: &str =
 const CLASS_NAME: &str = r"^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$";
 
 /// Persistence: whether members also write their data to disk.
-#[derive(JsonSchema, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 #[schemars(extend("x-kubernetes-validations" = cels([
     (
-        "self.type != 'Memory' || !(has(self.size) || has(self.sync))",
-        "storage.size and storage.sync need storage.type: Volume or Ephemeral. The default type, Memory, writes nothing to disk",
+        "!has(self.type) || self.type != 'Memory' || !(has(self.size) || has(self.sync))",
+        "storage.size and storage.sync need storage.type: Volume or Ephemeral. Memory writes nothing to disk",
     ),
-    ("self.type == 'Ephemeral' || !has(self.limit)", "storage.limit needs storage.type: Ephemeral"),
-    ("self.type != 'Memory' || !has(self.tier)", "storage.tier needs storage.type: Volume or Ephemeral"),
+    ("has(self.type) && self.type == 'Ephemeral' || !has(self.limit)", "storage.limit needs storage.type: Ephemeral"),
+    ("!has(self.type) || self.type != 'Memory' || !has(self.tier)", "storage.tier needs storage.type: Volume or Ephemeral"),
     (
-        "self.type == 'Volume' || !(has(self.className) || has(self.logVolume) || has(self.onDelete))",
+        "!has(self.type) || self.type == 'Volume' || !(has(self.className) || has(self.logVolume) || has(self.onDelete))",
         "storage.className, storage.logVolume and storage.onDelete need storage.type: Volume",
     ),
 ])))]
 pub struct Storage {
     /// Where members store their data. `Memory`: only in memory, so a member loses it when its process stops.
     /// `Ephemeral`: also in an emptyDir, which survives a container restart but not the deletion of the pod. `Volume`:
-    /// also in a PersistentVolumeClaim per member, which outlives the pod. Default: `Memory`. Changing it starts a
-    /// rolling update.
-    pub r#type: StorageType,
+    /// also in a PersistentVolumeClaim per member, which outlives the pod. Default: `Memory` if `memory.policy` is
+    /// `allkeys-…` and neither another field of `storage` nor `adoptVolumesOf` is set, otherwise `Volume`. A running
+    /// cluster loses its volumes only if you set another type. Changing it starts a rolling update.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub r#type: Option<StorageType>,
     /// The size of each member's volume, at least `memory.max`. Default: three times `memory.max` plus `2Gi`, which
     /// holds two snapshots and the log, plus 4.5 times `tier.size` if `tier` is set. Volumes are expanded in place if
     /// their StorageClass allows it. Otherwise, or if you reduce the size, a rolling update starts. With `Ephemeral`,
@@ -76,21 +77,6 @@ pub struct Storage {
     /// a rolling update.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tier: Option<Tier>,
-}
-
-impl Default for Storage {
-    fn default() -> Self {
-        Self {
-            r#type: StorageType::Memory,
-            size: Amount::default(),
-            limit: Amount::default(),
-            class_name: String::new(),
-            log_volume: None,
-            sync: None,
-            on_delete: None,
-            tier: None,
-        }
-    }
 }
 
 #[derive(JsonSchema, Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -175,21 +175,6 @@ impl Draft {
         self.warnings.push(Blocker { reason: reason.to_owned(), message: message.into() });
     }
 
-    /// Drops all steps except user changes, because rotating a leaked password cannot wait. It also drops what the
-    /// status would have recorded about the dropped steps.
-    pub(super) fn pause(&mut self) {
-        self.steps.retain(|planned| matches!(planned.step, Step::Propose(Command::Users(_))));
-        self.activities.clear();
-        self.placement_failed.clear();
-        self.failed_templates.clear();
-        self.lost_spares.clear();
-        self.resizing_since.clear();
-        self.postponed.append(&mut self.replacing);
-        for replacing in &mut self.postponed {
-            "maintenance.paused to be unset".clone_into(&mut replacing.waiting_for);
-        }
-    }
-
     pub(super) fn is_busy(&self) -> bool {
         !(self.steps.is_empty() && self.replacing.is_empty() && self.activities.is_empty())
     }

@@ -7,6 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use super::loss::EVERY_COPY_LOST;
 use super::{Blocker, IDLE_REASONS, INVALID_SPEC, ROLL_ABORTED, SETTLED, whole_seconds};
 use crate::Timestamp;
+use crate::accepted::{PASSWORD_UNDECIDED, STORAGE_UNDECIDED};
 use crate::crd::CacheCluster;
 
 pub(crate) const RECONCILING: &str = "Reconciling";
@@ -14,7 +15,7 @@ pub(crate) const STALLED: &str = "Stalled";
 
 /// Problems that never resolve on their own. Tools stop waiting at `Stalled`, so a missing Secret or node is not
 /// listed.
-const PERMANENT: [&str; 9] = [
+const PERMANENT: [&str; 11] = [
     "VolumesMissing",
     "WouldStartEmpty",
     INVALID_SPEC,
@@ -24,6 +25,8 @@ const PERMANENT: [&str; 9] = [
     "FollowRemoved",
     "RestoreGivenUp",
     EVERY_COPY_LOST,
+    PASSWORD_UNDECIDED,
+    STORAGE_UNDECIDED,
 ];
 /// How long any other problem may block progress. This is also the default for a Deployment.
 const PROGRESS_DEADLINE_S: i64 = 600;

@@ -40,7 +40,7 @@ pub(super) fn report(view: &View<'_>, draft: &Draft) -> CacheClusterStatus {
     };
     let generation = view.ring.map(|ring| ring.generation).or(view.observed.identity.as_ref().map(|i| i.generation));
     let mut conditions = conditions(view, draft, fewest, serving);
-    let problems = draft.blockers.iter().chain(&draft.warnings);
+    let problems = draft.blockers.iter().chain(&draft.warnings).chain(&view.observed.environment.held_back);
     conditions.extend(health::of_cluster(&view.observed.cluster, &conditions, problems, view.now));
     let (state, message) = summarize(&conditions);
     CacheClusterStatus {
@@ -74,7 +74,7 @@ pub(super) fn report(view: &View<'_>, draft: &Draft) -> CacheClusterStatus {
         import_warnings: backups::import_warnings(view),
         canary: draft.canary.clone(),
         replacing: draft.replacing.iter().chain(&draft.postponed).map(|due| of_replacement(view, due)).collect(),
-        accepted_spec: serde_json::to_string(&view.observed.cluster.spec).unwrap_or_default(),
+        accepted_spec: serde_json::to_string(&view.observed.cluster.spec.spelled_out()).unwrap_or_default(),
     }
 }
 
@@ -322,6 +322,8 @@ fn conditions(view: &View<'_>, draft: &Draft, fewest: usize, serving: usize) -> 
     if progressing.reason == SETTLED && degraded.is_true {
         progressing.message =
             progressing.message.replace(ALL_IS_WELL, "the operator has nothing to do: see the Degraded condition");
+    } else if !view.observed.environment.held_back.is_empty() {
+        progressing.message = progressing.message.replace(ALL_IS_WELL, "the operator waits for a decision");
     }
     let mut data_lost = data_lost(view, draft);
     if data_lost.is_true {

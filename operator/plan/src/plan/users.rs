@@ -36,22 +36,20 @@ pub(super) fn effective_spec(observed: &Observed, spec: Spec) -> Spec {
     }
 }
 
-fn of_resource<'a>(ring: &'a Ring, name: &str) -> Option<&'a RingUser> {
+/// A user of the ring, unless a client created it.
+pub(crate) fn of_resource<'a>(ring: &'a Ring, name: &str) -> Option<&'a RingUser> {
     ring.users.users.get(name).filter(|user| user.author == Author::Resource)
 }
 
 /// Whether `default` keeps its password although the spec removes it. Otherwise any client could monitor and flush all
 /// buckets.
 fn is_kept_for_buckets(view: &View<'_>, ring: &Ring) -> bool {
-    let auth = &view.observed.cluster.spec.auth;
-    let listed = auth.users.iter().find(|user| user.name == DEFAULT);
-    let opens = view.observed.cluster.default_password().is_none()
-        && listed.is_none_or(|user| needs_no_password(&format!("on {}", user.rules)));
+    let spec = &view.observed.cluster.spec;
     let has_password = |user: &RingUser| !needs_no_password(&user.rules.0);
     // A user that the spec lists overrides a client's changes to that user.
-    let by_client = listed.is_some() && ring.users.users.get(DEFAULT).is_some_and(has_password);
+    let by_client = spec.auth.listed_default().is_some() && ring.users.users.get(DEFAULT).is_some_and(has_password);
     let is_closed = of_resource(ring, DEFAULT).map_or(view.spec.password.is_some() || by_client, has_password);
-    !ring.buckets.is_empty() && opens && is_closed
+    !ring.buckets.is_empty() && spec.admits_anyone() && is_closed
 }
 
 /// Reports if buckets prevent the removal of the password of `default`.
@@ -82,9 +80,6 @@ pub(super) fn reconcile(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
         if !view.spec.users.is_empty() {
             report_missing_feature(ring, Feature::SharedUsers, "auth.users", draft);
         }
-        return;
-    }
-    if !view.observed.environment.is_valid("spec.auth") {
         return;
     }
     let (if_version, author, deleted) = (ring.users.version, Author::Resource, BTreeSet::new());
@@ -147,10 +142,13 @@ fn disabled_rules(user: &User) -> Option<UserRules> {
 fn desired_users(view: &View<'_>, ring: &Ring, passwords: &Passwords) -> BTreeMap<String, UserRules> {
     // A new cluster has no clients yet that disabling `default` could lock out.
     let is_new = view.spec.observed_generation <= 1;
+    let is_valid = view.observed.environment.is_valid("spec.auth");
     let rules = view.spec.users.iter().filter_map(|user| {
-        // Keep the previous rules, so that a deleted, late or misspelled Secret locks no client out.
+        // Keep the previous rules, so that an invalid rule, or a deleted, late or misspelled Secret, locks no client
+        // out.
         let former = || of_resource(ring, &user.name).map(|user| user.rules.clone());
-        let rules = rules_of(user, passwords).or_else(former).or_else(|| disabled_rules(user).filter(|_| is_new))?;
+        let rules = rules_of(user, passwords).filter(|_| is_valid).or_else(former);
+        let rules = rules.or_else(|| disabled_rules(user).filter(|_| is_new))?;
         Some((user.name.clone(), rules))
     });
     // Skip users that have a bucket's name, or the ring would reject the whole change.

@@ -200,7 +200,9 @@ pub(super) fn unbound(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
     let (reason, message) = match pvc.bind_error.as_deref() {
         Some(words) if lacks_class(words) => (
             "StorageClassMissing",
-            format!("{words}. Set {field}.className to a class from `kubectl get storageclass`"),
+            format!(
+                "{words}. Set {field}.className to a class from `kubectl get storageclass`, or set spec.storage to {{type: Memory}} to keep the data only in memory"
+            ),
         ),
         Some(words) => {
             ("VolumeUnbound", format!("its volume cannot be provisioned: {words}. Check size and className in {field}"))

@@ -46,6 +46,7 @@ pub(super) fn report(view: &View<'_>, draft: &mut Draft) {
     if let Some(Err(problem)) = &view.observed.environment.connection_secret {
         draft.warnings.push(problem.clone());
     }
+    draft.notes.extend(view.observed.environment.held_back.iter().map(|held| held.message.clone()));
     // Running members have already read the password, but a new member could not.
     if let Some(problem) = replace::password_problem(view)
         && draft.blockers.iter().all(|blocker| blocker.reason != problem.reason)

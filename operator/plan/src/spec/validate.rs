@@ -72,7 +72,7 @@ pub(super) fn storage(
     memory_max: Bytes,
     reject: &mut impl FnMut(&'static str, &str),
 ) -> Option<Persistence> {
-    let persistence = Persistence::of(&spec.storage, memory_max).unwrap_or_else(|problem| {
+    let persistence = Persistence::of(spec, memory_max).unwrap_or_else(|problem| {
         reject(problem.field, &problem.why);
         None
     });
@@ -161,7 +161,7 @@ pub(super) fn image<'a>(own: &'a str, default: &'a str, reject: &mut impl FnMut(
 /// Repeats the API server's checks of `auth`. The ACL rules themselves are checked with the members' code: see
 /// [`crate::observed::Environment::invalid_settings`].
 fn auth_problem(auth: &crd::Auth) -> Option<(&'static str, String)> {
-    if auth.generate_password && auth.password_secret.is_some() {
+    if auth.generate_password == Some(true) && auth.password_secret.is_some() {
         return Some(("spec.auth.generatePassword", "cannot be combined with auth.passwordSecret".to_owned()));
     }
     let names: BTreeSet<&str> = auth.users.iter().map(|user| user.name.as_str()).collect();
@@ -172,7 +172,7 @@ fn auth_problem(auth: &crd::Auth) -> Option<(&'static str, String)> {
         return Some(("spec.auth.users", format!("must have at most {} entries", crd::USERS_MAX)));
     }
     if !auth.users.is_empty() && auth.password_secret.is_some() == names.contains("default") {
-        let why = "must define the default user exactly once: either set auth.passwordSecret or list default. auth.generatePassword counts as auth.passwordSecret";
+        let why = "must define the default user exactly once: by a generated password, by auth.passwordSecret, or by listing default";
         return Some(("spec.auth.users", why.to_owned()));
     }
     auth.users.iter().find_map(|crd::User { name, rules, password_secret }| {

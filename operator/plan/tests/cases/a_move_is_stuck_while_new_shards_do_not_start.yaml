@@ -1,6 +1,6 @@
 claim: A move whose target is full is given up, though shards that are wanted meanwhile never start.
 planned: true
-spec: {shards: 3, copies: 1, memory: {max: 1Gi, policy: noeviction}}
+spec: {shards: 3, copies: 1, memory: {max: 1Gi, policy: noeviction}, storage: {type: Memory}}
 script:
   - !settle 60
   - !hold-data 600

@@ -1,6 +1,6 @@
 claim: Without eviction, a move whose target fills up is given up, so that its clients have room. It begins again once there is room for it.
 planned: true
-spec: {shards: 3, copies: 1, memory: {max: 1Gi, policy: noeviction}}
+spec: {shards: 3, copies: 1, memory: {max: 1Gi, policy: noeviction}, storage: {type: Memory}}
 script:
   - !settle 60
   - !hold-data 600

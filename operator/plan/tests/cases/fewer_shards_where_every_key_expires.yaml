@@ -1,6 +1,6 @@
 claim: A full cache that evicts only keys that expire may shrink, if its keys do.
 planned: true
-spec: {shards: 2, copies: 1, memory: {max: 1Gi, policy: volatile-lru}}
+spec: {shards: 2, copies: 1, memory: {max: 1Gi, policy: volatile-lru}, storage: {type: Memory}}
 script:
   - !settle 60
   - !keys-expire true

@@ -1,6 +1,6 @@
 claim: Where only keys that expire are evicted and they are too few, a move is given up with the figures, and is not tried again until there is room.
 planned: true
-spec: {shards: 2, copies: 1, memory: {max: 1Gi, policy: volatile-lru}}
+spec: {shards: 2, copies: 1, memory: {max: 1Gi, policy: volatile-lru}, storage: {type: Memory}}
 script:
   - !settle 60
   - !hold-data 800

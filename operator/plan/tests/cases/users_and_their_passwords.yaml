@@ -1,6 +1,6 @@
 claim: Users and settings come, change and go without replacing a member, and a user whose Secret is deleted keeps its password.
 planned: true
-spec: {shards: 1, copies: 3}
+spec: {shards: 1, copies: 3, auth: {generatePassword: false}}
 script:
   - !settle 60
   - !passwords {shop: "old"}

@@ -247,6 +247,7 @@ impl World {
             addresses: self.addresses.clone(),
             environment: self.environment.clone(),
         };
+        accepted::hold_back(&mut observed);
         // The operator's dry run.
         let is_refused = |[new, former]: &[Spec; 2]| self.refuses(new) && !self.refuses(former);
         let refusal = accepted::member_change(&observed).filter(is_refused).map(|_| "forbidden label".to_owned());
@@ -300,7 +301,7 @@ impl World {
     pub fn turn(&mut self, mut should_execute: impl FnMut() -> bool) -> Plan {
         let plan = plan(&self.observed(), self.now);
         self.reconcile_addresses(&plan);
-        self.desired_spec = plan.desired.as_ref().map(|(spec, _)| spec.clone());
+        self.desired_spec = plan.spec().cloned();
         for planned in &plan.steps {
             if should_execute() {
                 match self.execute(&planned.step) {

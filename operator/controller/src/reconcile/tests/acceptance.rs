@@ -31,6 +31,21 @@ async fn members_keep_the_last_accepted_spec_while_a_policy_refuses_the_new_one(
 }
 
 #[tokio::test]
+async fn a_user_is_removed_although_the_resource_cannot_be_decoded() {
+    let (api, context) = with_members().await;
+    let has_user = || api.object(CLUSTER)["status"]["acceptedSpec"].as_str().unwrap().contains("former-employee");
+    let users = json!([{"name": "former-employee", "rules": "nopass +@read"}]);
+    api.change(CLUSTER, |cluster| cluster["spec"]["auth"] = json!({"generatePassword": true, "users": users}));
+    reconcile_once(&context).await;
+    api.change(CLUSTER, |cluster| cluster["spec"]["shards"] = json!("three"));
+    reconcile_once(&context).await;
+    assert!(has_user());
+    api.change(CLUSTER, |cluster| cluster["spec"]["auth"]["users"] = json!([]));
+    reconcile_once(&context).await;
+    assert!(!has_user());
+}
+
+#[tokio::test]
 async fn a_change_is_not_accepted_because_its_check_failed() {
     let (api, context) = with_members().await;
     api.change(CLUSTER, |cluster| cluster["spec"]["pod"] = json!({"labels": {"team": UNCHECKABLE}}));

@@ -49,7 +49,7 @@ async fn a_password_is_generated_once_and_reaches_members_and_applications() {
 #[tokio::test]
 async fn the_secret_follows_the_password_and_tls_and_keeps_what_others_added() {
     let (api, context) = fixture().await;
-    set_auth(&api, &context, json!({})).await;
+    set_auth(&api, &context, json!({"generatePassword": false})).await;
     assert_eq!(entry(&api, CONNECTION, "uri").unwrap(), "redis://sessions.shop.svc:6379");
     assert_eq!(entry(&api, CONNECTION, "password"), None);
     api.change(CONNECTION, |secret| secret["data"]["extra"] = json!("eA=="));
@@ -68,11 +68,11 @@ async fn a_removed_password_stays_while_members_require_it() {
     let (api, context) = fixture().await;
     set_auth(&api, &context, json!({"generatePassword": true})).await;
     api.change(CLUSTER, |cluster| cluster["spec"]["maintenance"] = json!({"paused": true}));
-    set_auth(&api, &context, json!({})).await;
+    set_auth(&api, &context, json!({"generatePassword": false})).await;
     assert!(entry(&api, CONNECTION, "password").is_some());
     // Members that never started are replaced at once.
     api.change(CLUSTER, |cluster| cluster["spec"]["maintenance"] = json!({}));
-    set_auth(&api, &context, json!({})).await;
+    set_auth(&api, &context, json!({"generatePassword": false})).await;
     assert_eq!(entry(&api, CONNECTION, "password"), None);
 }
 
@@ -139,7 +139,7 @@ async fn secrets_of_others_are_left_alone() {
 #[tokio::test]
 async fn a_forbidden_update_is_reported() {
     let (api, context) = fixture().await;
-    set_auth(&api, &context, json!({})).await;
+    set_auth(&api, &context, json!({"generatePassword": false})).await;
     api.refuse(Method::PUT, "secrets");
     set_auth(&api, &context, json!({"generatePassword": true})).await;
     assert_eq!(condition(&api, "Degraded").1, "Forbidden");

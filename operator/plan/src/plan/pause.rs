@@ -1,0 +1,59 @@
+//! Reduces a plan to what cannot wait for the end of `maintenance.paused`.
+
+use ringmaster_ring::{Command, MemberId, ShardChange};
+
+use super::draft::Draft;
+use super::view::{View, replaced_by};
+use super::{Step, cleanup};
+use crate::observed::Pod;
+
+/// Drops the steps that can wait, and what the status would have recorded about them.
+pub(super) fn apply(view: &View<'_>, draft: &mut Draft) {
+    // A store without volumes would lose its data with its pods, so those that are deleted are still replaced.
+    let is_retired = |id| view.ring.and_then(|ring| ring.members.get(&id)).is_some_and(|member| !member.is_active());
+    let cannot_wait = |id: MemberId| {
+        view.spec.is_store_without_volumes() && (view.pod(id).is_some_and(Pod::is_deleting) || is_retired(id))
+    };
+    // Rotating a leaked password cannot wait either.
+    let changes_users = |step: &Step| matches!(step, Step::Propose(Command::Users(_)));
+    draft.steps.retain(|it| changes_users(&it.step) || member_replaced_by(view, &it.step).is_some_and(cannot_wait));
+    renumber_spares(view, draft);
+    draft.steps.extend(cleanup::gone_steps(view.observed));
+    draft.activities.clear();
+    draft.placement_failed.clear();
+    draft.failed_templates.clear();
+    draft.lost_spares.clear();
+    draft.resizing_since.clear();
+    draft.postponed.extend(draft.replacing.extract_if(.., |replacing| !cannot_wait(replacing.member)));
+    for replacing in &mut draft.postponed {
+        "maintenance.paused to be unset".clone_into(&mut replacing.waiting_for);
+    }
+}
+
+/// Closes the gaps that dropped reservations leave among the serials. The ring would reject all that follow a gap.
+fn renumber_spares(view: &View<'_>, draft: &mut Draft) {
+    let Some(mut serial) = view.ring.map(|ring| ring.next_serial) else { return };
+    for planned in &mut draft.steps {
+        if let Step::Propose(Command::ReserveMember(spare)) = &mut planned.step {
+            spare.if_next_serial = serial;
+            serial = serial.next();
+        }
+    }
+}
+
+/// The member whose replacement a step belongs to.
+fn member_replaced_by(view: &View<'_>, step: &Step) -> Option<MemberId> {
+    let ring = view.ring?;
+    match step {
+        Step::Propose(Command::ReserveMember(spare)) => spare.replaces,
+        Step::CreateMember(spare) | Step::CheckRoom { like: spare, .. } => {
+            replaced_by(ring, ring.members.get(&spare.member)?)
+        }
+        Step::Propose(Command::Shard { shard, change: ShardChange::Handover { .. }, .. }) => {
+            Some(ring.shards.get(shard)?.primary.member)
+        }
+        Step::Propose(Command::Retire { member, .. } | Command::Forget { member, .. })
+        | Step::DeleteMember { member, .. } => Some(*member),
+        _ => None,
+    }
+}
