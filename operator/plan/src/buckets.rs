@@ -205,6 +205,12 @@ fn admit(
         let why = "the members are too old to give an adopted bucket to a new CacheBucket: change spec.image";
         return Err(blocker("MembersTooOld", why.to_owned()));
     }
+    if let Some(adopted) = known.filter(|known| known.uid != uid && known.memory_bytes > memory.0) {
+        let quota = Bytes(adopted.memory_bytes);
+        return Err(invalid(&format!(
+            "memory must be at least {quota}, as in the adopted bucket: lower it afterwards"
+        )));
+    }
     let grows = known.is_none_or(|known| known.memory_bytes < memory.0);
     if grows {
         check_capacity(cluster, others, &name, memory)?;

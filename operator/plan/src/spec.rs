@@ -296,6 +296,11 @@ impl Spec {
         }
     }
 
+    /// [`Self::data_max`] if the cluster is a store.
+    pub(crate) fn store_size(&self) -> Option<Bytes> {
+        self.source.is_store().then(|| self.data_max())
+    }
+
     /// Whether the data matters, and exists only as long as the pods do.
     pub(crate) fn is_store_without_volumes(&self) -> bool {
         self.source.is_store() && self.volumes().is_none()

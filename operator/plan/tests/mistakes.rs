@@ -245,6 +245,23 @@ fn a_cluster_with_fewer_shards_than_its_volumes_does_not_adopt_them() {
 }
 
 #[test]
+fn a_cluster_that_would_evict_the_data_of_a_store_does_not_adopt_its_volumes() {
+    for (memory, adopts) in [
+        ("{}", false),
+        ("{max: 4Gi}", false),
+        ("{policy: noeviction}", false),
+        ("{max: 4Gi, policy: noeviction}", true),
+    ] {
+        let mut world = World::settled("{shards: 1, copies: 1, memory: {max: 4Gi, policy: noeviction}}");
+        world.delete_and_adopt();
+        world.cluster.spec.memory = serde_yaml::from_str(memory).unwrap();
+        world.run(5);
+        assert_eq!(world.identity.is_some(), adopts, "{memory}");
+        assert_eq!(world.condition("Stalled").contains("may hold 4Gi"), !adopts, "{memory}");
+    }
+}
+
+#[test]
 fn a_cluster_that_finds_no_volumes_to_adopt_does_not_start_empty() {
     let spec = "{shards: 1, copies: 2, storage: {type: Volume}, adoptVolumesOf: 00000000-0000-4000-8000-000000000009}";
     let mut world = World::new(serde_yaml::from_str(spec).unwrap(), &NODES);

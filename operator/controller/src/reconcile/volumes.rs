@@ -58,7 +58,9 @@ pub(super) async fn observe(
     for pvc in &pvcs {
         let ring_uid = pvc.labels().get(names::LABEL_RING).or(pvc.labels().get(names::LABEL_CLUSTER));
         if let Some(other) = ring_uid.filter(|ring_uid| *ring_uid != cluster.ring_uid()) {
-            if pvc.metadata.deletion_timestamp.is_none() {
+            // A PVC that was never bound has no data.
+            let is_pending = pvc.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Pending"));
+            if pvc.metadata.deletion_timestamp.is_none() && !is_pending {
                 *found.retained.entry(other.clone()).or_default() += 1;
             }
         } else if let Some((member, pvc)) = member_of(pvc.labels()).zip(volume_claim(pvc, &uid)) {
@@ -104,6 +106,7 @@ fn volume_claim(pvc: &PersistentVolumeClaim, cluster_uid: &str) -> Option<Volume
         shard: of_member.shard,
         requested: requested.unwrap_or_default(),
         capacity: pvc.status.as_ref().and_then(|status| storage(status.capacity.as_ref()?)),
+        store_size: pvc.annotations().get(names::ANNOTATION_STORE_SIZE).and_then(|size| Bytes::parse(size).ok()),
         deleting: pvc.metadata.deletion_timestamp.is_some(),
         is_owned_by_cluster: pvc.owner_references().iter().any(|owner| owner.uid == cluster_uid),
         is_protected: pvc.annotations().contains_key(names::ANNOTATION_ARGO_SYNC),

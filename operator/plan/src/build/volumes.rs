@@ -57,11 +57,14 @@ pub(super) fn pvc_templates(
             labels.insert(names::LABEL_RING.to_owned(), spec.ring_uid.clone());
         }
         let requests = BTreeMap::from([("storage".to_owned(), Quantity(Bytes::to_string(&size)))]);
+        let mut annotations = protection();
+        let store_size = new.spec(spec).store_size();
+        annotations.extend(store_size.map(|size| (names::ANNOTATION_STORE_SIZE.to_owned(), size.to_string())));
         PersistentVolumeClaim {
             metadata: ObjectMeta {
                 name: Some(names::volume(&spec.ring_uid, part)),
                 labels: Some(labels),
-                annotations: Some(protection()),
+                annotations: Some(annotations),
                 ..ObjectMeta::default()
             },
             spec: Some(PersistentVolumeClaimSpec {

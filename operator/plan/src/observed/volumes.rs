@@ -18,6 +18,8 @@ pub struct VolumeClaim {
     pub requested: Bytes,
     /// `None` until the PVC is bound, which means that nothing has been written to it.
     pub capacity: Option<Bytes>,
+    /// See [`names::ANNOTATION_STORE_SIZE`].
+    pub store_size: Option<Bytes>,
     pub deleting: bool,
     /// The cluster owns the PVC, so Kubernetes deletes them together.
     pub is_owned_by_cluster: bool,
@@ -43,6 +45,7 @@ impl VolumeClaim {
                 shard: new.shard,
                 requested: size,
                 capacity: Some(size),
+                store_size: new.spec(spec).store_size(),
                 deleting: false,
                 is_owned_by_cluster: false,
                 is_protected: true,

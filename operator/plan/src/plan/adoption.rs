@@ -32,6 +32,13 @@ pub(super) fn adopt(view: &View<'_>, draft: &mut Draft) {
         let message = format!("adopting these volumes needs storage.type: Volume and shards: {shards}");
         return draft.block("InvalidSpec", message);
     }
+    let store_size = pvcs().last().and_then(|newest| newest.store_size);
+    if let Some(size) = store_size.filter(|_| view.spec.store_size() < store_size) {
+        let message = format!(
+            "these volumes may hold {size} for each shard that must not be evicted: adopting them needs a memory.policy other than allkeys-…, and that much memory.max and storage.tier.size together. You can change both afterwards"
+        );
+        return draft.block("InvalidSpec", message);
+    }
     draft.activities.push("adopting the retained volumes".to_owned());
     let why = format!("Adopting the volumes of {}.", counted(recovered.len(), "member"));
     let image = view.observed.defaults.image.clone();

@@ -52,6 +52,8 @@ async fn a_new_cluster_waits_until_the_retained_pvc_is_being_deleted() {
         "ringmaster.dev/cluster": "another",
     });
     api.put(&path, json!({"metadata": {"name": "retained", "uid": "claim", "labels": labels}}));
+    let unbound = json!({"metadata": {"name": "unbound", "labels": labels}, "status": {"phase": "Pending"}});
+    api.put(&format!("{PVCS}/unbound"), unbound);
     for is_deleted in [false, true] {
         if is_deleted {
             api.change(&path, |pvc| pvc["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z"));
