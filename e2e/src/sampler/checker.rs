@@ -326,6 +326,7 @@ mod tests {
 
     fn status(member: u32, role: Role, epoch: u64) -> MemberStatus {
         MemberStatus {
+            has_flushes: false,
             cluster: ClusterUuid(1),
             generation: Generation(1),
             member: MemberId(member),
