@@ -91,6 +91,7 @@ impl Ring {
             disks: _,
             leases: _,
             stale: _,
+            former_slots: _,
         } = shard;
         if !shard.has_in_sync(*primary) {
             return Err(BrokenInvariant::PrimaryNotInSync { shard: id });

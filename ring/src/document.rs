@@ -374,6 +374,10 @@ pub struct Shard {
     /// Has its default value below the level of [`Feature::StaleCopies`].
     #[serde(default, skip_serializing_if = "StaleCopies::is_untouched")]
     pub stale: StaleCopies,
+    /// The slots that have migrated away and have not returned. A client with an outdated topology expects a flush of
+    /// this shard to empty them. Requires [`Feature::FormerSlots`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_slots: Vec<SlotRange>,
 }
 
 /// A slot migration in progress.
@@ -525,6 +529,7 @@ impl Shard {
             disks: ShardDisks::default(),
             leases: ShardLeases::default(),
             stale: StaleCopies::default(),
+            former_slots: Vec::new(),
         }
     }
 

@@ -152,6 +152,8 @@ pub enum Feature {
     DeniedCommands,
     /// On a pooled connection, a member names the client of a request that may be logged: `NEXTCLIENT`.
     NamedClients,
+    /// The ring remembers which slots have left each shard: [`Shard::former_slots`](crate::Shard::former_slots).
+    FormerSlots,
 }
 
 impl Feature {
@@ -187,7 +189,7 @@ impl Feature {
             | Self::ReplicaReads
             | Self::Compression => FeatureLevel(14),
             Self::StaleCopies | Self::HiddenForwarding | Self::BusyReplicas | Self::Sidecars => FeatureLevel(15),
-            Self::DeniedCommands | Self::NamedClients => FeatureLevel(16),
+            Self::DeniedCommands | Self::NamedClients | Self::FormerSlots => FeatureLevel(16),
         }
     }
 }

@@ -108,11 +108,14 @@ impl Ring {
             let (left, wanted) = (self.live_copies(to.shard), self.settings.copies);
             return Err(Rejection::TooFewCopies { shard: to.shard, left, wanted });
         }
+        let remembered = self.has(Feature::FormerSlots).then_some(slots);
         for (id, shard) in &mut self.shards {
             if *id == from.shard {
                 shard.slots = SlotRange::difference(&shard.slots, &[slots]);
+                shard.former_slots = SlotRange::union(&shard.former_slots, remembered.as_slice());
             } else if *id == to.shard {
                 shard.slots = SlotRange::union(&shard.slots, &[slots]);
+                shard.former_slots = SlotRange::difference(&shard.former_slots, &[slots]);
                 // A stale copy may lack the keys of these slots, however old they are.
                 shard.stale.left.clear();
             }

@@ -89,6 +89,12 @@ impl SlotRange {
         left
     }
 
+    /// The slots that are in both sets.
+    #[must_use]
+    pub fn intersection(set: &[Self], other: &[Self]) -> Vec<Self> {
+        Self::difference(set, &Self::difference(set, other))
+    }
+
     /// The parts of this range before and after `removed`.
     fn without(self, removed: Self) -> impl Iterator<Item = Self> {
         let (first, last) = (self.first.number(), self.last.number());

@@ -94,6 +94,19 @@ fn taking_slots_gives_them_to_the_target_and_ends_the_move() {
 }
 
 #[test]
+fn a_shard_remembers_the_slots_that_left_it_until_they_return() {
+    let moved = |ring: &Ring, slots, from, to| {
+        let begun = after(ring, &[Command::MoveSlots { slots, from, to }]);
+        after(&begun, &[take(&begun, slots, from, to)])
+    };
+    let left = moved(&two_shards(1, Feature::FormerSlots.level()), slots(0, 99), FIRST, SECOND);
+    let returned = moved(&left, slots(0, 9), SECOND, FIRST);
+    assert_eq!(returned.shards[&FIRST].former_slots, [slots(10, 99)]);
+    assert_eq!(returned.shards[&SECOND].former_slots, [slots(0, 9)]);
+    assert_eq!(moved(&ring(), slots(0, 99), FIRST, SECOND).shards[&FIRST].former_slots, []);
+}
+
+#[test]
 fn each_step_of_a_move_raises_the_versions_of_both_shards() {
     let range = slots(0, 9);
     let before = ring();

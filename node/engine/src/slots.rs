@@ -7,15 +7,12 @@
 //! ([`Engine::barrier`](crate::Engine::barrier)). After that, no command that was admitted earlier is still running in
 //! the slot.
 
-mod flushed;
-
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use ringmaster_ring::{RingEpoch, SLOT_COUNT, Slot, SlotRange};
 
-use self::flushed::FlushedSlots;
 use crate::keyspace::{self, LANE_COUNT, SLOTS_PER_LANE, lane_of, slot_at};
 
 /// Whether this member executes commands on a slot.
@@ -45,7 +42,6 @@ pub struct SlotStates {
     /// Served slots in which client writes are briefly paused.
     write_paused: Mutex<Vec<SlotRange>>,
     has_write_paused: AtomicBool,
-    pub(crate) flushed: FlushedSlots,
 }
 
 /// A slot that is paused for migration (`Parked`) keeps its ownership bit: the source shard still owns it, and the
@@ -74,7 +70,6 @@ impl Default for SlotStates {
             setting: Mutex::new(()),
             write_paused: Mutex::default(),
             has_write_paused: AtomicBool::new(false),
-            flushed: FlushedSlots::default(),
         }
     }
 }
@@ -137,9 +132,6 @@ impl SlotStates {
                 word.store(state, Ordering::Release);
                 changed = true;
             }
-        }
-        if changed {
-            self.flushed.retain(&SlotRange::union(served, parked));
         }
         if parked.is_empty() {
             self.has_parked.store(false, Ordering::Release);

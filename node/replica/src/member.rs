@@ -41,6 +41,7 @@ use std::time::Duration;
 
 use ringmaster_ring::{
     BootId, Command, Holder, LONG_LEASE, MemberId, Position, Ring, Rule, Seq, Shard, ShardChange, ShardEpoch, ShardId,
+    SlotRange,
 };
 
 use self::disk::OwnDisk;
@@ -54,7 +55,7 @@ use self::moves::{SlotRequest, Source};
 use self::progress::ReplicaProgress;
 use self::reads::ReadLeases;
 use self::serve::Subscription;
-use self::slots::{DepartedSlots, SharesKey, StaleSlots};
+use self::slots::{SharesKey, StaleSlots};
 use crate::proposals::Proposals;
 use crate::time::millis;
 use crate::{GateState, History, Mono};
@@ -145,7 +146,9 @@ pub struct MemberCore {
     source: Source,
     target: Target,
     stale_slots: StaleSlots,
-    departed: DepartedSlots,
+    /// The slots that this process has seen its shard own. Below the level of `Feature::FormerSlots`, the ring does not
+    /// list those that have left.
+    owned_earlier: Vec<SlotRange>,
     /// The state from which the last [`Output::Slots`] was computed.
     shares_key: Option<SharesKey>,
     /// `None` until the process is asked to terminate.
@@ -199,7 +202,7 @@ impl MemberCore {
             source: Source::default(),
             target: Target::default(),
             stale_slots: StaleSlots::default(),
-            departed: DepartedSlots::default(),
+            owned_earlier: Vec::new(),
             shares_key: None,
             termination: None,
             is_retired: false,
@@ -417,7 +420,7 @@ impl MemberCore {
                 self.joined_at.entry(*member).or_insert(seen_at);
             }
             if let Some(before) = before {
-                self.departed.record(&before.slots, &shard.slots, now);
+                self.owned_earlier = SlotRange::union(&self.owned_earlier, &before.slots);
                 // A stale copy may hold this member's unanswered writes, but their slots may have migrated (rule S5).
                 if before.stale.resumes != shard.stale.resumes {
                     self.lineage = self.lineage.saturating_add(1);

@@ -42,7 +42,7 @@ pub trait ControlPlane: Send + Sync {
 
     fn propose(&self, _command: Command, _answer: OnProposed) {}
 
-    /// Flushes databases (`None` for all) in slots that recently left this shard. Returns false if there are none.
+    /// Flushes databases (`None` for all) in slots that have left this shard. Returns false if there are none.
     fn flush_moved_slots(&self, _databases: Vec<Option<Database>>, _flushed: OnFlushed) -> bool {
         false
     }

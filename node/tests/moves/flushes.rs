@@ -1,6 +1,8 @@
 //! Tests that a flush removes the keys written before it and none written after it, even right after a slot migration.
 //! The key `b` is in slot 3300.
 
+use ringmaster_ring::{Command, Holder, ShardChange};
+
 use super::databases::{ask, connect, with_buckets};
 use super::{SOURCE, TARGET, slots};
 
@@ -21,7 +23,7 @@ fn writes_pipelined_behind_a_flush_at_the_proxy_port_survive() {
 }
 
 #[test]
-fn the_former_shard_does_not_repeat_a_flush_that_the_new_shard_has_executed() {
+fn a_flush_of_the_former_shard_empties_the_migrated_slots_whoever_flushed_them_before() {
     let cluster = with_buckets("flushed-once");
     let at = |shard, user, db| connect(cluster.primary_of(shard).port(), user, db);
     cluster.move_slots(slots(0, 4_000), SOURCE, TARGET);
@@ -29,26 +31,32 @@ fn the_former_shard_does_not_repeat_a_flush_that_the_new_shard_has_executed() {
     for user in ["shop", ""] {
         for (db, flush) in (0..).zip(flushes) {
             let (source, target) = (&mut at(SOURCE, user, db), &mut at(TARGET, user, db));
-            // A client with an outdated topology flushes only the former shard, and may do so repeatedly.
-            for _ in 0..2 {
-                ask(target, "SET b old");
+            // A client with an outdated topology flushes only the former shard.
+            for before in ["PING", "PING", flush] {
+                ask(target, &format!("{before}; SET b old"));
                 ask(source, flush);
-                assert_eq!(ask(target, "GET b"), "nil", "{user} {flush}");
+                assert_eq!(ask(target, "GET b"), "nil", "{user} {flush} after {before}");
             }
-            ask(target, &format!("{flush}; SET b new"));
-            ask(source, flush);
-            assert_eq!(ask(target, "GET b"), "new", "{user} {flush}");
         }
     }
 }
 
 #[test]
-fn a_flush_from_before_a_slot_left_does_not_count_when_it_returns() {
-    let cluster = with_buckets("flushed-before");
-    let at = |shard| connect(cluster.primary_of(shard).port(), "", 0);
-    ask(&mut at(SOURCE), "FLUSHALL; SET b old");
+fn a_member_that_starts_after_the_migration_flushes_the_former_slots_too() {
+    let mut cluster = with_buckets("flushed-later");
     cluster.move_slots(slots(0, 4_000), SOURCE, TARGET);
-    cluster.move_slots(slots(0, 4_000), TARGET, SOURCE);
-    ask(&mut at(TARGET), "FLUSHALL");
-    assert_eq!(ask(&mut at(SOURCE), "GET b"), "nil");
+    let spare = cluster.start_spare(cluster.ring().shards[&SOURCE].primary.member);
+    cluster.propose_until(
+        "the spare serves",
+        |ring| ring.shards[&SOURCE].primary.member == spare,
+        |ring| {
+            let to = Holder { member: spare, boot: ring.shards[&SOURCE].in_sync[&spare] };
+            Command::on_shard(ring, SOURCE, ShardChange::Handover { to }).unwrap()
+        },
+    );
+    cluster.until("the handover is done", |ring| ring.shards[&SOURCE].pending_from.is_none());
+    let at = |shard| connect(cluster.primary_of(shard).port(), "", 0);
+    ask(&mut at(TARGET), "SET b old");
+    ask(&mut at(SOURCE), "FLUSHALL");
+    assert_eq!(ask(&mut at(TARGET), "GET b"), "nil");
 }

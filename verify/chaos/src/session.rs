@@ -10,7 +10,7 @@ use ringmaster_differential::generate::keys_of;
 use ringmaster_differential::reply::Reply;
 use ringmaster_differential::target::{Command, encode};
 use ringmaster_engine::Protocol;
-use ringmaster_ring::{Shard, Slot};
+use ringmaster_ring::{Ring, Shard, Slot};
 
 use crate::cluster::{Cluster, Connection, HANG_TIMEOUT, Topology, unless_disconnected, wait_for};
 use crate::history::{short_list, short_reply};
@@ -77,6 +77,11 @@ impl<'a> Session<'a> {
     /// The slot of all keys, if the tenant is a bucket on one shard.
     pub fn bucket_slot(&self) -> Option<Slot> {
         self.topology.ring.buckets.buckets.get(self.client.tenant.name)?.database().slot()
+    }
+
+    /// The ring from which this session routes its requests. It may be outdated.
+    pub fn ring(&self) -> &Ring {
+        &self.topology.ring
     }
 
     pub fn call(&mut self, request: Request) -> anyhow::Result<Outcome> {

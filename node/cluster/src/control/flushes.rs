@@ -1,6 +1,6 @@
-//! Extends FLUSHALL and FLUSHDB to slots that recently migrated away from this shard. A client flushes the primaries
-//! one by one, so a slot that migrates in between would keep its keys. The old primary therefore asks the new one to
-//! flush those slots, unless a client has already flushed them there.
+//! Extends FLUSHALL and FLUSHDB to the slots that have migrated away from this shard. A client flushes the primaries
+//! that it knows, one by one, so it would miss a new shard, or a slot that migrates in between. The former shard's
+//! primary therefore asks the current one to flush those slots.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,12 +30,6 @@ pub(super) struct Flushes {
 }
 
 impl<E: Env> Driver<E> {
-    /// The slots that recently left this shard, which a client's flush must cover too.
-    pub fn slots_that_left(&self) -> Vec<SlotRange> {
-        let now = self.env().now();
-        self.inspect(|replica| replica.slots_that_left(now)).unwrap_or_default()
-    }
-
     /// Flushes slots, if this member is their primary in the request's epoch. Returns the log sequence number that must
     /// be committed before replying.
     fn flush_slots(&self, from: Holder, request: &FlushSlots) -> Option<Seq> {
@@ -75,11 +69,15 @@ impl<E: Env> Control<E> {
     }
 
     async fn flush_one_elsewhere(&self, mut left: Vec<SlotRange>, db: Option<Database>) -> bool {
+        if let Some(slot) = db.and_then(Database::slot) {
+            // A bucket on one shard must not depend on the other shards.
+            left = SlotRange::intersection(&left, &[SlotRange { first: slot, last: slot }]);
+        }
         let until = self.env.now().plus(FLUSH_TOTAL_TIMEOUT);
         while self.env.now() < until {
             let Some(ring) = self.view.ring() else { return false };
             for shard in ring.shards.values() {
-                let slots = SlotRange::difference(&left, &SlotRange::difference(&left, &shard.slots));
+                let slots = SlotRange::intersection(&left, &shard.slots);
                 let is_done = slots.is_empty() || self.ask_to_flush(shard, slots.clone(), db).await;
                 if is_done {
                     left = SlotRange::difference(&left, &slots);

@@ -54,7 +54,7 @@ impl ControlPlane for ControlHandle {
 
     fn flush_moved_slots(&self, databases: Vec<Option<Database>>, flushed: OnFlushed) -> bool {
         let Some(control) = self.control.upgrade() else { return false };
-        let left = control.driver().slots_that_left();
+        let left = control.driver().inspect(|replica| replica.former_slots()).unwrap_or_default();
         let has_left = !left.is_empty();
         if has_left {
             self.runtime.spawn(async move { flushed(control.flush_elsewhere(left, databases).await) });

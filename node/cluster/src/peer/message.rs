@@ -33,7 +33,7 @@ pub enum Request {
     ProbeFor { member: MemberId },
     /// The cluster is being deleted, so members need not wait for replacements.
     Disband,
-    /// A client flushed another shard, from which these slots recently migrated to the receiver's shard. Requires the
+    /// A client flushed another shard, from which these slots have migrated to the receiver's shard. Requires the
     /// feature level of slot migration.
     FlushSlots(FlushSlots),
     /// A client flushes a tag. Requires the feature level of extensions.

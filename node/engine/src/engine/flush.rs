@@ -42,7 +42,6 @@ impl Txn<'_> {
             None => slots::ranges_of(Slot::all().filter(was_flushed)),
         };
         for db in flushed {
-            self.remember_flush(db, &ranges);
             if has_foreign_keys {
                 ranges.iter().for_each(|&slots| self.log_effect(&Effect::FlushSlots { db, slots }));
             } else {

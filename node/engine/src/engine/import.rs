@@ -183,15 +183,11 @@ impl Engine {
     }
 
     /// Removes the keys of one database, or of all, in some slots of this shard. This completes a flush that a client
-    /// sent to the shard that owned the slots a moment ago. Skips slots that a client has flushed here since they
-    /// arrived. Not permitted unless all of the slots are served.
+    /// sent to the shard that owned the slots earlier. Not permitted unless all of the slots are served.
     pub fn flush_slots(&self, slots: &[SlotRange], db: Option<Database>, ctx: &Ctx<'_>) -> ExecOutcome {
         let Some(mut txn) = self.begin_write_in(slots, ctx) else { return ExecOutcome::NotPermitted };
-        let unflushed = self.slots.flushed.unflushed(db, slots);
-        if !unflushed.is_empty() {
-            txn.set_command_name("flushall");
-            txn.flush_slots(db, &unflushed);
-        }
+        txn.set_command_name("flushall");
+        txn.flush_slots(db, slots);
         self.finish(&mut txn)
     }
 

@@ -116,7 +116,6 @@ impl Engine {
         self.imports.lock().clear();
         self.sources.lock().clear();
         self.slots.reset_required_ring();
-        self.slots.flushed.retain(&[]);
         self.libraries.clear();
         self.compression.replace(Dictionaries::default(), &mut lanes);
         self.hit_curves.reset_all();

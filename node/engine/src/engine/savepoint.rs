@@ -3,9 +3,7 @@
 //! No client sees an execution's changes before it ends: it holds their lanes, its record is not in the log, and
 //! blocked requests and observers learn of them afterwards.
 
-use std::collections::BTreeMap;
-
-use ringmaster_ring::{Database, SlotRange};
+use ringmaster_ring::Database;
 
 use super::Txn;
 use crate::keyspace::{Key, Lane, LockedLanes, UndoLog};
@@ -14,7 +12,6 @@ use crate::record::Change;
 #[derive(Debug, Default)]
 pub(super) struct Savepoint {
     pub(super) undo: UndoLog,
-    flushes: BTreeMap<Option<Database>, Vec<SlotRange>>,
     record_len: usize,
     unreported_len: usize,
     /// The size of the held lanes' data, the record and the unreported changes.
@@ -36,7 +33,6 @@ impl Txn<'_> {
     pub(super) fn release_savepoint(&mut self) {
         let Some(savepoint) = self.savepoint.take() else { return };
         savepoint.undo.discard(self);
-        savepoint.flushes.iter().for_each(|(db, slots)| self.remember_flush(*db, slots));
     }
 
     /// Undoes the changes since the savepoint, if there is one. Watches that they triggered stay triggered, and refill
@@ -54,14 +50,6 @@ impl Txn<'_> {
     pub(super) fn bytes_since_savepoint(&self) -> usize {
         let Some(savepoint) = &self.savepoint else { return 0 };
         (self.footprint_bytes() + savepoint.undo.bytes()).saturating_sub(savepoint.footprint_bytes)
-    }
-
-    /// Records that a client has flushed these slots, once that can no longer be rolled back.
-    pub(super) fn remember_flush(&mut self, db: Option<Database>, slots: &[SlotRange]) {
-        match &mut self.savepoint {
-            Some(savepoint) => drop(savepoint.flushes.insert(db, slots.to_vec())),
-            None => self.engine.slots.flushed.insert(db, slots),
-        }
     }
 
     /// Saves the undo information for a change. Call it before the change is applied.

@@ -9,10 +9,6 @@ use crate::Mono;
 
 /// How long to wait before retrying a deletion that the gate did not permit.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// How long slots that moved to another shard are remembered: the time that a client may take to flush all primaries
-/// one after another.
-const DEPARTED_TTL: Duration = Duration::from_secs(60);
-
 /// The pause between emptying one set of slots and the next.
 const PAUSE_AFTER_EMPTYING: Duration = Duration::from_millis(2);
 
@@ -41,26 +37,14 @@ impl StaleSlots {
     }
 }
 
-/// Slots that have left this shard, each with the time at which this member saw it leave.
-#[derive(Debug, Default)]
-pub(super) struct DepartedSlots(Vec<(SlotRange, Mono)>);
-
-impl DepartedSlots {
-    pub(super) fn record(&mut self, before: &[SlotRange], after: &[SlotRange], now: Mono) {
-        self.0.retain(|(_, left_at)| now.since(*left_at) < DEPARTED_TTL);
-        self.0.extend(SlotRange::difference(before, after).into_iter().map(|slots| (slots, now)));
-    }
-}
-
 impl MemberCore {
-    /// Slots that recently left this shard and have not returned. A client that flushes each primary in turn expects
-    /// them to be flushed too.
+    /// The slots that have left this shard and have not returned. A client's flush of this shard must empty them too.
     #[must_use]
-    pub fn slots_that_left(&self, now: Mono) -> Vec<SlotRange> {
-        let recent = self.departed.0.iter().filter(|(_, left_at)| now.since(*left_at) < DEPARTED_TTL);
-        let left = recent.fold(Vec::new(), |left, (slots, _)| SlotRange::union(&left, &[*slots]));
-        let shard = self.view.as_ref().and_then(|ring| ring.shards.get(&self.shard_id));
-        SlotRange::difference(&left, shard.map(|shard| shard.slots.as_slice()).unwrap_or_default())
+    pub fn former_slots(&self) -> Vec<SlotRange> {
+        let Some(shard) = self.view.as_ref().and_then(|ring| ring.shards.get(&self.shard_id)) else {
+            return Vec::new();
+        };
+        SlotRange::difference(&SlotRange::union(&shard.former_slots, &self.owned_earlier), &shard.slots)
     }
 
     /// Publishes slot ownership to the serving threads, if it has changed. Requests for the slots of a pending

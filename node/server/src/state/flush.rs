@@ -1,8 +1,8 @@
-//! Extends FLUSHALL and FLUSHDB to slots that recently migrated away from this shard.
+//! Extends FLUSHALL and FLUSHDB to the slots that have migrated away from this shard.
 //!
-//! A client flushes a cluster by sending the command to each primary in turn. A slot that migrates meanwhile could be
-//! missed: its new shard is flushed before it arrives, and its former shard after it has left. So the former shard asks
-//! the slot's new shard to flush it, and the client's reply waits for that.
+//! A client flushes a cluster by sending the command to each primary that it knows. It misses a slot whose new shard
+//! it does not know, or that migrates between the two shards' flushes. So the former shard asks the slot's new shard to
+//! flush it, and the client's reply waits for that.
 //!
 //! This applies to every flush that runs here, whether alone, in a transaction or in a script.
 //!
@@ -95,9 +95,9 @@ impl Flush {
     /// The error for the client if the migrated slots could not be flushed.
     pub(crate) fn failure(self) -> &'static str {
         if self.is_alone {
-            "TRYAGAIN Slots that have just left this shard could not be flushed where they are"
+            "TRYAGAIN Slots that have left this shard could not be flushed where they are"
         } else {
-            "ERR The request was executed, but slots that have just left this shard could not be flushed where they are"
+            "ERR The request was executed, but slots that have left this shard could not be flushed where they are"
         }
     }
 }

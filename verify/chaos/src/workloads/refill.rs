@@ -35,8 +35,8 @@ impl Workload for Refill<'_> {
         *version += 1;
         sessions.shuffle(rng);
         let [first, second] = sessions;
-        if first.is_cluster_client() {
-            // A cluster client flushes only the shards that it knows, so refresh its topology first.
+        if first.is_cluster_client() && !first.ring().has(Feature::FormerSlots) {
+            // Older members forget which slots have left their shard.
             wait_for("the topology", || Ok(client.cluster.refresh_topology()))?;
             first.reconnect();
         }
