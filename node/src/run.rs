@@ -137,7 +137,7 @@ fn run_generations(mut options: Options) -> anyhow::Result<()> {
             }
             Err(error) => return Err(error),
         };
-        let Some((generation, next_carryover)) = member.run() else { return Ok(()) };
+        let Some((generation, next_carryover)) = member.run(options.standalone.is_some())? else { return Ok(()) };
         options.generation = generation;
         carryover = Some(next_carryover);
     }
@@ -315,8 +315,8 @@ impl Member {
     }
 
     /// Serves until the process may exit or must restart in-process. For a restart, returns the new generation and the
-    /// state to carry over.
-    fn run(mut self) -> Option<(Generation, Carryover)> {
+    /// state to carry over. With `is_only_copy`, it fails if the process exits with writes that its disk lacks.
+    fn run(mut self, is_only_copy: bool) -> anyhow::Result<Option<(Generation, Carryover)>> {
         let next = self.control_runtime.block_on(control_loop(
             &self.control,
             &self.shared,
@@ -345,9 +345,10 @@ impl Member {
         let Some(generation) = next else {
             // Do not wait for the tasks: one may be blocked by a command that never finishes.
             control_runtime.shutdown_background();
-            storage.into_iter().for_each(Storage::close_for_exit);
+            let is_saved = storage.is_none_or(Storage::close_for_exit);
+            anyhow::ensure!(is_saved || !is_only_copy, "the disk did not take the last writes, so they are lost");
             tracing::info!("ended");
-            return None;
+            return Ok(None);
         };
         // Stop every task, so that nothing is left that could change the data or that has another ring.
         threads.stop();
@@ -360,7 +361,7 @@ impl Member {
             [control.logged_ring(), control.view().ring()].into_iter().flatten().max_by_key(|ring| ring.epoch);
         let former = former_ring.map(|ring| FormerRing { ring, boot }).or(former);
         let engine = Arc::clone(control.driver().engine());
-        Some((generation, Carryover { engine, held, former, is_leaving: control.is_leaving() }))
+        Ok(Some((generation, Carryover { engine, held, former, is_leaving: control.is_leaving() })))
     }
 }
 

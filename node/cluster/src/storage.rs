@@ -1,9 +1,9 @@
 //! Persistence, which treats the disk as one more copy of the shard. The storage thread loads the files, and then
 //! follows the log like a replica.
 //!
-//! In: the engine's log, and the replica core's [`DiskDuty`]. Out: files (`ringmaster-store`), and three inputs for the
-//! core: `Loaded`, `Synced` and `DiskStopped`. No other thread blocks on the storage thread. A member without a disk
-//! runs none of this.
+//! In: the engine's log, and the replica core's [`DiskDuty`]. Out: files (`ringmaster-store`), and four inputs for the
+//! core: `Loaded`, `Synced`, `DiskStopped` and `DiskFellBehind`. No other thread blocks on the storage thread. A member
+//! without a disk runs none of this.
 //!
 //! | file | job |
 //! |---|---|
@@ -36,6 +36,7 @@ pub use report::StorageReport;
 use ringmaster_engine::Engine;
 use ringmaster_replica::{DiskDuty, HeldLog, History, Input, MemberCore, Mono};
 use ringmaster_ring::{DISK_BOOTS_MAX, Seq, ShardId, StorageCause, StorageProblem, SyncMode};
+use ringmaster_runtime::control_plane::Persistence;
 pub use ringmaster_runtime::control_plane::StorageFacts;
 use ringmaster_runtime::env::{Env, Quota, RealEnv, RealFiles};
 use ringmaster_runtime::threads::idle;
@@ -138,6 +139,7 @@ trait Host: Send + Sync + 'static {
 pub struct Storage {
     host: Arc<RealHost>,
     thread: JoinHandle<()>,
+    report: Arc<StorageReport>,
     is_abandoned: Arc<AtomicBool>,
 }
 
@@ -177,6 +179,7 @@ impl Storage {
         let link = Arc::clone(driver.disk_link());
         driver.engine().log().on_append(Box::new(move |_| link.notify_append()));
         let (thread_host, is_abandoned) = (Arc::clone(&host), config.is_abandoned.load(Ordering::Acquire));
+        let kept_report = Arc::clone(&report);
         let thread = thread::Builder::new().name("storage".into()).spawn(move || {
             thread_host.driver.disk_link().attach();
             let host = Arc::clone(&thread_host) as Arc<dyn Host>;
@@ -187,14 +190,19 @@ impl Storage {
                 thread_host.run(writer);
             }
         })?;
-        Ok(Self { host, thread, is_abandoned: Arc::clone(&config.is_abandoned) })
+        Ok(Self { host, thread, report: kept_report, is_abandoned: Arc::clone(&config.is_abandoned) })
     }
 
     /// Stops the member's acknowledgements and replies, and then closes the files cleanly. Gives up on a stuck disk.
-    pub fn close_for_exit(self) {
+    /// Returns whether the disk has every write.
+    #[must_use]
+    pub fn close_for_exit(self) -> bool {
         // Until `close` stores the final state, `Host::duty` returns `None` and the storage thread waits.
         let core = self.host.driver.stop_serving();
-        self.close(core.as_ref().and_then(final_state), CLOSE_TIMEOUT);
+        let state = core.as_ref().and_then(final_state);
+        let end = state.is_some().then(|| self.host.engine().log().end().seq);
+        self.close(state, CLOSE_TIMEOUT);
+        end.is_none_or(|end| self.report.facts().synced.seq >= end)
     }
 
     /// Closes the files for an in-process restart, after all tasks have stopped. Gives up on a stuck disk.

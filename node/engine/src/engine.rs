@@ -507,7 +507,10 @@ impl Engine {
         }
         let lanes = if needs_all_lanes { Lanes::all() } else { Lanes::many(numbers) };
         let Ok(mut txn) = self.begin_unless_busy(lanes, ctx) else { return ExecOutcome::NotPermitted };
-        if txn.holds_lanes() && !txn.request_access(if writes { Access::Write } else { Access::Read }) {
+        if txn.holds_lanes()
+            && !txn.request_access(if writes { Access::Write } else { Access::Read })
+            && !txn.request_deletion(queued.iter().map(|command| command.spec))
+        {
             return ExecOutcome::NotPermitted;
         }
         let is_parked = |watch: &Watch| self.slots.of(watch.slot) == SlotState::Parked;
@@ -632,6 +635,7 @@ impl Txn<'_> {
     #[inline(always)]
     fn request_access_for(&mut self, spec: &CommandSpec) -> bool {
         access_of(spec).is_none_or(|access| !self.holds_lanes() || self.request_access(access))
+            || self.request_deletion([spec])
     }
 }
 

@@ -6,6 +6,9 @@
 pub enum Access {
     Read,
     Write,
+    /// A write that only removes data. An execution asks for this after `Write` was refused, because a full disk must
+    /// not refuse the commands that make room.
+    Delete,
 }
 
 /// Asks the gate whether an execution may proceed. It is called while lanes are held, so it must neither block nor call
@@ -23,5 +26,9 @@ impl WritePermit {
     #[inline]
     pub(crate) fn request(gate: Permit<'_>) -> Option<Self> {
         gate(Access::Write).then_some(Self(()))
+    }
+
+    pub(crate) fn request_deletion(gate: Permit<'_>) -> Option<Self> {
+        gate(Access::Delete).then_some(Self(()))
     }
 }

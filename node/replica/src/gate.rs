@@ -50,10 +50,10 @@ pub struct GateState {
     /// Incremented whenever the data is discarded, or the shard resumes from a stale copy. Sequence numbers from before
     /// and after that cannot be compared.
     pub lineage: u64,
-    /// There are fewer in-sync copies than `minInSync`, or the disk has stopped.
+    /// There are fewer in-sync copies than `minInSync`, or writes would wait for a disk that has stopped.
     pub writes_refused: bool,
-    /// Writes would wait for a disk that has stopped. On a former primary: its last writes have waited too long for the
-    /// disk.
+    /// Writes would wait for a disk that has stopped, or no disk of the shard would store them. On a former primary: its
+    /// last writes have waited too long for the disk.
     pub disk_is_stopped: bool,
     /// The disk has stopped and there is no other copy. Reads then return unsynced writes instead of waiting for the
     /// sync, and the clients that sent those writes are disconnected.
@@ -205,11 +205,25 @@ impl Gate {
     #[inline]
     #[must_use]
     pub fn may_execute(&self, access: Access, now: Mono) -> Admission {
+        self.admit(access, now, PackedRole::WRITES_REFUSED)
+    }
+
+    /// Like [`may_execute`](Self::may_execute), for a client's request that must reach a disk. It also refuses a write
+    /// that no disk would store (rule D10). Expiry, eviction and flushes continue then, because they make room.
+    #[inline]
+    #[must_use]
+    pub fn may_store(&self, access: Access, now: Mono) -> Admission {
+        self.admit(access, now, PackedRole::WRITES_REFUSED | PackedRole::DISK_IS_STOPPED)
+    }
+
+    /// Any of the flags in `refusing` refuses a write.
+    #[inline]
+    fn admit(&self, access: Access, now: Mono, refusing: u64) -> Admission {
         let role = PackedRole(self.role.load(Ordering::Acquire));
         match role.state() {
             State::Changing | State::Is(Phase::Pending | Phase::Frozen) => Admission::Park,
             State::Is(Phase::Primary) => {
-                if access == Access::Write && role.refuses_writes() {
+                if access == Access::Write && role.0 & refusing != 0 {
                     Admission::Refused
                 } else if now.0 < self.lease_until.load(Ordering::Acquire) {
                     Admission::Yes
@@ -474,10 +488,6 @@ impl PackedRole {
 
     fn epoch(self) -> ShardEpoch {
         ShardEpoch(self.0 >> Self::EPOCH_SHIFT)
-    }
-
-    fn refuses_writes(self) -> bool {
-        self.0 & Self::WRITES_REFUSED != 0
     }
 
     fn disk_is_stopped(self) -> bool {

@@ -44,7 +44,7 @@ use ringmaster_ring::{
     SlotRange,
 };
 
-use self::disk::OwnDisk;
+use self::disk::{OwnDisk, Stop};
 use self::follow::Follower;
 use self::grants::Grants;
 use self::import::{ImportProgress, SlotRelease, Target};
@@ -260,7 +260,8 @@ impl MemberCore {
             Input::Stay => self.termination = Some(Termination::Withdrawn),
             Input::Loaded { held, boots, written_ms } => self.on_loaded(held, boots, written_ms),
             Input::Synced { lineage, seq } => self.on_synced(lineage, seq, out),
-            Input::DiskStopped => self.on_disk_stopped(out),
+            Input::DiskStopped => self.on_disk_stopped(Stop::Failed, out),
+            Input::DiskFellBehind => self.on_disk_stopped(Stop::FellBehind, out),
             Input::Barrier { end } => {
                 if self.draining {
                     self.draining = false;

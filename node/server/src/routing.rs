@@ -6,7 +6,7 @@ pub(crate) mod redirect_loop;
 pub(crate) mod scope;
 
 pub(crate) use decision::{ClientMode, Route, route};
-pub(crate) use ownership::{admission, is_own_slot, is_primary, is_replica, slot_of_primary};
+pub(crate) use ownership::{admission, admission_without_disk, is_own_slot, is_primary, is_replica, slot_of_primary};
 use ringmaster_engine::{CommandSpec, Flags, Keys};
 use ringmaster_ring::{Database, Slot};
 

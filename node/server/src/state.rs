@@ -329,6 +329,6 @@ pub fn permits(gate: &Gate, access: ringmaster_engine::Access, now: Mono) -> boo
 pub(crate) fn gate_access(access: ringmaster_engine::Access) -> ringmaster_replica::Access {
     match access {
         ringmaster_engine::Access::Read => ringmaster_replica::Access::Read,
-        ringmaster_engine::Access::Write => ringmaster_replica::Access::Write,
+        ringmaster_engine::Access::Write | ringmaster_engine::Access::Delete => ringmaster_replica::Access::Write,
     }
 }

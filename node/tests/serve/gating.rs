@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use ringmaster_node::ClientStats;
 use ringmaster_replica::{Mono, Phase};
-use ringmaster_ring::{Seq, ShardEpoch};
+use ringmaster_ring::{DiskClaim, Ring, Seq, ShardEpoch};
 
-use super::harness::{Node, SILENCE};
+use super::harness::{ME, Node, SILENCE};
 
 /// A key of shard 0, and its slot.
 const KEY: &str = "b";
@@ -229,7 +229,43 @@ fn with_too_few_copies_writes_are_refused_and_reads_are_not() {
     node.publish(|state| state.writes_refused = true);
     let mut client = node.connect();
     assert_eq!(client.ask("SET b 1"), "-NOREPLICAS Not enough good replicas to write.");
+    assert!(client.ask("DEL b").starts_with("-NOREPLICAS"));
     assert_eq!(client.ask("GET b"), "nil");
+}
+
+#[test]
+fn without_a_working_disk_only_reads_and_deletions_are_executed() {
+    let mut node = Node::primary();
+    let mut client = node.connect();
+    assert_eq!(client.ask("RPUSH b 1 2 3"), "3");
+    node.publish(|state| state.disk_is_stopped = true);
+    for line in ["SET b 1", "LPOP b", "EVAL redis.call('LPOP',KEYS[1]) 1 b"] {
+        assert!(client.ask(line).starts_with("-MISCONF"), "{line}");
+    }
+    for (other, is_refused) in [("RPUSH b 4", true), ("LLEN b", false)] {
+        for line in ["MULTI", "LTRIM b 0 0", other] {
+            client.ask(line);
+        }
+        assert_eq!(client.ask("EXEC").contains("MISCONF"), is_refused, "{other}");
+    }
+    assert_eq!(["LLEN b", "DEL b", "FLUSHALL"].map(|line| client.ask(line)), ["1", "1", "OK"]);
+}
+
+#[test]
+fn only_an_evicting_cache_on_ephemeral_storage_takes_writes_without_a_working_disk() {
+    for (lasts, policy, reply) in
+        [(false, "allkeys-lru", "OK"), (false, "volatile-lru", "-MISCONF"), (true, "allkeys-lru", "-MISCONF")]
+    {
+        let add_disk = |ring: &mut Ring| {
+            let presence = ring.members.get_mut(&ME.member).unwrap().present.as_mut().unwrap();
+            presence.disk = Some(DiskClaim { lasts, ..DiskClaim::default() });
+        };
+        let mut node = Node::with_first_ring(|_| {}, add_disk);
+        node.publish(|state| state.disk_is_stopped = true);
+        let mut client = node.connect();
+        node.engine.limits.set_eviction(policy.parse().unwrap());
+        assert!(client.ask("SET b 1").starts_with(reply), "{policy}, lasts: {lasts}");
+    }
 }
 
 #[test]

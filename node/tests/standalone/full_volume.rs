@@ -66,11 +66,26 @@ fn a_volume_that_the_log_has_filled_takes_writes_again_after_a_flush() {
     let mut value = vec![0_u8; 1 << 20];
     for key in 0..70 {
         rand::Rng::fill(&mut rand::thread_rng(), &mut value[..]);
-        let () = client.set(key, &value).unwrap();
+        if let Err(error) = client.set::<_, _, ()>(key, &value) {
+            assert_eq!(error.code(), Some("MISCONF"));
+        }
     }
     until("a full volume", has_problem);
-    redis::pipe().cmd("FLUSHALL").set("new", 1).exec(&mut client).unwrap();
-    until("a working disk", || !has_problem());
+    redis::cmd("FLUSHALL").exec(&mut client).unwrap();
+    until("a working disk", || client.set::<_, _, ()>("new", 1).is_ok());
     stop(server);
     assert_eq!(Server::start(&[&dir_flag(&volume.path)]).client().keys::<_, Vec<String>>("*").unwrap(), ["new"]);
+}
+
+#[test]
+fn on_a_full_volume_it_refuses_writes_and_its_exit_status_reports_the_unsaved_ones() {
+    let volume = Volume::new();
+    let mut server = Server::start(&[&dir_flag(&volume.path)]);
+    let mut client = server.client();
+    assert!(std::fs::write(volume.path.join("other"), vec![0; 64 << 20]).is_err());
+    let refusal = until("a refusal", || client.set::<_, _, ()>("key", 1).err());
+    assert_eq!(refusal.code(), Some("MISCONF"));
+    assert_eq!(client.get::<_, u8>("key").unwrap(), 1);
+    server.process.signal(Signal::TERM);
+    assert_eq!(until("the exit", || server.process.try_wait().unwrap()).code(), Some(1));
 }

@@ -12,7 +12,7 @@ use ringmaster_engine::SlotState;
 use ringmaster_replica::{Access, Admission};
 use ringmaster_ring::{
     Acks, DiskRecovery, Generation, Holder, MemberId, OnDataLoss, Ring, RingEpoch, Seq, Shard, ShardEpoch, ShardId,
-    SlotRange,
+    SlotRange, StorageState,
 };
 
 use crate::ledger::{Counts, Ledger};
@@ -335,6 +335,10 @@ impl Checks {
             }
             let epoch = gate.ticket(Access::Write).epoch;
             let me = process.holder;
+            let is_writing = machine.volume.as_ref().is_none_or(|it| it.status().state == StorageState::Writing);
+            if is_writing && may(Access::Write) && gate.may_store(Access::Write, now) == Admission::Refused {
+                self.report(Invariant::WritesWithWorkingDisk, format!("{me:?} refuses writes, but no disk has failed"));
+            }
             let conflict = match self.primaries.get(&(machine.generation, shard, epoch)) {
                 Some(named) if *named == me => None,
                 Some(named) => Some(format!("the ring gave to {named:?}")),

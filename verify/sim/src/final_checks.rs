@@ -38,7 +38,7 @@ impl World {
             let serves = primary.is_some_and(|process| {
                 let (gate, now) = (process.gate(), process.now(self.now_ms));
                 process.holder == shard.primary
-                    && gate.may_execute(ringmaster_replica::Access::Write, now) == ringmaster_replica::Admission::Yes
+                    && gate.may_store(ringmaster_replica::Access::Write, now) == ringmaster_replica::Admission::Yes
             });
             if !serves {
                 problems.push(format!("nobody serves shard {id} in epoch {}", shard.epoch));

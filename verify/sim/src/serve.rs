@@ -198,7 +198,7 @@ impl Server {
     /// Whether a command may run now. The result stays valid while the slot's lane is locked. The ring already assigns
     /// the slot to this shard, so if the engine's slot state disagrees, the command waits for the engine to catch up.
     fn admission(&self, access: Access, slot: Slot, cached_now: Mono) -> Admission {
-        let verdict = self.gate.may_execute(access, cached_now);
+        let verdict = self.gate.may_store(access, cached_now);
         let waits = admission_to_slot(self.engine.slots(), Some(slot), access) != Admission::Yes;
         if verdict == Admission::Yes && waits { Admission::Park } else { verdict }
     }

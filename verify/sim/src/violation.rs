@@ -25,6 +25,8 @@ pub enum Invariant {
     /// A healthy shard keeps serving while the ring has no quorum, and no shard waits longer for a lease than the rules
     /// require.
     ServesThroughOutages,
+    /// A primary whose disk follows the log refuses no write for lack of a disk.
+    WritesWithWorkingDisk,
     /// The traffic between members grows about linearly with their number.
     GrowsLinearly,
     /// No process panics.

@@ -121,9 +121,10 @@ impl Volume {
                 Some(_) => StorageState::Writing,
                 None => StorageState::Snapshotting,
             };
-            if result.is_err() {
+            if let Err(error) = result {
                 (writer.snapshot, writer.reported) = (None, None);
-                writer.driver.handle(Input::DiskStopped);
+                let is_behind = matches!(error, StoreError::OutOfOrder(_));
+                writer.driver.handle(if is_behind { Input::DiskFellBehind } else { Input::DiskStopped });
                 env.sleep(RETRY_DELAY).await;
             }
             env.sleep(if duty.is_urgent { URGENT_POLL_INTERVAL } else { POLL_INTERVAL }).await;

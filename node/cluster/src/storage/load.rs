@@ -54,6 +54,9 @@ pub(super) fn load(
     }
     tracing::info!(%position, keys, took_ms, "the disk is loaded");
     report.update(|facts| (facts.keys_loaded, facts.problem) = (keys, None));
+    if is_prefix {
+        report.update(|facts| facts.synced = position);
+    }
     let files = FileState::Unclaimed { found: Box::new(found), lineage: is_prefix.then_some(duty.lineage) };
     let mut writer = LogWriter::new(Arc::clone(&host), volumes, files, report);
     // The ring may recover the shard from this disk as soon as the disk is announced, so the manifest must list this

@@ -72,6 +72,12 @@ enum Snapshot {
     Pending(WrittenSnapshot),
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stop {
+    Failed,
+    FellBehind,
+}
+
 /// The last error of the log or the snapshots, and the time of the next retry.
 #[derive(Default)]
 struct RetryState {
@@ -108,9 +114,9 @@ pub(super) struct LogWriter {
     wants_snapshot: bool,
     /// The in-memory log dropped records that the disk lacks, and no snapshot has closed that gap yet.
     is_behind: bool,
-    /// The last report to the replica core: the `lineage` counter and the last synced sequence number, or `Err` if the
-    /// disk has stopped.
-    reported: Option<Result<(u64, Seq), ()>>,
+    /// The last report to the replica core: the `lineage` counter and the last synced sequence number, or why the disk has
+    /// stopped.
+    reported: Option<Result<(u64, Seq), Stop>>,
     measured_at: Mono,
 }
 
@@ -465,11 +471,18 @@ impl LogWriter {
             || self.log.problem.is_some()
             || self.is_behind
             || (synced.is_none() && self.snapshots.problem.is_some());
-        let update = if is_stopped { Some(Err(())) } else { synced.map(Ok) };
+        let mut problems = [&self.log, &self.snapshots].into_iter().flat_map(|retry| &retry.problem);
+        let has_failed = store.is_none() || problems.any(|problem| problem.cause != StorageCause::Slow);
+        let stop = if has_failed { Stop::Failed } else { Stop::FellBehind };
+        let update = if is_stopped { Some(Err(stop)) } else { synced.map(Ok) };
         let Some(update) = update.filter(|update| self.reported != Some(*update)) else { return };
         self.reported = Some(update);
         self.host.offer(update.ok().zip(store).map(|((lineage, _), store)| (lineage, store.logs())));
-        self.host.send_input(update.map_or(Input::DiskStopped, |(lineage, seq)| Input::Synced { lineage, seq }));
+        self.host.send_input(match update {
+            Ok((lineage, seq)) => Input::Synced { lineage, seq },
+            Err(Stop::Failed) => Input::DiskStopped,
+            Err(Stop::FellBehind) => Input::DiskFellBehind,
+        });
     }
 
     fn publish(&mut self) {

@@ -252,6 +252,7 @@ fn a_log_gap_triggers_a_snapshot_and_the_old_files_stay_valid_until_then() {
     process.write(1_000);
     process.advance(1);
     assert_eq!((process.synced(), process.health()), (None, (StorageState::Snapshotting, Some(StorageCause::Slow))));
+    assert!(matches!(process.host.inputs.lock().last(), Some(Input::DiskFellBehind)));
     assert_eq!(open_store(&process.disk).held().end, Seq(5));
     process.write(5);
     process.until_synced();

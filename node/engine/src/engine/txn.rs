@@ -18,6 +18,7 @@ use crate::keyspace::{
 use crate::log::{LONG_RECORD_BYTES, OWN_RUN_BYTES_MIN};
 use crate::permit::{Access, Permit, WritePermit};
 use crate::record::{Change, Effect};
+use crate::table::{CommandSpec, Flags};
 use crate::time::UnixMs;
 
 /// One execution. Commands read entries through it and change them through [`Txn::apply`], which also adds the change
@@ -65,6 +66,21 @@ pub(crate) struct Txn<'e> {
     pub(super) record_bytes_max: usize,
     pub(super) growth: Growth,
 }
+
+/// The commands that make room. Pops and acknowledgements are not among them, because a job would run twice if they
+/// were lost.
+const DELETIONS: [&str; 10] = [
+    "del",
+    "unlink",
+    "mc.del",
+    "flushdb",
+    "flushall",
+    "ltrim",
+    "xtrim",
+    "zremrangebylex",
+    "zremrangebyrank",
+    "zremrangebyscore",
+];
 
 /// The address and length of a key's name, and the key's location.
 #[derive(Clone, Copy)]
@@ -391,6 +407,16 @@ impl<'e> Txn<'e> {
             return (self.permit)(access);
         }
         self.write_permit = WritePermit::request(self.permit);
+        self.write_permit.is_some()
+    }
+
+    /// Asks the gate again after it has refused a write, if these commands do nothing but read and remove data.
+    #[cold]
+    pub(super) fn request_deletion<'c>(&mut self, specs: impl IntoIterator<Item = &'c CommandSpec>) -> bool {
+        let mut writes = specs.into_iter().filter(|spec| !spec.flags.has(Flags::READONLY)).peekable();
+        if writes.peek().is_some() && writes.all(|spec| DELETIONS.contains(&spec.name)) {
+            self.write_permit = WritePermit::request_deletion(self.permit);
+        }
         self.write_permit.is_some()
     }
 

@@ -1,7 +1,7 @@
 //! Tracks a member's own disk: its contents at startup, how far it is synced, and so which records may be acknowledged.
 //!
 //! From the storage thread's reports, it derives the [`DiskClaim`] to announce to the ring, that thread's instructions
-//! ([`DiskDuty`]), and how far records may be acknowledged and committed. Rules D1 to D9 are under "Disks" in
+//! ([`DiskDuty`]), and how far records may be acknowledged and committed. Rules D1 to D10 are under "Disks" in
 //! `docs/internals/protocol.md`.
 
 use std::time::Duration;
@@ -20,6 +20,9 @@ const UNSYNCED_MAX: Duration = Duration::from_secs(3);
 /// A disk counts as stopped once writes have waited this many times `copyLagMs` for it. The storage thread cannot
 /// report that while it is blocked in a system call.
 const HANG_LAG_FACTOR: u32 = 5;
+/// With `everySecond`, a disk counts as failed once it has synced nothing for this long, although records are waiting.
+/// One sync covers a few megabytes, so a disk that is only slow needs far less.
+const STALL_MAX: Duration = Duration::from_secs(30);
 
 /// Instructions for the storage thread, which writes the files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,6 +54,13 @@ pub struct DiskAck {
     pub syncs_first: bool,
 }
 
+/// Why a disk does not follow the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stop {
+    Failed,
+    FellBehind,
+}
+
 #[derive(Debug)]
 pub(super) struct OwnDisk {
     sync: SyncMode,
@@ -60,8 +70,10 @@ pub(super) struct OwnDisk {
     may_change: bool,
     lineage: u64,
     synced: Option<Seq>,
-    is_stopped: bool,
+    stop: Option<Stop>,
     is_hung: bool,
+    /// Since when records have been waiting for the disk without any sync.
+    stalled_since: Option<Mono>,
     /// Where the log ended when this process began to sync records before acknowledging them. With `sync: always`, it
     /// begins once the ring's feature level supports disks (rule D3). Otherwise it begins once every copy of the shard
     /// is terminating (rule D9).
@@ -87,6 +99,7 @@ impl OwnDisk {
         if let Some((_, since)) = &mut self.waiting {
             *since = since.plus(gap);
         }
+        self.stalled_since = self.stalled_since.map(|since| since.plus(gap));
     }
 }
 
@@ -102,8 +115,9 @@ impl MemberCore {
             may_change: false,
             lineage: 0,
             synced: None,
-            is_stopped: false,
+            stop: None,
             is_hung: false,
+            stalled_since: None,
             syncs_first_from: None,
             waiting: None,
         };
@@ -157,14 +171,15 @@ impl MemberCore {
         let Some(disk) = self.disk.as_mut().filter(|disk| disk.claim.is_some()) else { return };
         if (lineage == disk.lineage && self.log.data == Data::Whole) || !Rule::SyncNamesLineage.holds() {
             disk.synced = disk.synced.max(Some(seq));
-            disk.is_stopped = false;
+            disk.stop = None;
+            disk.stalled_since = None;
             self.acknowledge(out);
         }
     }
 
-    pub(super) fn on_disk_stopped(&mut self, out: &mut Vec<Output>) {
+    pub(super) fn on_disk_stopped(&mut self, stop: Stop, out: &mut Vec<Output>) {
         if let Some(disk) = &mut self.disk {
-            disk.is_stopped = true;
+            disk.stop = Some(stop);
             self.acknowledge(out);
         }
     }
@@ -201,9 +216,16 @@ impl MemberCore {
 
         disk.is_hung = disk.has_waited(now, millis(ring.settings.copy_lag_ms_max) * HANG_LAG_FACTOR);
 
+        // A first snapshot may take any time.
+        let owes_sync = disk.stop.is_none() && disk.synced.is_some_and(|synced| synced < end);
+        disk.stalled_since = owes_sync.then(|| disk.stalled_since.unwrap_or(now));
+        if disk.stalled_since.is_some_and(|since| now.since(since) > STALL_MAX) {
+            disk.stop = Some(Stop::Failed);
+        }
+
         let is_terminating = matches!(self.termination, Some(Termination::Requested(_)));
         let may_close =
-            is_terminating && disk.synced.is_some() && !disk.is_stopped && ring.settings.acks == Acks::InSync;
+            is_terminating && disk.synced.is_some() && disk.stop.is_none() && ring.settings.acks == Acks::InSync;
         let closes = may_close && shard.is_some_and(|shard| all_terminating(ring, shard, self.me));
         // A primary of an older version would never add a replica that is always one sync behind.
         if ring.has(Feature::Storage) && (disk.sync == SyncMode::Always || closes) {
@@ -231,8 +253,12 @@ impl MemberCore {
 
     pub(super) fn disk_ack(&self) -> Option<DiskAck> {
         let disk = self.disk.as_ref()?;
-        let OwnDisk { synced, is_stopped, .. } = *disk;
-        Some(DiskAck { held: self.log.end, synced, is_stopped, syncs_first: disk.syncs_first() })
+        Some(DiskAck {
+            held: self.log.end,
+            synced: disk.synced,
+            is_stopped: disk.stop.is_some(),
+            syncs_first: disk.syncs_first(),
+        })
     }
 
     /// Whether the disk has the log up to `seq`. Always true without a disk.
@@ -242,7 +268,13 @@ impl MemberCore {
 
     /// Whether writes must be refused, because they would never be synced.
     pub(super) fn disk_refuses_writes(&self) -> bool {
-        self.disk.as_ref().is_some_and(|disk| disk.syncs_first() && (disk.is_stopped || disk.is_hung))
+        self.disk.as_ref().is_some_and(|disk| disk.syncs_first() && (disk.stop.is_some() || disk.is_hung))
+    }
+
+    /// Whether this primary's disk has failed, and no in-sync replica's disk follows the log either (rule D10).
+    pub(super) fn have_all_disks_failed(&self, shard: &Shard) -> bool {
+        self.disk.as_ref().is_some_and(|disk| disk.stop == Some(Stop::Failed))
+            && self.progress.as_ref().is_some_and(|progress| progress.are_all_disks_stopped(self.me, shard))
     }
 
     /// Whether writes have waited too long for this disk.
@@ -257,7 +289,7 @@ impl MemberCore {
         let progress = self.progress.as_ref().filter(|_| self.is_primary(shard) && !ring.is_superseded(self.me))?;
         let lag_max = millis(ring.settings.copy_lag_ms_max);
         let is_late = match disk.syncs_first() {
-            true => disk.is_stopped || disk.has_waited(now, lag_max),
+            true => disk.stop.is_some() || disk.has_waited(now, lag_max),
             false => disk.has_waited(now, UNSYNCED_MAX),
         };
         if !is_late || shard.pending_from.is_some() {

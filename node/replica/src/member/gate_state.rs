@@ -33,17 +33,17 @@ impl MemberCore {
                 () => None,
             };
             if let Some(phase) = phase {
-                let disk_is_stopped = self.disk_refuses_writes();
+                let disk_blocks_writes = self.disk_refuses_writes();
                 return GateState {
                     phase,
-                    disk_is_stopped,
-                    reads_uncommitted: disk_is_stopped
+                    disk_is_stopped: disk_blocks_writes || self.have_all_disks_failed(shard),
+                    reads_uncommitted: disk_blocks_writes
                         && !has_readers
                         && progress.needed(self.me, shard).next().is_none(),
                     epoch: progress.epoch,
                     lease_until: self.lease_until(shard),
                     committed: progress.committed,
-                    writes_refused: disk_is_stopped || shard.in_sync.len() < usize::from(ring.settings.min_in_sync),
+                    writes_refused: disk_blocks_writes || shard.in_sync.len() < usize::from(ring.settings.min_in_sync),
                     ..idle
                 };
             }

@@ -144,6 +144,8 @@ pub enum Input {
     Synced { lineage: u64, seq: Seq },
     /// The disk accepts no more writes, until the next [`Input::Synced`].
     DiskStopped,
+    /// The disk works, but was too slow to follow the log. It needs a snapshot before the next [`Input::Synced`].
+    DiskFellBehind,
 
     /// A replica requests a stream. The I/O driver reads `kept_after` and `log_end` from the log when the request
     /// arrives: records after `kept_after` are still readable, and `log_end` is the last one.

@@ -231,6 +231,11 @@ impl ReplicaProgress {
         self.needed(me, shard).all(|replica| self.disk(replica).is_none_or(|disk| disk.has_synced(seq)))
     }
 
+    /// Whether every in-sync or joining replica has reported that its disk has stopped. One without a disk never does.
+    pub(super) fn are_all_disks_stopped(&self, me: Holder, shard: &Shard) -> bool {
+        self.needed(me, shard).all(|replica| self.disk(replica).is_some_and(|disk| disk.report.is_stopped))
+    }
+
     /// Whether the replica has a disk that lags no more than `everySecond` allows.
     pub(super) fn disk_keeps_up(&self, replica: Holder, now: Mono) -> bool {
         self.disk(replica).is_some_and(|disk| disk.is_current(now))

@@ -394,22 +394,72 @@ fn with_sync_always_a_copy_whose_disk_is_slow_or_stopped_leaves_the_set() {
 }
 
 #[test]
-fn with_all_disks_full_sync_always_serves_only_reads_and_every_second_serves_both() {
-    for (sync, admission, copies) in [(Always, Admission::Refused, 1), (EverySecond, Admission::Yes, 2)] {
+fn with_all_disks_full_clients_only_read_and_every_second_still_deletes() {
+    for (sync, deletions, copies) in [(Always, Admission::Refused, 1), (EverySecond, Admission::Yes, 2)] {
         let mut world = settled_world(1, sync);
         [0, 1].into_iter().for_each(|index| world.stop_disk(index, true));
         world.write(0);
         world.run_ms(3_000);
         let primary = world.shard().primary.member.0 as usize;
         let now = world.clock(primary);
-        assert_eq!(world.nodes[primary].gate.may_execute(Access::Write, now), admission);
+        assert_eq!(world.nodes[primary].gate.may_execute(Access::Write, now), deletions);
+        assert_eq!(client_write(&world), Admission::Refused);
         assert!(world.read(primary, Access::Read, now));
         world.run_ms(10);
         assert_eq!((world.ledger.reads, world.shard().in_sync.len()), (1, copies));
         [0, 1].into_iter().for_each(|index| world.stop_disk(index, false));
         world.run_ms(2_000);
         assert_eq!((world.violation.clone(), world.unanswered(), world.shard().in_sync.len()), (None, 0, 2));
+        assert_eq!(client_write(&world), Admission::Yes);
     }
+}
+
+/// The primary's decision about a client's write.
+fn client_write(world: &World) -> Admission {
+    let primary = world.shard().primary.member.0 as usize;
+    world.nodes[primary].gate.may_store(Access::Write, world.clock(primary))
+}
+
+#[test]
+fn with_every_second_writes_continue_while_one_in_sync_disk_works() {
+    for stopped in [0, 1] {
+        let mut world = settled_world(1, EverySecond);
+        world.stop_disk(stopped, true);
+        world.write(0);
+        for _ in 0..500 {
+            world.run_ms(10);
+            assert_ne!(client_write(&world), Admission::Refused);
+        }
+        remove_permanently(&mut world, 1 - stopped);
+        world.run_ms(3_000);
+        assert_eq!(client_write(&world), Admission::Refused, "{}", trace_of(&world));
+    }
+}
+
+#[test]
+fn with_every_second_disks_that_fell_behind_refuse_no_write() {
+    let mut world = settled_world(1, EverySecond);
+    for index in [0, 1] {
+        world.filter(FilterAction::Hold, stores(index));
+        world.input(index, Input::DiskFellBehind);
+    }
+    world.write(0);
+    world.run_ms(40_000);
+    assert_eq!(client_write(&world), Admission::Yes);
+}
+
+#[test]
+fn with_every_second_writes_are_refused_once_every_disk_has_hung_for_long() {
+    let mut world = settled_world(1, EverySecond);
+    [0, 1].into_iter().for_each(|index| world.filter(FilterAction::Hold, stores(index)));
+    world.write(0);
+    world.run_ms(25_000);
+    assert_eq!(client_write(&world), Admission::Yes);
+    world.run_ms(10_000);
+    assert_eq!(client_write(&world), Admission::Refused);
+    world.release_held();
+    world.run_ms(100);
+    assert_eq!(client_write(&world), Admission::Yes);
 }
 
 #[test]

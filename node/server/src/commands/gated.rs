@@ -13,14 +13,13 @@ use ringmaster_ring::{Seq, Slot};
 use super::diversion::Diversion;
 use super::moment::Moment;
 use super::session::{RequestOutcome, RerunKind, Session};
-use crate::routing::admission;
+use crate::routing::{admission, admission_without_disk};
 use crate::state::gate_access;
 use crate::state::scripts::BUSY;
 use crate::state::thread::Thread;
 
 const TOO_FEW_COPIES: &str = "NOREPLICAS Not enough good replicas to write.";
-const DISK_STOPPED: &str =
-    "MISCONF The disk takes no writes, and storage.sync is always: see the status of the cluster.";
+const DISK_STOPPED: &str = "MISCONF The disk is full or has failed, so this write would be lost: see the server's log or the cluster's status.";
 const LOADING: &str = "LOADING The cluster is being restored from a backup";
 const LOADING_STANDALONE: &str = "LOADING The server is loading the dataset in memory";
 /// On a connection that clients share, a request waits for a script only until that script has run this long.
@@ -77,14 +76,17 @@ pub(crate) fn run_gated_with_session(
     let gate = &thread.shared.gate;
     let ticket = gate.ticket(access);
     let (verdict, ignores_restore) = (Cell::new(None), session.request.ignores_restore);
-    let permit = |needed: ringmaster_engine::Access| {
+    let permit = |asked: ringmaster_engine::Access| {
         // The engine knows whether the command writes; the session knows whether a replica may answer its reads.
-        let needed = match gate_access(needed) {
+        let needed = match gate_access(asked) {
             Access::Read if access == Access::ReplicaRead => Access::ReplicaRead,
             needed => needed,
         };
         let decision = match admission(thread, slot, needed, moment.now) {
             Admission::Refused if ignores_restore => gate.may_execute(needed, moment.now),
+            Admission::Refused => {
+                admission_without_disk(thread, slot, needed, asked == ringmaster_engine::Access::Delete, moment.now)
+            }
             decision => decision,
         };
         verdict.set(Some(decision));

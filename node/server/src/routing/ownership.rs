@@ -15,7 +15,35 @@ use crate::state::topology::Topology;
 /// cover all keys.
 #[inline]
 pub(crate) fn admission(thread: &Thread, slot: Option<Slot>, access: Access, now: Mono) -> Admission {
-    let decision = thread.shared.gate.may_execute(access, now);
+    restrict(thread, thread.shared.gate.may_store(access, now), slot, access)
+}
+
+/// Reconsiders a request that [`admission`] has refused. It needs no disk if it only deletes, or in a cache that
+/// promises to keep nothing: one that evicts any key, and whose disk is deleted with its pod.
+#[cold]
+pub(crate) fn admission_without_disk(
+    thread: &Thread,
+    slot: Option<Slot>,
+    access: Access,
+    only_deletes: bool,
+    now: Mono,
+) -> Admission {
+    let shared = &thread.shared;
+    let is_ephemeral = |topology: &Topology| {
+        let presence = topology.ring.members.get(&shared.holder.member).and_then(|member| member.present.as_ref());
+        presence.and_then(|presence| presence.disk.as_ref()).is_some_and(|disk| !disk.lasts)
+    };
+    let is_cache = shared.engine.limits.eviction().is_all_keys();
+    if only_deletes || is_cache && thread.rings.newest().as_deref().is_some_and(is_ephemeral) {
+        restrict(thread, shared.gate.may_execute(access, now), slot, access)
+    } else {
+        Admission::Refused
+    }
+}
+
+/// Applies a restore, a fence and the slot's state to the gate's decision.
+#[inline]
+fn restrict(thread: &Thread, decision: Admission, slot: Option<Slot>, access: Access) -> Admission {
     if matches!(decision, Admission::Yes | Admission::Refused) && thread.rings.is_restoring() {
         return Admission::Refused;
     }

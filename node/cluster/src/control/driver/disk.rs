@@ -1,5 +1,5 @@
-//! The driver's interface for the storage thread, which reports back through the inputs `Loaded`, `Synced` and
-//! `DiskStopped`.
+//! The driver's interface for the storage thread, which reports back through the inputs `Loaded`, `Synced`,
+//! `DiskStopped` and `DiskFellBehind`.
 
 use std::sync::OnceLock;
 
