@@ -5,7 +5,7 @@
 //! the file, is written only after the last check.
 
 mod dialect;
-mod pages;
+mod parts;
 mod progress;
 
 use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
@@ -13,7 +13,7 @@ use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use dialect::Dialect;
-use pages::Pages;
+use parts::Parts;
 use ringmaster_client::members::Cluster;
 use ringmaster_engine::UnixMs;
 use ringmaster_engine::export::{ExportError, RdbFile, RdbVersion, Summary, check_serving};
@@ -43,7 +43,10 @@ pub(crate) struct ExportOptions {
 pub(crate) async fn run(mut cluster: impl Cluster, options: &ExportOptions) -> anyhow::Result<()> {
     ensure!(!io::stdout().is_terminal(), "an RDB file is binary: redirect the output, for example with `> dump.rdb`");
     let ring = cluster.newest_ring().await?;
-    ensure!(ring.has(Feature::Following), "some members are too old for exports: set spec.image to a newer version");
+    ensure!(
+        ring.has(Feature::ExportSnapshots),
+        "some members are too old to export a snapshot: set spec.image to a newer version, or use their version's plugin"
+    );
     match check_serving(&ring) {
         Err(ExportError::Following) if options.source_lost => {
             eprintln!("Warning: this copy may lack the source's last writes, and is partial if it had not caught up.");
@@ -52,9 +55,9 @@ pub(crate) async fn run(mut cluster: impl Cluster, options: &ExportOptions) -> a
         serving => serving?,
     }
     let pads_lengths = options.dialect.is_some_and(|dialect| dialect.pads_lengths);
-    let mut pages = Pages::new(cluster, ring.clone(), options.database(&ring)?, pads_lengths);
+    let mut parts = Parts::new(cluster, ring.clone(), options.database(&ring)?, pads_lengths);
 
-    let mut survey = pages.read_all(None, |_, _| Ok(())).await?;
+    let mut survey = parts.read_all(None, |_, _| Ok(())).await?;
     if options.dialect.is_some_and(|dialect| dialect.is_redis) {
         survey.drop_valkey_libraries();
     }
@@ -66,13 +69,13 @@ pub(crate) async fn run(mut cluster: impl Cluster, options: &ExportOptions) -> a
     let libraries = survey.libraries.iter().map(|library| library.code.as_slice());
     let (mut file, header) = RdbFile::begin(version, UnixMs(Timestamp::now().as_millisecond().try_into()?), libraries);
     let mut bytes = write(&header)?;
-    let written = pages.read_all(Some(version), |entries, so_far| {
+    let written = parts.read_all(Some(version), |entries, so_far| {
         options.check_losses(so_far, version)?;
         bytes += copy(entries, &mut file)?;
         Ok(())
     });
     let written = written.await?;
-    options.check_same_data(&ring, &*pages.newest_ring().await?)?;
+    options.check_same_data(&ring, &*parts.newest_ring().await?)?;
     bytes += write(&file.end())?;
 
     survey.affected.extend(written.affected);

@@ -154,6 +154,8 @@ pub enum Feature {
     NamedClients,
     /// The ring remembers which slots have left each shard: [`Shard::former_slots`](crate::Shard::former_slots).
     FormerSlots,
+    /// `/v1/export` takes all slots of a shard, and shows them at one instant.
+    ExportSnapshots,
 }
 
 impl Feature {
@@ -189,7 +191,7 @@ impl Feature {
             | Self::ReplicaReads
             | Self::Compression => FeatureLevel(14),
             Self::StaleCopies | Self::HiddenForwarding | Self::BusyReplicas | Self::Sidecars => FeatureLevel(15),
-            Self::DeniedCommands | Self::NamedClients | Self::FormerSlots => FeatureLevel(16),
+            Self::DeniedCommands | Self::NamedClients | Self::FormerSlots | Self::ExportSnapshots => FeatureLevel(16),
         }
     }
 }

@@ -12,7 +12,7 @@ use ringmaster_engine::export::{
     ExportError, ExportHost, ExportRequest, Loss, RdbFile, RdbVersion, Summary, check_serving,
 };
 use ringmaster_replica::{Access, Admission};
-use ringmaster_ring::{Slot, SlotRange};
+use ringmaster_ring::SlotRange;
 use ringmaster_runtime::control_plane::ExportEvent;
 use ringmaster_runtime::env::{Env, RealEnv};
 use ringmaster_runtime::memory::cgroup;
@@ -32,11 +32,10 @@ const SLICE: Duration = Duration::from_millis(2);
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(15);
 const READER_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Exports RDB entries without the file's header and footer. The result names the last slot that they cover. The client
-/// decides whether to [`check_serving`].
-pub fn slots(driver: Arc<Driver<RealEnv>>, request: ExportRequest) -> Receiver<ExportEvent<(Slot, Summary)>> {
+/// Exports RDB entries without the file's header and footer. The client decides whether to [`check_serving`].
+pub fn slots(driver: Arc<Driver<RealEnv>>, request: ExportRequest) -> Receiver<ExportEvent<Summary>> {
     spawn(driver, move |export| {
-        let exported = export.driver.engine().export(request, export)?;
+        let exported = export.driver.engine().export(&request, export)?;
         export.await_commit().map(|()| exported)
     })
 }
@@ -74,7 +73,6 @@ fn spawn<T: Send + 'static>(
     let (sender, events) = mpsc::channel(CHUNKS_WAITING);
     let refusal = sender.clone();
     let run = move |permit| {
-        let _log = driver.retain_log();
         let mut export = Export::new(&driver, sender);
         let result = export.await_sync().and_then(|()| work(&mut export));
         let result = result.and_then(|result| export.send_chunk().map(|()| result));
@@ -129,12 +127,8 @@ impl<'a, T> Export<'a, T> {
     }
 
     fn scan(&mut self, ranges: &[SlotRange], version: Option<RdbVersion>) -> Result<Summary, ExportError> {
-        let mut summary = Summary::default();
-        for &slots in ranges {
-            let request = ExportRequest { slots, bucket: None, version, pads_lengths: false, bytes_max: u64::MAX };
-            summary.merge(self.driver.engine().export(request, self)?.1);
-        }
-        Ok(summary)
+        let request = ExportRequest { slots: ranges.to_vec(), bucket: None, version, pads_lengths: false };
+        self.driver.engine().export(&request, self)
     }
 
     fn await_commit(&mut self) -> Result<(), ExportError> {
@@ -203,7 +197,7 @@ impl<T> ExportHost for Export<'_, T> {
 
     fn copy_bytes_max(&self) -> usize {
         let free = cgroup::own().and_then(|group| Some(group.limit()?.saturating_sub(group.held_bytes()?)));
-        // Halve each export's share, because a string exists twice while it is copied.
+        // All exports together leave half of the free memory to the clients.
         free.map_or(usize::MAX, |free| free as usize / (2 * EXPORTS_MAX))
     }
 }

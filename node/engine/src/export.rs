@@ -1,29 +1,29 @@
 //! Reads the keyspace as the entries of an RDB file, while commands run.
 //!
-//! The export scans slots in order, and each slot in hash order, which is stable when tables grow. So a key that exists
-//! throughout is written exactly once, with a value that it had at one instant. Different keys are read at different
-//! instants. The outputs for whole slots can be concatenated, even if different members wrote them.
+//! The entries show all requested slots as they were at one instant. The export scans the slots in order, and each slot
+//! in hash order, which is stable when tables grow. If a command changes a key before the scan reaches it, the export
+//! writes the key's [`Preimage`] instead. The outputs for different slots can be concatenated.
 
-mod large;
 mod summary;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ringmaster_ring::{Database, Ring, Slot, SlotRange};
 use serde::{Deserialize, Serialize};
 pub use summary::{Affected, ExportError, ExportedLibrary, Loss, Summary};
 
-use crate::dictionary::{Compressed, Dictionary};
+use crate::dictionary::Compressed;
 use crate::engine::{Engine, Fetches, LaneGuard};
 use crate::keyspace::{
-    Cold, Entry, Eviction, Extension, Key, Kind, Lane, LaneShared, Locator, Tokens, ValueRef, describe_cold, lane_of,
-    with_value,
+    ColdValue, Entry, Eviction, Extension, Key, Kind, LANE_COUNT, Lane, LaneShared, Preimage, Preimages, Reader,
+    Tokens, ValueRef, describe_cold, lane_of, with_value,
 };
 use crate::rdb::write::{self, Offset, Piece};
 pub use crate::rdb::{RdbFile, RdbVersion};
 use crate::rdb::{RdbType, opcode};
-use crate::slots::SlotState;
+use crate::slots::{LaneSlots, SlotState};
 use crate::time::UnixMs;
 
 /// About how much data is read each time a lane is locked.
@@ -32,22 +32,24 @@ const STEP_BYTES: usize = 128 << 10;
 const KEY_COST_BYTES: usize = 64;
 /// A key that uses more memory than this is read in several steps.
 const LARGE_KEY_BYTES: usize = 1 << 20;
+/// A large string up to this size is read from a copy, because it could move to the disk tier between two steps.
+const COPIED_STRING_BYTES_MAX: usize = 16 << 20;
+/// How often the export asks how much memory its preimages may take.
+const MEASURE_INTERVAL_MS: u64 = 100;
 
 /// The parameters of an export. Also the body of `POST /v1/export`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ExportRequest {
-    pub slots: SlotRange,
+    pub slots: Vec<SlotRange>,
     /// The number of a bucket, or `None` for the keys outside buckets.
     pub bucket: Option<u8>,
-    /// With `None`, keys are only counted, and the summary lists the function libraries.
+    /// With `None`, keys are only counted, at different instants, and the summary lists the function libraries.
     pub version: Option<RdbVersion>,
     /// Whether to encode streams for servers before Redis 8.8 and Valkey 9.1. Those servers add a padding byte after
     /// listpack items of three particular lengths, and newer ones do not. The RDB version is the same, but neither kind
     /// of server reads the other's encoding.
     pub pads_lengths: bool,
-    /// Once the export has read about this many bytes, it finishes the current slot and stops.
-    pub bytes_max: u64,
 }
 
 /// The environment in which an export runs. No lane is locked when these methods are called, and an error ends the
@@ -61,7 +63,7 @@ pub trait ExportHost {
     /// Waits briefly, because the next slot cannot be read yet.
     fn wait(&mut self) -> Result<(), ExportError>;
 
-    /// How much memory a temporary copy of a large key may take.
+    /// How much memory the copies of changed keys may take.
     fn copy_bytes_max(&self) -> usize;
 }
 
@@ -75,115 +77,249 @@ pub fn check_serving(ring: &Ring) -> Result<(), ExportError> {
 }
 
 impl Engine {
-    /// Writes the keys of the requested slots to `host`, and returns the last slot that was read. This call blocks, and
-    /// the replication log must retain its records until the call returns.
-    pub fn export(&self, request: ExportRequest, host: &mut dyn ExportHost) -> Result<(Slot, Summary), ExportError> {
+    /// Writes the keys of the requested slots to `host`. This call blocks. After an error, the output is invalid.
+    pub fn export(&self, request: &ExportRequest, host: &mut dyn ExportHost) -> Result<Summary, ExportError> {
         let mut export = Export {
             engine: self,
             request,
+            began: host.now(),
+            measured: UnixMs(0),
             host,
+            preimages: Arc::new(Preimages::new(request.bucket)),
             out: Vec::new(),
             db: None,
-            read_bytes: 0,
             summary: Summary::default(),
         };
-        if request.version.is_none() && request.bucket.is_none() {
+        let slots: Vec<Slot> = Slot::all().filter(|slot| request.slots.iter().any(|it| it.contains(*slot))).collect();
+        if request.version.is_some() {
+            export.fix_instant(&slots)?;
+        } else if request.bucket.is_none() {
             export.summary.libraries = self.libraries.all().iter().map(|library| library.as_ref().into()).collect();
         }
-        for slot in Slot::all().filter(|slot| request.slots.contains(*slot)) {
+        for slot in slots {
             let mut next = Some(0);
             while let Some(from) = next {
                 next = export.step(slot, from)?;
             }
-            if export.read_bytes >= request.bytes_max {
-                return Ok((slot, export.summary));
-            }
         }
-        Ok((request.slots.last, export.summary))
+        Ok(std::mem::take(&mut export.summary))
     }
 }
 
 struct Export<'a> {
     engine: &'a Engine,
-    request: ExportRequest,
+    request: &'a ExportRequest,
     host: &'a mut dyn ExportHost,
+    /// Keys and fields that have expired by this time are left out.
+    began: UnixMs,
+    /// When the memory for `preimages` was last measured.
+    measured: UnixMs,
+    preimages: Arc<Preimages>,
     out: Vec<u8>,
     /// The database that was last selected in the RDB output.
     db: Option<Database>,
-    read_bytes: u64,
     summary: Summary,
 }
 
-/// A key whose value is read from the disk tier after its lane is unlocked. That is safe because values on disk never
-/// change.
-struct ColdKey {
-    db: Database,
-    name: Box<[u8]>,
-    kind: Kind,
-    dictionary: Option<Arc<Dictionary>>,
-    expires_at: Option<UnixMs>,
-    locator: Locator,
+impl Drop for Export<'_> {
+    fn drop(&mut self) {
+        for number in self.lanes() {
+            // The reader's notes are freed after its lane is unlocked.
+            let reader = self.engine.lanes.lock(number).and_then(|mut lane| lane.remove_reader(&self.preimages));
+            drop(reader);
+        }
+    }
 }
 
 impl<'a> Export<'a> {
-    /// Writes keys of a slot, starting at the hash `from`. Returns the hash at which to continue.
+    /// The lanes in which the export has a [`Reader`], in ascending order.
+    fn lanes(&self) -> Vec<usize> {
+        let has_slots = |number: &usize| LaneSlots::of_ranges(*number, &self.request.slots) != LaneSlots::NONE;
+        (0..LANE_COUNT).filter(|_| self.request.version.is_some()).filter(has_slots).collect()
+    }
+
+    /// Makes the lanes preserve their current data, at a moment when this shard serves all of `slots`.
+    fn fix_instant(&mut self, slots: &[Slot]) -> Result<(), ExportError> {
+        let states = self.engine.slots();
+        self.preimages.bytes_max.store(self.host.copy_bytes_max(), Ordering::Relaxed);
+        loop {
+            let mut lanes = self.engine.lanes.lock_many(&self.lanes());
+            if states.is_current() {
+                match slots.iter().map(|slot| states.of(*slot)).find(|state| *state != SlotState::Served) {
+                    Some(SlotState::Elsewhere) => return Err(ExportError::SlotsMoved),
+                    Some(SlotState::Parked | SlotState::Served) => {}
+                    None => {
+                        for lane in &mut lanes {
+                            let unread = LaneSlots::of_ranges(lane.number, &self.request.slots);
+                            let reader = Reader::new(Arc::clone(&self.preimages), lane.number, unread);
+                            lane.add_reader(reader);
+                        }
+                        return Ok(());
+                    }
+                }
+            }
+            drop(lanes);
+            self.host.wait()?;
+        }
+    }
+
+    /// Writes keys of a slot, starting at the hash `from`, and then the preimages. Returns the hash at which to
+    /// continue.
     fn step(&mut self, slot: Slot, from: u64) -> Result<Option<u64>, ExportError> {
-        let (mut cold, mut large) = (Vec::new(), Vec::new());
-        let (mut bytes, mut last, mut next) = (0, None, None);
-        let now = self.host.now();
-        let lane = self.lock(slot)?;
+        let mut copies = Vec::new();
+        let mut large = None;
+        let mut bytes = 0;
+        let mut last = None;
+        let mut next = None;
+        let mut lane = self.lock(slot)?;
+        let reader = lane.reader(&self.preimages);
         for (hash, entry) in lane.in_hash_order(slot, from) {
             if last.replace(hash) != Some(hash) && bytes >= STEP_BYTES {
                 next = Some(hash);
                 break;
             }
             bytes += KEY_COST_BYTES;
-            if entry.db().bucket() != self.request.bucket || !lane.is_live(entry, now) {
+            let key = Key { db: entry.db(), slot, hash, bytes: entry.key() };
+            let is_skipped = reader.is_some_and(|reader| reader.skips(&key));
+            if key.db.bucket() != self.request.bucket || is_skipped || lane.is_flushed(entry) {
                 continue;
             }
-            let Some(value) = live_value(entry, now) else { continue };
+            let Some(value) = self.live_value(entry) else { continue };
             let Some(version) = self.request.version else {
                 self.summary.count(entry, value);
                 continue;
             };
             // Compact values expand when they are encoded.
             let expanded_bytes = entry.bytes_at_level_13() + entry.compressed().map_or(0, Compressed::len);
-            bytes += expanded_bytes;
-            if let Some(locator) = entry.cold().map(|cold| cold.locator().clone()) {
-                bytes += locator.len as usize;
-                self.summary.count_extension(entry);
-                let (db, name, expires_at) = (entry.db(), entry.key().into(), entry.expires_at());
-                let dictionary = entry.cold().and_then(Cold::dictionary);
-                cold.push(ColdKey { db, name, kind: value.kind(), dictionary, expires_at, locator });
-            } else if expanded_bytes > LARGE_KEY_BYTES {
-                large.push((entry.db(), entry.key().to_vec(), entry.bytes()));
-            } else {
+            bytes += expanded_bytes + entry.cold().map_or(0, |cold| cold.locator().len as usize);
+            let copied_bytes_max = if value.kind() == Kind::String { COPIED_STRING_BYTES_MAX } else { LARGE_KEY_BYTES };
+            if entry.cold().is_none() && expanded_bytes <= LARGE_KEY_BYTES {
                 self.write_piece(entry, value, Piece::whole(version))?;
+            } else if entry.bytes() <= copied_bytes_max {
+                copies.push(Preimage::of(entry));
+            } else {
+                large = Some((key.db, key.bytes.to_vec()));
+                next = Some(hash);
+                break;
             }
         }
+        if let Some(reader) = lane.reader_mut(&self.preimages) {
+            reader.advance(slot, next);
+        }
         drop(lane);
-        self.read_bytes += bytes as u64;
         if let Some(version) = self.request.version {
-            self.write_cold(cold, version)?;
-            for (db, name, bytes) in large {
-                self.write_large(&Key::new(self.engine.seed, db, &name), bytes, version)?;
+            self.write_copies(copies, version)?;
+            if let Some((db, name)) = large {
+                self.write_in_place(&Key::new(self.engine.seed, db, &name), version)?;
             }
+            self.write_preimages(version)?;
         }
         self.flush().map(|()| next)
     }
 
-    /// Locks the lane of a slot that this shard serves.
     fn lock(&mut self, slot: Slot) -> Result<LaneGuard<'a>, ExportError> {
-        let engine = self.engine;
         loop {
-            if let Some(lane) = engine.lanes.try_lock(lane_of(slot)).filter(|_| engine.slots().is_current()) {
-                match engine.slots().of(slot) {
-                    SlotState::Served => return Ok(lane),
-                    SlotState::Elsewhere => return Err(ExportError::SlotsMoved),
-                    SlotState::Parked => {}
-                }
+            if let Some(lane) = self.engine.lanes.try_lock(lane_of(slot)) {
+                return Ok(lane);
             }
             self.host.wait()?;
+        }
+    }
+
+    /// Writes a large key in pieces. If a command changes it meanwhile, the remaining pieces come from its preimage.
+    fn write_in_place(&mut self, key: &Key<'_>, version: RdbVersion) -> Result<(), ExportError> {
+        let mut from = 0;
+        loop {
+            self.flush()?;
+            let mut lane = self.lock(key.slot)?;
+            let has_changed = lane.reader(&self.preimages).is_some_and(|reader| reader.skips(key));
+            // Once the instant is lost, changes are no longer noted.
+            self.check_instant()?;
+            if has_changed {
+                drop(lane);
+                let preimage = self.preimages.take(Some(key)).ok_or(ExportError::Flushed)?;
+                return self.write_from(&preimage.entry, from, version);
+            }
+            // A tag flush removes a key without changing it.
+            let entry = lane.entry(key).ok_or(ExportError::Flushed)?;
+            let Some(next) = self.write_step(entry, from, version)? else {
+                lane.reader_mut(&self.preimages).into_iter().for_each(|reader| _ = reader.skip(key));
+                return Ok(());
+            };
+            from = next;
+        }
+    }
+
+    /// Writes the queued preimages, in batches of about one step.
+    fn write_preimages(&mut self, version: RdbVersion) -> Result<(), ExportError> {
+        // Commands may queue preimages as fast as they are written. The scan must advance too, so that this ends.
+        let mut queued = self.preimages.count();
+        while queued > 0 {
+            let mut copies = Vec::new();
+            let mut bytes = 0;
+            while queued > 0 && bytes < STEP_BYTES {
+                queued -= 1;
+                let Some(copy) = self.preimages.take(None) else { break };
+                bytes += copy.entry.bytes() + copy.cold.as_ref().map_or(0, |cold| cold.locator.len as usize);
+                copies.push(copy);
+            }
+            self.write_copies(copies, version)?;
+            self.flush()?;
+        }
+        Ok(())
+    }
+
+    fn write_copies(&mut self, mut copies: Vec<Preimage>, version: RdbVersion) -> Result<(), ExportError> {
+        copies.retain(|copy| !copy.entry.is_expired(self.began));
+        copies.sort_by_key(|copy| copy.cold.as_ref().map(|cold| cold.locator.id()));
+        let fetches = Fetches::default();
+        let cold = copies.iter().filter_map(|copy| copy.cold.as_ref());
+        if cold.inspect(|cold| self.engine.tier.fetch_for_scan(&cold.locator, &fetches)).count() > 0 {
+            fetches.wait(Duration::MAX);
+        }
+        let mut scratch = None;
+        for Preimage { entry, cold } in &copies {
+            match cold {
+                None => self.write_from(entry, 0, version)?,
+                Some(cold) => {
+                    self.summary.count_extension(entry);
+                    let key = Key::new(self.engine.seed, entry.db(), entry.key());
+                    let lane = scratch.get_or_insert_with(|| self.private_lane());
+                    self.write_from(rebuild(lane, &key, entry.expires_at(), cold, &fetches)?, 0, version)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes an entry that is outside the keyspace, from this offset in its value on.
+    fn write_from(&mut self, entry: &Entry, mut from: Offset, version: RdbVersion) -> Result<(), ExportError> {
+        if from == 0 && entry.bytes_at_level_13() <= STEP_BYTES {
+            // In one piece, small hashes and sets keep their order.
+            let Some(value) = self.live_value(entry) else { return Ok(()) };
+            self.write_piece(entry, value, Piece::whole(version))?;
+        } else {
+            while let Some(next) = self.write_step(entry, from, version)? {
+                self.flush()?;
+                from = next;
+            }
+        }
+        if self.out.len() >= STEP_BYTES { self.flush() } else { Ok(()) }
+    }
+
+    /// Writes one step's worth of a value. Returns the offset of the rest, if there is any.
+    fn write_step(&mut self, entry: &Entry, from: Offset, version: RdbVersion) -> Result<Option<Offset>, ExportError> {
+        let Some(value) = self.live_value(entry) else { return Ok(None) };
+        let piece = Piece { seed: Some(self.engine.seed), from, full_at: STEP_BYTES, ..Piece::whole(version) };
+        self.write_piece(entry, value, piece)
+    }
+
+    /// The value without its expired fields, unless the key has expired or nothing is left of it.
+    fn live_value<'e>(&self, entry: &'e Entry) -> Option<ValueRef<'e>> {
+        match entry.value() {
+            _ if entry.is_expired(self.began) => None,
+            ValueRef::Hash(hash) => Some(hash.at(self.began)).filter(|hash| hash.len() > 0).map(ValueRef::Hash),
+            value => Some(value),
         }
     }
 
@@ -218,33 +354,6 @@ impl<'a> Export<'a> {
         write::string(entry.key(), &mut self.out);
     }
 
-    fn write_cold(&mut self, mut keys: Vec<ColdKey>, version: RdbVersion) -> Result<(), ExportError> {
-        if keys.is_empty() {
-            return Ok(());
-        }
-        keys.sort_unstable_by_key(|key| key.locator.id());
-        let (fetches, mut lane) = (Fetches::default(), self.private_lane());
-        keys.iter().for_each(|key| self.engine.tier.fetch_for_scan(&key.locator, &fetches));
-        fetches.wait(Duration::MAX);
-        for ColdKey { db, name, kind, dictionary, expires_at, locator } in &keys {
-            let (key, mut fits) = (Key::new(self.engine.seed, *db, name), true);
-            let payload = fetches.payload(locator).map_err(|_| ExportError::Unreadable)?;
-            let plain = dictionary.as_ref().map(|dictionary| Compressed { dictionary, bytes: &payload }.decompress());
-            let plain = plain.transpose().map_err(|_| ExportError::Unreadable)?;
-            let described = describe_cold(
-                (*kind, None, plain.as_deref().unwrap_or(&payload)),
-                *expires_at,
-                Extension::default(),
-                |change| {
-                    fits &= lane.apply(&key, &change, UnixMs(0)).is_ok();
-                },
-            );
-            let entry = described.and(lane.entry(&key)).filter(|_| fits).ok_or(ExportError::Unreadable)?;
-            self.write_piece(entry, entry.value(), Piece::whole(version))?;
-        }
-        Ok(())
-    }
-
     /// An empty lane outside the keyspace, in which to rebuild values.
     fn private_lane(&self) -> Lane {
         Lane::new(self.engine.seed, Eviction::NoEviction, 0, Tokens::default(), &LaneShared::default())
@@ -253,14 +362,34 @@ impl<'a> Export<'a> {
     fn flush(&mut self) -> Result<(), ExportError> {
         self.host.write(&self.out)?;
         self.out.clear();
-        Ok(())
+        let now = self.host.now();
+        if now.0.abs_diff(self.measured.0) >= MEASURE_INTERVAL_MS {
+            self.measured = now;
+            self.preimages.bytes_max.store(self.host.copy_bytes_max(), Ordering::Relaxed);
+        }
+        self.check_instant()
+    }
+
+    fn check_instant(&self) -> Result<(), ExportError> {
+        self.preimages.lost.get().map_or(Ok(()), |why| Err(why.into()))
     }
 }
 
-/// The value without its expired fields, if anything is left of it.
-fn live_value(entry: &Entry, now: UnixMs) -> Option<ValueRef<'_>> {
-    match entry.value() {
-        ValueRef::Hash(hash) => Some(hash.at(now)).filter(|hash| hash.len() > 0).map(ValueRef::Hash),
-        value => Some(value),
-    }
+/// Rebuilds a key in `lane` from the value that was fetched from the disk tier.
+fn rebuild<'l>(
+    lane: &'l mut Lane,
+    key: &Key<'_>,
+    expires_at: Option<UnixMs>,
+    ColdValue { kind, dictionary, locator }: &ColdValue,
+    fetches: &Fetches,
+) -> Result<&'l Entry, ExportError> {
+    let payload = fetches.payload(locator).map_err(|_| ExportError::Unreadable)?;
+    let plain = dictionary.as_ref().map(|dictionary| Compressed { dictionary, bytes: &payload }.decompress());
+    let plain = plain.transpose().map_err(|_| ExportError::Unreadable)?;
+    let stored = (*kind, None, plain.as_deref().unwrap_or(&payload));
+    let mut fits = true;
+    let described = describe_cold(stored, expires_at, Extension::default(), |change| {
+        fits &= lane.apply(key, &change, UnixMs(0)).is_ok();
+    });
+    described.and(lane.entry(key)).filter(|_| fits).ok_or(ExportError::Unreadable)
 }

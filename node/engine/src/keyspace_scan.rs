@@ -113,7 +113,7 @@ impl Cursor {
     }
 
     /// The beginning of the key with this hash.
-    pub(crate) fn at_key(slot: Slot, position: u64) -> Self {
+    fn at_key(slot: Slot, position: u64) -> Self {
         Self { slot, position, in_value: ScanPosition::default(), resend: Resend::default() }
     }
 

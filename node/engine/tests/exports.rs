@@ -1,4 +1,4 @@
-//! An RDB export has each key once, with a value that the key really had, whatever is written between its steps.
+//! An RDB export shows the data as it was when the export began, whatever is written between its steps.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use ringmaster_engine::export::{ExportError, ExportHost, ExportRequest, RdbFile, RdbVersion, Summary};
@@ -52,12 +52,19 @@ fn slot() -> Slot {
 
 /// Exports the slot of `k`, and loads the file into a new engine.
 fn export(from: &Engine, copy_bytes_max: usize, between_steps: impl FnMut()) -> Result<(Engine, Summary), ExportError> {
-    let (slots, version) = (SlotRange { first: slot(), last: slot() }, RdbVersion::Valkey80);
+    export_slots(from, vec![SlotRange { first: slot(), last: slot() }], copy_bytes_max, between_steps)
+}
+
+fn export_slots(
+    from: &Engine,
+    slots: Vec<SlotRange>,
+    copy_bytes_max: usize,
+    between_steps: impl FnMut(),
+) -> Result<(Engine, Summary), ExportError> {
+    let version = RdbVersion::Valkey80;
     let mut host = Host { entries: Vec::new(), copy_bytes_max, between_steps };
-    let (_, summary) = from.export(
-        ExportRequest { slots, bucket: None, version: Some(version), pads_lengths: false, bytes_max: 1 },
-        &mut host,
-    )?;
+    let request = ExportRequest { slots, bucket: None, version: Some(version), pads_lengths: false };
+    let summary = from.export(&request, &mut host)?;
     let (mut file, header) = RdbFile::begin(version, NOW, std::iter::empty());
     file.add(&host.entries);
     let loaded = load(&[header, host.entries, file.end()].concat());
@@ -89,49 +96,118 @@ fn filled(add: &str) -> Engine {
 }
 
 #[test]
-fn a_large_key_that_keeps_changing_is_exported_as_of_one_instant() {
+fn a_large_key_that_keeps_changing_is_exported_as_it_was() {
     for (add, change) in TYPES {
-        let engine = filled(add);
-        let mut states = vec![engine.lanes.slot_digest(slot())];
-        let exported = export(&engine, usize::MAX, || {
-            write(&engine, add, ELEMENTS + states.len());
-            write(&engine, change, states.len());
-            states.push(engine.lanes.slot_digest(slot()));
-        });
-        assert!(states.len() > 5 && states.contains(&exported.unwrap().0.lanes.slot_digest(slot())), "{add}");
+        // The first change precedes the key's first piece, or follows a few of them.
+        for quiet_steps in [0, 3] {
+            let engine = filled(add);
+            let before = engine.lanes.slot_digest(slot());
+            let mut steps = 0;
+            let exported = export(&engine, usize::MAX, || {
+                steps += 1;
+                if steps > quiet_steps {
+                    write(&engine, add, ELEMENTS + steps);
+                    write(&engine, change, steps);
+                }
+            });
+            assert!(steps > 5, "{add}");
+            assert_eq!(exported.unwrap().0.lanes.slot_digest(slot()), before, "{add}");
+        }
+    }
+}
+
+/// Commands that move data between keys, slots and databases. `#` and `%` stand for two numbers.
+const MOVES: [&str; 12] = [
+    "LMOVE list# list% LEFT RIGHT",
+    "RENAME list# list%",
+    "COPY set# set% REPLACE",
+    "SMOVE set# set% m#",
+    "MOVE set# 1",
+    "SET new# v",
+    "DEL list#",
+    "APPEND text# more",
+    "PEXPIRE text# 5000",
+    "SWAPDB 0 1",
+    "FLUSHDB",
+    "FLUSHALL",
+];
+
+#[test]
+fn a_primary_and_its_replica_export_all_slots_as_of_one_instant() {
+    let digests = |engine: &Engine| Vec::from_iter(Slot::all().map(|slot| engine.lanes.slot_digest(slot)));
+    for (kinds, is_replica) in [9, 10, 11, 12].into_iter().flat_map(|kinds| [(kinds, false), (kinds, true)]) {
+        let primary = engine();
+        let replica = engine_seeded(3);
+        let replicate = || {
+            let end = primary.log().end().seq;
+            while let Some(batch) = primary.log().read_through(replica.log().end().seq, end, 1 << 20).unwrap() {
+                replica.apply(&batch).unwrap();
+            }
+        };
+        for number in 0..300 {
+            for line in ["RPUSH list# a# b#", "SADD set# m# n", "SET text# #"] {
+                write(&primary, line, number);
+            }
+        }
+        replicate();
+        let before = digests(&primary);
+        let mut steps = 0_usize;
+        let exported =
+            export_slots(if is_replica { &replica } else { &primary }, ALL_SLOTS.to_vec(), usize::MAX, || {
+                steps += 1;
+                if steps.is_multiple_of(8) {
+                    let number = steps / 8;
+                    let line = MOVES[number % if number > 500 { kinds } else { 9 }];
+                    run(
+                        &primary,
+                        &line.replace('#', &(number * 7 % 293).to_string()).replace('%', &(number % 283).to_string()),
+                    );
+                    replicate();
+                }
+            });
+        assert!(digests(&exported.unwrap().0) == before, "{kinds} kinds, at a replica: {is_replica}");
     }
 }
 
 #[test]
-fn a_large_key_may_be_replaced_while_it_is_copied() {
+fn a_large_key_may_be_replaced_while_it_is_read() {
     for lines in [&["DEL k"][..], &["FLUSHALL"], &["FLUSHDB", "SADD k new"], &["SET k small"], &["DEL k", "RPUSH k a"]]
     {
-        let (engine, mut remaining) = (filled("SADD k @#"), lines.iter());
-        let (loaded, _) =
-            export(&engine, usize::MAX, || remaining.by_ref().for_each(|line| write(&engine, line, 0))).unwrap();
-        assert_eq!(loaded.lanes.slot_digest(slot()), engine.lanes.slot_digest(slot()), "{lines:?}");
+        let engine = filled("SADD k @#");
+        let before = engine.lanes.slot_digest(slot());
+        let mut remaining = ["DBSIZE", "DBSIZE"].iter().chain(lines);
+        let exported =
+            export(&engine, usize::MAX, || remaining.next().into_iter().for_each(|it| write(&engine, it, 0)));
+        assert_eq!(exported.unwrap().0.lanes.slot_digest(slot()), before, "{lines:?}");
     }
 }
 
 #[test]
-fn without_room_for_a_copy_a_large_key_is_read_in_place_and_must_not_change() {
-    for (add, change) in TYPES {
+fn without_room_for_a_copy_a_large_collection_must_not_change() {
+    for (add, change) in &TYPES[1..] {
         let (engine, mut steps) = (filled(add), 0..);
-        let (loaded, _) = export(&engine, 0, || write(&engine, "INCR other", 0)).unwrap();
+        let (loaded, _) = export(&engine, 1_000, || write(&engine, "INCR other", 0)).unwrap();
         assert_eq!(loaded.lanes.slot_digest(slot()), engine.lanes.slot_digest(slot()), "{add}");
-        let error = export(&engine, 0, || write(&engine, change, steps.next().unwrap())).unwrap_err();
+        let error = export(&engine, 1_000, || write(&engine, change, steps.next().unwrap())).unwrap_err();
         assert!(matches!(error, ExportError::KeyChanged { .. }), "{add}: {error}");
     }
 }
 
 #[test]
+fn an_export_fails_instead_of_exceeding_its_memory_or_stalling_a_large_flush() {
+    let engine = filled("SET {k}# @");
+    let overwrite = || (0..ELEMENTS).for_each(|number| write(&engine, "SET {k}# @", number));
+    assert_eq!(export(&engine, 100_000, overwrite).unwrap_err(), ExportError::Outrun);
+    (ELEMENTS..4_000).for_each(|number| write(&engine, "SET {k}# v", number));
+    assert_eq!(export(&engine, usize::MAX, || write(&engine, "FLUSHALL", 0)).unwrap_err(), ExportError::Flushed);
+}
+
+#[test]
 fn keys_are_exported_once_while_their_table_grows() {
     let (engine, mut numbers) = (filled("SET {k}old# @"), 0..);
+    let before = engine.lanes.slot_digest(slot());
     let grow = || numbers.by_ref().take(200).for_each(|number| write(&engine, "SET {k}new# v", number));
-    let (loaded, _) = export(&engine, 0, grow).unwrap();
-    for exists in (0..ELEMENTS).map(|number| format!("EXISTS {{k}}old{number}")) {
-        assert_eq!(run(&loaded, &exists), run(&engine, &exists));
-    }
+    assert_eq!(export(&engine, usize::MAX, grow).unwrap().0.lanes.slot_digest(slot()), before);
 }
 
 #[test]
@@ -142,12 +218,15 @@ fn cold_values_are_exported_and_stay_cold() {
     }
     make_all_cold(&engine);
     let (loaded, summary) = export(&engine, 0, || {}).unwrap();
-    assert_eq!(loaded.lanes.slot_digest(slot()), engine.lanes.slot_digest(slot()));
+    let before = engine.lanes.slot_digest(slot());
+    assert_eq!(loaded.lanes.slot_digest(slot()), before);
     assert_eq!(engine.tier_counts().unwrap().values, summary.keys);
     assert_eq!(
         summary.losses(RdbVersion::Valkey80),
         [r#"Bloom filters that become plain strings: 1, such as "{k}filter""#]
     );
+    let overwrite = || (0..ELEMENTS).for_each(|number| write(&engine, "SET {k}# new", number));
+    assert_eq!(export(&engine, usize::MAX, overwrite).unwrap().0.lanes.slot_digest(slot()), before);
 }
 
 #[test]
@@ -162,10 +241,18 @@ fn expired_and_tag_flushed_keys_are_not_exported() {
 }
 
 #[test]
-fn a_slot_that_migrates_while_it_is_read_fails_the_export() {
+fn a_slot_that_migrates_is_exported_whole_or_fails_the_export() {
     for add in ["SET {k}# @", "SADD k @#"] {
         let engine = filled(add);
+        let before = engine.lanes.slot_digest(slot());
         let exported = export(&engine, usize::MAX, || _ = engine.slots().set(RingEpoch(1), &[], &[]));
-        assert_eq!(exported.unwrap_err(), ExportError::SlotsMoved);
+        assert_eq!(exported.unwrap().0.lanes.slot_digest(slot()), before);
+        assert_eq!(export(&engine, usize::MAX, || {}).unwrap_err(), ExportError::SlotsMoved);
+        engine.slots().set(RingEpoch(2), &ALL_SLOTS, &[]);
+        let emptied = export(&engine, usize::MAX, || {
+            engine.slots().set(RingEpoch(3), &[], &[]);
+            engine.empty_slots(&ALL_SLOTS, RingEpoch(3), &always);
+        });
+        assert_eq!(emptied.unwrap_err(), ExportError::SlotsMoved);
     }
 }

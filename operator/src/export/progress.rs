@@ -23,7 +23,7 @@ impl Progress {
         Self { percent: 0, keys: 0, bytes: 0, verb, is_terminal: stderr().is_terminal(), shown_at: Instant::now() }
     }
 
-    /// `pending_bytes` is how much of the current page has arrived.
+    /// `pending_bytes` is how much of the current part has arrived.
     pub(super) fn show(&mut self, pending_bytes: u64) {
         let (interval, start, end) =
             if self.is_terminal { (TERMINAL_INTERVAL, CLEAR_LINE, "") } else { (LOG_INTERVAL, "", "\n") };

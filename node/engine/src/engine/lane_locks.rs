@@ -120,7 +120,7 @@ impl LaneLocks {
     /// Locks these ascending lanes. The first attempts do not wait for one lane while holding another, which clients
     /// may need. On a busy member the lanes may never be free at the same time, so later attempts wait for commands,
     /// and the last one also waits for suspended scripts.
-    pub(super) fn lock_many(&self, numbers: &[usize]) -> Vec<LaneGuard<'_>> {
+    pub(crate) fn lock_many(&self, numbers: &[usize]) -> Vec<LaneGuard<'_>> {
         if let [number] = numbers {
             return self.lock(*number).into_iter().collect();
         }
@@ -183,7 +183,7 @@ impl LaneLocks {
 /// counts.
 pub(crate) struct LaneGuard<'e> {
     totals: &'e LaneTotals,
-    pub(super) number: usize,
+    pub(crate) number: usize,
     guard: MutexGuard<'e, Lane>,
     used_bytes_before: usize,
 }

@@ -125,7 +125,7 @@ impl Engine {
         let entry = entry_for(lane_for_key(lanes, &from)?, [&from, &to], is_copy, now).ok_or(BadRecord::Diverged)?;
         self.hit_curves.record_write(&to, || Some(&entry), now);
         let target = lane_for_key(lanes, &to)?;
-        target.remove(&to);
+        target.apply(&to, &Change::Del, now)?;
         target.put(&to, entry, now);
         if let Some(after) = reported_after {
             let deleted = (!is_copy).then_some((from, Change::Del));

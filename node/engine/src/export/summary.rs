@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::RdbVersion;
 use crate::bloom::Filter;
-use crate::keyspace::{Entry, Extension, ValueRef};
+use crate::keyspace::{Entry, Extension, InstantLost, ValueRef};
 use crate::libraries::Library;
 
 const SHOWN_BYTES_MAX: usize = 100;
@@ -28,14 +28,32 @@ pub enum ExportError {
     #[error("this member cannot read one of its values: check its log and its disk tier")]
     Unreadable,
     #[error(
-        "the key {key} ({bytes} bytes) changed while it was exported, and the member has no room for a copy of it: \
-         pause writes to this key, or raise the pod's memory limit"
+        "the key {key} ({bytes} bytes) changed during the export, and is too large for the member to copy: \
+         pause writes to this key"
     )]
     KeyChanged { key: String, bytes: u64 },
+    #[error(
+        "clients change keys faster than they are exported, and the member has no room for their old values: \
+         pause writes, export over a faster connection, or raise the pod's memory limit"
+    )]
+    Outrun,
+    #[error("a client has flushed or swapped too much data during the export: try again")]
+    Flushed,
     #[error("the first hash field got a TTL after the file's version was chosen: try again")]
     NewFieldTtls,
     #[error("the client has stopped reading")]
     ReaderGone,
+}
+
+impl From<&InstantLost> for ExportError {
+    fn from(why: &InstantLost) -> Self {
+        match why {
+            InstantLost::NoRoom => Self::Outrun,
+            InstantLost::TooLarge { name, bytes } => Self::KeyChanged { key: quote_name(name), bytes: *bytes as u64 },
+            InstantLost::Flushed => Self::Flushed,
+            InstantLost::SlotsMoved => Self::SlotsMoved,
+        }
+    }
 }
 
 /// A kind of data that some or all RDB versions cannot represent.

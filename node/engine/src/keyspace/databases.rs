@@ -40,6 +40,7 @@ impl Lane {
     /// [`catch_up`](Self::catch_up).
     pub(crate) fn begin_flush(&mut self, db: Option<Database>, among: LaneSlots, now: UnixMs) {
         self.catch_up();
+        self.preserve_all(db, among, None);
         self.waiting.touch_all(db);
         let is_flushed = |key_db, slot| db.is_none_or(|db| db == key_db) && among.contains(slot);
         self.tokens.void_where(is_flushed);
@@ -67,6 +68,7 @@ impl Lane {
     /// before [`catch_up`](Self::catch_up).
     pub(crate) fn begin_swap(&mut self, pair: [Database; 2], now: UnixMs) {
         self.catch_up();
+        pair.iter().for_each(|db| self.preserve_all(Some(*db), LaneSlots::ALL, Some(swapped(*db, pair))));
         pair.iter().for_each(|db| self.waiting.touch_all(Some(*db)));
         self.tokens.void_where(|db, _| pair.contains(&db));
         self.notify_watchers(|lane, key| {

@@ -16,6 +16,7 @@ use super::garbage::Garbage;
 use super::hash::{Rng, Seed};
 use super::hints::HintQueue;
 use super::key_counts::{KeyCounts, SharedCounts};
+use super::preimages::Reader;
 use super::queues::Ghosts;
 use super::sizing::Sizing;
 use super::table::HashTable;
@@ -68,6 +69,10 @@ pub(crate) struct Lane {
     pub(super) counts: SharedCounts,
     pub(super) deferred: Option<Deferred>,
     pub(super) watches: Watches,
+    /// The exports in progress.
+    pub(super) readers: Vec<Reader>,
+    /// There may be watches or readers. Nearly always false, so a write checks only this.
+    pub(super) is_observed: bool,
 }
 
 /// State shared by all lanes of an engine.
@@ -129,6 +134,8 @@ impl Lane {
             counts: SharedCounts::new(),
             deferred: None,
             watches: Watches::default(),
+            readers: Vec::new(),
+            is_observed: false,
         }
     }
 
@@ -182,6 +189,7 @@ impl Lane {
     pub(crate) fn watch(&mut self, key: &Key<'_>, changed: &Arc<AtomicBool>, now: UnixMs) -> Option<UnixMs> {
         let found_expired = self.entry(key).is_some_and(|entry| entry.is_expired(now));
         self.watches.add(key, changed, found_expired);
+        self.is_observed = true;
         self.live(key, now)?.expires_at()
     }
 
@@ -197,6 +205,7 @@ impl Lane {
     /// Empties slots whose keys now belong to another shard, or that another shard will send again. Changes to those
     /// keys can no longer be observed here, so their watches fire and their refill tokens are invalidated.
     pub(crate) fn clear_slots(&mut self, among: LaneSlots) {
+        self.abandon_slots(among);
         self.tokens.void_where(|_, slot| among.contains(slot));
         self.watches.notify_all(|db, bytes| match among.contains(db.slot_of(bytes)) {
             true => WatchEffect::Changed,
@@ -443,11 +452,20 @@ impl Lane {
         if !self.waiting.is_empty() && may_unblock(change) {
             self.waiting.touch(key);
         }
+        if self.is_observed {
+            self.notify_observers(key, change, now);
+        }
+    }
+
+    #[cold]
+    fn notify_observers(&mut self, key: &Key<'_>, change: &Change<'_>, now: UnixMs) {
+        self.preserve(key);
         if !self.watches.is_empty() {
             let taken = self.entry(key).filter(|_| matches!(change, Change::Del));
             let effect = taken.map_or(WatchEffect::Changed, |entry| WatchEffect::of_removal(entry, now));
             self.watches.notify(key, effect);
         }
+        self.is_observed = !self.watches.is_empty() || !self.readers.is_empty();
     }
 }
 

@@ -9,7 +9,6 @@ use ringmaster_ring::Database;
 use super::{Entry, Key, Lane};
 use crate::time::UnixMs;
 
-/// Nearly always empty, so a write usually pays only an emptiness check.
 #[derive(Debug, Default)]
 pub(crate) struct Watches {
     by_key: BTreeMap<(Database, Box<[u8]>), Vec<Watcher>>,

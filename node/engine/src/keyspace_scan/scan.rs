@@ -73,11 +73,6 @@ impl Scan {
         Self { scope, cursor, position, records_bytes_max, reading: None, waiting: None }
     }
 
-    /// Starts a snapshot's scan at `cursor`, skipping all data before it.
-    pub(crate) fn snapshot_from(cursor: Cursor, position: Position, records_bytes_max: usize) -> Self {
-        Self { cursor, ..Self::new(ScanScope::Backup, position, records_bytes_max) }
-    }
-
     #[must_use]
     pub fn cursor(&self) -> Cursor {
         self.cursor.clone()

@@ -1,7 +1,7 @@
-//! Reads a cluster in pages of whole slots, each from the primary that owns them at that moment.
+//! Reads a cluster in parts. A part is a snapshot of all unread slots of one shard, from its primary.
 //!
-//! A page is used only once it has arrived completely. After a failover or a slot migration it is requested again, so
-//! no key is missed or repeated.
+//! A part is used only once it has arrived completely. After a failover or a slot migration its slots are requested
+//! again, so no key is missed or repeated.
 
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::sync::Arc;
@@ -12,23 +12,23 @@ use http_body_util::BodyExt;
 use hyper::{Request, header};
 use ringmaster_client::members::{Cluster, Endpoint, Members};
 use ringmaster_engine::export::{ExportError, ExportRequest, RdbVersion, Summary};
-use ringmaster_ring::{Database, Ring, Slot, SlotRange};
+use ringmaster_ring::{Database, MemberId, Ring, SlotRange};
 use tempfile::SpooledTempFile;
 use tokio::time::timeout;
 
 use super::progress::Progress;
 
-/// The member ends a page after the slot in which it reaches this many bytes.
-const PAGE_BYTES: u64 = 16 << 20;
-/// A larger page, caused by a very large slot, is spooled to a temporary file.
+/// A larger part is spooled to a temporary file.
 const MEMORY_BYTES_MAX: usize = 32 << 20;
-/// Generous, because a member sends nothing while it counts keys or copies a large key.
+/// Generous, because a member sends nothing while it counts keys.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The pauses between attempts grow by this step. They add up to a minute, which outlasts a failover.
 const PAUSE_STEP: Duration = Duration::from_millis(300);
 const ATTEMPTS: u32 = 20;
+/// The limit when the clients' writes have outrun the export, which will probably happen again.
+const OUTRUN_ATTEMPTS: u32 = 2;
 
-pub(super) struct Pages<C> {
+pub(super) struct Parts<C> {
     cluster: C,
     members: Members,
     ring: Arc<Ring>,
@@ -36,17 +36,16 @@ pub(super) struct Pages<C> {
     pads_lengths: bool,
 }
 
-struct Page {
+struct Part {
     entries: io::Take<SpooledTempFile>,
-    last: Slot,
     summary: Summary,
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("cannot buffer a large slot in a temporary file: set TMPDIR to a folder with room")]
+#[error("cannot buffer a shard in a temporary file: set TMPDIR to a folder with room")]
 struct SpoolFailed(#[source] io::Error);
 
-impl<C: Cluster> Pages<C> {
+impl<C: Cluster> Parts<C> {
     /// Creates a reader for `db` and its sibling databases.
     pub(super) fn new(cluster: C, ring: Arc<Ring>, db: Database, pads_lengths: bool) -> Self {
         let members = Members::default();
@@ -54,7 +53,7 @@ impl<C: Cluster> Pages<C> {
         Self { cluster, members, ring, db, pads_lengths }
     }
 
-    /// Passes each page's entries to `take`, with the summary up to and including them.
+    /// Passes each part's entries to `take`, with the summary up to and including them.
     pub(super) async fn read_all(
         &mut self,
         version: Option<RdbVersion>,
@@ -62,20 +61,32 @@ impl<C: Cluster> Pages<C> {
     ) -> anyhow::Result<Summary> {
         let all = self.db.slot().map_or(SlotRange::ALL, |slot| SlotRange { first: slot, last: slot });
         let mut progress = Progress::new(if version.is_some() { "Exporting" } else { "Checking" });
-        let (mut remaining, mut summary, mut failures) = (Some(all), Summary::default(), 0);
-        while let Some(slots) = remaining {
-            progress.percent = 100 - (100 * slots.count()).div_ceil(all.count());
-            match self.read_page(slots, version, &mut progress).await {
-                Ok(mut page) => {
-                    summary.merge(page.summary);
-                    (progress.keys, progress.bytes) = (summary.keys, progress.bytes + page.entries.limit());
-                    take(&mut page.entries, &summary)?;
-                    (remaining, failures) = (SlotRange::new(page.last.number() + 1, all.last.number()), 0);
+        let mut remaining = vec![all];
+        let mut summary = Summary::default();
+        let mut failures = 0;
+        while let Some(first) = remaining.first().map(|range| range.first) {
+            progress.percent =
+                100 - (100 * remaining.iter().map(|range| range.count()).sum::<usize>()).div_ceil(all.count());
+            let ring = Arc::clone(&self.ring);
+            let (id, shard) = ring.shard_of_slot(first).context("a slot has no shard")?;
+            let slots = SlotRange::intersection(&remaining, &shard.slots);
+            match self.read_part(shard.primary.member, slots.clone(), version, &mut progress).await {
+                Ok(mut part) => {
+                    summary.merge(part.summary);
+                    progress.keys = summary.keys;
+                    progress.bytes += part.entries.limit();
+                    take(&mut part.entries, &summary)?;
+                    remaining = SlotRange::difference(&remaining, &slots);
+                    failures = 0;
                 }
                 Err(error) => {
                     progress.clear();
                     pause_after(error, &mut failures).await?;
                     self.ring = self.newest_ring().await?;
+                    if self.ring.shards.get(&id).is_none_or(|now| now.slots != shard.slots) {
+                        // Scaling may take any time, and the export outlasts it.
+                        failures = 1;
+                    }
                 }
             }
         }
@@ -92,25 +103,17 @@ impl<C: Cluster> Pages<C> {
         }
     }
 
-    async fn read_page(
+    async fn read_part(
         &mut self,
-        remaining: SlotRange,
+        member: MemberId,
+        slots: Vec<SlotRange>,
         version: Option<RdbVersion>,
         progress: &mut Progress,
-    ) -> anyhow::Result<Page> {
-        let mut owned = self.ring.shards.values().flat_map(|shard| shard.slots.iter().map(move |range| (shard, range)));
-        let (shard, range) = owned.find(|(_, range)| range.contains(remaining.first)).context("a slot has no shard")?;
-        let (member, slots) = (shard.primary.member, SlotRange { last: range.last.min(remaining.last), ..remaining });
+    ) -> anyhow::Result<Part> {
         let endpoint = self.cluster.connect(&self.ring, member).await?;
-        let request = ExportRequest {
-            slots,
-            bucket: self.db.bucket(),
-            version,
-            pads_lengths: self.pads_lengths,
-            bytes_max: PAGE_BYTES,
-        };
-        let page = self.fetch(&endpoint, request, progress).await.and_then(Page::parse);
-        page.with_context(|| format!("member {member}"))
+        let request = ExportRequest { slots, bucket: self.db.bucket(), version, pads_lengths: self.pads_lengths };
+        let part = self.fetch(&endpoint, request, progress).await.and_then(Part::parse);
+        part.with_context(|| format!("member {member}"))
     }
 
     async fn fetch(
@@ -138,7 +141,7 @@ impl<C: Cluster> Pages<C> {
     }
 }
 
-impl Page {
+impl Part {
     /// A response consists of the entries, the result as JSON, and the length of that JSON.
     fn parse(mut response: SpooledTempFile) -> anyhow::Result<Self> {
         let mut length = [0; 8];
@@ -147,16 +150,17 @@ impl Page {
         let length = u64::from_le_bytes(length);
         let entries_end = json_end.checked_sub(length).context("the response is incomplete")?;
         response.seek(SeekFrom::Start(entries_end))?;
-        let result: Result<_, ExportError> = serde_json::from_reader((&mut response).take(length))?;
-        let (last, summary) = result?;
+        let summary: Result<Summary, ExportError> = serde_json::from_reader((&mut response).take(length))?;
         response.rewind()?;
-        Ok(Self { entries: response.take(entries_end), last, summary })
+        Ok(Self { entries: response.take(entries_end), summary: summary? })
     }
 }
 
 /// Waits before the next attempt, or returns the error if it is not to be retried.
 async fn pause_after(error: anyhow::Error, failures: &mut u32) -> anyhow::Result<()> {
-    if *failures >= ATTEMPTS || error.is::<SpoolFailed>() {
+    let is_outrun = matches!(error.downcast_ref(), Some(ExportError::Outrun | ExportError::KeyChanged { .. }));
+    let attempts = if is_outrun { OUTRUN_ATTEMPTS } else { ATTEMPTS };
+    if *failures >= attempts || error.is::<SpoolFailed>() {
         return Err(error);
     }
     if error.downcast_ref() != Some(&ExportError::SlotsMoved) {
