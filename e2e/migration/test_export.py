@@ -3,6 +3,7 @@
 import os
 import pathlib
 import pty
+import random
 import signal
 import socket
 import subprocess
@@ -177,6 +178,29 @@ def test_a_large_key_is_exported_whole_while_it_is_written(single, load, tmp_pat
         found = load(file).call("LRANGE", "queue", 0, -1)
         first = int(found[0])
         assert found == elements[first:] + elements[:first]
+
+
+def test_jobs_that_move_between_lists_are_exported_exactly_once(single, load, tmp_path):
+    names, stop = [f"queue{n}" for n in range(200)], threading.Event()
+    add_strings(single, 5_000)
+    pipelined(single.raw(), (("RPUSH", names[n % 200], n) for n in range(1_000)))
+
+    def move():
+        client = single.raw()
+        while not stop.is_set():
+            pipelined(client, (("LMOVE", *random.sample(names, 2), "LEFT", "RIGHT") for _ in range(100)))
+
+    writer = threading.Thread(target=move)
+    writer.start()
+    try:
+        cli("valkey9", "-p", single.info()["slave0"]["port"], "--rdb", tmp_path / "dump.rdb")
+        files = [export(single.playground), (tmp_path / "dump.rdb").read_bytes()]
+        assert writer.is_alive()
+    finally:
+        stop.set()
+        writer.join()
+    for loaded in map(load, files):
+        assert sorted(int(job) for name in names for job in loaded.call("LRANGE", name, 0, -1)) == list(range(1_000))
 
 
 def test_the_command_line_clients_fetch_a_file_from_any_member(single, load, tmp_path):

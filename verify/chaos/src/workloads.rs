@@ -6,6 +6,7 @@ mod blocking;
 mod collections;
 mod commands;
 mod copy_checks;
+mod exports;
 mod filler;
 mod fresh_reads;
 mod listing;
@@ -61,7 +62,7 @@ enum Tenants {
 }
 
 /// Name, database, tenants and constructor. A workload that flushes has a database to itself.
-const KINDS: [(&str, u8, Tenants, Constructor); 20] = [
+const KINDS: [(&str, u8, Tenants, Constructor); 21] = [
     ("copy-checks", 0, Tenants::Ordinary, copy_checks::start),
     ("filler", 0, Tenants::All, filler::start_writer),
     ("reader", 0, Tenants::Random, filler::start_reader),
@@ -82,6 +83,7 @@ const KINDS: [(&str, u8, Tenants, Constructor); 20] = [
     ("register-http", 0, Tenants::Shared, registers::start_http),
     ("listing", 0, Tenants::All, listing::start),
     ("fresh-reads", 0, Tenants::Random, fresh_reads::start),
+    ("exports", 0, Tenants::Ordinary, exports::start),
 ];
 
 pub struct Client<'a> {
