@@ -2,9 +2,11 @@
 
 use std::net::{SocketAddr, TcpStream};
 
+use ringmaster_ring::{Feature, FeatureLevel};
+
 use super::harness::Client;
 use super::sidecar_moves::{ONE_SERVER, Site, ask_all};
-use crate::support::cluster::{InProcessCluster, Member, SHAPE};
+use crate::support::cluster::{InProcessCluster, Member, SHAPE, Shape};
 
 /// Members reach each other from 127.0.0.1, so only a client can have this address.
 const CLIENT_HOST: [u8; 4] = [127, 0, 0, 7];
@@ -74,6 +76,14 @@ fn a_flush_through_a_sidecar_names_its_user() {
     add_user(&site.cluster);
     assert_eq!(ask_all(&mut site.connect(), "AUTH ann pw|FLUSHALL"), "OK|OK");
     assert_eq!(reports(&site.cluster), ["FLUSHALL by ann at 127.0.0.1"]);
+}
+
+#[test]
+fn no_client_is_named_while_a_member_may_be_too_old_for_that() {
+    let level = FeatureLevel(Feature::NamedClients.level().0 - 1);
+    let cluster = InProcessCluster::new("audit-upgrade", Shape { level, ..ONE_SERVER });
+    assert_eq!(connect(cluster.members[1].port()).ask("FLUSHALL"), "OK");
+    assert_eq!(reports(&cluster), ["FLUSHALL by default at 127.0.0.1"]);
 }
 
 #[test]
