@@ -17,6 +17,8 @@ pub use topology::{FOLLOWS_FIELD, SourceShard, SourceTopology, address_of};
 pub const BARRIER_CHANNEL: &str = "ringmaster:follow";
 /// The message on [`BARRIER_CHANNEL`] that signals that notifications may have been lost.
 pub const EVENTS_LOST: &str = "lost";
+/// The field of `INFO` whose value changes whenever a Ringmaster may have lost data, in any of its shards.
+pub const HISTORY_FIELD: &str = "ringmaster_history";
 
 /// A standalone server, a Sentinel group or a cluster.
 #[derive(Debug)]
@@ -62,7 +64,7 @@ impl SourceError {
 
 impl Source {
     /// `secret` is a folder with any of the files `username`, `password`, `sentinel-username`, `sentinel-password`,
-    /// `ca.crt`, `tls.crt` and `tls.key`. Each new connection reads them, so they can be rotated.
+    /// `password.USER`, `ca.crt`, `tls.crt` and `tls.key`. Each new connection reads them, so they can be rotated.
     #[must_use]
     pub fn new(url: SourceUrl, secret: Option<PathBuf>) -> Self {
         Self {
@@ -75,6 +77,11 @@ impl Source {
     /// The user, if there is one, and the password.
     pub fn login(&self) -> Result<Option<Vec<Vec<u8>>>, SourceError> {
         self.secret.login()
+    }
+
+    /// The user and its password, if the Secret has the key `password.USER`.
+    pub fn login_of(&self, user: &[u8]) -> Result<Option<Vec<Vec<u8>>>, SourceError> {
+        self.secret.login_of(user)
     }
 
     #[must_use]

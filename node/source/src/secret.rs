@@ -30,6 +30,15 @@ impl Secret {
         self.login_from("sentinel-username", &["sentinel-password"])
     }
 
+    pub(crate) fn login_of(&self, user: &[u8]) -> Result<Option<Login>, SourceError> {
+        // A Secret's keys have only these characters. Others could name a file outside its folder.
+        if !user.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(byte)) {
+            return Ok(None);
+        }
+        let password = self.read(&format!("password.{}", user.escape_ascii()))?;
+        Ok(password.map(|password| vec![user.to_vec(), password]))
+    }
+
     fn login_from(&self, user: &str, passwords: &[&str]) -> Result<Option<Login>, SourceError> {
         let password = passwords.iter().find_map(|key| self.read(key).transpose()).transpose()?;
         let user = self.read(user)?;

@@ -124,6 +124,11 @@ impl Rights {
     pub(super) fn permits(&self, request: &AccessRequest<'_>) -> bool {
         self.user.check(request).is_ok()
     }
+
+    /// The user's name, unless only `denied-commands` restricts it.
+    pub(super) fn restricted_user(&self) -> Option<&[u8]> {
+        self.user.has_restricting_rules().then(|| self.user.name())
+    }
 }
 
 impl Session {

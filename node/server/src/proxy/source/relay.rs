@@ -79,6 +79,13 @@ impl Job {
         }
     }
 
+    fn user(&self) -> Option<&[u8]> {
+        match &self.operation {
+            Operation::Request(request) => request.user.as_deref(),
+            _ => None,
+        }
+    }
+
     /// The settings and epoch that the jobs of one pipeline must share. `None` if the job cannot be pipelined.
     fn pipeline(&self) -> Option<(&ClientSettings, Option<ShardEpoch>)> {
         self.pipelined().and(self.permit.as_ref()).map(|permit| (&*self.proxied.settings, permit.epoch))
@@ -103,13 +110,21 @@ async fn run(
             Err(_) if !shared.is_following() => router = Router::default(),
             _ => {}
         }
-        let is_one_pipeline = |a: &Job, b: &Job| a.pipeline().is_some() && a.pipeline() == b.pipeline();
+        let is_one_pipeline =
+            |a: &Job, b: &Job| a.pipeline().is_some() && a.pipeline() == b.pipeline() && a.user() == b.user();
         while let Some(count) = jobs.chunk_by(is_one_pipeline).next().map(<[Job]>::len) {
             // Drop each batch's permits when it ends, because a WAIT after it may block forever.
             let batch: Vec<_> = jobs.drain(..count).collect();
             let Some(last) = batch.last() else { continue };
             let ClientSettings { db, protocol, .. } = *last.proxied.settings;
-            let context = Context { shared: &shared, permit: last.permit.as_ref(), db, protocol, reply_bytes_max };
+            let context = Context {
+                shared: &shared,
+                permit: last.permit.as_ref(),
+                user: last.user(),
+                db,
+                protocol,
+                reply_bytes_max,
+            };
             let answers = tokio::select! {
                 biased;
                 // Closing the connection keeps the source from popping an element for a client that has gone.

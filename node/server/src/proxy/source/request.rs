@@ -24,6 +24,8 @@ pub(crate) struct Request {
     pub(crate) writes: bool,
     /// A script can reply with any error, including one that looks like a redirection.
     pub(crate) is_script: bool,
+    /// The user as whom the source must execute the request, if not the Secret's.
+    pub(crate) user: Option<Box<[u8]>>,
     pub(crate) needs_one_shard: bool,
     /// The request may change the connection's database.
     pub(crate) selects: bool,

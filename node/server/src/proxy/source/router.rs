@@ -41,6 +41,8 @@ pub(super) enum Failure {
 pub(super) struct Context<'a> {
     pub(super) shared: &'a Shared,
     pub(super) permit: Option<&'a Permit>,
+    /// See [`Request::user`].
+    pub(super) user: Option<&'a [u8]>,
     pub(super) db: u8,
     pub(super) protocol: Protocol,
     pub(super) reply_bytes_max: usize,

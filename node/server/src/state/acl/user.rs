@@ -83,6 +83,10 @@ impl User {
         self.denied.restricts_scripts
     }
 
+    pub(crate) fn has_restricting_rules(&self) -> bool {
+        !self.root.permits_everything()
+    }
+
     pub(crate) fn permits_everything(&self) -> bool {
         self.root.permits_everything() && self.denied.is_empty()
     }

@@ -1,8 +1,8 @@
 //! Decides which commands the migration source executes, and rewrites them for it.
 
 use ringmaster_engine::{
-    Access, CacheChange, Ctx, ExecOutcome, Flags, Group, Handler, Protocol, SessionCommand, TxnCommand, lookup,
-    script_id, sort_refusal_in_cluster,
+    Access, CacheChange, Ctx, ExecOutcome, Flags, Group, Handler, Protocol, SessionCommand, TxnCommand, script_id,
+    sort_refusal_in_cluster,
 };
 use ringmaster_ring::Slot;
 
@@ -12,7 +12,6 @@ use crate::commands::session::{Call, subcommand};
 use crate::proxy::source::cursor::Cursor;
 use crate::proxy::source::keyspace::Action;
 use crate::proxy::source::request::{Edit, NEEDS_ONE_SHARD, Request};
-use crate::state::acl::AccessRequest;
 use crate::state::permits;
 use crate::state::pubsub::Kind;
 
@@ -21,8 +20,6 @@ const UNCHECKED_SCRIPTS: &str = "NOPERM Until the cut-over, the source runs scri
 const NO_BUCKETS: &str = "FOLLOWING Buckets are not available until the cut-over";
 const NO_EXTENSIONS: &str = "FOLLOWING Tags, refill tokens and MC commands are not available until the cut-over";
 const NO_CLUSTERSCAN: &str = "FOLLOWING CLUSTERSCAN is not available until the cut-over: use SCAN";
-const NO_SCRIPTS: &str =
-    "NOPERM Until the cut-over, scripts need access to all keys, because the source cannot check this user's rules";
 
 pub(in crate::commands::session) enum CommandClass {
     /// The command is about the connection or this member.
@@ -110,7 +107,12 @@ pub(in crate::commands::session) fn append(
 ) -> Result<Edit, &'static str> {
     let runs_script = spec.flags.has(Flags::SCRIPT);
     match (spec.name, args) {
-        _ if runs_script => append_script(call, command, request)?,
+        _ if runs_script => {
+            append_script(call, command, request)?;
+            // Only the source sees the commands inside a script, so it must know the user.
+            let rights = call.session.rights(&call.thread.shared.acl);
+            request.user = rights.and_then(|rights| rights.restricted_user().map(Box::from));
+        }
         ("scan", [_, cursor, options @ ..]) | ("hscan" | "sscan" | "zscan", [_, _, cursor, options @ ..]) => {
             let position = Cursor::parse(cursor)?.position.to_string();
             let (head, _) = args.split_at(args.len() - options.len() - 1);
@@ -149,9 +151,6 @@ fn append_script(
     TxnCommand { spec, args }: TxnCommand<'_>,
     request: &mut Request,
 ) -> Result<(), &'static str> {
-    if !may_use_all_keys(call, spec.flags.has(Flags::READONLY)) {
-        return Err(NO_SCRIPTS);
-    }
     let engine = &call.shared().engine;
     match (spec.name, args) {
         ("evalsha" | "evalsha_ro", [_, id, rest @ ..]) => {
@@ -172,15 +171,4 @@ fn append_script(
     }
     request.commands.add(args);
     Ok(())
-}
-
-fn may_use_all_keys(call: &mut Call<'_>, only_reads: bool) -> bool {
-    /// A key that only the pattern `*` is expected to match.
-    const ANY_KEY: &[u8] = b"\0\x01\0";
-    let Some(rights) = call.session.rights(&call.thread.shared.acl) else { return true };
-    let permits = |name: &[u8]| {
-        lookup(name)
-            .is_some_and(|spec| rights.permits(&AccessRequest { spec, args: &[name, ANY_KEY], db: call.session.db }))
-    };
-    permits(b"get") && (only_reads || permits(b"del"))
 }

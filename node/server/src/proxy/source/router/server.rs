@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::{Context, PendingRequest};
 use crate::proxy::merge::is_error;
 use crate::proxy::source::connection::{REPLY_TOO_LARGE, SourceConnection};
-use crate::proxy::source::request::{Request, Watch, encode};
+use crate::proxy::source::request::{Request, Watch, encode, error};
 use crate::state::following::Servers;
 
 /// The reply timeout in seconds, and the shorter timeout for a server that is no longer a primary.
@@ -59,6 +59,8 @@ pub(super) struct Server {
 struct Connection {
     inner: SourceConnection,
     address: String,
+    /// `None` for the Secret's user.
+    user: Option<Box<[u8]>>,
     db: Option<u8>,
     protocol: Protocol,
     /// How many WATCH commands of the client's next transaction have succeeded here. None if no key is watched, not
@@ -111,7 +113,7 @@ impl Server {
         outcomes
     }
 
-    /// Reuses or opens the connection, and switches it to the client's protocol and database.
+    /// Reuses or opens the connection, and switches it to the request's user, protocol and database.
     async fn connect(&mut self, context: Context<'_>, servers: &Servers) -> Result<Connection, Outcome> {
         self.connection.take_if(|connection| connection.inner.is_closed());
         let mut connection = match self.connection.take() {
@@ -120,9 +122,12 @@ impl Server {
                 let stream = servers.source.open(&self.address).await;
                 let stream = stream.map_err(|error| Outcome::Retry { why: error.to_string(), redirect: None })?;
                 let (inner, address) = (SourceConnection::new(stream, context.reply_bytes_max), self.address.clone());
-                Connection { inner, address, db: Some(0), protocol: Protocol::Resp2, watches: None }
+                Connection { inner, address, user: None, db: Some(0), protocol: Protocol::Resp2, watches: None }
             }
         };
+        if connection.user.as_deref() != context.user {
+            self.log_in(&mut connection, context, servers).await?;
+        }
         let version = if context.protocol == Protocol::Resp3 { 3 } else { 2 };
         let hello = (connection.protocol != context.protocol).then_some(("HELLO", version));
         let select = (connection.db != Some(context.db)).then_some(("SELECT", context.db));
@@ -135,6 +140,35 @@ impl Server {
             }
         }
         Ok(Connection { db: Some(context.db), protocol: context.protocol, ..connection })
+    }
+
+    async fn log_in(
+        &self,
+        connection: &mut Connection,
+        context: Context<'_>,
+        servers: &Servers,
+    ) -> Result<(), Outcome> {
+        let login = match context.user {
+            Some(user) => servers.source.login_of(user),
+            // Without a password in the Secret, the default user accepts any.
+            None => servers.source.login().map(|login| login.or_else(|| Some(vec![b"default".to_vec(), Vec::new()]))),
+        };
+        let login = login.map_err(|error| Outcome::Retry { why: error.to_string(), redirect: None })?;
+        if let Some(login) = login {
+            let words: Vec<&[u8]> = [&b"AUTH"[..]].into_iter().chain(login.iter().map(Vec::as_slice)).collect();
+            connection.inner.queue(&words);
+            if !is_error(&connection.reply(context).await.map_err(|error| self.broken(&error))?) {
+                connection.user = context.user.map(Box::from);
+                return Ok(());
+            }
+        }
+        Err(match context.user.map(<[u8]>::escape_ascii) {
+            Some(user) => Outcome::Replied(error(&format!(
+                "NOPERM Until the cut-over, this user's scripts need its login at the source: define the user there, \
+                 and put its password into the key password.{user} of the Secret in follow.secretName"
+            ))),
+            None => Outcome::Retry { why: format!("the source at {} refuses the login", self.address), redirect: None },
+        })
     }
 
     fn broken(&self, error: &io::Error) -> Outcome {
