@@ -156,6 +156,9 @@ pub enum Feature {
     FormerSlots,
     /// `/v1/export` takes all slots of a shard, and shows them at one instant.
     ExportSnapshots,
+    /// A cluster that follows this one can tell whether it has lost data, and can copy tags and memcached metadata:
+    /// `ringmaster_history` in `INFO`, and `OBJECT EXTENSION`.
+    FollowedExactly,
 }
 
 impl Feature {
@@ -191,7 +194,11 @@ impl Feature {
             | Self::ReplicaReads
             | Self::Compression => FeatureLevel(14),
             Self::StaleCopies | Self::HiddenForwarding | Self::BusyReplicas | Self::Sidecars => FeatureLevel(15),
-            Self::DeniedCommands | Self::NamedClients | Self::FormerSlots | Self::ExportSnapshots => FeatureLevel(16),
+            Self::DeniedCommands
+            | Self::NamedClients
+            | Self::FormerSlots
+            | Self::ExportSnapshots
+            | Self::FollowedExactly => FeatureLevel(16),
         }
     }
 }

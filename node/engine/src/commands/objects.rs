@@ -23,6 +23,10 @@ pub(crate) fn object(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     };
     match () {
         () if is(subcommand, "ENCODING") => reply.bulk(entry.value().encoding().as_bytes()),
+        () if is(subcommand, "EXTENSION") => {
+            let extension = entry.extension();
+            reply.bulk(&[extension.head().bytes(), extension.tags.as_flattened()].concat());
+        }
         () if is(subcommand, "FREQ") && kind != UsageKind::Frequency => return Err(CommandError::Other(NO_FREQUENCY)),
         () if is(subcommand, "FREQ") => reply.integer(i64::from(entry.usage().count(kind, now))),
         () if is(subcommand, "IDLETIME") && kind == UsageKind::Frequency => {

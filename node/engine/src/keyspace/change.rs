@@ -325,6 +325,8 @@ impl KeyEvent {
                 StreamChange::Pending { .. } | StreamChange::PendingDelete { .. } => Self::Other,
                 _ => Self::StreamMetadata,
             },
+            // A memcached item has become stale, or is being recomputed. A cluster that follows this one must hear of that.
+            Change::Mark { marks } if marks.bits != 0 => Self::Expire,
             Change::Mark { .. } | Change::Recompress { .. } => Self::Other,
         }
     }

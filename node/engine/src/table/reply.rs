@@ -152,12 +152,12 @@ impl Details {
     }
 }
 
-/// The subcommands that `COMMAND` lists. Two are hidden: `CLIENT FORWARDED` is internal to members, and libraries send
-/// `CLIENT MAINT_NOTIFICATIONS` without checking for it.
+/// The subcommands that `COMMAND` lists. Three are hidden: `CLIENT FORWARDED` and `OBJECT EXTENSION` are internal, and
+/// libraries send `CLIENT MAINT_NOTIFICATIONS` without checking for it.
 fn subcommands_of(spec: &CommandSpec) -> Vec<Details> {
-    let names = spec
-        .subcommands()
-        .filter(|name| spec.flags.has(Flags::CONTAINER) && !["forwarded", "maint_notifications"].contains(name));
+    let names = spec.subcommands().filter(|name| {
+        spec.flags.has(Flags::CONTAINER) && !["extension", "forwarded", "maint_notifications"].contains(name)
+    });
     names.filter_map(|name| Details::of_subcommand(spec, name)).collect()
 }
 

@@ -156,6 +156,8 @@ pub(super) const CONTAINERS: &[(&str, Subcommands)] = &[
         "object",
         &[
             exactly("encoding", 3),
+            // Used only by the bridge of a cluster that migrates from this one.
+            exactly("extension", 3),
             exactly("freq", 3),
             exactly("help", 2),
             exactly("idletime", 3),

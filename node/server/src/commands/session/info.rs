@@ -136,6 +136,9 @@ fn server(call: &Call<'_>, lines: &mut Lines) {
     lines.add("redis_version", REDIS_VERSION);
     lines.add("server_name", "ringmaster");
     lines.add("ringmaster_version", env!("CARGO_PKG_VERSION"));
+    if let Some(history) = history(call) {
+        lines.add(ringmaster_source::HISTORY_FIELD, history);
+    }
     lines.add("redis_git_sha1", "00000000");
     lines.add_all(0, "redis_git_dirty redis_build_id");
     lines.add("redis_mode", if call.is_cluster_client() { "cluster" } else { "standalone" });
@@ -157,6 +160,17 @@ fn server(call: &Call<'_>, lines: &mut Lines) {
     lines.add("config_file", "");
     lines.add("io_threads_active", config.threads);
     lines.add("availability_zone", config::availability_zone(shared).replace(['\r', '\n'], " "));
+}
+
+/// Identifies the cluster's data until any shard loses an acknowledged write.
+fn history(call: &Call<'_>) -> Option<String> {
+    let ring = call.shared().ring().filter(|ring| ring.has(ringmaster_ring::Feature::FollowedExactly))?;
+    // All standalone servers have the same cluster ID.
+    if call.thread.config.is_standalone {
+        return Some(call.shared().holder.boot.to_string());
+    }
+    let losses: u64 = ring.shards.values().map(|it| u64::from(it.losses) + u64::from(it.disks.tails_lost)).sum();
+    Some(format!("{}-{}-{losses}", ring.cluster, ring.generation.0))
 }
 
 fn connected_clients(call: &Call<'_>, lines: &mut Lines) {
