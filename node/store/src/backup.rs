@@ -22,6 +22,9 @@ pub struct BackupIndex {
     pub verified_ms: u64,
     /// For each bucket that has keys in the backup, by name: the internal database number of the bucket's database 0.
     pub buckets: BTreeMap<String, Database>,
+    /// The cluster's eviction policy. Empty if it is unknown.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub policy: String,
     pub shards: Vec<ShardBackup>,
 }
 

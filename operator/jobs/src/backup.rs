@@ -10,6 +10,7 @@
 
 mod folder;
 mod job;
+mod memory;
 mod objects;
 mod parts;
 mod prune;
@@ -27,6 +28,7 @@ use ringmaster_client::members::MemberError;
 use ringmaster_ring::ShardId;
 
 pub use job::{JobOptions, VerifyOptions, run_job, verify};
+pub(crate) use memory::{Evicts, check_fits, overfull, summaries};
 pub(crate) use objects::{RdbObject, is_aof_folder, is_data_name, is_rdb_url, normalized_name};
 pub(crate) use restore::restore;
 pub use ring_client::RingClient;

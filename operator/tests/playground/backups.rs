@@ -381,6 +381,31 @@ fn backups_of_an_emptied_cluster_do_not_displace_the_last_good_one() {
     assert_eq!(left.collect::<Vec<_>>(), ["1", "12", "23", "234", "245", "256", "67"]);
 }
 
+#[test]
+fn a_restore_evicts_only_keys_that_the_backed_up_cluster_could_have_evicted() {
+    let s3 = S3::start();
+    let cluster = |mut spec: Value, max: &str, policy: &str| {
+        spec["copies"] = json!(1);
+        spec["memory"] = json!({"max": max, "policy": policy});
+        manifest(1, spec, &[secret("s3", json!(s3.credentials()))])
+    };
+    for policy in ["noeviction", "allkeys-lfu"] {
+        let source = Playground::start_from(&cluster(json!({}), "64Mi", policy));
+        let mut client = source.client();
+        // This is a sixteenth more than 16Mi, which a member accepts while it loads.
+        (0..1_100).for_each(|key| client.set::<_, _, ()>(key, vec![b'x'; 16_000]).unwrap());
+        succeeds(&mut backup(&source, &s3, policy));
+    }
+    let cache = Playground::begin_from(&cluster(restored_from("noeviction"), "16Mi", "allkeys-lru"));
+    wait_for_text(&cache, "shard 0 holds more than memory.max");
+    drop(cache);
+    for (name, policy, keys) in [("noeviction", "noeviction", 1_100..1_101), ("allkeys-lfu", "allkeys-lru", 900..1_101)]
+    {
+        let target = Playground::start_from(&cluster(restored_from(name), "16Mi", policy));
+        assert!(keys.contains(&redis::cmd("DBSIZE").query::<u32>(&mut target.client()).unwrap()));
+    }
+}
+
 impl Playground {
     fn wait_for_shards_to_load(&self, wanted: usize) {
         self.wait("a ring that waits for data", |members| {

@@ -15,8 +15,8 @@ use crate::control::Driver;
 const PIECE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY_MIN: Duration = Duration::from_micros(50);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(1);
-/// A restore may exceed `memory.max` by 1/N of it, so that a backup of a full cache fits the same limit. Keys are
-/// evicted once the restore is over.
+/// A restore may exceed `memory.max` by 1/N of it, so that a backup of a full cache fits the same limit. At the end,
+/// the Job decides whether the excess may be evicted.
 const OVERSHOOT_DIVISOR: u64 = 8;
 
 #[derive(Debug, thiserror::Error)]

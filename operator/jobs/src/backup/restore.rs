@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use super::folder::Folder;
 use super::shard_writer::{ShardWriter, check_run};
 use super::storage::SHORT_RETRY_TIMEOUT;
-use super::{CONCURRENT_SHARDS, Credentials, Failure, RingClient, parts, with_retries};
+use super::{CONCURRENT_SHARDS, Credentials, Evicts, Failure, RingClient, check_fits, parts, with_retries};
 
 /// How long to wait for CacheBuckets that were applied together with their cluster to appear in its ring.
 const BUCKET_TIMEOUT: Duration = Duration::from_secs(10);
@@ -139,6 +139,9 @@ impl Run<'_> {
             }
         }
         if missing.is_empty() {
+            // The backup of a full cache must fit the same limit. It may lose keys that its cluster could have evicted.
+            let could_evict = Evicts::of_policy(&self.index.policy);
+            check_fits(self.client, &ring, |evicts| evicts <= could_evict).await?;
             self.client.configure(&ring, Settings { restoring: None, ..ring.settings.clone() }).await?;
         }
         Ok(Some(missing).filter(|missing| !missing.is_empty()))

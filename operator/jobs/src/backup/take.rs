@@ -15,7 +15,7 @@ use ringmaster_store::{BackupIndex, BackupPart, ShardBackup};
 
 use super::folder::{Folder, Owner};
 use super::storage::SHORT_RETRY_TIMEOUT;
-use super::{CONCURRENT_SHARDS, Credentials, Failure, RingClient, parts, prune, with_retries};
+use super::{CONCURRENT_SHARDS, Credentials, Failure, RingClient, parts, prune, summaries, with_retries};
 
 /// If copying the shards fails with this reason, it restarts once the slot migrations have finished.
 const SLOTS_MIGRATING: &str = "SlotsMove";
@@ -111,7 +111,10 @@ async fn write_backup(client: &RingClient, folder: &Folder) -> Result<BackupInde
     let read = stream::iter(copied).map(|(request, parts)| read_back(folder, request, parts));
     let read: Vec<(ShardBackup, BTreeSet<u8>)> = read.buffered(CONCURRENT_SHARDS).try_collect().await?;
     let databases: BTreeSet<u8> = read.iter().flat_map(|(_, databases)| databases).copied().collect();
+    // A backup without the policy only restores more cautiously, so a failure here does not fail the backup.
+    let policy = summaries(client, &last).await.ok().and_then(|mut all| all.pop()).map(|shard| shard.eviction);
     let index = BackupIndex {
+        policy: policy.unwrap_or_default(),
         cluster: client.cluster,
         feature_level: last.feature_level,
         verified_ms: u64::try_from(Timestamp::now().as_millisecond()).unwrap_or_default(),

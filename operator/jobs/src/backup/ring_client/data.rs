@@ -11,11 +11,14 @@ use http_body_util::{BodyExt, Limited};
 use hyper::body::{Frame, Incoming};
 use hyper::{Method, Request, header};
 use ringmaster_client::members::{BODY_BYTES_MAX, Endpoint, MemberError, PROPOSE_TIMEOUT, unexpected};
+use ringmaster_ring::{Ring, ShardId};
 use ringmaster_runtime::jobs::backup::{FRAMED, OUTCOME, PieceId, SnapshotSpec, WHOLE};
+use ringmaster_runtime::jobs::verify::{self, Query};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::RingClient;
+use crate::backup::Failure;
 
 /// A member that sends nothing for this long may have been lost with its node. The timeout is generous because a script
 /// may block the scan.
@@ -98,6 +101,19 @@ impl RingClient {
         let (status, body) =
             self.members.send(endpoint, Method::POST, &path, Some(&self.token), bytes, PIECE_TIMEOUT).await?;
         if status.is_success() { Ok(()) } else { Err(unexpected(endpoint, status, &body)) }
+    }
+
+    /// Sends a query to a shard's primary. Fails if the shard's epoch has changed since `ring`.
+    pub(crate) async fn query<T: DeserializeOwned>(
+        &self,
+        ring: &Ring,
+        shard: ShardId,
+        query: Query,
+    ) -> Result<T, Failure> {
+        let epoch = ring.shards.get(&shard).map(|shard| shard.epoch).unwrap_or_default();
+        let primary = self.primary(ring, shard)?;
+        let answer = self.call(&primary, "/v1/verify", &verify::Request { epoch, query }).await;
+        answer.map_err(|error| Failure::of_member(&error))
     }
 
     /// Sends JSON to a route that needs the ring's token, and reads the JSON of its response.
