@@ -358,7 +358,11 @@ spec:
                       enum:
                       - TooLittleMemory
                       - LargeKeys
+                      - Eviction
+                      - Persistence
+                      - Scripts
                       - Buckets
+                      - Tags
                       - SourceFull
                       - SourceLost
                       type: string
@@ -380,8 +384,8 @@ spec:
                   secretName:
                     description: |-
                       A Secret in this namespace with the source's credentials. All keys are optional: `username`, `password`,
-                      `sentinel-username`, `sentinel-password`, `ca.crt`, `tls.crt` and `tls.key`. Default: none. Referencing a
-                      different Secret starts a rolling update.
+                      `sentinel-username`, `sentinel-password`, `ca.crt`, `tls.crt`, `tls.key`, and `password.USER` for each restricted
+                      user that runs scripts. Default: none. Referencing a different Secret starts a rolling update.
                     maxLength: 253
                     type: string
                     x-kubernetes-validations:

@@ -105,6 +105,7 @@ pub fn router(reporter: Arc<Reporter>, secrets: Secrets, requests: mpsc::Sender<
         .route("/v1/snapshot", post(backup::snapshot))
         .route("/v1/restore", post(backup::restore))
         .route("/v1/bridge", get(bridge::fetch).post(bridge::store))
+        .route("/v1/barrier", post(bridge::barrier))
         .route("/v1/export", post(export::export))
         .route("/v1/held", post(held::held))
         .route("/v1/follow", post(backup::follow))

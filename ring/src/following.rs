@@ -58,14 +58,18 @@ pub struct FollowRequests {
     pub hold_ms: u32,
     /// Each new value requests a verification, whose result repeats the value.
     pub verify: String,
-    /// Further requests, separated by spaces: the losses that the user has accepted, and [`COPY_REQUEST`]. They share
-    /// this field because members of every version preserve it.
+    /// Further requests, separated by spaces: the losses that the user has accepted, [`COPY_REQUEST`] and [`VOLUMES`].
+    /// They share this field because members of every version preserve it.
     #[serde(rename = "acceptEmpty")]
     pub words: String,
 }
 
 /// The prefix of a word in [`FollowRequests::words`]. Each change of that word requests a new full copy.
 pub const COPY_REQUEST: &str = "copy=";
+/// The prefix of a word in [`FollowRequests::words`] that says that the cluster has volumes. Its `storage.sync` follows.
+pub const VOLUMES: &str = "volumes=";
+/// The accepted loss that lets a cut-over serve the copy without the source's last writes.
+pub const SOURCE_LOST: &str = "SourceLost";
 
 impl FollowRequests {
     /// Whether the user has accepted `loss`: the name of a kind of data loss, or the ID of a source that is allowed to
@@ -78,6 +82,12 @@ impl FollowRequests {
     #[must_use]
     pub fn copy_request(&self) -> Option<&str> {
         self.words.split(' ').find_map(|word| word.strip_prefix(COPY_REQUEST))
+    }
+
+    /// The `storage.sync` of the cluster's volumes. `None` if its data does not outlive its pods.
+    #[must_use]
+    pub fn volume_sync(&self) -> Option<&str> {
+        self.words.split(' ').find_map(|word| word.strip_prefix(VOLUMES))
     }
 }
 

@@ -5,6 +5,7 @@
 mod check;
 mod clients;
 mod cut_over;
+mod durability;
 mod fence;
 mod files;
 mod following;
@@ -18,6 +19,7 @@ mod server;
 mod sink;
 mod source_loss;
 mod verify;
+mod waits;
 mod warnings;
 
 use std::path::PathBuf;
@@ -66,6 +68,8 @@ struct Bridge {
     ring: watch::Sender<Arc<Ring>>,
     report: watch::Sender<BridgeReport>,
     warnings: Mutex<warnings::Warnings>,
+    /// As of the last check that reached the source. Before the first, it stops no cut-over.
+    source_durability: watch::Sender<durability::Durability>,
 }
 
 impl Bridge {
@@ -112,11 +116,21 @@ impl Bridge {
 /// A request to the copier to catch up. The copier replies once every shard has committed all writes that the source
 /// had acknowledged when the request arrived. It drops the request if it cannot confirm that.
 struct Barrier {
-    /// True for a verification or the cut-over. Otherwise the barrier only measures the lag, and may skip costly steps.
-    is_exact: bool,
+    purpose: Purpose,
     /// Keys that differ from the source. They are copied again before the reply.
     repairs: Vec<KeyName>,
     reached: oneshot::Sender<()>,
+}
+
+/// What a [`Barrier`] is for. Each purpose needs the steps of the former ones, and costlier ones.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Purpose {
+    /// It measures the lag, and may skip keys that are costly to copy.
+    Lag,
+    /// It answers a client's `WAIT`, and covers every key.
+    Wait,
+    /// It serves a verification or the cut-over, and also covers function libraries and the source's topology.
+    Exact,
 }
 
 type BarrierRequests = mpsc::UnboundedReceiver<Barrier>;
@@ -129,17 +143,17 @@ impl BarrierSender {
         (Self(sender), requests)
     }
 
-    async fn wait(&self, is_exact: bool) -> Result<(), Failure> {
-        self.request(is_exact, Vec::new()).await
+    async fn wait(&self, purpose: Purpose) -> Result<(), Failure> {
+        self.request(purpose, Vec::new()).await
     }
 
     async fn repair(&self, keys: Vec<KeyName>) -> Result<(), Failure> {
-        self.request(true, keys).await
+        self.request(Purpose::Exact, keys).await
     }
 
-    async fn request(&self, is_exact: bool, repairs: Vec<KeyName>) -> Result<(), Failure> {
+    async fn request(&self, purpose: Purpose, repairs: Vec<KeyName>) -> Result<(), Failure> {
         let (reached, answer) = oneshot::channel();
-        drop(self.0.send(Barrier { is_exact, repairs, reached }));
+        drop(self.0.send(Barrier { purpose, repairs, reached }));
         answer.await.map_err(|_| Failure::new("NotCaughtUp", "the copy has not caught up with the source"))
     }
 }

@@ -57,18 +57,21 @@ impl Pieces {
         Self::new(ring.shards.iter().map(|(id, shard)| (*id, &shard.slots[..])).filter(|(_, slots)| !slots.is_empty()))
     }
 
-    /// Adds a value as DUMP returns it, even if it has expired.
-    pub fn put_dump(&mut self, db: u64, key: &[u8], payload: &[u8], expires_at: Option<UnixMs>) -> Result<(), BadRdb> {
+    /// Adds a value as DUMP returns it, even if it has expired. `extension` is the reply to `OBJECT EXTENSION`, or empty.
+    pub fn put_dump(&mut self, key: RdbKey<'_>, payload: &[u8], extension: &[u8]) -> Result<(), BadRdb> {
+        let name = key.name;
+        let extension = Extension::read(extension);
+        let extension = extension.ok_or_else(|| unsupported(name, "memcached metadata of a newer version".into()))?;
         let what = "a dump of a newer version or with a wrong checksum";
-        let (mut body, version) = checked_body(payload).map_err(|_| unsupported(key, what.into()))?;
+        let (mut body, version) = checked_body(payload).map_err(|_| unsupported(name, what.into()))?;
         let len = body.len() as u64;
         let input = &mut Input::of_payload(&mut body, version, STRING_BYTES_MAX, usize::MAX);
-        let kind = payload_kind(input).ok_or_else(|| BadRdb::of_input(input, Some(key)))?;
+        let kind = payload_kind(input).ok_or_else(|| BadRdb::of_input(input, Some(name)))?;
         let mut full = Vec::new();
         let send = &mut |shard, piece| full.push((shard, piece));
-        self.put_value(RdbKey { db, name: key, expires_at }, kind, input, &mut Buffers::default(), send)?;
+        self.put_value(key, extension, kind, input, &mut Buffers::default(), send)?;
         self.full.append(&mut full);
-        if input.offset() == len { Ok(()) } else { Err(BadRdb::of_input(input, Some(key))) }
+        if input.offset() == len { Ok(()) } else { Err(BadRdb::of_input(input, Some(name))) }
     }
 
     /// Adds a string with memcached's flags to database 0.
@@ -104,6 +107,7 @@ impl Pieces {
     pub(super) fn put_value(
         &mut self,
         RdbKey { db, name: key, expires_at }: RdbKey<'_>,
+        extension: Extension<'_>,
         kind: u8,
         input: &mut Input<'_>,
         buffers: &mut Buffers,
@@ -121,7 +125,7 @@ impl Pieces {
         };
         let read = read::value(kind, input, buffers, &mut |change| {
             if let Change::Put { value, .. } = change {
-                return push(Change::Put { value, expires_at });
+                return push(Change::put(value, expires_at, extension));
             }
             if !std::mem::replace(&mut is_collection, true) {
                 push(Change::Del);

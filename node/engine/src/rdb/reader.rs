@@ -14,6 +14,7 @@ use super::error::quoted;
 use super::input::Input;
 use super::read::{self, Buffers, foreign};
 use super::{BadRdb, NO_EXPIRY, Pieces, VERSION_OF_REDIS_8_8, VERSION_OF_VALKEY_9, kind, opcode};
+use crate::keyspace::Extension;
 use crate::time::UnixMs;
 
 const VERSION_WITH_CHECKSUM: u16 = 5;
@@ -81,7 +82,7 @@ impl<'a> RdbReader<'a> {
         let State::AtValue(kind) = self.state else { return Ok(false) };
         self.state = State::BetweenKeys;
         let key = RdbKey { db: self.db, name: &self.key, expires_at: self.expires_at };
-        pieces.put_value(key, kind, &mut self.input, &mut self.buffers, send)
+        pieces.put_value(key, Extension::default(), kind, &mut self.input, &mut self.buffers, send)
     }
 
     /// Looks up an auxiliary field, such as `redis-ver`, among those read so far. These fields come before the first

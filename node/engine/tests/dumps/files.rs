@@ -155,7 +155,8 @@ fn a_dump_replaces_a_key_of_any_type() {
     pieces.put_string(b"k", b"v", 7, None);
     for key in ["hash", "list", "list"] {
         let dump = super::bulk(&execute_raw(&source, &words(&format!("DUMP {key}")), NOW, Protocol::Resp2).1);
-        pieces.put_dump(0, b"k", &dump, Some(UnixMs(NOW.0 + 5))).unwrap();
+        let key = ringmaster_engine::RdbKey { db: 0, name: b"k", expires_at: Some(UnixMs(NOW.0 + 5)) };
+        pieces.put_dump(key, &dump, &[]).unwrap();
     }
     let loaded = load(&pieces.take_all());
     assert_eq!([run(&loaded, "LLEN k"), run(&loaded, "PTTL k")], ["3", "5"]);

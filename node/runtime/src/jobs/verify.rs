@@ -1,9 +1,10 @@
-//! The queries of `POST /v1/verify`, with which the bridge compares a primary with a source.
+//! The queries of `POST /v1/verify`, with which the bridge compares a primary with a source, and the body of
+//! `POST /v1/barrier`.
 
 use std::collections::BTreeMap;
 
 use ringmaster_engine::ScriptId;
-use ringmaster_ring::{ShardEpoch, SlotRange};
+use ringmaster_ring::{BootId, ShardEpoch, SlotRange};
 use serde::{Deserialize, Serialize};
 
 /// A query, which only the primary of `epoch` answers.
@@ -60,4 +61,12 @@ pub struct Limits {
     pub excess_bytes: u64,
     pub string_bytes_max: u64,
     pub needs_login: bool,
+}
+
+/// A member's request to be told once all copies have every write that the source had acknowledged before it.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct BarrierId {
+    pub boot: BootId,
+    /// A barrier that is reached includes those of the same process with lower numbers.
+    pub number: u64,
 }

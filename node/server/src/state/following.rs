@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
 use ringmaster_replica::{Access, Admission, Gate, Mono};
 use ringmaster_ring::{FollowStage, LATE_REPLY_MAX, Ring, ShardEpoch, Version};
 use ringmaster_runtime::env::boot_now;
+use ringmaster_runtime::jobs::verify::BarrierId;
 use ringmaster_source::{Source, SourceTopology};
 use tokio::sync::{Notify, watch};
 
@@ -31,6 +32,14 @@ pub(crate) struct Following {
     pub(crate) servers: watch::Sender<Option<Result<Arc<Servers>, String>>>,
     /// Asks for the servers to be discovered again.
     pub(crate) rediscover: Notify,
+    barriers: watch::Sender<Barriers>,
+}
+
+/// The numbers of the newest [`BarrierId`] that a client's `WAIT` has requested, and that the bridge has reached.
+#[derive(Debug, Default)]
+struct Barriers {
+    requested: u64,
+    reached: u64,
 }
 
 #[derive(Debug)]
@@ -55,6 +64,21 @@ impl Following {
         let found = self.servers.subscribe().wait_for(Option::is_some).await.ok().and_then(|found| found.clone());
         found.unwrap_or_else(|| Err("this member is shutting down".into()))
     }
+
+    /// Asks the bridge for a barrier, and returns its number.
+    pub(crate) fn request_barrier(&self) -> u64 {
+        let mut number = 0;
+        self.barriers.send_modify(|barriers| {
+            barriers.requested += 1;
+            number = barriers.requested;
+        });
+        number
+    }
+
+    /// Returns once all copies have every write that the source had acknowledged when this barrier was requested.
+    pub(crate) async fn await_barrier(&self, number: u64) {
+        drop(self.barriers.subscribe().wait_for(|barriers| barriers.reached >= number).await);
+    }
 }
 
 /// Whether the source still has the authoritative data.
@@ -75,6 +99,18 @@ impl Shared {
         let Some(is_following) = self.ring().as_deref().map(follows) else { return false };
         self.following.is_over.fetch_or(!is_following, Ordering::Relaxed);
         is_following
+    }
+
+    /// Records the barrier that the bridge has reached, and waits until a client needs another one.
+    pub async fn next_barrier(&self, reached: Option<BarrierId>) -> BarrierId {
+        let boot = self.holder.boot;
+        let barriers = &self.following.barriers;
+        if let Some(BarrierId { number, .. }) = reached.filter(|reached| reached.boot == boot) {
+            barriers.send_modify(|barriers| barriers.reached = barriers.reached.max(number));
+        }
+        let mut changes = barriers.subscribe();
+        let pending = changes.wait_for(|barriers| barriers.requested > barriers.reached).await;
+        BarrierId { boot, number: pending.map_or(0, |barriers| barriers.requested) }
     }
 
     /// Whether this member serves its shard in `epoch`, and has stopped forwarding to the source for the hold (the

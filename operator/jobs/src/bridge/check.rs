@@ -9,14 +9,15 @@ use std::time::Duration;
 use redis::{Value, cmd};
 use ringmaster_engine::{Flags, lookup};
 use ringmaster_plan::crd::Loss;
-use ringmaster_ring::DATABASES;
+use ringmaster_ring::{DATABASES, DENIED_COMMANDS};
 use ringmaster_runtime::jobs::verify::Summary;
 use ringmaster_source::{Source, SourceShard};
 
+use super::durability::Durability;
 use super::fence::{FENCED, MIN_REPLICAS};
 use super::server::{Info, Server, describe_key};
 use super::{Bridge, inspect, sink};
-use crate::backup::{Failure, with_retries};
+use crate::backup::{Failure, overfull, with_retries};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Servers often disable these, so that no application can run them by mistake.
@@ -62,12 +63,15 @@ async fn run_with(
     servers.retain(|address, _| topology.shards.iter().any(|shard| shard.primary == *address));
     let ours = with_retries(|_| inspect::summaries(bridge)).await?;
     let (mut check, mut infos) = (Checker { bridge, warnings: Vec::new(), losses: Vec::new() }, Vec::new());
+    let mut durability = Durability::OF_A_CACHE;
     for shard in &topology.shards {
         let server = match servers.entry(shard.primary.clone()) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => entry.insert(Server::connect(source, &shard.primary).await?),
         };
-        infos.push(server.info().await?);
+        let info = server.info().await?;
+        durability = durability.max(Durability::of_source(server, &info).await?);
+        infos.push(info);
         check_fence(bridge, server).await?;
         check.check_users(server).await?;
         check.check_settings(server).await?;
@@ -83,8 +87,10 @@ async fn run_with(
         check.check_scripts(&infos).await?;
     }
     if source.login()?.is_some() && ours.iter().filter_map(|shard| shard.limits).any(|limits| !limits.needs_login) {
-        check.warn("The source needs a password, but this cluster lets anybody use its data: set spec.auth.".into());
+        check.warn("The source needs a password, but this cluster lets anybody use its data: see spec.auth.".into());
     }
+    bridge.source_durability.send_replace(durability);
+    durability.losses(bridge, &ours).into_iter().for_each(|loss| check.add_loss(Some(loss)));
     infos.iter().for_each(|info| check.check_policies(info, &ours));
     let databases = check.check_databases(&infos);
     check.check_memory(&infos, &ours);
@@ -95,8 +101,7 @@ async fn run_with(
 /// Reports shards that hold more than `memory.max`. A shard may exceed its limit a little while it follows the source,
 /// but would evict the excess after the cut-over.
 pub(super) fn excess_memory(bridge: &Bridge, ours: &[Summary]) -> Option<Failure> {
-    let shards = bridge.ring().epochs().into_keys().zip(ours);
-    let full = shards.filter(|(_, shard)| shard.limits.is_some_and(|limits| limits.excess_bytes > 0));
+    let full = overfull(&bridge.ring(), ours);
     let message = format!(
         "Shard {} holds more than memory.max, so it would evict keys or refuse writes after the cut-over. Raise memory.max",
         format_list(full.map(|(id, _)| id))?
@@ -104,7 +109,7 @@ pub(super) fn excess_memory(bridge: &Bridge, ours: &[Summary]) -> Option<Failure
     Some(loss(Loss::TooLittleMemory, &message))
 }
 
-fn loss(loss: Loss, message: &str) -> Failure {
+pub(super) fn loss(loss: Loss, message: &str) -> Failure {
     Failure::new(loss.name(), format!("{message}, or cut over with --accept {}.", loss.name()))
 }
 
@@ -203,7 +208,9 @@ impl Checker<'_> {
         {
             self.warn(format!("The source's maxmemory-policy is {theirs}, but spec.memory.policy is {eviction}."));
         }
-        if info.number("aof_enabled") == Some(1) && !ring.members.values().any(|member| member.has_disk()) {
+        let is_import = ring.settings.following.is_none();
+        let has_disk = ring.members.values().any(|member| member.has_disk());
+        if is_import && info.number("aof_enabled") == Some(1) && !has_disk {
             self.warn("The source has an append-only file, but this cluster has no spec.storage.".into());
         }
         // This INFO field exists only while `min-replicas-to-write` is in effect.
@@ -264,13 +271,14 @@ impl Checker<'_> {
         let known: Vec<Value> =
             server.try_query(cmd("COMMAND").arg("INFO").arg(&OFTEN_DISABLED)).await?.unwrap_or_default();
         let ring = self.bridge.ring();
-        let rules = ring.users.users.get("default").map_or(String::new(), |user| user.rules.0.to_ascii_lowercase());
-        let disabled = OFTEN_DISABLED.iter().zip(known).filter(|(_, known)| *known == Value::Nil);
-        let denials = disabled.map(|(name, _)| format!("-{name}"));
-        if let Some(denials) = format_list(denials.filter(|denial| !rules.split(' ').any(|rule| rule == denial))) {
+        let denied =
+            ring.config.settings.get(DENIED_COMMANDS).map_or(String::new(), |it| it.value.to_ascii_lowercase());
+        let disabled = OFTEN_DISABLED.into_iter().zip(known).filter(|(_, known)| *known == Value::Nil);
+        let is_allowed = |name: &&str| !denied.split([' ', ',']).any(|other| other == *name);
+        if let Some(names) = format_list(disabled.map(|(name, _)| name).filter(is_allowed)) {
             self.warn(format!(
-                "The source has disabled commands that will work after the cut-over. To deny them, add these rules \
-                 to the user default in spec.auth.users: {denials}."
+                "The source has disabled commands that will work after the cut-over. To deny them, list them in \
+                 {DENIED_COMMANDS} of spec.config, which stops scripts until the cut-over: {names}."
             ));
         }
         Ok(())
@@ -305,7 +313,13 @@ impl Checker<'_> {
         if !server.is_ringmaster {
             return Ok(());
         }
-        self.warn("Tags, refill tokens and memcached flags are not copied, so FLUSHTAG will miss copied keys.".into());
+        if server.history.is_none() {
+            let message = "The source is too old to hand over tags and memcached flags. Upgrade it to 0.5.0 or later";
+            match self.bridge.ring().settings.following.is_some() {
+                true => self.add_loss(Some(loss(Loss::Tags, message))),
+                false => self.warn(format!("{message}.")),
+            }
+        }
         let reply = server.barrier(None).await?;
         self.add_loss(format_list(reply.text("buckets").unwrap_or_default().split_whitespace()).map(|buckets| {
             let message =
@@ -315,8 +329,8 @@ impl Checker<'_> {
         Ok(())
     }
 
-    /// Warns if the source runs scripts. Without cluster mode a script may use any key, so a script that works while it
-    /// is forwarded to the source may fail after the cut-over.
+    /// Finds out whether the source runs scripts. Without cluster mode a script may use any key, so a script
+    /// that works while it is forwarded to the source may fail after the cut-over.
     async fn check_scripts(&mut self, infos: &[Info]) -> Result<(), Failure> {
         let is_script = |name: &str| lookup(name.as_bytes()).is_some_and(|spec| spec.flags.has(Flags::SCRIPT));
         let has_run = infos.iter().flat_map(Info::calls).any(|(name, _)| is_script(name));
@@ -324,11 +338,9 @@ impl Checker<'_> {
         if let Some(shard) = shard
             && sink::fetch_progress(self.bridge, shard, &[]).await?.cluster_mode
         {
-            self.warn(
-                "The source runs scripts, which may use any key there. After the cut-over, each can use only the \
-                 slot of its KEYS: test them in cluster mode, or use clusterMode: false."
-                    .into(),
-            );
+            let message = "The source runs scripts, which may use any key there. After the cut-over, each can use only \
+                the slot of its KEYS. Create the cluster again with clusterMode: false";
+            self.add_loss(Some(loss(Loss::Scripts, message)));
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use ringmaster_source::Source;
 use tokio::time::{sleep, timeout};
 
 use super::fence::SourceServers;
-use super::{BarrierSender, Bridge, check, clients, inspect, millis, sink, source_loss};
+use super::{BarrierSender, Bridge, Purpose, check, clients, inspect, millis, sink, source_loss};
 use crate::backup::Failure;
 
 /// The lag may be at most `1 / LAG_DIVISOR` of the hold, the time for which clients' requests may wait.
@@ -95,7 +95,7 @@ impl CutOver<'_> {
         let servers = self.check().await?;
         let ring = self.bridge.refresh_ring().await?;
         self.check_ring(&ring, &settled)?;
-        self.commit(&ring, &servers, self.barriers.wait(true)).await
+        self.commit(&ring, &servers, self.barriers.wait(Purpose::Exact)).await
     }
 
     /// Whether the user has agreed to serve the copy as it is, and the source can no longer bring it up to date.
@@ -103,7 +103,7 @@ impl CutOver<'_> {
         let problem = self.bridge.report.borrow().problem.clone();
         match problem.as_ref().map(|problem| problem.reason.as_str()) {
             _ if !self.wanted.accepts(Loss::SourceLost.name()) => false,
-            Some(source_loss::EMPTY | source_loss::REWOUND) => true,
+            Some(source_loss::REWOUND) => true,
             // A broken connection to a running source has this reason too, so confirm it by connecting twice.
             Some("SourceUnreachable") if SourceServers::connect(self.source).await.is_err() => {
                 sleep(SOURCE_LOST_TIMEOUT).await;
@@ -114,8 +114,11 @@ impl CutOver<'_> {
     }
 
     pub(super) async fn run_without_source(&self) -> Result<(), Failure> {
-        self.check_allowed(check::excess_memory(self.bridge, &inspect::summaries(self.bridge).await?))?;
         self.check_complete().await?;
+        let ours = inspect::summaries(self.bridge).await?;
+        let durability = *self.bridge.source_durability.borrow();
+        self.check_allowed(check::excess_memory(self.bridge, &ours))?;
+        self.check_allowed(durability.losses(self.bridge, &ours))?;
         let ring = self.bridge.refresh_ring().await?;
         self.check_ring(&ring, &ring)?;
         let complete = async {
@@ -187,7 +190,7 @@ impl CutOver<'_> {
         let ring = self.bridge.refresh_ring().await?;
         if ring.epochs().values().any(|epoch| epoch.0 > 1) || ring.generation.0 > 1 {
             // A shard commits only after the lease of its former primary has ended.
-            self.barriers.wait(true).await?;
+            self.barriers.wait(Purpose::Exact).await?;
             sleep(SETTLED_AFTER).await;
         }
         Ok(ring)

@@ -12,7 +12,8 @@ use tokio::time::{sleep, timeout};
 
 use super::cut_over::CutOver;
 use super::{
-    BarrierRequests, BarrierSender, Bridge, POLL_INTERVAL, check, clients, fence, millis, psync, scan, sink, verify,
+    BarrierRequests, BarrierSender, Bridge, POLL_INTERVAL, Purpose, check, clients, fence, millis, psync, scan, sink,
+    verify, waits,
 };
 use crate::backup::Failure;
 
@@ -35,6 +36,7 @@ pub(super) async fn follow(bridge: &Arc<Bridge>, source: &Arc<Source>) {
         never = copy_with_retries(bridge, source, &mut requests) => match never {},
         never = measure_lag(bridge, &barriers) => match never {},
         never = clients::watch(bridge, source) => match never {},
+        never = waits::answer(bridge, &barriers) => match never {},
         never = check::watch(bridge, source) => match never {},
     }
     bridge.update_report(|report| {
@@ -50,7 +52,7 @@ pub(super) async fn follow(bridge: &Arc<Bridge>, source: &Arc<Source>) {
 pub(super) async fn import_once(bridge: &Arc<Bridge>, source: &Arc<Source>) -> Result<(), Failure> {
     let (barriers, mut requests) = BarrierSender::new();
     let caught_up = async {
-        while !bridge.is_following() || barriers.wait(true).await.is_err() {
+        while !bridge.is_following() || barriers.wait(Purpose::Exact).await.is_err() {
             sleep(POLL_INTERVAL).await;
         }
     };
@@ -127,7 +129,7 @@ async fn wait_for_copy_request(bridge: &Bridge) {
 async fn measure_lag(bridge: &Bridge, barriers: &BarrierSender) -> Infallible {
     loop {
         let started = Instant::now();
-        match bridge.is_following() && matches!(timeout(LAG_MAX, barriers.wait(false)).await, Ok(Ok(()))) {
+        match bridge.is_following() && matches!(timeout(LAG_MAX, barriers.wait(Purpose::Lag)).await, Ok(Ok(()))) {
             true => {
                 bridge.update_report(|report| (report.lag_ms, report.problem) = (Some(millis(started.elapsed())), None))
             }

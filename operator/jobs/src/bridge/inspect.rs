@@ -5,28 +5,14 @@ use std::collections::BTreeMap;
 use futures::future::try_join_all;
 use ringmaster_engine::{Fingerprint, UnixMs};
 use ringmaster_ring::{Ring, ShardId, Slot};
-use ringmaster_runtime::jobs::verify::{KeyName, Query, Request, Summary};
-use serde::de::DeserializeOwned;
+use ringmaster_runtime::jobs::verify::{KeyName, Query, Summary};
 
 use super::Bridge;
-use crate::backup::Failure;
-
-/// Sends a query to a shard's primary. Fails if the shard's epoch has changed since `ring`.
-pub(super) async fn query_shard<T: DeserializeOwned>(
-    bridge: &Bridge,
-    ring: &Ring,
-    shard: ShardId,
-    query: Query,
-) -> Result<T, Failure> {
-    let (client, epoch) = (&bridge.client, ring.shards.get(&shard).map(|shard| shard.epoch).unwrap_or_default());
-    let (primary, request) = (client.primary(ring, shard)?, Request { epoch, query });
-    client.call(&primary, "/v1/verify", &request).await.map_err(|error| Failure::of_member(&error))
-}
+use crate::backup::{self, Failure};
 
 /// Returns the summary of each shard that owns slots.
 pub(super) async fn summaries(bridge: &Bridge) -> Result<Vec<Summary>, Failure> {
-    let ring = bridge.ring();
-    try_join_all(ring.epochs().into_keys().map(|shard| query_shard(bridge, &ring, shard, Query::Summary))).await
+    backup::summaries(&bridge.client, &bridge.ring()).await
 }
 
 /// Returns our fingerprint of each key, in the order of `keys`.
@@ -43,7 +29,7 @@ pub(super) async fn fingerprints(
         by_shard.entry(shard).or_default().extend([(index, key.clone())]);
     }
     let queries = by_shard.into_iter().map(|(shard, (indexes, keys))| async move {
-        let found: Vec<_> = query_shard(bridge, ring, shard, Query::Fingerprints { keys, now_ms: now.0 }).await?;
+        let found: Vec<_> = bridge.client.query(ring, shard, Query::Fingerprints { keys, now_ms: now.0 }).await?;
         Ok::<_, Failure>(indexes.into_iter().zip(found))
     });
     let by_index: BTreeMap<usize, _> = try_join_all(queries).await?.into_iter().flatten().collect();

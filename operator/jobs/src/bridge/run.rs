@@ -11,8 +11,9 @@ use ringmaster_source::Source;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::durability::Durability;
 use super::{Bridge, Origin, POLL_INTERVAL, Task, files, following, memcached};
-use crate::backup::{Failure, RingClient, with_retries};
+use crate::backup::{Failure, RingClient, check_fits, with_retries};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -21,7 +22,9 @@ pub(crate) async fn run(client: Arc<RingClient>, task: Task) -> Result<JobStats,
     let ring = with_retries(|_| begin(&client)).await?;
     let run = ring.settings.restoring.unwrap_or(u32::MAX);
     let (report, warnings) = Default::default();
-    let bridge = Arc::new(Bridge { client, task, run, ring: watch::Sender::new(ring), report, warnings });
+    let source_durability = watch::Sender::new(Durability::OF_A_CACHE);
+    let bridge =
+        Arc::new(Bridge { client, task, run, ring: watch::Sender::new(ring), report, warnings, source_durability });
     tokio::select! {
         done = run_task(&bridge) => done?,
         superseded = poll_ring(&bridge) => return Err(superseded),
@@ -87,7 +90,10 @@ async fn start_serving(bridge: &Bridge, before: &Ring) -> Result<bool, Failure> 
         None => {}
         Some(run) if run != bridge.run => return Err(superseded()),
         Some(_) if losses(&ring) != losses(before) => return Ok(false),
-        Some(_) => bridge.client.configure(&ring, Settings { restoring: None, ..ring.settings.clone() }).await?,
+        Some(_) => {
+            check_fits(&bridge.client, &ring, |_| false).await?;
+            bridge.client.configure(&ring, Settings { restoring: None, ..ring.settings.clone() }).await?;
+        }
     }
     bridge.update_report(|report| report.phase = BridgePhase::Done);
     send_report(bridge).await;

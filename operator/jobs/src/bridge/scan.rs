@@ -23,7 +23,7 @@ use ringmaster_source::{Source, SourceTopology};
 use tokio::time::{sleep, timeout};
 
 use super::loader::blocking;
-use super::{BarrierRequests, Bridge, POLL_INTERVAL};
+use super::{BarrierRequests, Bridge, POLL_INTERVAL, Purpose};
 use crate::backup::Failure;
 
 /// The failure reason when an application has flushed or swapped a database. The copy restarts immediately.
@@ -104,9 +104,9 @@ impl Follower<'_> {
             let repairs = barriers.iter().flat_map(|barrier| &barrier.repairs);
             copier.stale.extend(repairs.filter(|key| shard.has_key(&key.name)).cloned());
         }
-        let is_exact = barriers.iter().any(|barrier| barrier.is_exact);
-        let caught_up = try_join_all(self.copiers.iter_mut().map(|copier| copier.catch_up(is_exact)));
-        if is_exact {
+        let purpose = barriers.iter().map(|barrier| barrier.purpose).fold(Purpose::Lag, Purpose::max);
+        let caught_up = try_join_all(self.copiers.iter_mut().map(|copier| copier.catch_up(purpose >= Purpose::Wait)));
+        if purpose == Purpose::Exact {
             let (caught_up, current) = tokio::join!(caught_up, self.source.discover());
             caught_up?;
             // If the Sentinels are unreachable, drop only these barriers and keep the copy.

@@ -36,6 +36,8 @@ pub(super) struct Server {
     /// Redis before 7.0 has neither functions nor PEXPIRETIME.
     pub(super) is_before_7: bool,
     pub(super) is_ringmaster: bool,
+    /// [`Info::ringmaster_history`] when the connection was opened. A server that has one also has `OBJECT EXTENSION`.
+    pub(super) history: Option<String>,
     has_memory_usage: bool,
 }
 
@@ -49,6 +51,8 @@ pub(super) struct DumpLimits {
 pub(super) struct Dump {
     pub(super) payload: Vec<u8>,
     pub(super) expires_at: Option<UnixMs>,
+    /// The tags and memcached metadata of a Ringmaster's key.
+    pub(super) extension: Vec<u8>,
 }
 
 /// The position of a scan across all databases.
@@ -61,10 +65,18 @@ impl Server {
     pub(super) async fn connect(source: &Source, address: &str) -> Result<Self, Failure> {
         let connection = source.connect(address).await?;
         let address = address.to_owned();
-        let mut server = Self { connection, address, is_before_7: false, is_ringmaster: false, has_memory_usage: true };
+        let mut server = Self {
+            connection,
+            address,
+            is_before_7: false,
+            is_ringmaster: false,
+            history: None,
+            has_memory_usage: true,
+        };
         let info = server.section(&["server"]).await?;
         server.is_before_7 = info.major_version().is_some_and(|major| major < 7);
         server.is_ringmaster = info.is_ringmaster();
+        server.history = info.ringmaster_history().map(str::to_owned);
         // Reading every key would otherwise change which keys the source evicts.
         server.try_query::<()>(cmd("CLIENT").arg("NO-TOUCH").arg("ON")).await?;
         let sized = server.connection.send_packed_command(cmd("MEMORY").arg("USAGE").arg("")).await?;
@@ -120,7 +132,7 @@ impl Server {
         });
         let (payload, expiry, info): (Option<Vec<u8>>, i64, Vec<u8>) = self.run(&pipeline).await?;
         let expires_at = u64::try_from(expiry).ok().map(UnixMs);
-        Ok((payload.map(|payload| Dump { payload, expires_at }), Info::new(&info)))
+        Ok((payload.map(|payload| Dump { payload, expires_at, extension: Vec::new() }), Info::new(&info)))
     }
 
     pub(super) async fn setting(&self, name: &str) -> Result<Option<String>, Failure> {
@@ -175,17 +187,24 @@ impl Server {
     /// Returns the dump of each key, in the order of `keys`.
     pub(super) async fn dump(&self, keys: &[KeyName]) -> Result<Vec<Option<Dump>>, Failure> {
         const ABSENT: i64 = -2;
-        let replies = self.query_each::<Value>(keys, |pipeline, key| match self.is_before_7 {
-            true => pipeline.cmd("DUMP").arg(key).cmd("PTTL").arg(key).cmd("TIME"),
-            false => pipeline.cmd("DUMP").arg(key).cmd("PEXPIRETIME").arg(key),
+        let replies = self.query_each::<Value>(keys, |pipeline, key| {
+            if self.history.is_some() {
+                pipeline.cmd("OBJECT").arg("EXTENSION").arg(key);
+            }
+            match self.is_before_7 {
+                true => pipeline.cmd("DUMP").arg(key).cmd("PTTL").arg(key).cmd("TIME"),
+                false => pipeline.cmd("DUMP").arg(key).cmd("PEXPIRETIME").arg(key),
+            }
         });
         let mut replies = replies.await?.into_iter();
         let read = |_| {
+            let extension: Option<Vec<u8>> = if self.history.is_some() { parse(replies.next())? } else { None };
+            let extension = extension.unwrap_or_default();
             let (payload, expiry): (Option<Vec<u8>>, i64) = (parse(replies.next())?, parse(replies.next())?);
             let (seconds, micros): (u64, u64) = if self.is_before_7 { parse(replies.next())? } else { (0, 0) };
             let base_ms = seconds.saturating_mul(1_000).saturating_add(micros / 1_000);
             let expires_at = u64::try_from(expiry).ok().map(|ms| UnixMs(base_ms.saturating_add(ms)));
-            Ok(payload.filter(|_| expiry != ABSENT).map(|payload| Dump { payload, expires_at }))
+            Ok(payload.filter(|_| expiry != ABSENT).map(|payload| Dump { payload, expires_at, extension }))
         };
         keys.iter().map(read).collect()
     }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 pub(super) use full_copy::{Overwrite, Unseen};
 use futures::future::try_join_all;
 use hyper::{Method, StatusCode};
-use ringmaster_engine::{FollowSteps, Pieces, SourcePosition, SourceProgress, SourceState};
+use ringmaster_engine::{FollowSteps, Pieces, RdbKey, SourcePosition, SourceProgress, SourceState};
 use ringmaster_replay::{COMMAND_FAILED, intersection};
 use ringmaster_ring::{BridgeProblem, Ring, ShardEpoch, ShardId, SlotRange};
 use ringmaster_runtime::jobs::verify::KeyName;
@@ -101,7 +101,9 @@ pub(super) async fn replace(
         for (KeyName { db, name }, dump) in keys {
             overwrite.iter().try_for_each(|overwrite| overwrite.seen.insert(db, &name))?;
             match dump {
-                Some(Dump { payload, expires_at }) => pieces.put_dump(db, &name, &payload, expires_at)?,
+                Some(Dump { payload, expires_at, extension }) => {
+                    pieces.put_dump(RdbKey { db, name: &name, expires_at }, &payload, &extension)?
+                }
                 None => pieces.delete(db, &name)?,
             }
         }

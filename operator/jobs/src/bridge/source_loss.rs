@@ -1,8 +1,13 @@
-//! Prevents a source that has lost its data from erasing our copy, which may be the last one.
+//! Prevents a source that has lost data from erasing our copy, which may be the last one.
+//!
+//! A full copy may overwrite ours only if the source provably continues the data that we copied, or if the user has
+//! accepted that source. Key counts prove nothing, because applications refill a source that has restarted.
 
 use std::sync::Arc;
 
-use ringmaster_engine::{FollowSteps, SourcePosition};
+use ringmaster_engine::SourcePosition;
+use ringmaster_plan::names::ANNOTATION_ACCEPT_EMPTY;
+use ringmaster_replay::intersection;
 use ringmaster_source::{Source, SourceShard};
 
 use super::Bridge;
@@ -10,7 +15,6 @@ use super::server::Info;
 use super::sink::{self, Sink};
 use crate::backup::Failure;
 
-pub(super) const EMPTY: &str = "SourceEmpty";
 pub(super) const REWOUND: &str = "SourceRewound";
 
 /// Reads a server's `INFO`. Fails unless it is a primary that has loaded its data.
@@ -23,110 +27,85 @@ pub(super) async fn primary_info(source: &Source, address: &str) -> Result<Info,
     Err(Failure::new("SourceUnreachable", format!("the source at {address} {why}")))
 }
 
-/// Fails if the source's `shard` has lost data that our copy has. Otherwise returns the `INFO` of its primary. Call it
-/// before a full copy replaces the shard's slots.
+/// Fails if the source's `shard` may have lost data that our copy has. Otherwise returns the `INFO` of its primary. Call
+/// it before a full copy replaces the shard's slots.
 pub(super) async fn check_source(bridge: &Arc<Bridge>, source: &Source, shard: &SourceShard) -> Result<Info, Failure> {
     let sinks = Sink::open_all(bridge, &shard.slots).await?;
     let server = primary_info(source, &shard.primary).await?;
-    let id = server.text("run_id").unwrap_or("unknown").to_owned();
-    let our_keys: u64 = sinks.iter().map(|sink| sink.initial.keys).sum();
-    let ring = bridge.ring();
-    if our_keys == 0 || ring.settings.following.as_ref().is_none_or(|following| following.wanted.accepts(&id)) {
+    let id = server.ringmaster_history().or(server.text("run_id")).unwrap_or("unknown");
+    if bridge.ring().settings.following.as_ref().is_none_or(|following| following.wanted.accepts(id)) {
         return Ok(server);
     }
-    let mut held = Vec::new();
-    for sink in &sinks {
-        let parts = sink
-            .initial
-            .positions
-            .iter()
-            .filter_map(|at| at.narrowed(&ringmaster_replay::intersection(&at.slots, &shard.slots)));
-        held.extend(parts.filter(|at| !at.slots.is_empty()).map(|at| (sink.shard, at)));
-    }
-    let positions: Vec<&SourcePosition> = held.iter().map(|(_, at)| at).collect();
-    let is_rewound = positions.iter().any(|at| is_rewound(&server, at));
-    let must_keep = is_rewound || positions.iter().any(|at| at.empty_server == id);
-    let is_restarted =
-        server.was_never_replica() && positions.iter().any(|at| !at.server.is_empty() && at.server != id);
-    if !must_keep && !has_lost_data(source, shard, &server, positions, our_keys).await? {
-        if is_restarted {
-            bridge.warn(format!(
-                "The source at {} has restarted with {} keys, which replace our copy of {our_keys}. Writes that it had not saved are lost.",
-                shard.primary,
-                server.keys()
-            ));
+    let held = sinks.iter().filter(|sink| sink.initial.keys > 0).flat_map(|sink| &sink.initial.positions);
+    let mut at_risk: Vec<&SourcePosition> =
+        held.filter(|at| !intersection(&at.slots, &shard.slots).is_empty() && !continues(&server, at)).collect();
+    if !at_risk.is_empty() && !server.is_ringmaster() {
+        // If the process that we copied from is still a primary, it has migrated these slots.
+        for other in source.discover().await?.shards {
+            let other = primary_info(source, &other.primary).await?;
+            at_risk.retain(|at| other.text("run_id") != Some(&at.server));
         }
+    }
+    if at_risk.is_empty() {
         return Ok(server);
     }
-    // Store the decision in our shards, so that it survives a restart of the bridge and writes that refill the source.
-    for (shard, from) in held {
-        let to = SourcePosition { empty_server: id.clone(), ..from.clone() };
-        sink::send(bridge, shard, FollowSteps::default().into_piece(Some(&from), &to)).await?;
-    }
-    let (reason, how) = match is_rewound {
-        true => (REWOUND, "from an older snapshot"),
-        false => (EMPTY, "without its data, or without most of it"),
-    };
+    let our_keys: u64 = sinks.iter().map(|sink| sink.initial.keys).sum();
     let message = format!(
-        "the source at {} has restarted {how}. Our copy of {our_keys} keys is kept. To serve it, run cut-over \
-         --source-lost. Otherwise restore the source; or, to erase our copy, annotate the CacheCluster with \
-         ringmaster.dev/accept-empty={id}",
+        "the source at {} may have lost data, as in a restart. Our copy of {our_keys} keys is kept. To serve it, run \
+         cut-over --source-lost. To replace it with the source's data, annotate the CacheCluster with \
+         {ANNOTATION_ACCEPT_EMPTY}={id}",
         shard.primary
     );
-    Err(Failure::new(reason, message))
+    Err(Failure::new(REWOUND, message))
 }
 
-/// Whether a server has loaded a snapshot of the replication history that we follow, but without some writes that we
-/// have. A promoted replica may lack writes too, but is excluded because a failover must not stop the migration.
-fn is_rewound(server: &Info, at: &SourcePosition) -> bool {
-    server.was_never_replica()
-        && server.text("master_replid2") == Some(&at.history)
+/// Whether the server's data descends from the data that we copied up to the position `at`.
+fn continues(server: &Info, at: &SourcePosition) -> bool {
+    if server.is_ringmaster() {
+        // At its proxy port, a Ringmaster shows the `run_id` of one shard, whatever has happened to the others.
+        return server.ringmaster_history() == Some(&at.history);
+    }
+    let is_same_process = server.text("run_id") == Some(&at.server);
+    let has_history = |field| server.text(field) == Some(&at.history);
+    // A promoted replica may lack the last writes, but a failover must not stop the migration.
+    let is_promoted = !server.was_never_replica() && (has_history("master_replid") || has_history("master_replid2"));
+    let has_loaded_our_writes = has_history("master_replid2")
         && at.written != sink::SCANNED
-        && server.number("second_repl_offset").is_some_and(|next| at.written >= next)
+        && server.number("second_repl_offset").is_some_and(|next| at.written < next);
+    is_same_process || is_promoted || has_loaded_our_writes
 }
 
-async fn has_lost_data(
-    source: &Source,
-    shard: &SourceShard,
-    server: &Info,
-    mut held: Vec<&SourcePosition>,
-    our_keys: u64,
-) -> Result<bool, Failure> {
-    let has_few_keys = server.keys().saturating_mul(2) < our_keys;
-    if server.is_ringmaster() && has_lost_a_shard(server, our_keys) {
-        return Ok(true);
-    }
-    held.retain(|at| !at.server.is_empty());
-    if held.is_empty() {
-        return Ok(has_few_keys);
-    }
-    // If the process that we copied from is still a primary, it has deleted or migrated its keys on purpose.
-    held.retain(|at| server.text("run_id") != Some(&at.server));
-    for other in source.discover().await?.shards {
-        if !held.is_empty() && other.primary != shard.primary {
-            let other = primary_info(source, &other.primary).await?;
-            held.retain(|at| other.text("run_id") != Some(&at.server));
-        }
-    }
-    let histories = ["master_replid", "master_replid2"].map(|field| server.text(field));
-    Ok(held.iter().any(|at| has_few_keys || started_empty(server) && !histories.contains(&Some(&at.history))))
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-/// Detects a loss from the key count. At its proxy port, a Ringmaster looks like one process, even after one of its
-/// shards has restarted empty.
-fn has_lost_a_shard(server: &Info, our_keys: u64) -> bool {
-    const MISSING_KEYS_MIN: u64 = 100;
-    let has_flushed = server.calls().any(|(command, _)| command.starts_with("flush"));
-    !has_flushed && our_keys.saturating_sub(server.keys()) > MISSING_KEYS_MIN.max(our_keys / 10)
-}
+    fn is_continued_by(fields: &str, written: u64) -> bool {
+        let at = SourcePosition { history: "old".into(), server: "a".into(), written, ..SourcePosition::default() };
+        continues(&Info::new(fields.replace(' ', "\r\n").as_bytes()), &at)
+    }
 
-/// Whether a server started without data, however many keys clients have written since.
-fn started_empty(server: &Info) -> bool {
-    // A new node of a Redis Cluster starts empty too, but imports its keys from another node.
-    let has_imported = server.calls().any(|(command, _)| matches!(command, "restore-asking" | "cluster|syncslots"));
-    // `rdb_last_load_keys_loaded` does not count the commands of an append-only file.
-    server.number("rdb_last_load_keys_loaded") == Some(0)
-        && server.number("aof_enabled") == Some(0)
-        && !has_imported
-        && !server.is_ringmaster()
+    #[test]
+    fn a_restarted_server_continues_only_from_a_snapshot_with_all_our_writes() {
+        let restarted = "run_id:b total_net_repl_input_bytes:0 master_replid:new";
+        let loaded = format!("{restarted} master_replid2:old second_repl_offset:101");
+        assert!(is_continued_by(&loaded, 100));
+        assert!(!is_continued_by(&loaded, 101));
+        assert!(!is_continued_by(&loaded, sink::SCANNED));
+        assert!(!is_continued_by(&format!("{restarted} db0:keys=1000000"), 100));
+    }
+
+    #[test]
+    fn the_same_process_and_its_promoted_replica_continue() {
+        assert!(is_continued_by("run_id:a master_replid:new", 100));
+        let promoted = "run_id:b total_net_repl_input_bytes:9 second_repl_offset:1";
+        assert!(is_continued_by(&format!("{promoted} master_replid2:old"), 100));
+        assert!(!is_continued_by(&format!("{promoted} master_replid2:emptied"), 100));
+    }
+
+    #[test]
+    fn a_ringmaster_continues_until_any_of_its_shards_loses_data() {
+        assert!(is_continued_by("ringmaster_version:1 run_id:b ringmaster_history:old", sink::SCANNED));
+        assert!(!is_continued_by("ringmaster_version:1 run_id:a ringmaster_history:new", sink::SCANNED));
+        assert!(!is_continued_by("ringmaster_version:1 run_id:a master_replid:old", sink::SCANNED));
+    }
 }

@@ -16,7 +16,7 @@ use ringmaster_source::Source;
 
 use super::loader::blocking;
 use super::server::{Dump, DumpLimits, PAGE_KEYS, Server, describe_key, now};
-use super::{BarrierSender, Bridge, inspect};
+use super::{BarrierSender, Bridge, Purpose, inspect};
 use crate::backup::{Failure, with_retries};
 
 const DIFFERENT_EXAMPLES_MAX: u64 = 20;
@@ -102,8 +102,7 @@ impl Verifier<'_> {
             let common = SlotRange::difference(slots, &SlotRange::difference(slots, &shard.slots));
             let mut cursors: Vec<_> = common.into_iter().map(|slots| KeyCursor { slots, hash: 0 }).collect();
             while let Some(cursor) = cursors.pop() {
-                let fetch_page =
-                    |_| async { inspect::query_shard(bridge, &bridge.ring(), *id, Query::Keys(cursor)).await };
+                let fetch_page = |_| async { bridge.client.query(&bridge.ring(), *id, Query::Keys(cursor)).await };
                 let KeyPage { mut keys, next } = with_retries(fetch_page).await?;
                 cursors.extend(next);
                 keys.retain(|key| !bridge.skips(&key.name));
@@ -158,7 +157,7 @@ impl Verifier<'_> {
 
     /// The copier cannot answer during a failover, so this fails with a reason that [`with_retries`] retries.
     async fn catch_up(&self) -> Result<(), Failure> {
-        self.barriers.wait(true).await.map_err(|failure| Failure::of_member(&failure.message))
+        self.barriers.wait(Purpose::Exact).await.map_err(|failure| Failure::of_member(&failure.message))
     }
 
     /// Counts a difference. Among the examples, differences are listed before busy keys.

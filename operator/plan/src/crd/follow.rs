@@ -28,8 +28,8 @@ pub struct Follow {
     ])))]
     pub url: String,
     /// A Secret in this namespace with the source's credentials. All keys are optional: `username`, `password`,
-    /// `sentinel-username`, `sentinel-password`, `ca.crt`, `tls.crt` and `tls.key`. Default: none. Referencing a
-    /// different Secret starts a rolling update.
+    /// `sentinel-username`, `sentinel-password`, `ca.crt`, `tls.crt`, `tls.key`, and `password.USER` for each restricted
+    /// user that runs scripts. Default: none. Referencing a different Secret starts a rolling update.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(extend("maxLength" = 253, "x-kubernetes-validations" = [super::rules::object_name("secretName")]))]
     pub secret_name: String,
@@ -76,14 +76,27 @@ pub const CANNOT_FENCE: &str = "CannotFence";
 pub enum Loss {
     TooLittleMemory,
     LargeKeys,
+    Eviction,
+    Persistence,
+    Scripts,
     Buckets,
+    Tags,
     SourceFull,
     SourceLost,
 }
 
 impl Loss {
-    pub const ALL: [Self; 5] =
-        [Self::TooLittleMemory, Self::LargeKeys, Self::Buckets, Self::SourceFull, Self::SourceLost];
+    pub const ALL: [Self; 9] = [
+        Self::TooLittleMemory,
+        Self::LargeKeys,
+        Self::Eviction,
+        Self::Persistence,
+        Self::Scripts,
+        Self::Buckets,
+        Self::Tags,
+        Self::SourceFull,
+        Self::SourceLost,
+    ];
 
     /// Its name in the spec, which is also the reason in the status.
     #[must_use]
@@ -91,9 +104,13 @@ impl Loss {
         match self {
             Self::TooLittleMemory => "TooLittleMemory",
             Self::LargeKeys => "LargeKeys",
+            Self::Eviction => "Eviction",
+            Self::Persistence => "Persistence",
+            Self::Scripts => "Scripts",
             Self::Buckets => "Buckets",
+            Self::Tags => "Tags",
             Self::SourceFull => "SourceFull",
-            Self::SourceLost => "SourceLost",
+            Self::SourceLost => ringmaster_ring::SOURCE_LOST,
         }
     }
 }

@@ -4,11 +4,13 @@
 mod status;
 
 use kube::ResourceExt;
-use ringmaster_ring::{COPY_REQUEST, Feature, FollowRequests, FollowSettings, FollowStage, Generation, Ring, Settings};
+use ringmaster_ring::{
+    COPY_REQUEST, Feature, FollowRequests, FollowSettings, FollowStage, Generation, Ring, Settings, VOLUMES,
+};
 
 use super::draft::Draft;
 use super::view::View;
-use crate::crd::{CacheClusterSpec, Follow, FollowProblem, FollowStatus, Serve, Stage};
+use crate::crd::{CacheClusterSpec, Follow, FollowProblem, FollowStatus, Serve, Stage, StorageSync};
 use crate::{Observed, Spec, names};
 
 pub use status::{CAUGHT_UP, progress};
@@ -91,6 +93,11 @@ fn requests(view: &View<'_>, follow: &Follow) -> FollowRequests {
     words.extend(follow.accept.iter().map(|loss| loss.name().to_owned()));
     let copy = Some(annotation(names::ANNOTATION_COPY_AGAIN)).filter(|request| !request.is_empty());
     words.extend(copy.map(|request| format!("{COPY_REQUEST}{}", request.replace(' ', "_"))));
+    let on_volumes = view.spec.persistence.as_ref().filter(|_| view.spec.volumes().is_some());
+    words.extend(on_volumes.map(|persistence| match persistence.sync {
+        StorageSync::EverySecond => format!("{VOLUMES}everySecond"),
+        StorageSync::Always => format!("{VOLUMES}always"),
+    }));
     let hold_ms = follow.hold_seconds.map(|seconds| seconds.unsigned_abs().saturating_mul(1_000));
     FollowRequests {
         cut_over: follow.serve == Serve::Here,

@@ -24,11 +24,11 @@ pub struct SourcePosition {
     pub db: u64,
     /// A digest of the patterns of skipped keys.
     pub filter: u64,
-    /// The replication ID.
+    /// The replication ID, or the `ringmaster_history` of a Ringmaster.
     pub history: String,
     /// The `run_id` of the source's process.
     pub server: String,
-    /// The `run_id` of a source process that restarted without this data, if any.
+    /// Part of the stored format. Only bridges of 0.4.0 and earlier set it.
     pub empty_server: String,
 }
 

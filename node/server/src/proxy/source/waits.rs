@@ -6,8 +6,9 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use ringmaster_replica::Mono;
-use ringmaster_ring::{Slot, SlotRange};
+use ringmaster_ring::{SOURCE_LOST, Slot, SlotRange};
 use ringmaster_runtime::env::boot_now;
+use tokio::time::timeout;
 
 use super::keyspace::overlapping_shards;
 use super::request::{Request, bulk, integer};
@@ -46,7 +47,7 @@ pub(crate) struct ReplicaWait {
     pub(crate) slots: Vec<SlotRange>,
     pub(crate) wanted: usize,
     /// The number of replicas that this cluster shows to clients, which is what they wait for. If the source has fewer,
-    /// this number is reported once all of its replicas have caught up.
+    /// this number is reported once all of its replicas and all our copies have the writes.
     pub(crate) own_replicas: usize,
     pub(crate) deadline: Option<Mono>,
 }
@@ -61,24 +62,44 @@ impl ReplicaWait {
     }
 
     async fn at_shard(&self, router: &mut Router, context: Context<'_>, slot: Slot) -> Result<usize, Failure> {
-        let (mut first_seen, mut pause) = (None, Duration::from_millis(1));
+        let following = &context.shared.following;
+        let mut first_seen = None;
+        let mut pause = Duration::from_millis(1);
+        let mut barrier = None;
+        let mut is_copied = false;
         while context.shared.is_following() {
             let info = router.call(context, &Request::read(slot, &[b"INFO", b"replication"])).await?;
-            let (offset, replicas) = offsets(&String::from_utf8_lossy(text(&info)));
-            let (target, all) = *first_seen.get_or_insert((offset, replicas.len()));
-            let count = replicas.iter().filter(|offset| **offset >= target).count();
-            if count >= all {
+            let info = String::from_utf8_lossy(text(&info));
+            let history = info.lines().find(|line| line.starts_with("master_replid:")).map(str::to_owned);
+            let (offset, replicas) = offsets(&info);
+            let (first_history, target, all) =
+                first_seen.get_or_insert_with(|| (history.clone(), offset, replicas.len()));
+            if history != *first_history {
+                // The source has restarted or failed over, and may have lost the writes.
+                return Ok(0);
+            }
+            let count = replicas.iter().filter(|offset| **offset >= *target).count();
+            if count >= *all && (is_copied || count >= self.own_replicas) {
                 return Ok(count.max(self.own_replicas));
             }
             if count >= self.wanted || self.deadline.is_some_and(|deadline| boot_now() >= deadline) {
                 return Ok(count);
+            }
+            if count >= *all {
+                let number = *barrier.get_or_insert_with(|| following.request_barrier());
+                is_copied = timeout(SLICE, following.await_barrier(number)).await.is_ok();
+                continue;
             }
             // A WAIT that has to block makes the source ask its replicas for their offsets.
             let request = Request::read(slot, &[b"WAIT", b"9999", pause.as_millis().to_string().as_bytes()]);
             router.call(context, &Request { blocks_for: Some(pause), ..request }).await?;
             pause = SLICE.min(pause * 2);
         }
-        Ok(self.own_replicas)
+        // A cut-over copies every write first, unless it gives up on the source.
+        let ring = context.shared.ring();
+        let settings = ring.as_ref().and_then(|ring| ring.settings.following.as_ref());
+        let may_be_lost = settings.is_some_and(|settings| settings.wanted.accepts(SOURCE_LOST));
+        Ok(if may_be_lost { 0 } else { self.own_replicas })
     }
 }
 

@@ -14,18 +14,18 @@ use super::Follower;
 use super::stream::{ReplicationStream, SourceOffset, StreamStatus};
 use crate::backup::Failure;
 use crate::bridge::server::Info;
-use crate::bridge::{Barrier, Bridge, sink};
+use crate::bridge::{Barrier, Bridge, Purpose, sink};
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn answer(follower: Arc<Follower>, streams: Vec<Arc<ReplicationStream>>, request: Barrier) {
-    let Barrier { is_exact, repairs, mut reached } = request;
+    let Barrier { purpose, repairs, mut reached } = request;
     for stream in &streams {
         let own = repairs.iter().filter(|key| stream.shard.has_key(&key.name)).cloned();
         stream.status.send_modify(|status| status.repairs.extend(own));
     }
     let proof = tokio::select! {
-        proof = prove(&follower, &streams, is_exact) => proof,
+        proof = prove(&follower, &streams, purpose == Purpose::Exact) => proof,
         () = reached.closed() => return,
     };
     match proof {

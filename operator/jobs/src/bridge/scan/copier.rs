@@ -20,7 +20,7 @@ use crate::bridge::server::{Cursor, Dump, DumpLimits, PAGE_KEYS, Server, describ
 use crate::bridge::sink::ProblemGuard;
 
 /// Dumping a key blocks the source. A key of this size is therefore copied at most once per `LARGE_KEY_INTERVAL`,
-/// except for an exact barrier.
+/// except for a verification, the cut-over or a client's `WAIT`.
 const LARGE_KEY_BYTES: u64 = 1 << 20;
 const LARGE_KEY_INTERVAL: Duration = Duration::from_secs(10);
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -99,21 +99,24 @@ impl Copier {
     }
 
     /// Copies every write that the source had acknowledged before the call. It only reads from the source, whose writes
-    /// may be paused.
-    pub(super) async fn catch_up(&mut self, is_exact: bool) -> Result<(), Failure> {
+    /// may be paused. Without `with_costly`, it skips large keys and consumer groups.
+    pub(super) async fn catch_up(&mut self, with_costly: bool) -> Result<(), Failure> {
         if let Some((subscription, counters)) = &mut self.change_feed {
             let received_before = subscription.received();
             let info = self.server.info().await?;
+            if info.ringmaster_history() != self.server.history.as_deref() {
+                return Err(Failure::new("SourceChanged", "the source has lost data, or has been upgraded"));
+            }
             subscription.sync(&self.server).await?;
             counters.update(&info, received_before..subscription.received())?;
-            if is_exact {
+            if with_costly {
                 probe::check_setting(&self.server).await?;
                 if counters.take_group_changes() {
                     self.stale.extend(self.streams_with_groups.iter().cloned());
                 }
             }
         }
-        self.copy_changes(is_exact).await?;
+        self.copy_changes(with_costly).await?;
         self.writer.confirm().await
     }
 

@@ -1,7 +1,7 @@
 //! Parses a reply to `INFO ALL`. Managed services omit parts of it, so every field is optional.
 
 use redis::{RedisResult, cmd};
-use ringmaster_source::Connection;
+use ringmaster_source::{Connection, HISTORY_FIELD};
 
 #[derive(Debug)]
 pub(crate) struct Info(String);
@@ -62,9 +62,14 @@ impl Info {
         self.text("ringmaster_version").is_some()
     }
 
+    /// A value that changes whenever a Ringmaster may have lost data. `None` before its feature level 16.
+    pub(crate) fn ringmaster_history(&self) -> Option<&str> {
+        self.text(HISTORY_FIELD)
+    }
+
     /// Whether the process has never been a replica, so that its data came from its own files or clients.
     pub(crate) fn was_never_replica(&self) -> bool {
-        self.number("total_net_repl_input_bytes") == Some(0) && !self.is_ringmaster()
+        self.number("total_net_repl_input_bytes") == Some(0)
     }
 
     pub(crate) fn modules(&self) -> impl Iterator<Item = &str> {

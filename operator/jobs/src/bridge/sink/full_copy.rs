@@ -17,9 +17,9 @@ use super::seen::{LoadedSlot, SeenKeys};
 use super::{COMPLETE, NEW_EPOCH, NO_ROOM, Retry, Sink, epoch_of, fetch_progress, filter_digest, is_complete};
 use super::{new_pieces, request, slots_by_shard};
 use crate::backup::{Failure, with_retries};
+use crate::bridge::Bridge;
 use crate::bridge::loader::blocking;
 use crate::bridge::server::{Info, Server};
-use crate::bridge::{Bridge, inspect};
 
 /// A value of up to this size is replaced in one record. The primaries of the source share it, because the bridge and a
 /// member may hold such a value from each of them at once.
@@ -93,7 +93,8 @@ impl Sink {
             slots: self.position.slots.clone(),
             state: SourceState::Copying,
             filter: filter_digest(&self.bridge),
-            history: server.text("master_replid").unwrap_or_default().to_owned(),
+            written,
+            history: server.ringmaster_history().or(server.text("master_replid")).unwrap_or_default().to_owned(),
             server: server.text("run_id").unwrap_or_default().to_owned(),
             ..SourcePosition::default()
         };
@@ -110,7 +111,7 @@ impl Sink {
             let complete = held.iter().filter(|at| is_complete(at));
             let missing = complete.fold(to.slots.clone(), |missing, at| SlotRange::difference(&missing, &at.slots));
             let db = if missing.is_empty() { COMPLETE } else { 0 };
-            let to = SourcePosition { db, written, ..with_new_offset(&to) };
+            let to = SourcePosition { db, ..with_new_offset(&to) };
             if self.try_reset(FollowSteps::default(), to, retry).await? {
                 break;
             }
@@ -204,7 +205,7 @@ impl Sink {
     async fn sweep_page(&mut self, sweep: &mut Sweep, which: Unseen) -> Result<bool, Failure> {
         let Some((shared, cursor)) = self.overwrite().zip(sweep.cursors.pop()) else { return Ok(false) };
         let (bridge, shard) = (&*self.bridge, self.shard);
-        let fetch_page = |_| async { inspect::query_shard(bridge, &bridge.ring(), shard, Query::Keys(cursor)).await };
+        let fetch_page = |_| async { bridge.client.query(&bridge.ring(), shard, Query::Keys(cursor)).await };
         let KeyPage { keys, next } = with_retries(fetch_page).await?;
         sweep.cursors.extend(next);
         let (reader, mut loaded) = (Arc::clone(&shared), std::mem::take(&mut sweep.loaded));
