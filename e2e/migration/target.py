@@ -13,6 +13,8 @@ from servers import Cluster, Endpoint, SentinelGroup, Server
 
 Source = Server | SentinelGroup | Cluster
 PATIENCE_S = 60
+# Most tests move a server with Redis's defaults into a cache. The tests of these losses accept none.
+ACCEPTED = ["Eviction", "Persistence", "Scripts"]
 
 
 class Target(Endpoint):
@@ -93,7 +95,7 @@ class Targets:
     ) -> Target:
         """`follow` is added to `spec.follow`. `secret` replaces the source's own credentials."""
         secret = options.setdefault("secret", source.secret)
-        follow = {"url": source.url, **({"secretName": "source"} if secret else {}), **(follow or {})}
+        follow = {"url": source.url, "accept": ACCEPTED, **({"secretName": "source"} if secret else {}), **(follow or {})}
         target = self.start(follow=follow, wait=False, **options)
         if wait:
             target.caught_up()
@@ -113,20 +115,22 @@ class Targets:
         buckets: Iterable[str] = (),
         **spec: Any,
     ) -> Target:
-        """`secret` becomes the Secret `source`. Other keywords are fields of the spec."""
+        """`secret` becomes the Secret `source`. Other keywords are fields of the spec, and `None` leaves one out."""
         is_cluster = shards > 1 if cluster_mode is None else cluster_mode
         defaults = {
             "shards": shards,
             "copies": 1,
             "clusterMode": is_cluster,
             "memory": {"max": "256Mi"},
+            "auth": {"generatePassword": False},
             "maintenance": {"lingerSeconds": 2, "repairAfterSeconds": 10},
         }
         documents = [resource("v1", "Secret", "source", stringData=secret)] if secret else []
         if password:
             defaults["auth"] = {"passwordSecret": {"name": "password"}}
             documents.append(resource("v1", "Secret", "password", stringData={"password": password}))
-        documents.append(resource("cache.ringmaster.dev/v1alpha1", "CacheCluster", "target", spec=defaults | spec))
+        spec = {field: value for field, value in (defaults | spec).items() if value is not None}
+        documents.append(resource("cache.ringmaster.dev/v1alpha1", "CacheCluster", "target", spec=spec))
         for bucket in buckets:
             documents.append(
                 resource("cache.ringmaster.dev/v1alpha1", "CacheBucket", bucket, spec={"cluster": "target"})

@@ -107,7 +107,7 @@ def test_random_writes_arrive_once_through_broken_links(servers, targets, kind, 
     assert full_syncs(source) == 1
 
 
-@pytest.mark.parametrize("appendonly", ["no", pytest.param("yes", marks=slow)])
+@pytest.mark.parametrize("appendonly", [pytest.param("no", marks=slow), "yes"])
 def test_an_empty_source_erases_nothing_until_that_is_accepted(servers, targets, appendonly):
     source = servers.standalone()
     source.node().mset({f"old:{n}": n for n in range(10)})
@@ -115,14 +115,13 @@ def test_an_empty_source_erases_nothing_until_that_is_accepted(servers, targets,
     with stopped(bridge_pid(target)):
         source.restart(empty=True)
         source.call("CONFIG", "SET", "appendonly", appendonly)
-        source.node().mset({f"new:{n}": n for n in range(2 if appendonly == "yes" else 20)})
-    message = problem(target, "SourceEmpty")
+        source.node().mset({f"new:{n}": n for n in range(20)})
+    message = problem(target, "SourceRewound")
     assert "10 keys" in message and message.endswith(source.info()["run_id"])
-    source.node().mset({f"new:{n}": n for n in range(20)})
     asked = source.info()["total_connections_received"]
     kill_bridge(target)
     until(lambda: source.info()["total_connections_received"] > asked + 50, "the bridge asks again")
-    assert (problem(target, "SourceEmpty"), full_syncs(source)) == (message, 0)
+    assert (problem(target, "SourceRewound"), full_syncs(source)) == (message, 0)
     target.playground.command("accept-empty")
     assert_moves(source, target)
 

@@ -10,7 +10,8 @@ from types import SimpleNamespace
 import pytest
 import redis
 from replacement import ready_ports, ready_proxy_ports, until
-from servers import HOST
+from servers import HOST, SCAN_ONLY
+from test_follow import bridge_pid, stopped
 
 LIBRARY = "#!lua name=shop\nredis.register_function('bump', function(keys) return redis.call('INCR', keys[1]) end)"
 SHAPES = {
@@ -228,6 +229,49 @@ def test_users_keep_their_limits(pair):
         with pytest.raises(redis.exceptions.NoPermissionError):
             narrow.execute_command(*words)
     assert not pair.old.exists("foreign")
+
+
+@pytest.mark.parametrize("password", ["old", pytest.param(None, marks=pytest.mark.slow)])
+def test_the_scripts_of_a_restricted_user_run_under_its_own_login_at_the_source(servers, targets, password):
+    rules = "~* &* +@all -@dangerous"
+    source = servers.standalone("valkey9", f"user shop on >theirs {rules}", password=password)
+    secret = source.secret | {"password.shop": "theirs", "password.mistaken": "wrong"}
+    # Scripts cannot call this command, so the default user needs no login of its own.
+    target = targets.following(source, secret=secret, config={"denied-commands": "shutdown"})
+    for user in "shop", "mistaken", "unknown":
+        target.call("ACL", "SETUSER", user, "on", ">ours", *rules.split())
+    flush = "return redis.call('FLUSHALL')"
+    for user in "mistaken", "unknown":
+        with pytest.raises(redis.exceptions.NoPermissionError, match=f"password.{user}"):
+            target.node(username=user, password="ours").eval(flush, 0)
+
+    shop = target.node(username="shop", password="ours")
+    for is_atomic in False, True:
+        pipeline = shop.pipeline(transaction=is_atomic).set("count", 1).eval(flush, 0)
+        replies = pipeline.eval("return redis.call('INCR', 'count')", 0).incr("count").execute(raise_on_error=False)
+        assert "User shop has no permissions" in str(replies.pop(1))
+        assert replies == [True, 2, 3]
+    # This needs INFO at the source, which only the Secret's user may run.
+    assert shop.wait(0, 0) == 0
+    assert target.call("EVAL", flush, 0) == b"OK"
+
+
+@pytest.mark.parametrize("lines", [[], SCAN_ONLY], ids=["psync", "scan"])
+def test_wait_counts_our_replicas_only_once_they_have_the_write(servers, targets, lines):
+    source = servers.standalone("valkey9", *lines)
+    # Without PSYNC, the bridge usually delays the changes of so large a key.
+    source.call("RPUSH", "jobs", os.urandom(2 << 20))
+    target = targets.following(source, copies=2)
+    target.until(lambda: len(ready_ports(target.playground)) == 2)
+    clients = [target.node(port=port) for port in ready_ports(target.playground)]
+    with stopped(bridge_pid(target)):
+        for client in clients:
+            assert client.rpush("jobs", "job") and client.wait(1, 300) == 0
+    for client in clients:
+        assert client.rpush("jobs", "job") and client.wait(1, 0) == 1
+    source.kill()
+    target.cut_over("--source-lost")
+    assert target.call("LLEN", "jobs") == 5
 
 
 @pytest.mark.parametrize("words", ["SET k v TAGS 1 t", "FLUSHTAG t", "GETEX k FILL 1", "MC.GET k v"])

@@ -140,6 +140,14 @@ def test_a_cut_file_serves_nothing_until_it_is_replaced(large, servers, targets,
     assert_same(large, target)
 
 
+def test_an_import_that_would_be_evicted_in_part_fails(servers, targets):
+    source = servers.standalone()
+    # This is a sixteenth too much, which a member accepts while it loads.
+    source.node().mset({str(number): "x" * 1_000 for number in range(17_000)})
+    said = targets.importing(source.save(), memory={"max": "16Mi"}, wait=False).playground.failure()
+    assert "TooLittleMemory" in said and "shard 0 holds more than memory.max" in said, said
+
+
 COMMAND = b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n"
 
 

@@ -1,6 +1,7 @@
 """What would show only after the cut-over shows before it, and the source is never harmed."""
 
 import os
+import re
 
 import pytest
 import redis
@@ -8,6 +9,8 @@ from dataset import pipelined
 from replacement import until
 from servers import HOST, SCAN_ONLY, Endpoint
 from workload import repeating
+
+STORE = {"memory": {"max": "256Mi", "policy": "noeviction"}}
 
 
 def test_a_copy_above_its_limit_is_cut_over_only_if_that_is_accepted(servers, targets):
@@ -27,6 +30,53 @@ def test_a_copy_above_its_limit_is_cut_over_only_if_that_is_accepted(servers, ta
     target.cut_over("--accept", "TooLittleMemory")
 
 
+@pytest.mark.parametrize(
+    ("lines", "spec", "losses"),
+    [
+        (["appendonly yes"], {}, {"Eviction", "Persistence"}),
+        (["appendonly yes"], STORE, set()),
+        (["maxmemory-policy allkeys-lfu"], {}, set()),
+        (["maxmemory-policy volatile-lru"], {}, {"Eviction"}),
+        (["maxmemory-policy allkeys-lru", "save 3600 1"], {"storage": {"type": "Ephemeral"}}, {"Persistence"}),
+        (["appendonly yes", "appendfsync always"], STORE, {"Persistence"}),
+    ],
+)
+def test_a_store_becomes_a_cache_only_if_that_is_accepted(servers, targets, lines, spec, losses):
+    source = servers.standalone("valkey9", *lines)
+    target = targets.following(source, follow={"accept": []}, **spec)
+    if losses:
+        refusals = target.refusal("--ignore-clients", "--dry-run").partition("would be refused")[2]
+        assert set(re.findall(r"--accept (\w+)", refusals)) == losses
+        assert f"{min(losses)}: " in target.refusal("--ignore-clients")
+    target.cut_over(*(f"--accept={loss}" for loss in losses))
+
+
+def test_a_lost_store_becomes_a_cache_only_if_that_is_accepted(servers, targets):
+    source = servers.standalone()
+    target = targets.following(source, follow={"accept": []})
+    source.kill()
+    assert "Eviction: " in target.refusal("--source-lost")
+    target.cut_over("--source-lost", "--accept", "Eviction")
+
+
+def test_scripts_move_into_cluster_mode_only_if_that_is_accepted(servers, targets):
+    source = servers.standalone("valkey9", "maxmemory-policy allkeys-lru")
+    source.call("EVAL", "return redis.call('GET', 'undeclared')", 0)
+    target = targets.following(source, follow={"accept": []}, cluster_mode=True)
+    assert "Scripts: " in target.refusal("--ignore-clients")
+    target.cut_over("--accept", "Scripts")
+
+
+def test_a_follower_without_auth_does_not_open_its_source(servers, targets):
+    source = servers.standalone(password="old")
+    source.call("SET", "card", "private")
+    target = targets.following(source, auth=None)
+    for words in ["GET", "card"], ["FLUSHALL"]:
+        with pytest.raises(redis.AuthenticationError):
+            target.call(*words)
+    assert source.call("DBSIZE") == 1
+
+
 def test_forwarding_into_two_shards_keeps_the_refusals_of_both_sides(servers, targets):
     source = servers.standalone("valkey9", 'rename-command FLUSHALL ""', password="old")
     source.node().mset({str(number): number for number in range(100)})
@@ -37,7 +87,7 @@ def test_forwarding_into_two_shards_keeps_the_refusals_of_both_sides(servers, ta
             proxy.call(*words)
     assert source.call("DBSIZE") == 100
     assert proxy.call("EVAL", "return redis.call('GET', '7')", 0) == b"7"
-    target.until(lambda: all(part in target.warnings() for part in ["-flushall.", "runs scripts", "set spec.auth"]))
+    target.until(lambda: all(part in target.warnings() for part in [": flushall.", "runs scripts", "see spec.auth"]))
     assert proxy.call("FLUSHDB") and source.call("DBSIZE") == 0
 
 

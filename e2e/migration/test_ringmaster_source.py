@@ -1,6 +1,9 @@
 """A Ringmaster follows a Ringmaster, as when one changes clusterMode or the Kubernetes cluster."""
 
 import json
+import os
+import signal
+import socket
 
 import pytest
 import redis
@@ -35,7 +38,7 @@ def test_an_application_moves_from_a_pair_into_three_shards_and_loses_nothing(ta
         assert "notify-keyspace-events" in new.problem()["message"]
         old.call("CONFIG", "SET", "notify-keyspace-events", "EA")
         new.caught_up()
-        assert "ClientsAtSource" in new.refusal() and "Tags" in new.warnings()
+        assert "ClientsAtSource" in new.refusal()
         for ledger in ledgers:
             ledger.move(proxy_port(new))
             ledger.writing()
@@ -90,3 +93,35 @@ def test_a_flushed_tag_stays_flushed_and_a_bloom_filter_carries_over(targets):
     old.call("FLUSHTAG", "prices")
     new.cut_over()
     assert (new.call("GET", "price"), new.call("BF.EXISTS", "seen", "ann")) == (None, 1)
+
+
+def memcached(target, request):
+    with socket.create_connection((HOST, target.playground.ports.memcached), 30) as client:
+        client.sendall(request.encode() + b"\r\n")
+        return client.makefile("rb").readline().decode().split()
+
+
+def test_tags_and_memcached_flags_carry_over(targets):
+    old = targets.start(config=NOTIFY, memcached=True)
+    old.call("SET", "early", "old", "TAGS", 1, "prices")
+    old.call("SET", "other", "old", "TAGS", 1, "others")
+    assert memcached(old, "set item 42 0 1\r\nx") == ["STORED"]
+    new = targets.following(as_source(old), follow={"accept": []}, memcached=True)
+    old.call("SET", "late", "old", "TAGS", 2, "offers", "prices")
+    assert memcached(old, "md item I") == ["HD"]
+    new.cut_over()
+    assert new.call("MGET", "early", "late", "other") == [b"old"] * 3
+    new.call("FLUSHTAG", "prices")
+    assert new.call("MGET", "early", "late", "other") == [None, None, b"old"]
+    assert {"f42", "X"} <= set(memcached(new, "mg item f"))
+
+
+def test_a_source_that_loses_one_small_shard_does_not_erase_the_copy(targets):
+    old = targets.start(shards=2, config=NOTIFY)
+    keys = {str(number): number for number in range(20)}
+    Endpoint(proxy_port(old)).node().mset(keys)
+    new = targets.following(as_source(old, proxy_port(old)))
+    os.kill([one.pid for one in old.playground.members() if one.role == "Primary"][-1], signal.SIGKILL)
+    new.until(lambda: new.problem()["reason"] == "SourceRewound")
+    new.cut_over("--source-lost")
+    assert new.call("DBSIZE") == len(keys)

@@ -138,7 +138,7 @@ def test_missed_notifications_start_the_copy_over_unless_the_source_is_empty(ser
     target.playground.command("verify")
 
     source.restart(empty=True)
-    assert "2 keys" in await_problem(target, "SourceEmpty")["message"]
+    assert "2 keys" in await_problem(target, "SourceRewound")["message"]
     target.playground.command("accept-empty")
     target.caught_up()
     target.playground.command("verify")

@@ -219,7 +219,7 @@ def test_a_source_that_restarts_empty_during_a_second_copy_deletes_nothing(serve
     stall_second_copy(target, source, relay, 4 * MIB)
     source.restart(empty=True)
     relay.resume()
-    assert "8000 keys" in problem(target, "SourceEmpty")
+    assert "8000 keys" in problem(target, "SourceRewound")
     target.cut_over("--source-lost")
     assert_same(expected, target)
 

@@ -40,12 +40,16 @@ def test_half_a_copy_does_not_serve(servers, targets):
     assert "CopyIncomplete" in target.refusal("--source-lost")
 
 
-def test_a_source_that_restarts_from_an_older_snapshot_does_not_erase_the_copy(servers, targets):
-    source = servers.standalone()
-    target = targets.following(source)
-    write(target, "early", 1_000)
+@BOTH_PATHS
+@pytest.mark.parametrize("saved", ["before the migration", "during the migration"])
+def test_a_source_that_restarts_from_an_older_snapshot_does_not_erase_the_copy(servers, targets, lines, saved):
+    source = servers.standalone("valkey9", *lines)
+    write(source, "early", 1_899)
     source.save()
-    write(target, "late", 900)
+    target = targets.following(source)
+    if saved == "during the migration":
+        source.save()
+    write(target, "late", 1)
     target.playground.command("verify")
     source.kill()
     source.start()

@@ -12,6 +12,7 @@ use std::thread;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use ringmaster_differential::reply::Reply;
+use ringmaster_ring::Feature;
 use ringmaster_testkit::playground::{Options, Playground};
 
 use crate::cluster::{Cluster, HANG_TIMEOUT, unless_disconnected, wait_for};
@@ -21,7 +22,8 @@ use crate::round::THINK_TIME;
 use crate::scenario::successor_manifest;
 use crate::session::write;
 
-const CUT_OVER: &[&str] = &["cut-over", "--ignore-clients", "--accept", "Buckets", "--timeout-seconds", "120"];
+const CUT_OVER: &[&str] =
+    &["cut-over", "--ignore-clients", "--accept", "Buckets", "--accept", "Scripts", "--timeout-seconds", "120"];
 /// The number of keys that are written before the events, and never change.
 const KEPT_KEYS: u64 = 1_000;
 
@@ -42,16 +44,17 @@ struct Application {
 impl Migration {
     /// `None` if the round has no migration.
     pub fn start(cluster: &Cluster, program: Option<&Path>) -> anyhow::Result<Option<Self>> {
-        // Version 0.2.0 can neither check its copies nor be followed.
-        let Some(shards) = cluster.scenario.successor_shards.filter(|_| cluster.has_copy_checks()) else {
+        // An older source cannot prove that an event has cost it no data, so its follower would stop at each one.
+        let can_be_followed = cluster.topology().ring.has(Feature::FollowedExactly);
+        let Some(shards) = cluster.scenario.successor_shards.filter(|_| can_be_followed) else {
             return Ok(None);
         };
         let source_port = cluster.ports.client.context("the cluster has no address")?;
-        let mut source = cluster.connect(source_port)?.stream;
-        for line in ["AUTH default", "CONFIG SET notify-keyspace-events EA"] {
+        let mut source = cluster.connect(cluster.ports.proxy.unwrap_or(source_port))?.stream;
+        for line in ["AUTH default", "CONFIG SET notify-keyspace-events EA", "SET moved:tagged 1 TAGS 1 moved"] {
             Outcome::Executed(call(&mut source, line)?).reply()?;
         }
-        let manifest = successor_manifest(shards, source_port);
+        let manifest = successor_manifest(&cluster.scenario, shards, source_port);
         let successor = Playground::start(Options { program, manifest: Some(&manifest), ..Options::default() })?;
         let ports = successor.status()?.ports;
         let port = if shards > 1 { ports.proxy } else { ports.client }.context("the new cluster has no address")?;
@@ -76,6 +79,7 @@ impl Migration {
         std::fs::write(log, successor.output())?;
         application.history.record(result?);
         wait_for("a write after the cut-over", || Ok(application.append()?.then_some(())))?;
+        application.check_tag()?;
         application.check()
     }
 }
@@ -133,6 +137,16 @@ impl Application {
         let reply = unless_disconnected(call(&mut connection, line))?;
         self.connection = reply.is_some().then_some(connection);
         Ok(reply)
+    }
+
+    fn check_tag(&mut self) -> anyhow::Result<()> {
+        let mut exists_after = |line| {
+            wait_for(line, || Ok(self.send(line)?.is_acknowledged()?.then_some(())))?;
+            wait_for("the tagged key", || self.call("EXISTS moved:tagged"))
+        };
+        ensure!(exists_after("FLUSHTAG another")? == Reply::Integer(1), "the tagged key was not copied");
+        ensure!(exists_after("FLUSHTAG moved")? == Reply::Integer(0), "the key was copied without its tag");
+        Ok(())
     }
 
     fn check(&mut self) -> anyhow::Result<()> {

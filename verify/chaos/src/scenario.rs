@@ -277,8 +277,10 @@ impl Scenario {
 }
 
 /// The manifest of a cluster that migrates from the cluster under test at `port`, and of the Secret for that source.
-pub fn successor_manifest(shards: usize, port: u16) -> String {
+pub fn successor_manifest(source: &Scenario, shards: usize, port: u16) -> String {
     let spec = json!({
+        "memory": {"policy": source.policy},
+        "storage": source.sync.map_or(json!({"type": "Memory"}), |sync| json!({"type": "Volume", "sync": sync})),
         "shards": shards,
         "copies": 1,
         "clusterMode": shards > 1,

@@ -37,10 +37,12 @@ impl Guide {
         find().with_context(|| format!("the guide has no manifest under {heading}"))
     }
 
-    /// Saves the manifest after `heading` for `kubectl apply`, with an extra line that speeds up rolling updates.
+    /// Saves the manifest after `heading` for `kubectl apply`, with extra lines that speed up rolling updates, and leave
+    /// no volumes behind for the next test.
     pub(super) fn save_manifest(&self, heading: &str) -> Result<()> {
-        let manifest =
-            format!("{}  maintenance: {{lingerSeconds: {LINGER_S}, maxSurge: 3}}\n", self.manifest(heading)?);
+        let mut manifest = self.manifest(heading)?.to_owned();
+        manifest += &format!("  maintenance: {{lingerSeconds: {LINGER_S}, maxSurge: 3}}\n");
+        manifest += "  storage: {type: Volume, onDelete: Delete}\n";
         Ok(fs::write(self.folder.join("sessions.yaml"), manifest)?)
     }
 
