@@ -95,7 +95,8 @@ class Targets:
     ) -> Target:
         """`follow` is added to `spec.follow`. `secret` replaces the source's own credentials."""
         secret = options.setdefault("secret", source.secret)
-        follow = {"url": source.url, "accept": ACCEPTED, **({"secretName": "source"} if secret else {}), **(follow or {})}
+        login = {"secretName": "source"} if secret else {}
+        follow = {"url": source.url, "accept": ACCEPTED, **login, **(follow or {})}
         target = self.start(follow=follow, wait=False, **options)
         if wait:
             target.caught_up()
