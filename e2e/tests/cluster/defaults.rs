@@ -44,6 +44,13 @@ fn the_readme_clusters_refuse_strangers_and_the_queue_outlives_its_pods() {
             let output = run(plugin()?, &[command, "jobs", "-n", NAMESPACE]).await?;
             ensure!(output.contains("a password, storage.type Volume, onDataLoss Wait"), "{output}");
         }
+        ensure!(cli(&sessions, &["FLUSHALL"]).await? == "OK\n");
+        wait_for("an event that names who flushed", TIMEOUT, || async {
+            let selector = "--field-selector=reason=Flushed,involvedObject.name=sessions";
+            let events = kubectl(&["-n", NAMESPACE, "get", "events", selector]).await?;
+            Ok(if events.contains("User default at") { Ok(()) } else { Err(events) })
+        })
+        .await?;
         sessions.delete().await?;
 
         let [_, _, password] = buckets::credential("jobs-connection").await?;
