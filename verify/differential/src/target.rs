@@ -131,7 +131,8 @@ impl Connection {
         let version: &[u8] = if protocol == Protocol::Resp3 { b"3" } else { b"2" };
         // Take the id from HELLO, because CLIENT ID would pin a connection to a replica.
         let hello = connection.call(&command(&[b"HELLO", version]))?;
-        let id = hello.elements().chunks_exact(2).find(|pair| pair[0].text() == b"id").and_then(|id| id[1].integer());
+        let (pairs, _) = hello.elements().as_chunks();
+        let id = pairs.iter().find(|[name, _]| name.text() == b"id").and_then(|[_, id]| id.integer());
         connection.id = id.context("HELLO reports no id")?.to_string().into();
         Ok(connection)
     }

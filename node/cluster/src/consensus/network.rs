@@ -135,6 +135,7 @@ impl OtherVoter {
         })
     }
 
+    #[expect(clippy::result_large_err, reason = "openraft defines the error")]
     async fn ask<T, X: std::error::Error>(
         &self,
         request: RaftRequest,

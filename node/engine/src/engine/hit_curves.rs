@@ -293,8 +293,7 @@ impl Estimator {
         // matter.
         let [present, .., largest] = self.miniatures.each_ref().map(|it| it.bytes() as f64 / self.rate());
         let covers_data = present >= pool.used_bytes as f64 / 2.0;
-        let replayed =
-            Some(std::mem::take(&mut self.since_update)).filter(|_| covers_data || self.active_s >= WINDOW_S);
+        let replayed = (covers_data || self.active_s >= WINDOW_S).then_some(std::mem::take(&mut self.since_update));
         self.window.add(seconds, (lookups, hits), replayed, largest);
 
         let is_sparse = std::mem::take(&mut self.events) < EVENTS_MAX / 4 && self.keys() < self.pool.keys_max / 4;

@@ -21,7 +21,7 @@ impl Host for Echo {
     }
 
     fn permits(&mut self, args: &[&[u8]]) -> Option<bool> {
-        Some(args.len() == 2).filter(|_| args.first() != Some(&b"nosuch".as_slice()))
+        (args.first() != Some(&b"nosuch".as_slice())).then_some(args.len() == 2)
     }
 
     fn log(&mut self, _: u8, _: &str) {}

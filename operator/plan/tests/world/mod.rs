@@ -312,7 +312,7 @@ impl World {
         }
         self.desired_spec = None;
         self.turns += 1;
-        self.cluster.status = Some(plan.status.clone()).filter(|_| !self.wipe_status_after.contains(&self.turns));
+        self.cluster.status = (!self.wipe_status_after.contains(&self.turns)).then(|| plan.status.clone());
         self.advance_second();
         plan
     }
