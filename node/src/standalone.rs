@@ -45,6 +45,8 @@ const MEMBER_VARIABLES: [&str; 4] =
     ["RINGMASTER_MEMBER", "RINGMASTER_CLUSTER", "RINGMASTER_CONFIG", "RINGMASTER_SEEDS"];
 
 /// Runs one server without Kubernetes and without replicas, for development and tests.
+///
+/// Put Redis's own arguments, such as --rename-command, into the variable `REDIS_ARGS`.
 #[derive(Debug, Parser)]
 #[command(name = "ringmaster-node standalone", bin_name = "ringmaster-node standalone", version, mut_args = with_optional_value)]
 pub(crate) struct Standalone {
@@ -255,13 +257,15 @@ impl Standalone {
 
     /// Whether a flag or a variable of ours has chosen what this setting of Redis would.
     fn has_own(&self, setting: &str) -> bool {
+        let dir = self.dir.as_deref().filter(|dir| !dir.is_empty()).map(Path::new);
         match setting {
             "requirepass" => self.has_password(),
             "maxmemory" => self.memory_max > 0,
             "maxmemory-policy" => self.policy.is_some(),
             "port" => self.client_port != CLIENT_PORT,
             "bind" => self.bind.is_some(),
-            "save" => self.dir.as_ref().is_some_and(|dir| !dir.is_empty() && !mounts::is_image_dir(dir.as_ref())),
+            "save" => dir.is_some_and(|dir| !mounts::is_image_dir(dir)),
+            "dir" => dir.is_some_and(|dir| !mounts::is_image_dir(dir) || dir.join(FOLDER).exists()),
             _ => false,
         }
     }
@@ -272,7 +276,7 @@ impl Standalone {
         let Some((own, theirs)) = own.zip(mounts::bitnami_data_dir()?).filter(|(own, theirs)| own != theirs) else {
             return Ok(None);
         };
-        if own.join(FOLDER).exists() {
+        if [FOLDER, "dump.rdb", "appendonlydir", "appendonly.aof"].iter().any(|data| own.join(data).exists()) {
             return Ok(Some(format!("{} is not used, because {} has data", theirs.display(), own.display())));
         }
         self.dir = Some(theirs.into());

@@ -153,11 +153,15 @@ fn the_volume_of_bitnami_is_loaded_and_takes_every_write() {
 
     let moved = AsRedis::start(&["standalone"], &[log, ("data/standalone/earlier", "")]);
     assert!(moved.cli("dbsize") == "0" && moved.log().contains("is not used"), "{}", moved.log());
+
+    let unmoved = AsRedis::start(&["standalone", "REDIS_DATA_DIR=host"], &[("data/appendonly.aof", log.1)]);
+    assert_eq!(unmoved.cli("get a"), "1");
 }
 
 #[test]
-fn its_own_folder_is_used_although_a_variable_turns_snapshots_off() {
-    let redis = AsRedis::start(&["standalone", "--dir=own", "REDIS_ARGS=--save ''"], &[]);
+fn its_own_folder_is_used_whatever_another_image_is_told() {
+    let redis =
+        AsRedis::start(&["standalone", "--dir=own", "REDIS_ARGS=--save ''"], &[("redis-stack.conf", "dir other")]);
     assert!(redis.server.scratch.path().join("own/standalone/shard").exists());
 }
 

@@ -51,7 +51,8 @@ pub(crate) fn denied_commands_problem(text: &str) -> Option<String> {
         }
         // A list that was written for Valkey may name commands that do not exist here.
         let is_known = CommandId::find(name).is_some() || is_valkey_command(&name.to_ascii_lowercase());
-        (!is_known).then(|| format!("there is no command {name}: list names such as flushall or config|set"))
+        (!is_known)
+            .then(|| format!("there is no command {name}: list names in one string, such as `flushall config|set`"))
     })
 }
 
