@@ -4,8 +4,10 @@
 //! Each status records the spec that it was planned from. The caller of [`plan()`](crate::plan()) puts that spec in the
 //! place of a refused one, so that nothing else has to know which of the two it reads.
 
+use crate::buckets::needs_no_password;
 use crate::connection::mounted_password;
 use crate::crd::{CacheCluster, CacheClusterSpec, Maintenance, Memory, OnDelete, Storage, StorageType};
+use crate::observed::Workload;
 use crate::plan::{default_image, of_resource};
 use crate::spec::describe_problems;
 use crate::{Blocker, Observed, Spec};
@@ -19,18 +21,23 @@ pub(crate) const STORAGE_UNDECIDED: &str = "StorageUndecided";
 /// waits until the spec asks for it by name. The rest of the spec applies.
 pub fn hold_back(observed: &mut Observed) {
     let former = recorded(&observed.cluster);
-    let was_open = former.as_ref().map_or_else(|| are_members_open(observed), CacheClusterSpec::admits_anyone);
-    let has_volumes = former.is_none_or(|former| former.storage_type() == StorageType::Volume)
+    let is_open = is_open(observed, former.as_ref());
+    let has_volumes = former.as_ref().is_none_or(|former| former.storage_type() == StorageType::Volume)
         && observed.volumes.values().flatten().any(|pvc| pvc.capacity.is_some());
     let spec = &mut observed.cluster.spec;
     let mut report = |reason: &str, message: &str| {
         observed.environment.held_back.push(Blocker { reason: reason.to_owned(), message: message.to_owned() });
     };
-    if was_open && spec.auth.generate_password.is_none() && spec.generates_password() {
+    if is_open && spec.auth.generate_password.is_none() && spec.generates_password() {
         spec.auth.generate_password = Some(false);
+        // Other users need a definition of `default`, and dropping its former one could widen its rights.
+        match former.as_ref().filter(|former| former.admits_anyone()).and_then(|former| former.auth.listed_default()) {
+            Some(default) => spec.auth.users.push(default.clone()),
+            None => spec.auth.users.clear(),
+        }
         report(
             PASSWORD_UNDECIDED,
-            "the cluster still admits clients without a password, because the default password would lock them out. Set auth.generatePassword to false to keep it open, or to true once the clients send a password",
+            "the cluster still admits clients without a password, because the default password would lock them out. Set auth.generatePassword to false to keep it open, or to true once the clients send a password. Any new auth.users wait for that choice",
         );
     }
     if has_volumes && spec.storage.r#type.is_none() && spec.storage_type() != StorageType::Volume {
@@ -42,11 +49,18 @@ pub fn hold_back(observed: &mut Observed) {
     }
 }
 
-/// Whether there are members, and nothing gives them a password.
-fn are_members_open(observed: &Observed) -> bool {
-    let has_default_user = observed.ring.as_ref().is_some_and(|ring| of_resource(ring, "default").is_some());
-    let has_password_file = observed.workloads.values().any(|workload| mounted_password(workload).is_some());
-    !observed.workloads.is_empty() && !has_default_user && !has_password_file
+/// Whether the oldest member admits clients without a password. The `former` spec only fills in what cannot be observed,
+/// because it may record an edit that was reverted before the members had it.
+fn is_open(observed: &Observed, former: Option<&CacheClusterSpec>) -> bool {
+    let was_open = former.map(CacheClusterSpec::admits_anyone);
+    let has_recipe = |workload: &&Workload| workload.set.as_ref().is_some_and(|set| set.recipe.is_some());
+    let oldest = observed.workloads.values().find(has_recipe);
+    match (observed.ring.as_ref().map(|ring| of_resource(ring, "default")), oldest) {
+        (Some(Some(default)), _) => needs_no_password(&default.rules.0),
+        (Some(None), Some(oldest)) => mounted_password(oldest).is_none(),
+        (None, Some(oldest)) => mounted_password(oldest).is_none() && was_open != Some(false),
+        (_, None) => was_open.unwrap_or(!observed.workloads.is_empty()),
+    }
 }
 
 /// Replaces the observed spec with the last accepted one if it is invalid, or if the caller gives a `refusal`. Without

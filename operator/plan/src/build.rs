@@ -43,6 +43,7 @@ pub use stateful_set::{CONTAINER, GRACE_S, has_foreign_seeds, stateful_set};
 pub(crate) use stateful_set::{restricted_container, restricted_pod, token_volume};
 pub use volumes::{
     adopt_pvc_patch, desired_volumes, expand_pvc_patch, protect_pvc_patch, pvc_owner_patch, storage_folders,
+    store_size_patch,
 };
 
 /// Metadata for an object that is owned by the cluster, and so deleted with it.

@@ -26,7 +26,7 @@ pub const ANNOTATION_SCHEDULED_AS: &str = "ringmaster.dev/scheduled-as";
 pub const ANNOTATION_TEMPLATE: &str = "ringmaster.dev/template";
 /// On a member's StatefulSet: its recipe, which is the serialized spec that the member was created from.
 pub const ANNOTATION_RECIPE: &str = "ringmaster.dev/recipe";
-/// On the PVCs of a store: how much data a shard could hold when they were created.
+/// On the PVCs of a store: the most data that a shard was allowed to hold on them.
 pub const ANNOTATION_STORE_SIZE: &str = "ringmaster.dev/store-size";
 /// On a `CacheCluster` with `spec.follow`: each new value starts a comparison with the source.
 pub const ANNOTATION_VERIFY: &str = "ringmaster.dev/verify";

@@ -85,11 +85,55 @@ fn a_running_open_cluster_closes_only_on_an_explicit_true() {
         assert_eq!(with_password(&world), 0);
 
         world.cluster.spec.auth.generate_password = Some(true);
-        world.run(2);
+        world.settle(200);
         world.cluster.spec.auth.generate_password = None;
         world.settle(200);
         assert_eq!((with_password(&world), &*world.condition("Stalled")), (3, ""));
     }
+}
+
+#[test]
+fn a_reverted_edit_neither_opens_nor_closes_a_cluster() {
+    for (first, edit, expected) in [
+        ("{}", "{generatePassword: false}", 3),
+        ("{generatePassword: false}", "{generatePassword: true}", 0),
+        ("{generatePassword: false}", "{passwordSecret: {name: own}}", 0),
+    ] {
+        let mut world = World::settled(&pair(&format!("auth: {first}")));
+        for auth in [edit, "{}"] {
+            world.cluster.spec.auth = serde_yaml::from_str(auth).unwrap();
+            world.run(2);
+        }
+        world.settle(200);
+        assert_eq!(with_password(&world), expected, "{edit}");
+    }
+}
+
+#[test]
+fn new_users_wait_for_the_decision_and_a_restricted_default_user_stays() {
+    for (first, expected) in [
+        ("{generatePassword: false}", &[][..]),
+        ("{users: [{name: default, rules: 'nopass +@read'}]}", &["default", "shop"]),
+    ] {
+        let mut world = World::settled(&pair(&format!("auth: {first}")));
+        world.environment.user_passwords = Some(BTreeMap::new());
+        world.cluster.spec.auth = serde_yaml::from_str("{users: [{name: shop, rules: 'off'}]}").unwrap();
+        world.cluster.spec.copies = 3;
+        world.settle(200);
+        let ring = world.ring.as_ref().unwrap();
+        assert_eq!(Vec::from_iter(ring.users.users.keys()), expected);
+        assert_eq!((ring.settings.copies, with_password(&world)), (3, 0));
+        assert!(world.condition("Stalled").starts_with("True PasswordUndecided"), "{}", world.condition("Stalled"));
+    }
+}
+
+#[test]
+fn the_volumes_of_a_store_record_its_largest_size() {
+    let mut world = World::settled(&pair(STORE));
+    world.cluster.spec.memory = serde_yaml::from_str("{policy: noeviction, max: 2Gi}").unwrap();
+    world.run(1);
+    let sizes = world.storage.pvcs.values().flatten().map(|pvc| pvc.store_size.unwrap().to_string());
+    assert_eq!(Vec::from_iter(sizes), ["2Gi"; 3]);
 }
 
 #[test]
@@ -133,14 +177,27 @@ fn only_a_store_without_volumes_requests_its_whole_memory_limit() {
 
 #[test]
 fn a_pause_still_replaces_the_deleted_pods_of_a_store_without_volumes() {
-    let mut world = World::settled(&pair(&format!("{STORE}, storage: {{type: Memory}}")));
+    for edited in [StorageType::Memory, StorageType::Volume] {
+        let mut world = World::settled(&pair(&format!("{STORE}, storage: {{type: Memory}}")));
+        world.cluster.spec.maintenance.paused = true;
+        world.cluster.spec.copies = 3;
+        world.cluster.spec.storage.r#type = Some(edited);
+        members(&world).into_iter().for_each(|id| world.delete_pod(id));
+        world.run(60);
+        assert_eq!(members(&world), [4, 5, 6].map(MemberId), "{}", world.log.join("\n"));
+        assert_eq!((world.fewest_copies, world.rings_formed), (2, 1));
+        assert!(world.condition("DataLost").starts_with("False"));
+    }
+}
+
+#[test]
+fn a_pause_holds_back_the_removal_of_volumes() {
+    let mut world = World::settled(&pair(STORE));
     world.cluster.spec.maintenance.paused = true;
-    world.cluster.spec.copies = 3;
+    world.cluster.spec.storage.r#type = Some(StorageType::Memory);
     members(&world).into_iter().for_each(|id| world.delete_pod(id));
     world.run(60);
-    assert_eq!(members(&world), [4, 5, 6].map(MemberId), "{}", world.log.join("\n"));
-    assert_eq!((world.fewest_copies, world.rings_formed), (2, 1));
-    assert!(world.condition("DataLost").starts_with("False"));
+    assert_eq!((members(&world), world.volumes().len()), ([1, 2, 3].map(MemberId).into(), 3));
 }
 
 #[test]

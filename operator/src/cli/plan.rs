@@ -9,7 +9,7 @@ use clap::Args;
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt};
 use ringmaster_controller::{NodeSummary, reconcile};
-use ringmaster_plan::crd::CacheCluster;
+use ringmaster_plan::crd::{CacheCluster, CacheClusterSpec};
 use ringmaster_plan::observed::{Defaults, LocalClock};
 use ringmaster_plan::{Bytes, INVALID_SPEC, Observed, SETTLED, Timestamp, names};
 use ringmaster_ring::{Member, MemberId, Ring};
@@ -38,6 +38,8 @@ pub(crate) struct Plan {
 /// A placeholder for the operator's default image, which this command does not know. No object is created from it.
 const OPERATORS_IMAGE: &str = "the operator's own image";
 
+const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+
 /// The sync speed that estimates assume (1 Gbit/s), unless the spec sets a lower limit.
 const SYNC_BYTES_PER_SECOND: u64 = 125_000_000;
 
@@ -56,12 +58,23 @@ async fn steps(client: &Client, nodes: &NodeSummary, options: &Plan) -> anyhow::
     let name = options.name.clone().unwrap_or_default();
     let mut cluster = read(client, &Target { name, namespace: options.namespace.clone() }).await?;
     if let Some(path) = &options.file {
-        cluster.spec = manifest::read(path)?.cluster.spec;
+        cluster.spec = as_applied(&cluster, manifest::read(path)?.cluster.spec);
     }
     let observed = observe(client, nodes, cluster).await?;
     print!("{}", describe_plan(&ringmaster_plan::plan(&observed, Timestamp::now())));
     println!("{}", observed.cluster.spec.effective());
     Ok(())
+}
+
+/// The spec after `kubectl apply`, which removes only the fields that it has set. Up to 0.4.0, the API server stored
+/// `storage.type` by itself.
+fn as_applied(live: &CacheCluster, mut spec: CacheClusterSpec) -> CacheClusterSpec {
+    let applied = live.annotations().get(LAST_APPLIED);
+    let applied = applied.and_then(|json| serde_json::from_str::<serde_json::Value>(json).ok());
+    if applied.is_none_or(|applied| applied.pointer("/spec/storage/type").is_none()) {
+        spec.storage.r#type = spec.storage.r#type.or(live.spec.storage.r#type);
+    }
+    spec
 }
 
 async fn drain(client: &Client, nodes: &NodeSummary, options: &Plan, node: &str) -> anyhow::Result<()> {
@@ -269,6 +282,16 @@ mod tests {
         assert_eq!(describe("{shards: 1, copies: 2}"), ", 1.0 GiB to sync, about 9 s");
         let limited = "{shards: 1, copies: 2, maintenance: {syncBytesPerSecond: 16Mi}}";
         assert_eq!(describe(limited), ", 1.0 GiB to sync, about 64 s");
+    }
+
+    #[test]
+    fn a_file_removes_the_storage_type_only_if_an_earlier_file_set_it() {
+        for (applied, is_kept) in [(r#"{"spec":{}}"#, true), (r#"{"spec":{"storage":{"type":"Memory"}}}"#, false)] {
+            let mut live = observed("{shards: 1, copies: 2, storage: {type: Memory}}").cluster;
+            live.annotations_mut().insert(LAST_APPLIED.to_owned(), applied.to_owned());
+            let spec = as_applied(&live, observed("{shards: 1, copies: 2}").cluster.spec);
+            assert_eq!(spec.storage.r#type.is_some(), is_kept);
+        }
     }
 
     #[test]

@@ -392,7 +392,7 @@ pub fn kind(step: &Step) -> &'static str {
         Step::Volume(step) => match step.change {
             VolumeChange::Grow(_) => "VolumeGrowthBegun",
             VolumeChange::SetOwned(_) => "VolumeOwnerSet",
-            VolumeChange::Protect => "VolumeProtected",
+            VolumeChange::Protect | VolumeChange::SetStoreSize(_) => "VolumeProtected",
             VolumeChange::Adopt => "VolumeAdopted",
             VolumeChange::Delete => "VolumeDeleted",
         },

@@ -137,6 +137,7 @@ pub(super) async fn execute(client: &Client, spec: &Spec, step: &VolumeStep) -> 
         VolumeChange::Grow(size) => patch(build::expand_pvc_patch(uid, size)).await,
         VolumeChange::SetOwned(is_owned) => patch(build::pvc_owner_patch(spec, uid, is_owned)).await,
         VolumeChange::Protect => patch(build::protect_pvc_patch(uid)).await,
+        VolumeChange::SetStoreSize(size) => patch(build::store_size_patch(uid, size)).await,
         VolumeChange::Adopt => patch(build::adopt_pvc_patch(spec, uid)).await,
         VolumeChange::Delete => {
             let preconditions = Some(Preconditions { uid: Some(uid.clone()), resource_version: None });

@@ -96,6 +96,12 @@ pub fn protect_pvc_patch(uid: &str) -> Value {
     json!({"metadata": {"uid": uid, "annotations": protection()}})
 }
 
+/// A strategic merge patch that sets [`names::ANNOTATION_STORE_SIZE`] on the PVC with this UID.
+#[must_use]
+pub fn store_size_patch(uid: &str, size: Bytes) -> Value {
+    json!({"metadata": {"uid": uid, "annotations": {names::ANNOTATION_STORE_SIZE: size.to_string()}}})
+}
+
 /// A strategic merge patch that labels the retained PVC with this UID as the cluster's.
 #[must_use]
 pub fn adopt_pvc_patch(spec: &Spec, uid: &str) -> Value {

@@ -62,6 +62,7 @@ impl VolumeClaim {
             VolumeChange::Grow(size) => self.requested = size,
             VolumeChange::SetOwned(is_owned) => self.is_owned_by_cluster = is_owned,
             VolumeChange::Protect => self.is_protected = true,
+            VolumeChange::SetStoreSize(size) => self.store_size = Some(size),
             VolumeChange::Adopt => self.is_retained = false,
             VolumeChange::Delete => self.deleting = true,
         }

@@ -4,7 +4,7 @@ use ringmaster_ring::{Command, MemberId, ShardChange};
 
 use super::draft::Draft;
 use super::view::{View, replaced_by};
-use super::{Step, cleanup};
+use super::{Step, cleanup, volumes};
 use crate::observed::Pod;
 
 /// Drops the steps that can wait, and what the status would have recorded about them.
@@ -12,7 +12,11 @@ pub(super) fn apply(view: &View<'_>, draft: &mut Draft) {
     // A store without volumes would lose its data with its pods, so those that are deleted are still replaced.
     let is_retired = |id| view.ring.and_then(|ring| ring.members.get(&id)).is_some_and(|member| !member.is_active());
     let cannot_wait = |id: MemberId| {
-        view.spec.is_store_without_volumes() && (view.pod(id).is_some_and(Pod::is_deleting) || is_retired(id))
+        // The spec may have an edit of `storage` that is paused too.
+        let has_volume = volumes::live_pvcs(view, id).next().is_some();
+        view.observed.cluster.spec.is_store()
+            && !has_volume
+            && (view.pod(id).is_some_and(Pod::is_deleting) || is_retired(id))
     };
     // Rotating a leaked password cannot wait either.
     let changes_users = |step: &Step| matches!(step, Step::Propose(Command::Users(_)));

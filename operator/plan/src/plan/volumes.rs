@@ -36,6 +36,8 @@ pub enum VolumeChange {
     SetOwned(bool),
     /// Keep Argo CD from deleting it.
     Protect,
+    /// Record how much data a shard of the store may hold.
+    SetStoreSize(Bytes),
     /// Label a retained PVC as this cluster's.
     Adopt,
     Delete,
@@ -113,6 +115,10 @@ fn reconcile_metadata(view: &View<'_>, id: MemberId, pvc: &VolumeClaim, draft: &
     if !pvc.is_protected {
         let why = format!("Annotating the PVC {} so that Argo CD does not delete it.", pvc.name);
         step(draft, id, pvc, VolumeChange::Protect, why);
+    }
+    if let Some(size) = view.spec.store_size().filter(|size| pvc.store_size < Some(*size)) {
+        let why = format!("Recording on the PVC {} that a cluster which adopts it needs {size}.", pvc.name);
+        step(draft, id, pvc, VolumeChange::SetStoreSize(size), why);
     }
     let Some(volumes) = view.spec.volumes() else { return };
     let is_owned = volumes.on_delete == OnDelete::Delete;
