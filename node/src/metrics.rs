@@ -140,8 +140,7 @@ impl Collector for LabelledMetrics {
             times.add(&command.times);
             ns = ns.saturating_add(command.timed_ns);
         }
-        // `f64::MAX` is written as `+Inf`.
-        let bound = |within_us: Option<u64>| within_us.map_or(f64::MAX, |us| us as f64 / 1e6);
+        let bound = |within_us: Option<u64>| within_us.map_or(f64::INFINITY, |us| us as f64 / 1e6);
         let buckets: Vec<(f64, u64)> = times.counts().map(|(within_us, count)| (bound(within_us), count)).collect();
         let count = buckets.iter().map(|(_, count)| count).sum();
         let help = "How long commands took to execute, without waiting for replicas; an estimate";
