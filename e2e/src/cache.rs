@@ -196,8 +196,8 @@ impl Cache {
 
     /// Sends a GET request to a member's HTTP port, without the ring's token, and returns the body.
     pub async fn http_get(&self, pod: &str, path: &str) -> Result<String> {
-        let proxy = Request::new(format!("/api/v1/namespaces/{NAMESPACE}/pods/{pod}:8379/proxy"));
-        let response = self.kubernetes.client.request_text(proxy.get(path, &GetParams::default())?);
+        let request = hyper::Request::get(format!("/api/v1/namespaces/{NAMESPACE}/pods/{pod}:8379/proxy/{path}"));
+        let response = self.kubernetes.client.request_text(request.body(Vec::new())?);
         let response = timeout(MEMBER_TIMEOUT, response).await.with_context(|| format!("{pod} does not answer"))?;
         response.with_context(|| format!("/{path} of {pod}"))
     }
