@@ -34,7 +34,7 @@ fn the_readme_queue_requires_its_generated_password_and_survives_a_power_cut() {
     let login = format!("default:{password}@");
     let push = Cmd::rpush("queue", Vec::from_iter(0..1_000));
     Wait::up_to(TIMEOUT).every_ms(200).until("a write", || query(&login, &push));
-    assert_eq!(query("", &push).unwrap_err().code(), Some("NOAUTH"));
+    assert_eq!(query("", &Cmd::llen("queue")).unwrap_err().code(), Some("NOAUTH"));
     // The disks may lag by two seconds.
     std::thread::sleep(Duration::from_secs(3));
     playground.driver.run(&["power-cut"]).unwrap();
