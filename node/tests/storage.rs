@@ -94,6 +94,23 @@ fn with_every_second_synced_writes_survive_a_crash_and_a_clean_shutdown_loses_no
 }
 
 #[test]
+fn writes_that_waitaof_has_confirmed_survive_a_crash_of_all_members() {
+    let mut cluster = StorageCluster::new("waitaof", &[]);
+    let primary = cluster.primary();
+    let at_replica = redis::cmd("WAITAOF").arg(&[0, 0, 0]).exec(&mut cluster.client(1 - primary).unwrap());
+    assert!(at_replica.unwrap_err().to_string().contains("cannot be used with replica instances"));
+    let mut client = cluster.client(primary).unwrap();
+    for number in 0..20 {
+        let mut requests = redis::pipe();
+        requests.set("key", number).ignore().cmd("WAITAOF").arg(&[1, 1, 0]);
+        assert_eq!(requests.query::<[[u8; 2]; 1]>(&mut client).unwrap(), [[1, 1]]);
+    }
+    cluster.kill_all();
+    cluster.restart_all();
+    assert_eq!(cluster.ask::<u8>(cluster.settle(), &["GET", "key"]), 19);
+}
+
+#[test]
 fn a_restarted_member_gets_only_what_it_missed_also_from_the_disk_of_its_primary() {
     let mut cluster = StorageCluster::new("missed", &[SHORT_LOG, ALWAYS]);
     let primary = cluster.primary();

@@ -159,6 +159,8 @@ pub enum Feature {
     /// A cluster that follows this one can tell whether it has lost data, and can copy tags and memcached metadata:
     /// `ringmaster_history` in `INFO`, and `OBJECT EXTENSION`.
     FollowedExactly,
+    /// A primary can ask its replicas to sync their disks at once, for a client's `WAITAOF`.
+    SyncRequests,
 }
 
 impl Feature {
@@ -198,7 +200,8 @@ impl Feature {
             | Self::NamedClients
             | Self::FormerSlots
             | Self::ExportSnapshots
-            | Self::FollowedExactly => FeatureLevel(16),
+            | Self::FollowedExactly
+            | Self::SyncRequests => FeatureLevel(16),
         }
     }
 }

@@ -60,7 +60,7 @@ use crate::proposals::Proposals;
 use crate::time::millis;
 use crate::{GateState, History, Mono};
 
-pub use disk::{DiskAck, DiskDuty};
+pub use disk::{DiskAck, DiskDuty, SyncedDisks};
 pub use io::*;
 
 /// How long a new primary waits for the old one to report that it has stopped executing, if the old one's lease has
@@ -262,6 +262,7 @@ impl MemberCore {
             Input::Synced { lineage, seq } => self.on_synced(lineage, seq, out),
             Input::DiskStopped => self.on_disk_stopped(Stop::Failed, out),
             Input::DiskFellBehind => self.on_disk_stopped(Stop::FellBehind, out),
+            Input::SyncAwaited(seq) => self.on_sync_awaited(seq, out),
             Input::Barrier { end } => {
                 if self.draining {
                     self.draining = false;

@@ -4,7 +4,7 @@ use std::pin::Pin;
 
 use ringmaster_engine::Tag;
 use ringmaster_engine::export::ExportError;
-use ringmaster_replica::Mono;
+use ringmaster_replica::{Mono, SyncedDisks};
 use ringmaster_ring::{
     Command, Database, Position, Rejection, ReplicaStatus, RingEpoch, Seq, StorageProblem, StorageState, StorageStatus,
     SyncProgress,
@@ -33,6 +33,14 @@ pub trait ControlPlane: Send + Sync {
 
     /// On a replica with a read lease: asks the primary to report the commit of a record without delay.
     fn await_commit(&self, _seq: Seq) {}
+
+    /// On a primary: asks the shard's disks to sync the log up to a record without delay.
+    fn hurry_disks(&self, _seq: Seq) {}
+
+    /// The shard's disks that hold the log up to a record.
+    fn disks_with(&self, _seq: Seq) -> SyncedDisks {
+        SyncedDisks::default()
+    }
 
     /// Whether settings and ACL users are changed for the whole cluster, through [`Self::propose`]. Otherwise each
     /// member has its own.

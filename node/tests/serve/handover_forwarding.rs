@@ -172,6 +172,17 @@ fn blocking_commands_and_wait_are_answered_by_the_successor() {
     assert_eq!(after.ask("LLEN {b}list"), "1");
 }
 
+#[test]
+fn a_waitaof_that_a_handover_interrupts_is_answered_by_the_successor() {
+    let mut pair = pair();
+    let mut client = client_of(&pair);
+    client.send("WAITAOF 0 1 2000").expect_silence();
+    pair.hand_over();
+    assert_eq!(client.reply(), "[0 0]");
+    assert_eq!(client.ask("WAITAOF 0 0 0"), "[0 0]");
+    assert!(pair.second.connect().ask("INFO commandstats").contains("cmdstat_waitaof"));
+}
+
 /// Makes the first member the primary again.
 fn hand_back(pair: &mut Pair) {
     pair.publish_ring(|ring| {

@@ -161,6 +161,24 @@ fn replicas_are_counted_by_wait_and_listed_by_info_and_role() {
 }
 
 #[test]
+fn without_a_disk_waitaof_confirms_nothing() {
+    let node = Node::primary();
+    let mut client = node.connect();
+    for (arguments, reply) in [
+        ("0 0 0", "[0 0]"),
+        ("0 1 20", "[0 0]"),
+        ("1 0 0", "-ERR WAITAOF cannot be used when numlocal is set but appendonly is disabled."),
+        ("2 0 0", "-ERR value is out of range, value must between 0 and 1"),
+        ("0 -1 0", "-ERR value is out of range, must be positive"),
+        ("0 0 -1", "-ERR timeout is negative"),
+        ("0 0 x", "-ERR timeout is not an integer or out of range"),
+    ] {
+        assert_eq!(client.ask(&format!("WAITAOF {arguments}")), reply, "{arguments}");
+    }
+    assert_eq!(["MULTI", "WAITAOF 0 1 0", "EXEC"].map(|request| client.ask(request)), ["OK", "QUEUED", "[[0 0]]"]);
+}
+
+#[test]
 fn the_extra_replica_of_a_replacement_is_counted_only_on_request() {
     const SPARE: Holder = Holder { member: MemberId(99), ..OTHER };
     let mut node = Node::primary();

@@ -224,6 +224,10 @@ impl Scenario {
         self.events.iter().any(|(_, event)| matches!(event, Event::Scale { .. }))
     }
 
+    pub fn has_storage(&self) -> bool {
+        self.sync.is_some()
+    }
+
     /// Whether the policy gives the cluster the defaults that keep data.
     fn is_store(&self) -> bool {
         !self.policy.starts_with("allkeys")

@@ -17,6 +17,7 @@ mod registers;
 mod renames;
 mod scripts;
 mod snapshots;
+mod syncs;
 mod usage;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -62,7 +63,7 @@ enum Tenants {
 }
 
 /// Name, database, tenants and constructor. A workload that flushes has a database to itself.
-const KINDS: [(&str, u8, Tenants, Constructor); 21] = [
+const KINDS: [(&str, u8, Tenants, Constructor); 22] = [
     ("copy-checks", 0, Tenants::Ordinary, copy_checks::start),
     ("filler", 0, Tenants::All, filler::start_writer),
     ("reader", 0, Tenants::Random, filler::start_reader),
@@ -84,6 +85,7 @@ const KINDS: [(&str, u8, Tenants, Constructor); 21] = [
     ("listing", 0, Tenants::All, listing::start),
     ("fresh-reads", 0, Tenants::Random, fresh_reads::start),
     ("exports", 0, Tenants::Ordinary, exports::start),
+    ("syncs", 0, Tenants::Random, syncs::start),
 ];
 
 pub struct Client<'a> {

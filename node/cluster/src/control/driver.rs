@@ -353,6 +353,7 @@ impl<E: Env> Driver<E> {
             Output::RefuseStream { stream, to, .. }
             | Output::CloseStream { stream, to }
             | Output::SendReadLease { stream, to, .. }
+            | Output::AskSync { stream, to, .. }
             | Output::Release { stream, to, .. } => self.send_order(to, stream, output),
             Output::BeginScan { stream } => {
                 self.scan_stream.send_replace(Some(stream));

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use ringmaster_engine::Tag;
-use ringmaster_replica::{MemberCore, Mono};
+use ringmaster_replica::{Input, MemberCore, Mono, SyncedDisks};
 use ringmaster_ring::{Command, Database, Seq};
 use ringmaster_runtime::control_plane::{ControlPlane, ExportEvent, OnFlushed, OnProposed, Replication};
 use ringmaster_runtime::env::RealEnv;
@@ -40,6 +40,17 @@ impl ControlPlane for ControlHandle {
         if let Some(control) = self.control.upgrade() {
             control.driver().await_commit(seq);
         }
+    }
+
+    fn hurry_disks(&self, seq: Seq) {
+        if let Some(control) = self.control.upgrade() {
+            control.driver().handle(Input::SyncAwaited(seq));
+        }
+    }
+
+    fn disks_with(&self, seq: Seq) -> SyncedDisks {
+        let control = self.control.upgrade();
+        control.and_then(|control| control.driver().inspect(|core| core.disks_with(seq))).unwrap_or_default()
     }
 
     fn accepts_proposals(&self) -> bool {

@@ -183,6 +183,7 @@ impl<E: Env> Session<E> {
                     self.driver.handle(Input::Heartbeat { stream, epoch, end, committed });
                 }
                 PrimaryFrame::Hints => driver.engine().apply_primary_hints(&payload, self.wall()),
+                PrimaryFrame::AskSync { .. } => {}
                 PrimaryFrame::Accepted { .. }
                 | PrimaryFrame::Refused { .. }
                 | PrimaryFrame::Release { .. }
@@ -229,6 +230,9 @@ impl<E: Env> Session<E> {
             }
             PrimaryFrame::ReadLease(lease) => {
                 self.driver.handle(Input::ReadLease { stream, lease });
+            }
+            PrimaryFrame::AskSync { seq } => {
+                self.driver.handle(Input::SyncAwaited(seq));
             }
             PrimaryFrame::Probe { at } => self.driver.answer_probe(self.following, at, &payload),
             PrimaryFrame::Hints => self.driver.engine().apply_primary_hints(&payload, self.wall()),

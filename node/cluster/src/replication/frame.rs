@@ -103,6 +103,11 @@ pub(crate) enum PrimaryFrame {
     Hints,
     /// Answers [`ReplicaFrame::AskReadLease`].
     ReadLease(ReadLease),
+    /// A client waits until the replica's disk has this record. Requires
+    /// [`Feature::SyncRequests`](ringmaster_ring::Feature::SyncRequests).
+    AskSync {
+        seq: Seq,
+    },
 }
 
 /// No payload is longer than this many bytes. The longest payloads are single records of the longest values.
@@ -249,6 +254,11 @@ mod tests {
             [ReplicaFrame::AskReadLease { asked_at }, ReplicaFrame::ReturnReadLease, ReplicaFrame::AwaitCommit { seq }];
         let lease = ReadLease { asked_at, length: Duration::from_nanos(302), ring: RingEpoch(3), end: seq };
         assert_golden("frames-of-reads.txt", &replicas, &[PrimaryFrame::ReadLease(lease)]).await;
+    }
+
+    #[tokio::test]
+    async fn the_frame_about_syncs_is_these_bytes() {
+        assert_golden("frames-of-syncs.txt", &[], &[PrimaryFrame::AskSync { seq: Seq(300) }]).await;
     }
 
     async fn assert_golden(name: &str, replicas: &[ReplicaFrame], primaries: &[PrimaryFrame]) {

@@ -460,6 +460,7 @@ impl<E: Env> Sender<E> {
         match order {
             Order::Core(Output::Release { epoch, last, .. }) => self.release(epoch, last).await,
             Order::Core(Output::SendReadLease { lease, .. }) => self.send(&PrimaryFrame::ReadLease(lease), &[]).await,
+            Order::Core(Output::AskSync { seq, .. }) => self.send(&PrimaryFrame::AskSync { seq }, &[]).await,
             Order::Core(Output::CloseStream { .. }) | Order::Broken => Err(StreamError::Closed),
             Order::Check(result) => {
                 self.checker.request(result);

@@ -1,6 +1,6 @@
 //! Commands that access no data and depend only on their arguments.
 
-use super::options::{int, is, non_negative};
+use super::options::{int, is};
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
 use crate::resp::{ReplyBuf, parse_double, parse_int};
@@ -8,31 +8,6 @@ use crate::resp::{ReplyBuf, parse_double, parse_int};
 pub(crate) fn echo(_: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, message] = args else { return Err(CommandError::Syntax) };
     reply.bulk(message);
-    Ok(())
-}
-
-/// Always reports that 0 copies have synced to disk, so that it never promises durability that does not exist.
-/// `storage.sync` decides for all clients whether writes wait for the disk.
-pub(crate) fn waitaof(_: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    let [_, local, copies, timeout] = args else { return Err(CommandError::Syntax) };
-    let local = int(local)?;
-    if !(0..=1).contains(&local) {
-        return Err(CommandError::Other("ERR value is out of range, value must between 0 and 1"));
-    }
-    non_negative(copies)?;
-    match parse_int(timeout) {
-        None => return Err(CommandError::Other("ERR timeout is not an integer or out of range")),
-        Some(timeout) if timeout < 0 => return Err(CommandError::NegativeTimeout),
-        Some(_) if local == 1 => {
-            return Err(CommandError::Other(
-                "ERR WAITAOF cannot be used when numlocal is set but appendonly is disabled.",
-            ));
-        }
-        Some(_) => {}
-    }
-    reply.array(2);
-    reply.integer(0);
-    reply.integer(0);
     Ok(())
 }
 

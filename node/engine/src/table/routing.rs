@@ -84,7 +84,7 @@ fn command_rule(name: &str) -> Option<Routing> {
         "keys" => AllShards(Merge::Concat),
         "randomkey" => AllShards(Merge::Random),
         "bgsave" | "flushall" | "flushdb" => AllShards(Merge::Same),
-        "lastsave" => AllShards(Merge::Min),
+        "lastsave" | "waitaof" => AllShards(Merge::Min),
         "info" => AllShards(Merge::Info),
         // Some clients write only to a server whose role is master.
         "lolwut" | "role" => AnyShard,
@@ -97,7 +97,7 @@ fn command_rule(name: &str) -> Option<Routing> {
         "flushtag" | "psubscribe" | "publish" | "punsubscribe" | "ssubscribe" | "subscribe" | "sunsubscribe"
         | "unsubscribe" => Connection,
         // Every member gives the same fixed reply to these commands.
-        "clusterscan" | "replicaof" | "save" | "slaveof" | "waitaof" => Connection,
+        "clusterscan" | "replicaof" | "save" | "slaveof" => Connection,
         "psync" | "replconf" | "sync" => Connection,
         "debug" | "monitor" | "shutdown" => Refused(Routing::ONE_MEMBER),
         _ => return None,

@@ -736,9 +736,9 @@ pub(super) static ROWS: &[CommandSpec] = rows! {
     "wait" 3 [BLOCKING] NO_KEYS Generic "3.0.0" session(SessionCommand::Wait);
         "O(1)";
         "Blocks until the asynchronous replication of all preceding write commands sent by the connection is completed.";
-    "waitaof" 4 [BLOCKING] NO_KEYS Generic "7.2.0" data(run::waitaof);
+    "waitaof" 4 [BLOCKING] NO_KEYS Generic "7.2.0" session(SessionCommand::Wait);
         "O(1)";
-        "Tells how many members have written the connection's changes to a file: none do.";
+        "Blocks until the connection's earlier writes are on the disks of the primary and of enough replicas.";
     "watch" -2 [ANYTIME FAST NOSCRIPT NO_MULTI] ALL_KEYS Transactions "2.2.0" session(SessionCommand::Watch);
         "O(1) for every key";
         "Monitors changes to keys to determine the execution of a transaction.";

@@ -54,6 +54,14 @@ pub struct DiskAck {
     pub syncs_first: bool,
 }
 
+/// The disks of a shard that have synced some record.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SyncedDisks {
+    pub own: bool,
+    /// On a primary: how many of its in-sync or joining replicas have reported that.
+    pub replicas: usize,
+}
+
 /// Why a disk does not follow the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stop {
@@ -70,6 +78,8 @@ pub(super) struct OwnDisk {
     may_change: bool,
     lineage: u64,
     synced: Option<Seq>,
+    /// A client waits until this record is synced.
+    awaited: Seq,
     stop: Option<Stop>,
     is_hung: bool,
     /// Since when records have been waiting for the disk without any sync.
@@ -115,6 +125,7 @@ impl MemberCore {
             may_change: false,
             lineage: 0,
             synced: None,
+            awaited: Seq(0),
             stop: None,
             is_hung: false,
             stalled_since: None,
@@ -146,7 +157,7 @@ impl MemberCore {
             may_change: disk.may_change,
             lineage: disk.lineage,
             is_whole: self.log.data == Data::Whole,
-            is_urgent: disk.syncs_first() || imports,
+            is_urgent: disk.syncs_first() || imports || disk.synced.is_some_and(|synced| synced < disk.awaited),
             is_complete: disk.syncs_first_from.is_some_and(|end| disk.has_synced(end)),
         })
     }
@@ -184,11 +195,34 @@ impl MemberCore {
         }
     }
 
+    /// Hurries this member's disk. A primary also hurries those of its replicas.
+    pub(super) fn on_sync_awaited(&mut self, seq: Seq, out: &mut Vec<Output>) {
+        let Some(disk) = self.disk.as_mut().filter(|disk| disk.awaited < seq) else { return };
+        disk.awaited = seq;
+        let (Some((ring, shard)), Some(progress)) = (self.own_shard(), &self.progress) else { return };
+        if ring.has(Feature::SyncRequests) {
+            let ask =
+                |to: Holder| Some(Output::AskSync { stream: progress.replicas.get(&to.member)?.stream?, to, seq });
+            out.extend(progress.needed(self.me, shard).filter_map(ask));
+        }
+    }
+
+    /// The disks that hold the log up to `seq`.
+    #[must_use]
+    pub fn disks_with(&self, seq: Seq) -> SyncedDisks {
+        let of_shard = self.own_shard().zip(self.progress.as_ref());
+        SyncedDisks {
+            own: self.disk.as_ref().is_some_and(|disk| disk.has_synced(seq)),
+            replicas: of_shard.map_or(0, |((_, shard), progress)| progress.disks_with(self.me, shard, seq)),
+        }
+    }
+
     /// Increments [`DiskDuty::lineage`] because the data is about to be replaced. Earlier syncs no longer count.
     pub(super) fn begin_lineage(&mut self) {
         if let Some(disk) = &mut self.disk {
             disk.lineage = disk.lineage.saturating_add(1);
             disk.synced = None;
+            disk.awaited = Seq(0);
             disk.waiting = None;
             disk.syncs_first_from = disk.syncs_first_from.map(|_| Seq(0));
         }

@@ -146,6 +146,8 @@ pub enum Input {
     DiskStopped,
     /// The disk works, but was too slow to follow the log. It needs a snapshot before the next [`Input::Synced`].
     DiskFellBehind,
+    /// A client waits until the disks hold the log up to this record. A replica learns that from [`Output::AskSync`].
+    SyncAwaited(Seq),
 
     /// A replica requests a stream. The I/O driver reads `kept_after` and `log_end` from the log when the request
     /// arrives: records after `kept_after` are still readable, and `log_end` is the last one.
@@ -290,6 +292,12 @@ pub enum Output {
     /// Tell the primary that this member has stopped reading under the leases of this stream. The stream then ends.
     ReturnReadLease {
         stream: StreamId,
+    },
+    /// Ask a replica to sync its disk up to `seq` without delay. It may be lost, because the disk syncs soon anyway.
+    AskSync {
+        stream: StreamId,
+        to: Holder,
+        seq: Seq,
     },
     /// Propose this command to the ring. Only the ring shows its outcome (rule 5). The proposal is repeated while it is
     /// still needed.

@@ -231,6 +231,12 @@ impl ReplicaProgress {
         self.needed(me, shard).all(|replica| self.disk(replica).is_none_or(|disk| disk.has_synced(seq)))
     }
 
+    /// How many in-sync or joining replicas have this log on their disks up to `seq`.
+    pub(super) fn disks_with(&self, me: Holder, shard: &Shard, seq: Seq) -> usize {
+        let acknowledging = self.needed(me, shard).filter(|replica| self.acked(*replica).is_some());
+        acknowledging.filter(|replica| self.disk(*replica).is_some_and(|disk| disk.has_synced(seq))).count()
+    }
+
     /// Whether every in-sync or joining replica has reported that its disk has stopped. One without a disk never does.
     pub(super) fn are_all_disks_stopped(&self, me: Holder, shard: &Shard) -> bool {
         self.needed(me, shard).all(|replica| self.disk(replica).is_some_and(|disk| disk.report.is_stopped))

@@ -437,6 +437,25 @@ fn with_every_second_writes_continue_while_one_in_sync_disk_works() {
 }
 
 #[test]
+fn an_awaited_record_is_synced_at_once_and_counted_only_on_disks_that_have_it() {
+    for stopped in [None, Some(1)] {
+        let mut world = settled_world(1, EverySecond);
+        stopped.into_iter().for_each(|index| world.stop_disk(index, true));
+        // These writes take less than the interval between two ordinary syncs.
+        for _ in 0..5 {
+            let seq = world.nodes[0].replica.position().seq.next();
+            world.write(0).unwrap();
+            assert_eq!(world.nodes[0].replica.disks_with(seq), SyncedDisks::default());
+            world.input(0, Input::SyncAwaited(seq));
+            world.run_ms(50);
+            let replicas = usize::from(stopped.is_none());
+            assert_eq!(world.nodes[0].replica.disks_with(seq), SyncedDisks { own: true, replicas });
+            assert!(!world.nodes[0].replica.disk_duty().unwrap().is_urgent);
+        }
+    }
+}
+
+#[test]
 fn with_every_second_disks_that_fell_behind_refuse_no_write() {
     let mut world = settled_world(1, EverySecond);
     for index in [0, 1] {

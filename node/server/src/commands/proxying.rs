@@ -132,14 +132,14 @@ pub(super) fn plan(call: Call<'_>, protocol: Protocol) -> Result<Option<PooledPl
     if session.peer.needs_proxy() {
         thread.shared.clock.record_use(now);
     }
-    session.proxy.written.has_waited |= matches!(spec.handler, Handler::Session(SessionCommand::Wait));
+    session.proxy.written.has_waited |= spec.name == "wait";
     match transport {
         Transport::Refused(error) => Err(Diversion::Refuse(error)),
         Transport::NoOp => Err(Diversion::NoOp),
         Transport::Pinned(_) if !session.peer.at_proxy_port => Err(Diversion::Forward(None)),
         Transport::Pinned(_) if session.forwarding.take_refusal() => Err(Diversion::Refuse(REFUSED_BY_PRIMARY)),
         Transport::Pinned(slot) => {
-            if spec.name != "wait" {
+            if !matches!(spec.handler, Handler::Session(SessionCommand::Wait)) {
                 session.proxy.record_write(&topology, slot);
             }
             session.track_queued_reads(thread, protocol);

@@ -37,6 +37,7 @@ use std::rc::Rc;
 
 pub(crate) use cluster_scan::scan_all_shards;
 pub(crate) use permission::{Identity, NEEDS_AUTH, is_internal};
+pub(crate) use persistence::DiskWait;
 pub(crate) use replication::replicas_with_write;
 use ringmaster_engine::{CommandSpec, ReplyBuf, SessionCommand, SubcommandError, UnixMs, text_of};
 use ringmaster_replica::{Mono, Ticket};
@@ -73,8 +74,8 @@ pub(crate) enum RequestOutcome {
     Parked,
     /// The reply is in the buffer. Send it and close the connection, without reading further requests.
     Close,
-    /// WAIT: reply when enough replicas have this connection's writes, or at the deadline.
-    WaitReplicas { copies: usize, until: Option<Mono> },
+    /// WAIT, or WAITAOF with `disks`: reply when enough replicas have this connection's writes, or at the deadline.
+    WaitReplicas { copies: usize, until: Option<Mono>, disks: Option<DiskWait> },
     /// Nothing was executed. Forward the request to the primary, which in cluster mode is the primary of this slot.
     Forward(Option<Slot>),
     /// The request was sent to other members or to the migration source. Later requests run while its reply is pending.
@@ -180,6 +181,7 @@ impl<'a> Call<'a> {
             SessionCommand::Sunsubscribe => return pubsub::unsubscribe(&mut self, Kind::ShardChannel, reply),
             SessionCommand::Time => time(wall_now_us(), reply),
             SessionCommand::Unsubscribe => return pubsub::unsubscribe(&mut self, Kind::Channel, reply),
+            SessionCommand::Wait if self.spec.name == "waitaof" => return persistence::waitaof(&mut self, reply),
             SessionCommand::Wait => return replication::wait(&mut self, reply),
             SessionCommand::Discard => transaction::discard(&mut self, reply),
             SessionCommand::Exec => return transaction::exec(&mut self, reply),

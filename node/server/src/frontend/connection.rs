@@ -34,7 +34,7 @@ use crate::commands::blocked::BlockedRequest;
 use crate::commands::moment::Moment;
 use crate::commands::pending::Replies;
 use crate::commands::session::following::SourceWait;
-use crate::commands::session::{Identity, Session};
+use crate::commands::session::{DiskWait, Identity, Session};
 use crate::net::buffer_pool::LONG_BYTES;
 use crate::net::input::Input;
 use crate::net::stream::ClientStream;
@@ -129,7 +129,7 @@ enum Front {
     Elsewhere(Option<Slot>),
     /// Too many replies are pending. Some must be sent first.
     Full,
-    /// The request is a WAIT.
+    /// The request is a WAIT or WAITAOF.
     Awaiting(WaitCommand),
     /// The request is blocked until data arrives.
     Blocked { len: usize, wait: Box<BlockedRequest> },
@@ -155,11 +155,12 @@ enum RetirementClose {
     HasMore,
 }
 
-/// A WAIT: its length in bytes, and the number of replicas that it waits for.
+/// A WAIT or WAITAOF: its length in bytes, and the number of replicas that it waits for.
 #[derive(Clone, Copy, Debug)]
 struct WaitCommand {
     len: usize,
     copies: usize,
+    disks: Option<DiskWait>,
     since: Mono,
     until: Option<Mono>,
     /// How many replicas had the client's writes when this member last checked as the primary.

@@ -221,6 +221,7 @@ impl World {
                 self.input(to, Input::Heartbeat { stream, epoch, end, committed });
             }
             Frame::AskGrant(request) => self.input(to, Input::GrantAsked { stream, request }),
+            Frame::AskSync(seq) => self.input(to, Input::SyncAwaited(seq)),
             Frame::Release { epoch, last } => self.input(to, Input::Release { stream, epoch, last }),
         }
     }
@@ -286,6 +287,7 @@ impl World {
                 self.local(index, 100_000, Packet::Pump);
             }
             Output::RefuseStream { stream, to, reason } => self.frame_to(index, to, stream, Frame::Refused { reason }),
+            Output::AskSync { stream, to, seq } => self.frame_to(index, to, stream, Frame::AskSync(seq)),
             Output::CloseStream { stream, to } => {
                 if self.nodes[index].out.get(&to.member).is_some_and(|out| out.stream == stream) {
                     self.nodes[index].out.remove(&to.member);

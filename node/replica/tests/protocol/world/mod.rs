@@ -158,6 +158,7 @@ pub enum Frame {
     Records { epoch: ShardEpoch, first: Seq, entries: Vec<Entry>, committed: Seq },
     Heartbeat { epoch: ShardEpoch, end: Seq, committed: Seq },
     AskGrant(GrantRequest),
+    AskSync(Seq),
     Release { epoch: ShardEpoch, last: Position },
 }
 

@@ -1,18 +1,105 @@
-//! SAVE, BGSAVE, LASTSAVE and the persistence section of INFO. The log is reported as Redis's AOF, a snapshot as its
-//! RDB.
+//! SAVE, BGSAVE, LASTSAVE, WAITAOF and the persistence section of INFO. The log is reported as Redis's AOF, a snapshot
+//! as its RDB.
 
-use ringmaster_engine::ReplyBuf;
-use ringmaster_ring::{StorageState, StorageStatus, SyncMode};
+use std::time::Duration;
+
+use ringmaster_engine::{ReplyBuf, parse_int};
+use ringmaster_replica::{Access, Admission, SyncedDisks};
+use ringmaster_ring::{Seq, StorageState, StorageStatus, SyncMode};
 use ringmaster_runtime::control_plane::StorageFacts;
 use ringmaster_runtime::env::boot_now;
 use ringmaster_runtime::stats::{Sample, SampleValue};
 
-use super::Call;
 use super::info::Lines;
+use super::replication::configured_replicas;
+use super::{Call, RequestOutcome};
+use crate::commands::diversion::Diversion;
 use crate::state::following::follows;
+use crate::state::thread::Thread;
 
 pub(super) const NO_SNAPSHOTS: &str =
     "ERR this member keeps no snapshots on disk: set 'storage' of the CacheCluster, or --dir of a standalone server";
+
+const WAITAOF_AT_REPLICA: &str = "ERR WAITAOF cannot be used with replica instances. Please also note that writes to \
+    replicas are just local and are not propagated.";
+
+/// What a WAITAOF waits for, apart from the number of replicas.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DiskWait {
+    /// The record that the disks must have.
+    seq: Seq,
+    needs_own: bool,
+}
+
+impl DiskWait {
+    /// Writes the reply if enough disks have the record, or if the wait `is_over`. Returns whether it did.
+    pub(crate) fn try_reply(self, thread: &Thread, copies: usize, is_over: bool, reply: &mut ReplyBuf) -> bool {
+        let SyncedDisks { own, replicas } = thread.shared.control().disks_with(self.seq);
+        let is_done = is_over || (own || !self.needs_own) && replicas >= copies;
+        if is_done {
+            reply.array(2);
+            reply.count(own.into());
+            reply.count(replicas.min(configured_replicas(thread).max(copies)));
+        }
+        is_done
+    }
+}
+
+/// `WAITAOF local replicas timeout-ms`. A timeout of 0 waits forever.
+///
+/// It waits for the end of the log, which covers the client's writes by every route and at earlier primaries. The disks
+/// sync at once, because Redisson sends it with every lock, and allows it only a second.
+pub(super) fn waitaof(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
+    let (needs_own, copies, timeout_ms) = match waitaof_arguments(call) {
+        Ok(arguments) => arguments,
+        Err(error) => return Diversion::Refuse(error).apply(call.thread, reply),
+    };
+    let admission = call.shared().gate.may_execute(Access::Write, call.now);
+    if admission == Admission::Park && !call.session.request.in_transaction {
+        return RequestOutcome::Parked;
+    }
+    if admission == Admission::Elsewhere {
+        return match Diversion::elsewhere(call.thread, call.session, None, Access::Write) {
+            Diversion::Refuse(_) => Diversion::Refuse(WAITAOF_AT_REPLICA).apply(call.thread, reply),
+            diversion => diversion.apply(call.thread, reply),
+        };
+    }
+    if needs_own && !stores_writes(call) {
+        reply.error("ERR WAITAOF cannot be used when numlocal is set but appendonly is disabled.");
+        return RequestOutcome::Replied;
+    }
+    if is_following(call) {
+        reply.raw(b"*2\r\n:0\r\n:0\r\n");
+        return RequestOutcome::Replied;
+    }
+    let seq = call.shared().engine.log().end().seq;
+    if needs_own || copies > 0 {
+        call.shared().control().hurry_disks(seq);
+    }
+    let until = (timeout_ms > 0).then(|| call.now.plus(Duration::from_millis(timeout_ms)));
+    RequestOutcome::WaitReplicas { copies, until, disks: Some(DiskWait { seq, needs_own }) }
+}
+
+fn waitaof_arguments(call: &Call<'_>) -> Result<(bool, usize, u64), &'static str> {
+    let needs_own = match parse_int(call.arg(1)).ok_or("ERR value is not an integer or out of range")? {
+        0 => false,
+        1 => true,
+        _ => return Err("ERR value is out of range, value must between 0 and 1"),
+    };
+    let copies = parse_int(call.arg(2)).and_then(|copies| usize::try_from(copies).ok());
+    let copies = copies.ok_or("ERR value is out of range, must be positive")?;
+    let timeout_ms = parse_int(call.arg(3)).ok_or("ERR timeout is not an integer or out of range")?;
+    Ok((needs_own, copies, u64::try_from(timeout_ms).map_err(|_| "ERR timeout is negative")?))
+}
+
+/// Whether clients' writes go to this member's disk. Until a cut-over they go to the migration source.
+fn stores_writes(call: &Call<'_>) -> bool {
+    call.shared().storage().is_some() && !is_following(call)
+}
+
+fn is_following(call: &Call<'_>) -> bool {
+    call.topology().is_some_and(|topology| follows(&topology.ring))
+}
 
 pub(super) fn save(call: &Call<'_>, reply: &mut ReplyBuf) {
     match call.shared().storage() {
@@ -76,7 +163,7 @@ pub(super) fn section(call: &Call<'_>, lines: &mut Lines) {
     lines.add("rdb_saves", facts.snapshots);
     lines.add_all(0, "rdb_last_cow_size rdb_last_load_keys_expired");
     lines.add("rdb_last_load_keys_loaded", facts.keys_loaded);
-    lines.add("aof_enabled", u8::from(storage.is_some()));
+    lines.add("aof_enabled", u8::from(stores_writes(call)));
     lines.add_all(0, "aof_rewrite_in_progress aof_rewrite_scheduled");
     lines.add_all(-1, "aof_last_rewrite_time_sec aof_current_rewrite_time_sec");
     lines.add("aof_last_bgrewrite_status", "ok");

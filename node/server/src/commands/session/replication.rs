@@ -108,7 +108,7 @@ pub(super) fn wait(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         call.session.last_write = Some((gate.ticket(Access::Write), log.end().seq));
     }
     let until = (timeout_ms > 0).then(|| call.now.plus(std::time::Duration::from_millis(timeout_ms)));
-    RequestOutcome::WaitReplicas { copies, until }
+    RequestOutcome::WaitReplicas { copies, until, disks: None }
 }
 
 /// The replication section of INFO, without its heading.

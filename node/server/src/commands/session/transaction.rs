@@ -679,8 +679,14 @@ fn run_session_command(
 ) {
     let Handler::Session(command) = spec.handler else { return };
     let outcome = Call { thread, session: &mut *session, spec, args, now, wall }.run(command, reply);
-    if let RequestOutcome::WaitReplicas { copies, .. } = outcome {
-        // WAIT does not wait in a transaction.
-        reply.count(super::replicas_with_write(thread, session.last_write, copies));
+    // WAIT and WAITAOF do not wait in a transaction.
+    match outcome {
+        RequestOutcome::WaitReplicas { copies, disks: Some(disks), .. } => {
+            disks.try_reply(thread, copies, true, reply);
+        }
+        RequestOutcome::WaitReplicas { copies, .. } => {
+            reply.count(super::replicas_with_write(thread, session.last_write, copies));
+        }
+        _ => {}
     }
 }

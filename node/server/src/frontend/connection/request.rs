@@ -107,8 +107,8 @@ impl Connection {
                 self.front = Front::Elsewhere(slot);
                 return false;
             }
-            RequestOutcome::WaitReplicas { copies, until } => {
-                let awaited = WaitCommand { len, copies, since: moment.now, until, known: 0 };
+            RequestOutcome::WaitReplicas { copies, until, disks } => {
+                let awaited = WaitCommand { len, copies, disks, since: moment.now, until, known: 0 };
                 self.front = Front::Awaiting(awaited);
                 return self.finish_wait(awaited, moment.now);
             }

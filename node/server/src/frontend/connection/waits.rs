@@ -131,43 +131,61 @@ impl Connection {
         request.wire().len()
     }
 
-    /// Replies to a WAIT if enough replicas have this connection's writes, or if it has timed out. Otherwise sets the
-    /// timer for the next poll. Returns whether the next request may be executed, which may be this request again.
-    pub(super) fn finish_wait(&mut self, awaited: WaitCommand, now: Mono) -> bool {
-        let WaitCommand { len, copies, since, until, known } = awaited;
+    /// Replies to a WAIT or WAITAOF if enough replicas have this connection's writes, or if it has timed out. Otherwise
+    /// sets the timer for the next poll. Returns whether the next request may be executed, which may be this request
+    /// again.
+    pub(super) fn finish_wait(&mut self, mut awaited: WaitCommand, now: Mono) -> bool {
+        let WaitCommand { len, copies, disks, since, until, known: _ } = awaited;
         let is_timed_out = until.is_some_and(|until| now >= until);
         let is_served_elsewhere = self.thread.shared.gate.may_execute(Access::Write, now) == Admission::Elsewhere;
-        if is_served_elsewhere && !self.thread.config.cluster_mode {
+        // Only a primary knows its replicas' disks.
+        if is_served_elsewhere && (!self.thread.config.cluster_mode || disks.is_some()) {
             // The next primary answers. If the ring does not name it yet, it will soon.
             let is_named = !self.thread.rings.newest().is_some_and(|ring| routing::is_primary(&self.thread, &ring));
             self.front = if is_named { Front::Free } else { Front::Parked };
             return is_named;
         }
-        let (known, answer) = if is_served_elsewhere && known >= copies {
-            (known, Some(Ok(known)))
-        } else if is_served_elsewhere {
-            (known, self.replicas_of_successor(known, is_timed_out, now))
-        } else {
-            let holding = replicas_with_write(&self.thread, self.session.last_write, copies);
-            (holding, (holding >= copies || is_timed_out).then_some(Ok(holding)))
+        let mark = self.replies.mark();
+        let has_replied = match disks {
+            Some(disks) => disks.try_reply(&self.thread, copies, is_timed_out, self.replies.buf()),
+            None => self.try_reply_to_wait(&mut awaited, is_served_elsewhere, is_timed_out, now),
         };
-        let Some(answer) = answer else {
+        if !has_replied {
             let pause = (now.since(since) / WAIT_POLL_DIVISOR).clamp(WAIT_POLL_MIN, WAIT_POLL_MAX);
             let rest = until.map_or(pause, |until| until.since(now).min(pause));
             self.alarm = Some(Box::pin(tokio::time::sleep(rest)));
-            self.front = Front::Awaiting(WaitCommand { known, ..awaited });
+            self.front = Front::Awaiting(awaited);
             return false;
-        };
-        let mark = self.replies.mark();
-        match answer {
-            Ok(holding) => self.replies.buf().count(holding),
-            Err(error) => self.replies.buf().error(error),
         }
         log_end_of_wait(&self.thread, &self.session, self.input.args(), self.replies.mark() - mark);
         self.replies.hold_for_order(mark);
         self.input.consume(len);
         self.front = Front::Free;
         true
+    }
+
+    /// Writes the reply to a WAIT, if it is due. Returns whether it did.
+    fn try_reply_to_wait(
+        &mut self,
+        WaitCommand { copies, known, .. }: &mut WaitCommand,
+        is_served_elsewhere: bool,
+        is_timed_out: bool,
+        now: Mono,
+    ) -> bool {
+        let answer = if !is_served_elsewhere {
+            *known = replicas_with_write(&self.thread, self.session.last_write, *copies);
+            (known >= copies || is_timed_out).then_some(Ok(*known))
+        } else if known >= copies {
+            Some(Ok(*known))
+        } else {
+            self.replicas_of_successor(*known, is_timed_out, now)
+        };
+        match answer {
+            Some(Ok(holding)) => self.replies.buf().count(holding),
+            Some(Err(error)) => self.replies.buf().error(error),
+            None => {}
+        }
+        answer.is_some()
     }
 
     /// A former primary's reply to a WAIT: how many replicas of its successor certainly have this connection's writes.

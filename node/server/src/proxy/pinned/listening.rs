@@ -111,7 +111,7 @@ impl PinnedConnection {
             // An invalidation must not overtake the reply that it concerns, so pushes wait until this member resumes
             // serving the connection. The exception is a blocking request, which may never end.
             let may_block = |flags: Flags| flags.has(Flags::BLOCKING) || flags.has(Flags::WAIT_OPTION);
-            let Some(command) = temporary.command.filter(|it| may_block(it.flags) || it.name == "wait") else { return };
+            let Some(command) = temporary.command.filter(|it| may_block(it.flags)) else { return };
             if self.upstream.as_ref().is_some_and(Upstream::is_amid_reply) {
                 return;
             }

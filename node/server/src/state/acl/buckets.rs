@@ -15,7 +15,7 @@ const COMMANDS: &str = "@string @hash @list @set @sortedset @stream @geo @hyperl
     clusterscan copy dbsize del dump exists expire expireat expiretime flushall flushdb flushtag keys memory|usage move object persist pexpire pexpireat \
     pexpiretime pttl randomkey rename renamenx restore restore-asking scan touch ttl type unlink \
     eval eval_ro evalsha evalsha_ro script|exists script|flush script|help script|load script|show \
-    discard exec multi unwatch wait watch \
+    discard exec multi unwatch wait waitaof watch \
     psubscribe publish punsubscribe spublish ssubscribe subscribe sunsubscribe unsubscribe \
     asking command echo info ping readonly readwrite select time \
     client|capa client|getname client|id client|info client|maint_notifications client|no-touch client|reply \

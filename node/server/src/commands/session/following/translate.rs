@@ -53,7 +53,7 @@ pub(in crate::commands::session) fn classify(
             Watch if call.session.is_queueing() => CommandClass::Local,
             Function | Publish | Pubsub | Spublish | Watch => CommandClass::Single,
             Exec => CommandClass::Exec,
-            Wait => CommandClass::Wait,
+            Wait if spec.name == "wait" => CommandClass::Wait,
             _ if spec.flags.has(Flags::SCRIPT) && call.session.identity.user().has_denied_script_commands() => {
                 CommandClass::Refused(UNCHECKED_SCRIPTS)
             }
