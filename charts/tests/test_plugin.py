@@ -86,7 +86,7 @@ def objects_of(ring, token):
         "apiVersion": "cache.ringmaster.dev/v1alpha1",
         "kind": "CacheCluster",
         "metadata": {"name": "playground", "namespace": "default", "uid": uid},
-        "spec": {"shards": 3, "copies": 2},
+        "spec": {"shards": 3, "copies": 2, "auth": {"generatePassword": False}},
         "status": status,
     }
     secret = {"uuid": ring["cluster"], "generation": "1", "firstSerial": "1", "image": "node:1", "token": token}

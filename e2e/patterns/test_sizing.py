@@ -14,7 +14,9 @@ def test_the_estimate_covers_the_keys_and_the_manifest_the_estimate(start_playgr
     shards, gib = (int(re.search(pattern, manifest)[1]) for pattern in (r"shards: (\d+)", r"max: (\d+)Gi"))
     assert example["gib"] <= shards * gib
     (tmp_path / "cluster.yaml").write_text(manifest.replace(f"{gib}Gi", f"{gib * 1024 // SCALE}Mi"))
-    client = redis.RedisCluster("127.0.0.1", start_playground("-f", str(tmp_path / "cluster.yaml")).port)
+    playground = start_playground("-f", str(tmp_path / "cluster.yaml"))
+    password = playground.wait_for_line(r"^The generated password is (\S+)")[1]
+    client = redis.RedisCluster("127.0.0.1", playground.port, password=password)
     keys = example["keys"] // SCALE
     for first in range(0, keys, 1_000):
         with client.pipeline() as pipeline:

@@ -28,44 +28,54 @@ fn the_readme_clusters_refuse_strangers_and_the_queue_outlives_its_pods() {
         fixture.require_node_access()?;
         fixture.delete_clusters_except(&[]).await?;
         fixture.ensure_ledgers().await?;
-        volumes::clear(&Cache::new(&fixture.kubernetes, "jobs")).await?;
+        let jobs = Cache::new(&fixture.kubernetes, "jobs");
+        volumes::clear(&jobs).await?;
         volumes::create_default_volumes(&fixture, 3).await?;
-        let jobs = apply_from_readme(&fixture, "jobs").await?;
-        let sessions = apply_from_readme(&fixture, "sessions").await?;
-        for cache in [&jobs, &sessions] {
-            cache.wait_settled(TIMEOUT).await?;
-            let pod = fixture.ledger_pod(&[]).await?;
-            let reply = kubectl(&["-n", NAMESPACE, "exec", &pod, "--", "python3", "-c", STRANGER, &cache.name]).await?;
-            ensure!(reply.starts_with("-NOAUTH"), "{} answers a client without a password: {reply}", cache.name);
-            // These keys are on three shards.
-            ensure!(cli(cache, &["MSET", "a", "1", "b", "2", "c", "3"]).await? == "OK\n");
-        }
-        for command in ["status", "plan"] {
-            let output = run(plugin()?, &[command, "jobs", "-n", NAMESPACE]).await?;
-            ensure!(output.contains("a password, storage.type Volume, onDataLoss Wait"), "{output}");
-        }
-        ensure!(cli(&sessions, &["FLUSHALL"]).await? == "OK\n");
-        wait_for("an event that names who flushed", TIMEOUT, || async {
-            let selector = "--field-selector=reason=Flushed,involvedObject.name=sessions";
-            let events = kubectl(&["-n", NAMESPACE, "get", "events", selector]).await?;
-            Ok(if events.contains("User default at") { Ok(()) } else { Err(events) })
+        let outcome = use_the_readme_clusters(&fixture).await;
+        // A default class that stays behind would fail later tests too.
+        outcome.and(volumes::clear(&jobs).await)
+    });
+}
+
+async fn use_the_readme_clusters(fixture: &Fixture) -> Result<()> {
+    let jobs = apply_from_readme(fixture, "jobs").await?;
+    let sessions = apply_from_readme(fixture, "sessions").await?;
+    for cache in [&jobs, &sessions] {
+        cache.wait_settled(TIMEOUT).await?;
+        let pod = fixture.ledger_pod(&[]).await?;
+        // kube-proxy learns of the Service's endpoints a moment after the cluster has settled.
+        let reply = wait_for("an answer at the Service", TIMEOUT, || async {
+            kubectl(&["-n", NAMESPACE, "exec", &pod, "--", "python3", "-c", STRANGER, &cache.name]).await.map(Ok)
         })
         .await?;
-        sessions.delete().await?;
+        ensure!(reply.starts_with("-NOAUTH"), "{} answers a client without a password: {reply}", cache.name);
+        // These keys are on three shards.
+        ensure!(cli(cache, &["MSET", "a", "1", "b", "2", "c", "3"]).await? == "OK\n");
+    }
+    for command in ["status", "plan"] {
+        let output = run(plugin()?, &[command, "jobs", "-n", NAMESPACE]).await?;
+        ensure!(output.contains("a password, storage.type Volume, onDataLoss Wait"), "{output}");
+    }
+    ensure!(cli(&sessions, &["FLUSHALL"]).await? == "OK\n");
+    wait_for("an event that names who flushed", TIMEOUT, || async {
+        let selector = "--field-selector=reason=Flushed,involvedObject.name=sessions";
+        let events = kubectl(&["-n", NAMESPACE, "get", "events", selector]).await?;
+        Ok(if events.contains("User default at") { Ok(()) } else { Err(events) })
+    })
+    .await?;
+    sessions.delete().await?;
 
-        let [_, _, password] = buckets::credential("jobs-connection").await?;
-        let mut ledgers = UnsampledLedgers::plain(&fixture, "readme-queue", "jobs", &password).await?;
-        // The second time, the grace period is too short for spares, so the data has to come from the volumes.
-        for grace in ["--grace-period=-1", "--grace-period=2"] {
-            ledgers.phase(grace.trim_start_matches('-')).await?;
-            let before = processes(&jobs.pods().await?);
-            kubectl(&["-n", NAMESPACE, "delete", "pods", "-l", &selector_of(&jobs), grace, "--timeout=240s"]).await?;
-            jobs.wait_settled(TIMEOUT).await?;
-            ensure!(processes(&jobs.pods().await?) != before, "the pods are the same");
-        }
-        ledgers.finish_without_loss().await?;
-        volumes::clear(&jobs).await
-    });
+    let [_, _, password] = buckets::credential("jobs-connection").await?;
+    let mut ledgers = UnsampledLedgers::plain(fixture, "readme-queue", "jobs", &password).await?;
+    // The second time, the grace period is too short for spares, so the data has to come from the volumes.
+    for grace in ["--grace-period=-1", "--grace-period=2"] {
+        ledgers.phase(grace.trim_start_matches('-')).await?;
+        let before = processes(&jobs.pods().await?);
+        kubectl(&["-n", NAMESPACE, "delete", "pods", "-l", &selector_of(&jobs), grace, "--timeout=240s"]).await?;
+        jobs.wait_settled(TIMEOUT).await?;
+        ensure!(processes(&jobs.pods().await?) != before, "the pods are the same");
+    }
+    ledgers.finish_without_loss().await.map(drop)
 }
 
 #[test]
