@@ -37,12 +37,12 @@ spec: {shards: 3, copies: 2, threads: 1, memory: {max: 2Gi}, auth: {passwordSecr
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheBucket
 metadata: {name: spread}
-spec: {cluster: bench, memory: 512Mi, auth: {generatePassword: false}}
+spec: {cluster: bench, memory: 512Mi}
 ---
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheBucket
 metadata: {name: one-shard}
-spec: {cluster: bench, memory: 512Mi, placement: OneShard, auth: {generatePassword: false}}
+spec: {cluster: bench, memory: 512Mi, placement: OneShard}
 ---
 {apiVersion: v1, kind: Secret, metadata: {name: one-shard}, stringData: {password: bench}}
 ---
