@@ -1,4 +1,4 @@
-# A cache that survives a power cut: each member writes to a volume of the default StorageClass.
+# A store that survives a power cut: each member writes to a volume of the default StorageClass.
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheCluster
 metadata:
