@@ -11,7 +11,6 @@ mod scores;
 pub use manifest::{part_names, split_words};
 pub use rewrite::Rewriter;
 use ringmaster_engine::Library;
-use ringmaster_ring::SlotRange;
 pub use router::Router;
 
 /// The reason for a replicated command that cannot be executed here.
@@ -42,11 +41,6 @@ pub fn compile(code: &[u8]) -> Result<Library, ReplayError> {
             format!("the function library \"{library}\" cannot be loaded ({why}): change or delete it at the source");
         ReplayError::new("UnsupportedLibrary", message)
     })
-}
-
-#[must_use]
-pub fn intersection(left: &[SlotRange], right: &[SlotRange]) -> Vec<SlotRange> {
-    SlotRange::difference(left, &SlotRange::difference(left, right))
 }
 
 /// Generates truncated copies of `valid` in which some bytes are replaced at random.

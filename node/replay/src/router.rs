@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 
 use bytes::{Buf, BytesMut};
 use ringmaster_engine::{FollowSteps, ParseLimits, ParseStatus, RequestParser, SourcePosition, parse_int};
-use ringmaster_ring::Slot;
+use ringmaster_ring::{Slot, SlotRange};
 
 use super::rewrite::{Action, Rewriter, destination_index};
 use super::scores::with_decimal_scores;
-use crate::{COMMAND_FAILED, ReplayError, intersection};
+use crate::{COMMAND_FAILED, ReplayError};
 
 /// The maximum number of commands such as `RENAME` in one piece. A piece becomes one log record, which holds the whole
 /// value that each of them stores.
@@ -179,7 +179,9 @@ impl Target {
                     self.pending.push_command(*db, args);
                 }
             }
-            Action::Flush(db, slots) => self.pending.push_flush(*db, &intersection(&self.position.slots, slots)),
+            Action::Flush(db, slots) => {
+                self.pending.push_flush(*db, &SlotRange::intersection(&self.position.slots, slots))
+            }
             Action::Libraries(change) => self.pending.push_libraries(change),
         }
     }

@@ -60,7 +60,7 @@ impl<E: Env> Control<E> {
         while self.env.now() < until {
             let Some(ring) = self.view.ring() else { return false };
             let requests = ring.shards.values().filter_map(|shard| {
-                let slots = SlotRange::difference(&left, &SlotRange::difference(&left, &shard.slots));
+                let slots = SlotRange::intersection(&left, &shard.slots);
                 (!slots.is_empty())
                     .then(|| self.ask_to_flush_tag(shard, FlushTag { slots, db, tag, epoch: shard.epoch }))
             });

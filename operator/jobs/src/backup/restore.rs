@@ -163,7 +163,7 @@ impl Run<'_> {
         tracing::info!("restoring shard {id}");
         let mut writer = ShardWriter::begin(self.client, &ring, self.number, id).await?;
         for source in &self.index.shards {
-            let common = SlotRange::difference(&source.slots, &SlotRange::difference(&source.slots, &layout.slots));
+            let common = SlotRange::intersection(&source.slots, &layout.slots);
             // The slot of a `OneShard` bucket depends on its number, which may differ between the backup and this
             // cluster.
             let is_in = |slots: &[SlotRange], db: &Database| match db.slot() {

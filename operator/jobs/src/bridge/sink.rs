@@ -14,7 +14,7 @@ pub(super) use full_copy::{Overwrite, Unseen};
 use futures::future::try_join_all;
 use hyper::{Method, StatusCode};
 use ringmaster_engine::{FollowSteps, Pieces, RdbKey, SourcePosition, SourceProgress, SourceState};
-use ringmaster_replay::{COMMAND_FAILED, intersection};
+use ringmaster_replay::COMMAND_FAILED;
 use ringmaster_ring::{BridgeProblem, Ring, ShardEpoch, ShardId, SlotRange};
 use ringmaster_runtime::jobs::verify::KeyName;
 use sha2::{Digest, Sha256};
@@ -86,7 +86,7 @@ impl Sink {
 
 /// Splits `slots` by the shard of ours that owns them.
 pub(super) fn slots_by_shard(ring: &Ring, slots: &[SlotRange]) -> Vec<(ShardId, Vec<SlotRange>)> {
-    let parts = ring.shards.iter().map(|(id, shard)| (*id, intersection(&shard.slots, slots)));
+    let parts = ring.shards.iter().map(|(id, shard)| (*id, SlotRange::intersection(&shard.slots, slots)));
     parts.filter(|(_, slots)| !slots.is_empty()).collect()
 }
 

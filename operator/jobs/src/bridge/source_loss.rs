@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use ringmaster_engine::SourcePosition;
 use ringmaster_plan::names::ANNOTATION_ACCEPT_EMPTY;
-use ringmaster_replay::intersection;
+use ringmaster_ring::SlotRange;
 use ringmaster_source::{Source, SourceShard};
 
 use super::Bridge;
@@ -37,8 +37,9 @@ pub(super) async fn check_source(bridge: &Arc<Bridge>, source: &Source, shard: &
         return Ok(server);
     }
     let held = sinks.iter().filter(|sink| sink.initial.keys > 0).flat_map(|sink| &sink.initial.positions);
-    let mut at_risk: Vec<&SourcePosition> =
-        held.filter(|at| !intersection(&at.slots, &shard.slots).is_empty() && !continues(&server, at)).collect();
+    let mut at_risk: Vec<&SourcePosition> = held
+        .filter(|at| !SlotRange::intersection(&at.slots, &shard.slots).is_empty() && !continues(&server, at))
+        .collect();
     if !at_risk.is_empty() && !server.is_ringmaster() {
         // If the process that we copied from is still a primary, it has migrated these slots.
         for other in source.discover().await?.shards {

@@ -99,7 +99,7 @@ impl Verifier<'_> {
     async fn find_extra_keys(&mut self, server: &Server, slots: &[SlotRange]) -> Result<(), Failure> {
         let (bridge, ring) = (self.bridge, self.bridge.ring());
         for (id, shard) in &ring.shards {
-            let common = SlotRange::difference(slots, &SlotRange::difference(slots, &shard.slots));
+            let common = SlotRange::intersection(slots, &shard.slots);
             let mut cursors: Vec<_> = common.into_iter().map(|slots| KeyCursor { slots, hash: 0 }).collect();
             while let Some(cursor) = cursors.pop() {
                 let fetch_page = |_| async { bridge.client.query(&bridge.ring(), *id, Query::Keys(cursor)).await };

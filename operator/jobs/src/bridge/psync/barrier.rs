@@ -95,7 +95,7 @@ async fn confirm(
         let reached = targets.iter().filter(|(_, target)| {
             at.state == SourceState::Following && at.history == target.replication_id && at.offset >= target.offset
         });
-        reached.flat_map(|(slots, _)| ringmaster_replay::intersection(&at.slots, slots)).collect()
+        reached.flat_map(|(slots, _)| SlotRange::intersection(&at.slots, slots)).collect()
     };
     require(sink::has_copy(bridge, shard, slots, current_slots).await?, "a shard lacks a part of the stream")
 }

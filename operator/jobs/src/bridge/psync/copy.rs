@@ -8,7 +8,6 @@ use std::sync::{Arc, PoisonError};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use ringmaster_engine::{Library, Pieces, RdbKey, RdbReader};
-use ringmaster_replay::intersection;
 use ringmaster_ring::{BridgePhase, ShardId, SlotRange};
 use tokio::sync::mpsc;
 
@@ -24,7 +23,7 @@ use crate::bridge::{Bridge, files};
 pub(super) fn report_start(follower: &Follower, slots: &[SlotRange], server: &Info) {
     let mut counted_slots = follower.counted_slots.lock().unwrap_or_else(PoisonError::into_inner);
     follower.bridge.update_report(|report| {
-        if counted_slots.is_empty() || !intersection(&counted_slots, slots).is_empty() {
+        if counted_slots.is_empty() || !SlotRange::intersection(&counted_slots, slots).is_empty() {
             counted_slots.clear();
             (report.keys_done, report.keys_total, report.bytes_done, report.bytes_total) = (0, 0, 0, 0);
         }
