@@ -17,7 +17,7 @@ import json
 import sys
 import time
 from collections import deque
-from collections.abc import Awaitable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 SLOTS = 16_384
@@ -78,18 +78,6 @@ class Seen:
             phase.fewest_copies = copies if phase.fewest_copies is None else min(phase.fewest_copies, copies)
 
 
-async def within[T](limit_s: float, work: Awaitable[T]) -> T:
-    """As `asyncio.wait_for`, which before Python 3.12 can swallow the cancellation by which the observer's tasks end."""
-    task = asyncio.ensure_future(work)
-    try:
-        done, _ = await asyncio.wait([task], timeout=limit_s)
-    finally:
-        task.cancel()
-    if not done:
-        raise TimeoutError
-    return task.result()
-
-
 class Connection:
     """One request at a time. Whatever goes wrong is an OSError."""
 
@@ -98,13 +86,13 @@ class Connection:
 
     @classmethod
     async def to(cls, address: Address) -> Connection:
-        return cls(*await within(CONNECT_S, asyncio.open_connection(*address)))
+        return cls(*await asyncio.wait_for(asyncio.open_connection(*address), CONNECT_S))
 
     async def ask(self, *words: str) -> str:
         request = f"*{len(words)}\r\n" + "".join(f"${len(word)}\r\n{word}\r\n" for word in words)
         self.writer.write(request.encode())
         try:
-            return await within(PATIENCE_S, self.answer())
+            return await asyncio.wait_for(self.answer(), PATIENCE_S)
         except asyncio.IncompleteReadError as error:
             raise ConnectionResetError from error
 
