@@ -406,6 +406,19 @@ fn a_wait_command_during_a_handover_counts_the_former_primary_as_a_replica() {
 }
 
 #[test]
+fn a_former_primary_lets_no_successor_confirm_a_write_that_was_lost() {
+    let mut node = Node::primary();
+    let [mut early, mut late] = [(); 2].map(|()| node.connect());
+    assert_eq!([early.ask("SET b 1"), late.ask("SET b 2")], ["OK", "OK"]);
+    early.send("WAITAOF 0 1 0").expect_silence();
+    node.hand_over();
+    late.send("WAITAOF 0 1 0").expect_silence();
+    early.expect_silence();
+    node.publish(|state| state.lineage = 1);
+    assert!([early.reply(), late.reply()].iter().all(|reply| reply.starts_with("-UNBLOCKED")));
+}
+
+#[test]
 fn wait_at_a_former_primary_counts_no_replica_until_one_is_confirmed() {
     let mut node = Node::primary();
     let mut writer = node.connect();

@@ -170,6 +170,10 @@ impl PooledPlan {
             return RequestOutcome::Parked;
         }
         parts.iter().for_each(|part| part.is_private.set(caller.is_slow()));
+        // After a crash, the next primary would confirm writes that were lost with the last one.
+        if spec.name == "waitaof" {
+            parts.iter().for_each(Part::forbid_repeat);
+        }
         if audit::may_be_logged(spec) && topology.ring.has(Feature::NamedClients) {
             parts.iter().for_each(|part| part.names_client.set(true));
         }
@@ -216,6 +220,7 @@ impl PooledPlan {
             // may migrate in the meantime. Nor is it for a message, which may announce a write to any shard.
             is_exclusive: slots().any(|slot| slot.is_none()) && !is_ordered || publishes && thread.config.cluster_mode,
             is_slow: may_take_long || is_large,
+            may_block: spec.name == "waitaof",
             primary: primaries.reduce(|first, next| first.filter(|_| first == next)).flatten(),
             uses_own_shard: slots().flatten().any(|slot| self.topology.is_mine(slot)),
         }

@@ -25,6 +25,8 @@ pub(crate) struct Constraints {
     /// The request may take long, so it needs a private connection. Only requests to the same primary may follow it,
     /// and they use that connection too.
     pub(crate) is_slow: bool,
+    /// The request may wait forever, so it ends when its client stops sending.
+    pub(crate) may_block: bool,
     /// The primary that executes all of the request, if there is one.
     pub(crate) primary: Option<Holder>,
     pub(crate) uses_own_shard: bool,
@@ -92,9 +94,13 @@ impl Caller {
         self.constraints.get().is_slow
     }
 
+    pub(crate) fn is_blocked(&self) -> bool {
+        !self.is_idle() && self.constraints.get().may_block
+    }
+
     /// Whether a read of this member's shard may run now, because no request in flight has to take effect before it.
     pub(crate) fn leaves_own_shard_alone(&self, ring: RingEpoch) -> bool {
-        let Constraints { is_exclusive, is_slow, uses_own_shard, primary: _ } = self.constraints.get();
+        let Constraints { is_exclusive, is_slow, uses_own_shard, .. } = self.constraints.get();
         self.is_idle() || self.ring.get() == ring && !is_exclusive && !is_slow && !uses_own_shard
     }
 
@@ -192,6 +198,11 @@ impl Part {
             was_lost: Cell::default(),
             has_failed: Cell::default(),
         }
+    }
+
+    /// Has the client disconnected if the part's outcome is unknown, as for a write.
+    pub(crate) fn forbid_repeat(&self) {
+        self.was_lost.set(true);
     }
 
     /// The slot by which to route the part in this ring. `None` for a write to a shard that no longer exists, and for a

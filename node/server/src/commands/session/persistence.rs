@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use ringmaster_engine::{ReplyBuf, parse_int};
-use ringmaster_replica::{Access, Admission, SyncedDisks};
+use ringmaster_replica::{Access, Admission, Answer, Mono, SyncedDisks};
 use ringmaster_ring::{Seq, StorageState, StorageStatus, SyncMode};
 use ringmaster_runtime::control_plane::StorageFacts;
 use ringmaster_runtime::env::boot_now;
@@ -12,7 +12,7 @@ use ringmaster_runtime::stats::{Sample, SampleValue};
 
 use super::info::Lines;
 use super::replication::configured_replicas;
-use super::{Call, RequestOutcome};
+use super::{Call, RequestOutcome, Session};
 use crate::commands::diversion::Diversion;
 use crate::state::following::follows;
 use crate::state::thread::Thread;
@@ -45,6 +45,13 @@ impl DiskWait {
     }
 }
 
+impl Session {
+    /// Whether the last write that this member executed for the client has survived, as the gate would say of its reply.
+    pub(crate) fn fate_of_last_write(&self, thread: &Thread, now: Mono) -> Answer {
+        self.last_write.map_or(Answer::Send, |(ticket, after)| thread.shared.gate.answer(&ticket, after, now))
+    }
+}
+
 /// `WAITAOF local replicas timeout-ms`. A timeout of 0 waits forever.
 ///
 /// It waits for the end of the log, which covers the client's writes by every route and at earlier primaries. The disks
@@ -58,7 +65,16 @@ pub(super) fn waitaof(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutco
     if admission == Admission::Park && !call.session.request.in_transaction {
         return RequestOutcome::Parked;
     }
+    let until = (timeout_ms > 0).then(|| call.now.plus(Duration::from_millis(timeout_ms)));
+    let disks = DiskWait { seq: call.shared().engine.log().end().seq, needs_own };
+    let wait = RequestOutcome::WaitReplicas { copies, until, disks: Some(disks) };
     if admission == Admission::Elsewhere {
+        // The next primary must not confirm a write that was lost in a failover.
+        if !call.session.request.in_transaction
+            && call.session.fate_of_last_write(call.thread, call.now) != Answer::Send
+        {
+            return wait;
+        }
         return match Diversion::elsewhere(call.thread, call.session, None, Access::Write) {
             Diversion::Refuse(_) => Diversion::Refuse(WAITAOF_AT_REPLICA).apply(call.thread, reply),
             diversion => diversion.apply(call.thread, reply),
@@ -72,12 +88,10 @@ pub(super) fn waitaof(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutco
         reply.raw(b"*2\r\n:0\r\n:0\r\n");
         return RequestOutcome::Replied;
     }
-    let seq = call.shared().engine.log().end().seq;
     if needs_own || copies > 0 {
-        call.shared().control().hurry_disks(seq);
+        call.shared().control().hurry_disks(disks.seq);
     }
-    let until = (timeout_ms > 0).then(|| call.now.plus(Duration::from_millis(timeout_ms)));
-    RequestOutcome::WaitReplicas { copies, until, disks: Some(DiskWait { seq, needs_own }) }
+    wait
 }
 
 fn waitaof_arguments(call: &Call<'_>) -> Result<(bool, usize, u64), &'static str> {

@@ -95,7 +95,8 @@ impl Connection {
             }
             _ => false,
         };
-        continues && !self.replies.is_drained() || self.waits_briefly()
+        let is_blocked = self.session.proxy.caller().is_some_and(|caller| caller.is_blocked());
+        continues && !is_blocked && !self.replies.is_drained() || self.waits_briefly()
     }
 
     /// Whether more input may be read. While execution is stalled, only a little is read, enough to notice a

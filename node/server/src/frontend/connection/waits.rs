@@ -138,8 +138,9 @@ impl Connection {
         let WaitCommand { len, copies, disks, since, until, known: _ } = awaited;
         let is_timed_out = until.is_some_and(|until| now >= until);
         let is_served_elsewhere = self.thread.shared.gate.may_execute(Access::Write, now) == Admission::Elsewhere;
-        // Only a primary knows its replicas' disks.
-        if is_served_elsewhere && (!self.thread.config.cluster_mode || disks.is_some()) {
+        // Only a primary knows its replicas' disks, but only this member knows whether the client's writes have survived.
+        let fate = disks.map(|_| self.session.fate_of_last_write(&self.thread, now));
+        if is_served_elsewhere && fate.map_or(!self.thread.config.cluster_mode, |fate| fate == Answer::Send) {
             // The next primary answers. If the ring does not name it yet, it will soon.
             let is_named = !self.thread.rings.newest().is_some_and(|ring| routing::is_primary(&self.thread, &ring));
             self.front = if is_named { Front::Free } else { Front::Parked };
@@ -147,6 +148,13 @@ impl Connection {
         }
         let mark = self.replies.mark();
         let has_replied = match disks {
+            Some(_) if is_served_elsewhere && fate == Some(Answer::Wait) && !is_timed_out => false,
+            Some(_) if is_served_elsewhere => {
+                self.replies.buf().error(ROLE_LOST);
+                // The client may write again, and this member then forwards those writes.
+                self.session.last_write.take_if(|_| fate != Some(Answer::Wait));
+                true
+            }
             Some(disks) => disks.try_reply(&self.thread, copies, is_timed_out, self.replies.buf()),
             None => self.try_reply_to_wait(&mut awaited, is_served_elsewhere, is_timed_out, now),
         };
