@@ -191,6 +191,22 @@ fn a_pause_still_replaces_the_deleted_pods_of_a_store_without_volumes() {
 }
 
 #[test]
+fn a_paused_edit_that_cannot_start_does_not_cost_a_store_its_data() {
+    // If the pause comes later, the spares already have the edit.
+    for pause_after_s in [0, 30] {
+        let mut world = World::settled(&pair(&format!("{STORE}, storage: {{type: Memory}}")));
+        members(&world).into_iter().for_each(|id| world.delete_pod(id));
+        world.cluster.spec.storage = serde_yaml::from_str("{type: Volume, className: missing}").unwrap();
+        world.run(pause_after_s);
+        world.cluster.spec.maintenance.paused = true;
+        // Longer than the pods' grace period.
+        world.run(700);
+        assert_eq!((world.fewest_copies, world.rings_formed), (2, 1), "{pause_after_s}\n{}", world.log.join("\n"));
+        assert!(world.condition("DataLost").starts_with("False"), "{pause_after_s}");
+    }
+}
+
+#[test]
 fn a_pause_holds_back_the_removal_of_volumes() {
     let mut world = World::settled(&pair(STORE));
     world.cluster.spec.maintenance.paused = true;

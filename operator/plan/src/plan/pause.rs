@@ -18,15 +18,20 @@ pub(super) fn apply(view: &View<'_>, draft: &mut Draft) {
             && !has_volume
             && (view.pod(id).is_some_and(Pod::is_deleting) || is_retired(id))
     };
+    // A spare that does not start must make way for another.
+    let is_urgent = |id| {
+        let replaced = view.ring.and_then(|ring| replaced_by(ring, ring.members.get(&id)?));
+        cannot_wait(id) || replaced.is_some_and(cannot_wait)
+    };
     // Rotating a leaked password cannot wait either.
     let changes_users = |step: &Step| matches!(step, Step::Propose(Command::Users(_)));
-    draft.steps.retain(|it| changes_users(&it.step) || member_replaced_by(view, &it.step).is_some_and(cannot_wait));
+    draft.steps.retain(|it| changes_users(&it.step) || member_of(view, &it.step).is_some_and(is_urgent));
     renumber_spares(view, draft);
     draft.steps.extend(cleanup::gone_steps(view.observed));
     draft.activities.clear();
-    draft.placement_failed.clear();
-    draft.failed_templates.clear();
-    draft.lost_spares.clear();
+    draft.placement_failed.retain(|id| cannot_wait(*id));
+    draft.failed_templates.retain(|id, _| cannot_wait(*id));
+    draft.lost_spares.retain(|id, _| cannot_wait(*id));
     draft.resizing_since.clear();
     draft.postponed.extend(draft.replacing.extract_if(.., |replacing| !cannot_wait(replacing.member)));
     for replacing in &mut draft.postponed {
@@ -45,8 +50,8 @@ fn renumber_spares(view: &View<'_>, draft: &mut Draft) {
     }
 }
 
-/// The member whose replacement a step belongs to.
-fn member_replaced_by(view: &View<'_>, step: &Step) -> Option<MemberId> {
+/// The member or spare that a step of a replacement concerns.
+fn member_of(view: &View<'_>, step: &Step) -> Option<MemberId> {
     let ring = view.ring?;
     match step {
         Step::Propose(Command::ReserveMember(spare)) => spare.replaces,
@@ -58,6 +63,7 @@ fn member_replaced_by(view: &View<'_>, step: &Step) -> Option<MemberId> {
         }
         Step::Propose(Command::Retire { member, .. } | Command::Forget { member, .. })
         | Step::DeleteMember { member, .. } => Some(*member),
+        Step::Propose(Command::Leave(process)) => Some(process.member),
         _ => None,
     }
 }

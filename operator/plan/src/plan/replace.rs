@@ -160,7 +160,7 @@ fn is_urgent(spare: &Member) -> bool {
 
 /// The template hash for a member's next spare, normally that of the current spec. If the last spare failed to start
 /// with it and the replacement is urgent, the member's own template is used instead, so that a broken spec cannot block
-/// a node drain. While a lower `memory.max` is postponed, the member's own template is tried first.
+/// a node drain. During a pause, or while a lower `memory.max` is postponed, the member's own template is tried first.
 ///
 /// While the current image is unproven, the default is reversed. The current spec is used only for the canary, and for
 /// a member whose own template no longer starts. A spec whose canary was aborted is never used.
@@ -180,7 +180,7 @@ fn template_for(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, rea
     let needs_former = match view.last_status.failed_template(id) {
         Some(failed) if failed == present => true,
         Some(failed) if failed == member.template => false,
-        _ => resize::postponed_limit(view, ring).is_some(),
+        _ => view.spec.paused || resize::postponed_limit(view, ring).is_some(),
     };
     let is_known = || view.spec_of(&member.template).is_some();
     match reasons::urgency(reason) == Urgency::Urgent && needs_former && is_known() {
