@@ -50,6 +50,8 @@ mod tests {
             ("config: {appendfsync: always}", Some("needs storage.sync: always")),
             ("config: {appendfsync: always}, storage: {type: Volume, sync: always}", None),
             ("config: {denied-commands: flushdb flushal}", Some("there is no command flushal")),
+            ("config: {denied-commands: flushdb CONFIG SET}", Some("write `CONFIG|SET` for the subcommand")),
+            ("config: {rename-command: flushdb}", Some("list them in denied-commands")),
         ] {
             let spec = serde_yaml::from_str(&format!("{{shards: 1, copies: 2, {fields}}}")).unwrap();
             let problems = validate_acl_and_config(&CacheCluster::new("sessions", spec));

@@ -408,6 +408,9 @@ pub fn setting_problem(name: &str, value: &str) -> Option<String> {
     if name == DENIED {
         return denied_commands_problem(value);
     }
+    if name == "rename-command" {
+        return Some(format!("commands cannot be renamed: list them in {DENIED} to deny them to every user"));
+    }
     let live = LIVE.iter().map(|live| (live.name, live.form));
     let mut forms = live.chain(WITHOUT_EFFECT.iter().map(|(name, _, form)| (*name, *form)));
     if let Some((_, form)) = forms.find(|(other, _)| *other == name) {

@@ -45,6 +45,12 @@ impl DeniedCommands {
 
 /// Validates a value of the setting, and returns the problem if there is one.
 pub(crate) fn denied_commands_problem(text: &str) -> Option<String> {
+    let mut pairs = names(text).zip(names(text).skip(1));
+    if let Some((command, sub)) = pairs.find(|(command, sub)| CommandId::find(&format!("{command}|{sub}")).is_some()) {
+        return Some(format!(
+            "`{command} {sub}` is ambiguous: write `{command}|{sub}` for the subcommand, or `{sub} {command}` for two commands"
+        ));
+    }
     names(text).find_map(|name| {
         if CommandId::find(name).is_some_and(|id| id.has_flag(Flags::NO_AUTH)) {
             return Some(format!("{name} cannot be denied, because clients need it to log in and out"));
