@@ -11,12 +11,12 @@ use ringmaster_plan::observed::{PasswordDigests, PasswordProblem};
 use super::Documents;
 
 impl Documents {
-    /// Does what the operator does for `auth.generatePassword`. Returns the password if the file had no Secret for it.
+    /// Generates and returns the `default` user's password, if the spec asks for one that the file does not have.
     pub(crate) fn generate_password(&mut self) -> Option<String> {
-        let SecretKey { name, key } = self.cluster.generated_password()?;
         self.cluster = self.cluster.with_password_secret().into_owned();
-        let password = (!self.secrets.contains_key(&name)).then(new_password)?;
-        self.secrets.insert(name, Secret { string_data: Some([(key, password.clone())].into()), ..Secret::default() });
+        let SecretKey { name, key } = self.cluster.spec.auth.password_secret.clone()?;
+        let password = self.password().is_none().then(new_password)?;
+        self.secrets.entry(name).or_default().string_data.get_or_insert_default().insert(key, password.clone());
         Some(password)
     }
 

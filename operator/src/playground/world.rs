@@ -100,21 +100,8 @@ impl World {
             );
         }
         let password_file = password.as_ref().map(|_| folder.join("password"));
-        match (&password, &password_file) {
-            (Some(password), Some(file)) => {
-                std::fs::write(file, password).with_context(|| file.display().to_string())?;
-            }
-            _ => {
-                if let Some(wanted) = cluster.spec.auth.password_secret.take() {
-                    eprintln!(
-                        "The Secret {} is not in the file, so the playground runs without a password.",
-                        wanted.name
-                    );
-                    cluster.spec.auth.generate_password = Some(false);
-                    // Other users are only allowed if the spec configures the `default` user.
-                    cluster.spec.auth.users.clear();
-                }
-            }
+        if let Some((password, file)) = password.as_ref().zip(password_file.as_ref()) {
+            std::fs::write(file, password).with_context(|| file.display().to_string())?;
         }
         let nodes = NODES.iter().map(|(name, zone)| {
             let labels = BTreeMap::from([(cluster.spec.placement.spread.clone(), (*zone).to_owned())]);
