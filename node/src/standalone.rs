@@ -45,10 +45,9 @@ const MEMBER_VARIABLES: [&str; 4] =
     ["RINGMASTER_MEMBER", "RINGMASTER_CLUSTER", "RINGMASTER_CONFIG", "RINGMASTER_SEEDS"];
 
 /// Runs one server without Kubernetes and without replicas, for development and tests.
-///
-/// Put Redis's own arguments, such as --rename-command, into the variable `REDIS_ARGS`.
 #[derive(Debug, Parser)]
 #[command(name = "ringmaster-node standalone", bin_name = "ringmaster-node standalone", version, mut_args = with_optional_value)]
+#[command(after_help = "Put Redis's own arguments, such as --rename-command, into the variable REDIS_ARGS.")]
 pub(crate) struct Standalone {
     /// The password of the user `default`. Default: no password is required.
     #[arg(long, env = "RINGMASTER_PASSWORD", hide_env_values = true, allow_hyphen_values = true)]
@@ -193,6 +192,9 @@ impl Standalone {
         if !has_folder {
             // The user who can read these files could not write to a folder that this user has created.
             redis_files.check_readable()?;
+        }
+        if redis_files.dir.is_none() {
+            notes.push("the data is lost when the server stops: use --dir to keep it".to_owned());
         }
         let dir = redis_files.dir.as_deref().filter(|_| has_folder || !redis.is_memory_only());
         ensure!(dir.is_some() || !redis.asks_for_files(), "`appendonly` and `save` need --dir");

@@ -49,7 +49,9 @@ impl Standalone {
         );
         if redis.is_protected(self) {
             self.bind = Some(LOOPBACK.to_owned());
-            notes.push("protected mode admits only clients on this machine: set a password to admit others".to_owned());
+            notes.push(
+                "protected mode admits only clients on this machine: start with a password to admit others".to_owned(),
+            );
         }
         Ok(())
     }
