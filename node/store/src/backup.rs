@@ -22,6 +22,10 @@ pub struct BackupIndex {
     pub verified_ms: u64,
     /// For each bucket that has keys in the backup, by name: the internal database number of the bucket's database 0.
     pub buckets: BTreeMap<String, Database>,
+    /// For each of those buckets, the number of its entries in the snapshots, which is roughly that of its keys. Empty if
+    /// it is unknown.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub bucket_entries: BTreeMap<String, u64>,
     /// The cluster's eviction policy. Empty if it is unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub policy: String,

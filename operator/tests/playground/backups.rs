@@ -382,6 +382,29 @@ fn backups_of_an_emptied_cluster_do_not_displace_the_last_good_one() {
 }
 
 #[test]
+fn backups_of_an_emptied_bucket_do_not_displace_its_last_good_one() {
+    let s3 = S3::start();
+    let mut objects = ["default", "shop"].map(|name| secret(name, json!({"password": name}))).to_vec();
+    objects.push(object("CacheBucket", "shop", json!({"cluster": "playground", "memory": "16Mi"})));
+    let spec = json!({"copies": 1, "auth": {"passwordSecret": {"name": "default"}}});
+    let source = Playground::start_from(&manifest(1, spec, &objects));
+    let [mut admin, mut shop] = ["default", "shop"].map(|name| {
+        source.wait_until_all_reply("+OK", &format!("AUTH {name} {name}"));
+        source.cluster_for(&format!("{name}:{name}@")).get_connection().unwrap()
+    });
+    (0..500).for_each(|key| admin.set::<_, _, ()>(key, key).unwrap());
+    let names = ["1", "2", "3", "4", "5"];
+    let mut left_after = |name: &str, keys: u32| {
+        redis::cmd("FLUSHALL").exec(&mut shop).unwrap();
+        (0..keys).for_each(|key| shop.set::<_, _, ()>(key, key).unwrap());
+        succeeds(backup(&source, &s3, name).args(["--keep", "1"]));
+        names.into_iter().filter(|name| !s3.list(&format!("playground/{name}")).is_empty()).collect::<String>()
+    };
+    let left = names.into_iter().zip([100, 90, 0, 5, 60]).map(|(name, keys)| left_after(name, keys));
+    assert_eq!(left.collect::<Vec<_>>(), ["1", "2", "23", "24", "5"]);
+}
+
+#[test]
 fn a_restore_evicts_only_keys_that_the_backed_up_cluster_could_have_evicted() {
     let s3 = S3::start();
     let cluster = |mut spec: Value, max: &str, policy: &str| {
@@ -396,8 +419,8 @@ fn a_restore_evicts_only_keys_that_the_backed_up_cluster_could_have_evicted() {
         (0..1_100).for_each(|key| client.set::<_, _, ()>(key, vec![b'x'; 16_000]).unwrap());
         succeeds(&mut backup(&source, &s3, policy));
     }
-    let cache = Playground::begin_from(&cluster(restored_from("noeviction"), "16Mi", "allkeys-lru"));
-    wait_for_text(&cache, "shard 0 holds more than memory.max");
+    let cache = Playground::begin_from(&cluster(restored_from("noeviction"), "64Mi", "allkeys-lru"));
+    wait_for_text(&cache, "create it again with memory.policy: noeviction");
     drop(cache);
     for (name, policy, keys) in [("noeviction", "noeviction", 1_100..1_101), ("allkeys-lfu", "allkeys-lru", 900..1_101)]
     {

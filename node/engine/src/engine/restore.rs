@@ -26,7 +26,7 @@ pub struct PieceBuilder {
     slots: Vec<SlotRange>,
     /// Maps old bucket numbers to new ones. Keys of unlisted buckets are skipped.
     buckets: BTreeMap<u8, u8>,
-    databases: BTreeSet<u8>,
+    changes: BTreeMap<u8, u64>,
     /// The databases whose keys have been added so far, by their numbers in the snapshot.
     written: BTreeSet<Database>,
     writer: RecordWriter,
@@ -50,7 +50,7 @@ impl PieceBuilder {
     /// regardless of `slots`.
     #[must_use]
     pub fn new(slots: Vec<SlotRange>, buckets: BTreeMap<u8, u8>) -> Self {
-        Self { slots, buckets, databases: BTreeSet::new(), written: BTreeSet::new(), writer: RecordWriter::default() }
+        Self { slots, buckets, changes: BTreeMap::new(), written: BTreeSet::new(), writer: RecordWriter::default() }
     }
 
     /// Adds a chunk that [`Engine::scan_chunk`] wrote.
@@ -80,11 +80,11 @@ impl PieceBuilder {
         framed.slice(framed.len().saturating_sub(length)..)
     }
 
-    /// The [accounts](Database::account) (databases or buckets) in which the snapshot has so far changed keys of these
-    /// slots.
+    /// How often the snapshot has so far changed keys of these slots, by [account](Database::account) (database or
+    /// bucket).
     #[must_use]
-    pub fn databases(&self) -> &BTreeSet<u8> {
-        &self.databases
+    pub fn changes(&self) -> &BTreeMap<u8, u64> {
+        &self.changes
     }
 
     fn add(&mut self, effect: Effect<'_>) -> Result<(), BadRecord> {
@@ -103,7 +103,7 @@ impl PieceBuilder {
             // Only a cluster with a single shard swaps databases, so no other snapshot has keys in them.
             Effect::Swap(pair) if pair.iter().any(|db| self.written.contains(db)) => {
                 self.written.extend(pair);
-                self.databases.extend(pair.map(Database::account));
+                pair.iter().for_each(|db| *self.changes.entry(db.account()).or_default() += 1);
                 self.writer.push(&effect);
             }
             Effect::Swap(_) => {}
@@ -131,7 +131,7 @@ impl PieceBuilder {
     fn select(&mut self, db: Database, slot: Slot) -> Option<Database> {
         let is_in_slots = self.slots.iter().any(|range| range.contains(slot));
         if is_in_slots {
-            self.databases.insert(db.account());
+            *self.changes.entry(db.account()).or_default() += 1;
         }
         let new = self.renumbered(db).filter(|_| is_in_slots || db.slot().is_some())?;
         self.written.insert(db);

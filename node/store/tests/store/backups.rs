@@ -24,6 +24,7 @@ fn index() -> BackupIndex {
         feature_level: FeatureLevel(9),
         verified_ms: WALL_MS,
         buckets: BTreeMap::from([("shop".to_owned(), Database::from_byte(16))]),
+        bucket_entries: BTreeMap::new(),
         policy: String::new(),
         shards: (0..).zip(SlotRange::split(2)).map(shard).collect(),
     }

@@ -1,6 +1,10 @@
 //! Deletes scheduled backups that exceed the retention count.
 
+use std::collections::BTreeMap;
+
 use ringmaster_plan::backups::Location;
+use ringmaster_ring::Ring;
+use ringmaster_store::BackupIndex;
 
 use super::Failure;
 use super::folder::{Folder, Owner};
@@ -13,14 +17,42 @@ pub(super) struct Retained {
     pub(super) before_drop: Vec<Location>,
 }
 
-/// Keeps `keep - 1` complete backups older than `newest`, which has `newest_keys` keys. Of the other older ones, it keeps
-/// those that precede a large drop in keys, and deletes the rest.
+/// What the backups that stay hold, as far as they have been visited from the newest one.
+struct Newer<'a> {
+    /// The keys of the one visited last.
+    keys: u64,
+    /// For each bucket that still exists, the most entries that one of them has.
+    bucket_entries: BTreeMap<&'a str, u64>,
+}
+
+impl Newer<'_> {
+    fn add(&mut self, index: &BackupIndex) {
+        self.keys = index.keys();
+        for (name, most) in &mut self.bucket_entries {
+            *most = index.bucket_entries.get(*name).map_or(*most, |entries| *entries.max(most));
+        }
+    }
+
+    /// Backups of an emptied cluster or bucket must not displace the last good one. A backup that stays for this reason
+    /// has over twice the keys of the newer ones, so there are few of them.
+    fn follow_drop_from(&self, index: &BackupIndex) -> bool {
+        let mut buckets = index.bucket_entries.iter();
+        index.keys() > self.keys.saturating_mul(2)
+            || buckets.any(|(name, entries)| {
+                self.bucket_entries.get(&**name).is_some_and(|most| *entries > most.saturating_mul(2))
+            })
+    }
+}
+
+/// Keeps `keep - 1` complete backups older than `newest`. Of the other older ones, it keeps those that precede a large
+/// drop in the keys of the cluster or of a bucket, and deletes the rest.
 ///
 /// It considers only folders that the same schedule of the same cluster started. Manual backups, those of an earlier
 /// cluster with the same name, and all other folders are not touched.
 pub(super) async fn delete_older(
     newest: &Folder,
-    newest_keys: u64,
+    newest_index: &BackupIndex,
+    ring: &Ring,
     owner: &Owner,
     keep: usize,
 ) -> Result<Retained, Failure> {
@@ -30,26 +62,24 @@ pub(super) async fn delete_older(
     names.sort_unstable();
     let mut retained = Retained { oldest: newest.location.clone(), before_drop: Vec::new() };
     let mut kept = 1;
-    // The keys of the next newer backup that stays.
-    let mut next_keys = newest_keys;
+    let mut newer = Newer { keys: 0, bucket_entries: ring.buckets.buckets.keys().map(|name| (&**name, 0)).collect() };
+    newer.add(newest_index);
     for name in names.iter().rev() {
         let folder = Folder { storage: newest.storage.clone(), location: parent.child(name) };
         if folder.owner().await?.as_ref() != Some(owner) {
             continue;
         }
-        let keys = if folder.is_complete().await? { Some(folder.index().await?.keys()) } else { None };
-        match keys {
-            Some(keys) if kept < keep => {
+        let index = if folder.is_complete().await? { Some(folder.index().await?) } else { None };
+        match index {
+            Some(index) if kept < keep => {
                 retained.oldest = folder.location;
                 kept += 1;
-                next_keys = keys;
+                newer.add(&index);
             }
-            // Backups of an emptied cluster must not displace the last good one. Each backup that stays for this reason
-            // has over twice the keys of the next, so there are few of them.
-            Some(keys) if keys > next_keys.saturating_mul(2) => {
-                tracing::info!("keeping {}: it has {keys} keys, and the next backup {next_keys}", folder.location);
+            Some(index) if newer.follow_drop_from(&index) => {
+                tracing::info!("keeping {}, the last backup before a large drop in keys", folder.location);
                 retained.before_drop.push(folder.location);
-                next_keys = keys;
+                newer.add(&index);
             }
             Some(_) | None => {
                 tracing::info!("deleting {}", folder.location);

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use super::folder::Folder;
 use super::shard_writer::{ShardWriter, check_run};
 use super::storage::SHORT_RETRY_TIMEOUT;
-use super::{CONCURRENT_SHARDS, Credentials, Evicts, Failure, RingClient, check_fits, parts, with_retries};
+use super::{CONCURRENT_SHARDS, Credentials, Evicts, Failure, RingClient, check_fits, parts, summaries, with_retries};
 
 /// How long to wait for CacheBuckets that were applied together with their cluster to appear in its ring.
 const BUCKET_TIMEOUT: Duration = Duration::from_secs(10);
@@ -63,6 +63,7 @@ async fn begin(
                 "the backup was taken from members of a newer version: change spec.image",
             ));
         }
+        check_policy(client, index, &ring).await?;
         match map_databases(index, renamed, &ring) {
             Err(_) if started.elapsed() < BUCKET_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
             Err(failure) => return Err(failure),
@@ -72,6 +73,18 @@ async fn begin(
             }
         }
     }
+}
+
+/// Fails if the cluster would evict keys that the backup's cluster kept, as happens when a spec lacks `memory.policy`.
+async fn check_policy(client: &RingClient, index: &BackupIndex, ring: &Ring) -> Result<(), Failure> {
+    let (former, all) = (&index.policy, summaries(client, ring).await?);
+    let mut policies = all.iter().map(|shard| &shard.eviction);
+    let evicting = policies.find(|policy| !former.is_empty() && Evicts::of_policy(policy) > Evicts::of_policy(former));
+    let Some(policy) = evicting else { return Ok(()) };
+    let message = format!(
+        "with the policy {policy}, this cluster would evict keys that the backup's cluster kept: create it again with memory.policy: {former}, which you can change after the restore"
+    );
+    Err(Failure::new("Eviction", message))
 }
 
 /// Maps the database of each bucket in the backup to the database of the bucket in `ring` that gets its keys.

@@ -1,7 +1,7 @@
 //! Takes one backup: a snapshot of each shard, while no slots are migrating. The backup is complete only after it has
 //! been read back and verified.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -67,9 +67,10 @@ pub async fn take(
     };
     let mut stats = JobStats { bytes: index.bytes(), keys: index.keys(), ..JobStats::default() };
     if let BackupTrigger::Schedule { keep } = trigger
-        && client.ring().await.is_ok_and(|ring| schedule_run_name(&ring) == owner.run)
+        && let Ok(ring) = client.ring().await
+        && schedule_run_name(&ring) == owner.run
     {
-        let pruning = prune::delete_older(&folder, stats.keys, &owner, *keep);
+        let pruning = prune::delete_older(&folder, &index, &ring, &owner, *keep);
         match tokio::time::timeout_at(deadline + CLEANUP_TIMEOUT, pruning).await {
             Ok(Ok(retained)) => {
                 stats.oldest_kept = retained.oldest.to_string();
@@ -109,8 +110,9 @@ async fn write_backup(client: &RingClient, folder: &Folder) -> Result<BackupInde
         tracing::warn!("parts of earlier attempts were not deleted: {}", failure.message);
     }
     let read = stream::iter(copied).map(|(request, parts)| read_back(folder, request, parts));
-    let read: Vec<(ShardBackup, BTreeSet<u8>)> = read.buffered(CONCURRENT_SHARDS).try_collect().await?;
-    let databases: BTreeSet<u8> = read.iter().flat_map(|(_, databases)| databases).copied().collect();
+    let read: Vec<(ShardBackup, BTreeMap<u8, u64>)> = read.buffered(CONCURRENT_SHARDS).try_collect().await?;
+    let entries = |db: &Database| read.iter().filter_map(|(_, entries)| entries.get(&db.account())).sum::<u64>();
+    let buckets: BTreeMap<_, _> = stable_buckets(&first, &last).filter(|(_, db)| entries(db) > 0).collect();
     // A backup without the policy only restores more cautiously, so a failure here does not fail the backup.
     let policy = summaries(client, &last).await.ok().and_then(|mut all| all.pop()).map(|shard| shard.eviction);
     let index = BackupIndex {
@@ -118,7 +120,8 @@ async fn write_backup(client: &RingClient, folder: &Folder) -> Result<BackupInde
         cluster: client.cluster,
         feature_level: last.feature_level,
         verified_ms: u64::try_from(Timestamp::now().as_millisecond()).unwrap_or_default(),
-        buckets: stable_buckets(&first, &last).filter(|(_, db)| databases.contains(&db.account())).collect(),
+        bucket_entries: buckets.iter().map(|(name, db)| (name.clone(), entries(db))).collect(),
+        buckets,
         shards: read.into_iter().map(|(shard, _)| shard).collect(),
     };
     folder.write_index(&index).await?;
@@ -184,16 +187,17 @@ async fn copy_shard(
     parts::write(folder, id, snapshot.map_err(|error| Failure::of_member(&error))?).await
 }
 
-/// Reads a shard's snapshot back to verify it. Returns its index entry, and the databases that have keys.
+/// Reads a shard's snapshot back to verify it. Returns its index entry, and the number of entries of each database
+/// or bucket.
 async fn read_back(
     folder: &Folder,
     SnapshotSpec { shard, slots }: SnapshotSpec,
     parts: Vec<BackupPart>,
-) -> Result<(ShardBackup, BTreeSet<u8>), Failure> {
+) -> Result<(ShardBackup, BTreeMap<u8, u64>), Failure> {
     let (end, builder) =
         parts::read(folder, shard, &parts, PieceBuilder::new(slots.clone(), BTreeMap::new()), None).await?;
     tracing::info!("shard {shard} is stored as of {} and verified", end.position);
-    Ok((ShardBackup { shard, slots, position: end.position, keys: end.keys, parts }, builder.databases().clone()))
+    Ok((ShardBackup { shard, slots, position: end.position, keys: end.keys, parts }, builder.changes().clone()))
 }
 
 /// Reads all of a backup, as a restore would.
@@ -208,6 +212,8 @@ pub(super) async fn verify(credentials: &Credentials, location: &Location) -> Re
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     /// Member 3 is the primary, and replaces member 1.

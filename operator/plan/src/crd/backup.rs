@@ -99,8 +99,8 @@ pub struct CacheBackupStatus {
     /// those in `keptBeforeDrop`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub oldest_kept: String,
-    /// The folders beside `oldestKept` that were retained beyond `keep`, because the next backup has less than half of
-    /// their keys.
+    /// The folders beside `oldestKept` that were retained beyond `keep`, because the cluster or a bucket has since
+    /// lost more than half of their keys.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub kept_before_drop: Vec<String>,
 }
