@@ -118,6 +118,17 @@ def test_a_folder_with_the_compressed_files_of_a_cluster_is_merged(servers, targ
     assert "nodes.conf" not in target.output()
 
 
+def test_a_folder_with_two_dumps_of_one_server_is_refused(servers, targets, tmp_path):
+    source, folder = servers.standalone(), tmp_path / "dumps"
+    folder.mkdir()
+    source.call("MSET", "kept", 1, "deleted", 1)
+    (folder / "monday.rdb").write_bytes(source.save().read_bytes())
+    source.call("DEL", "deleted")
+    (folder / "tuesday.rdb").write_bytes(source.save().read_bytes())
+    target = targets.start(restoreFrom={"url": str(folder)}, wait=False)
+    target.until(lambda: "RdbsOverlap: 1 of 3 keys are in several files" in target.output())
+
+
 def zstd_frame(data):
     """A frame of uncompressed blocks, as in RFC 8878, with the window of `zstd --long=28`."""
     blocks = (data[at : at + 1024] for at in range(0, len(data), 1024))

@@ -78,10 +78,13 @@ impl CutOver<'_> {
         }
     }
 
-    /// Fails with the first obstacle that the user has not allowed.
+    /// Fails with the obstacles that the user has not allowed, under the reason of the first.
     fn check_allowed(&self, obstacles: impl IntoIterator<Item = Failure>) -> Result<(), Failure> {
         let is_allowed = |reason| self.wanted.accepts(reason) || reason == CANNOT_FENCE && self.wanted.unfenced;
-        obstacles.into_iter().find(|obstacle| !is_allowed(obstacle.reason)).map_or(Ok(()), Err)
+        let refused = obstacles.into_iter().filter(|obstacle| !is_allowed(obstacle.reason));
+        let all =
+            refused.reduce(|all, next| Failure::new(all.reason, format!("{}. Also: {}", all.message, next.message)));
+        all.map_or(Ok(()), Err)
     }
 
     pub(super) async fn run(

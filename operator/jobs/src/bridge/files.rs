@@ -27,6 +27,8 @@ use super::{Bridge, sink};
 use crate::backup::Failure;
 
 const KEYS_PER_REPORT: u64 = 1_024;
+/// At most 1/N of the keys in a folder's RDB files may repeat a key of another file.
+const REPEATED_KEYS_DIVISOR: u64 = 50;
 
 enum FileChunk {
     Piece(ShardId, Bytes),
@@ -57,6 +59,15 @@ pub(super) async fn import(bridge: &Arc<Bridge>) -> Result<(), Failure> {
     let mut keys = 0;
     for (shard, slots) in sink::slots_by_shard(&loader.ring, &[SlotRange::ALL]) {
         keys += sink::fetch_progress(bridge, shard, &slots).await?.keys;
+    }
+    // The files of a cluster's primaries share few keys: only those that migrated while the files were saved.
+    let read = bridge.report.borrow().keys_done;
+    let repeated = read.saturating_sub(keys);
+    if role == FileRole::Snapshot && repeated > read / REPEATED_KEYS_DIVISOR {
+        let message = format!(
+            "{repeated} of {read} keys are in several files, so an older dump would bring back deleted keys and old values: name one file, or keep only the newest file of each primary in the folder"
+        );
+        return Err(Failure::new("RdbsOverlap", message));
     }
     bridge.update_report(|report| report.keys_done = keys);
     Ok(())
