@@ -251,8 +251,9 @@ def test_each_bucket_is_exported_alone_and_its_user_cannot_sync(start_playground
     for name, user in users.items():
         for database in 0, 2:
             pipelined(user.raw(db=database), (("SET", f"{name}:{n}", database) for n in range(20)))
+    assert "Export each with --bucket: blog, shop" in refusal(playground)
     for name, user in users.items():
-        found = content(load(export(playground, *([] if name == "default" else ["--bucket", name]))))
+        found = content(load(export(playground, *(["--lossy"] if name == "default" else ["--bucket", name]))))
         assert set(found) == {"functions", *((db, f"{name}:{n}".encode()) for db in (0, 2) for n in range(20))}
         for command in ["SYNC"], ["PSYNC", "?", -1]:
             with pytest.raises(

@@ -29,7 +29,7 @@ pub(crate) struct ExportOptions {
     /// of them load, or valkey-9 if hash fields have TTLs.
     #[arg(long = "for", value_name = "SERVER")]
     dialect: Option<Dialect>,
-    /// Export even if the file cannot hold everything, such as tags, memcached flags or Bloom filters.
+    /// Export even if the file cannot hold everything, such as buckets, tags, memcached flags or Bloom filters.
     #[arg(long)]
     lossy: bool,
     /// Export this bucket. Default: the keys outside buckets.
@@ -98,7 +98,9 @@ impl ExportOptions {
         let names = Vec::from_iter(buckets.keys().map(String::as_str)).join(", ");
         let Some(name) = &self.bucket else {
             if !buckets.is_empty() {
-                eprintln!("Buckets are not included. Export each with --bucket: {names}.");
+                let advice = format!("a file cannot hold the buckets as well. Export each with --bucket: {names}");
+                ensure!(self.lossy, "{advice}. For the keys outside buckets, pass --lossy");
+                eprintln!("Warning: {advice}.");
             }
             return Ok(Database::ZERO);
         };
