@@ -38,8 +38,10 @@ def pattern(name):
 
 @pytest.fixture(scope="module")
 def connection(playground, cache):
-    names = {"host": "127.0.0.1", "port": playground.port}
-    exec(compile(SECTIONS["(connection)"], str(GUIDE), "exec"), names)
+    names = {}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("REDIS_URL", f"redis://127.0.0.1:{playground.port}")
+        exec(compile(SECTIONS["(connection)"], str(GUIDE), "exec"), names)
     # It is closed with the process: listeners of the bus use it until then.
     return names
 
