@@ -44,10 +44,10 @@ const CLIENTS_DIVISOR: u64 = 8;
 const MEMBER_VARIABLES: [&str; 4] =
     ["RINGMASTER_MEMBER", "RINGMASTER_CLUSTER", "RINGMASTER_CONFIG", "RINGMASTER_SEEDS"];
 
-/// Runs one server without Kubernetes and without replicas, for development and tests.
+/// Runs one server without Kubernetes and without replicas, for development and tests. Put Redis's own arguments,
+/// such as --rename-command, into the variable `REDIS_ARGS`.
 #[derive(Debug, Parser)]
 #[command(name = "ringmaster-node standalone", bin_name = "ringmaster-node standalone", version, mut_args = with_optional_value)]
-#[command(after_help = "Put Redis's own arguments, such as --rename-command, into the variable REDIS_ARGS.")]
 pub(crate) struct Standalone {
     /// The password of the user `default`. Default: no password is required.
     #[arg(long, env = "RINGMASTER_PASSWORD", hide_env_values = true, allow_hyphen_values = true)]
