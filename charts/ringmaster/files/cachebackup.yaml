@@ -142,8 +142,8 @@ spec:
                 type: string
               keptBeforeDrop:
                 description: |-
-                  The folders beside `oldestKept` that were retained beyond `keep`, because the next backup has less than half of
-                  their keys.
+                  The folders beside `oldestKept` that were retained beyond `keep`, because the cluster or a bucket has since
+                  lost more than half of their keys.
                 items:
                   type: string
                 type: array
