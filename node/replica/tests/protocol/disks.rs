@@ -162,8 +162,12 @@ fn each_dropped_rule_of_disks_fails_and_no_schedule_fails_with_all_rules() {
 
 /// Shards of two members that wait one second for disks. They acknowledged one write several seconds ago.
 fn settled_world(shards: u16, sync: SyncMode) -> World {
+    settled_world_at(shards, sync, Feature::Storage.level())
+}
+
+fn settled_world_at(shards: u16, sync: SyncMode, level: FeatureLevel) -> World {
     let setup = Setup { shards, data: 2, copies: 2, witnesses: 2, drift_ppm: 1_000, failover_after_ms: 150, seed: 1 };
-    let mut world = World::with_disks(&setup, &[sync]);
+    let mut world = World::at_level(&setup, &[sync], level);
     configure(&mut world, |settings| settings.disk_wait_s = Some(1));
     world.run_ms(500);
     acknowledged_write(&mut world, 0);
@@ -439,7 +443,7 @@ fn with_every_second_writes_continue_while_one_in_sync_disk_works() {
 #[test]
 fn an_awaited_record_is_synced_at_once_and_counted_only_on_disks_that_have_it() {
     for stopped in [None, Some(1)] {
-        let mut world = settled_world(1, EverySecond);
+        let mut world = settled_world_at(1, EverySecond, Feature::SyncRequests.level());
         stopped.into_iter().for_each(|index| world.stop_disk(index, true));
         // These writes take less than the interval between two ordinary syncs.
         for _ in 0..5 {
