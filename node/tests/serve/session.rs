@@ -176,6 +176,7 @@ fn without_a_disk_waitaof_confirms_nothing() {
         assert_eq!(client.ask(&format!("WAITAOF {arguments}")), reply, "{arguments}");
     }
     assert_eq!(["MULTI", "WAITAOF 0 1 0", "EXEC"].map(|request| client.ask(request)), ["OK", "QUEUED", "[[0 0]]"]);
+    assert_eq!(client.send_args(&[b"EVAL", b"return redis.call('WAITAOF', 0, 1, 0)", b"0"]).reply(), "[0 0]");
 }
 
 #[test]

@@ -22,6 +22,8 @@ pub(super) const NO_SNAPSHOTS: &str =
 
 const WAITAOF_AT_REPLICA: &str = "ERR WAITAOF cannot be used with replica instances. Please also note that writes to \
     replicas are just local and are not propagated.";
+const WAITAOF_WITHOUT_DISK: &str = "ERR WAITAOF cannot be used when numlocal is set but appendonly is disabled.";
+const NO_DISKS: &[u8] = b"*2\r\n:0\r\n:0\r\n";
 
 /// What a WAITAOF waits for, apart from the number of replicas.
 #[derive(Clone, Copy, Debug)]
@@ -81,17 +83,26 @@ pub(super) fn waitaof(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutco
         };
     }
     if needs_own && !stores_writes(call) {
-        reply.error("ERR WAITAOF cannot be used when numlocal is set but appendonly is disabled.");
+        reply.error(WAITAOF_WITHOUT_DISK);
         return RequestOutcome::Replied;
     }
     if is_following(call) {
-        reply.raw(b"*2\r\n:0\r\n:0\r\n");
+        reply.raw(NO_DISKS);
         return RequestOutcome::Replied;
     }
     if needs_own || copies > 0 {
         call.shared().control().hurry_disks(disks.seq);
     }
     wait
+}
+
+/// A script cannot wait, and no disk has its writes before it ends.
+pub(super) fn waitaof_in_script(call: &Call<'_>, reply: &mut ReplyBuf) {
+    match waitaof_arguments(call) {
+        Err(error) => reply.error(error),
+        Ok((true, ..)) if !stores_writes(call) => reply.error(WAITAOF_WITHOUT_DISK),
+        Ok(_) => reply.raw(NO_DISKS),
+    }
 }
 
 fn waitaof_arguments(call: &Call<'_>) -> Result<(bool, usize, u64), &'static str> {

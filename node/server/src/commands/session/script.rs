@@ -375,6 +375,9 @@ fn member_handler(command: SessionCommand, args: &[&[u8]]) -> Option<ReplyFn> {
         SessionCommand::Info => Some(super::info::info),
         SessionCommand::Lastsave => Some(super::persistence::lastsave),
         SessionCommand::Slowlog => Some(super::command_log::slowlog),
+        SessionCommand::Wait if args.first().is_some_and(|name| name.eq_ignore_ascii_case(b"waitaof")) => {
+            Some(super::persistence::waitaof_in_script)
+        }
         _ => None,
     }
 }
