@@ -136,12 +136,11 @@ mod tests {
     use super::*;
 
     /// The data commands without a row, and why.
-    const EXCLUDED: [(&str, &str); 5] = [
+    const EXCLUDED: [(&str, &str); 4] = [
         ("clusterscan", "is SCAN over the slots of a cluster, and the sweep runs without cluster mode"),
         ("flushtag", "frees its keys later, so no request has a steady state; see docs/benchmarks/features.md"),
         ("lolwut", "uses no data"),
         ("restore-asking", "is RESTORE under another name"),
-        ("waitaof", "uses no data"),
     ];
 
     #[test]

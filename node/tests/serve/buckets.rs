@@ -76,7 +76,7 @@ const PERMITTED_WITHOUT_KEYS: &str = "asking auth client|caching client|capa cli
     exec flushall flushdb flushtag hello info keys multi ping psubscribe publish \
     pubsub|channels pubsub|help pubsub|numpat pubsub|numsub pubsub|shardchannels pubsub|shardnumsub punsubscribe quit randomkey readonly readwrite reset scan \
     script|exists script|flush script|help script|load script|show select \
-    spublish ssubscribe subscribe sunsubscribe time unsubscribe unwatch wait watch";
+    spublish ssubscribe subscribe sunsubscribe time unsubscribe unwatch wait waitaof watch";
 const REFUSED_WITH_KEYS: &str = "memory|doctor memory|help memory|malloc-stats memory|purge memory|stats";
 
 #[test]

@@ -178,6 +178,8 @@ fn a_waitaof_that_a_handover_interrupts_is_answered_by_the_successor() {
     let mut client = client_of(&pair);
     client.send("WAITAOF 0 1 2000").expect_silence();
     pair.hand_over();
+    // The successor reports that it has the client's write.
+    pair.first.publish(|state| state.replica_mark = Seq(1));
     assert_eq!(client.reply(), "[0 0]");
     assert_eq!(client.ask("WAITAOF 0 0 0"), "[0 0]");
     assert!(pair.second.connect().ask("INFO commandstats").contains("cmdstat_waitaof"));

@@ -84,10 +84,9 @@ fn wait_covers_every_shard_that_was_written_to() {
 #[test]
 fn a_waitaof_ends_with_its_client_and_is_not_repeated_at_the_next_primary() {
     let mut cluster = cluster("rules-waitaof");
-    let [mut observer, mut gone, mut client] = [(); 3].map(|()| Client::connect(cluster.members[0].proxy_port()));
+    let [mut gone, mut client] = [(); 2].map(|()| Client::connect(cluster.members[0].proxy_port()));
     gone.send("WAITAOF 0 1 0").expect_silence();
-    drop(gone);
-    until("the shards to stop waiting", || observer.ask("INFO clients").contains("blocked_clients:0"));
+    gone.half_close().expect_closed();
     client.send("WAITAOF 0 1 0").expect_silence();
     cluster.until("three members vote", |ring| ring.voters.len() >= 3);
     cluster.kill_primary_of(ShardId(2));
