@@ -15,7 +15,7 @@ use ringmaster_e2e::ledgers::UnsampledLedgers;
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, wait_for};
 
-use crate::run_test;
+use crate::{run_test, volumes};
 
 /// Must match the password in `migration/valkey.yaml`.
 const PASSWORD: &str = "of-the-data";
@@ -63,6 +63,8 @@ impl Scenario {
         fixture.delete_clusters_except(&[]).await?;
         fixture.ensure_ledgers().await?;
         valkey::remove().await?;
+        // The guide's clusters are stores.
+        volumes::create_default_volumes(&fixture, 6).await?;
         let outcome = self.migrate(&fixture).await;
         if outcome.is_err() {
             fixture.describe_failure(self.name).await.ok();
@@ -72,7 +74,7 @@ impl Scenario {
             }
         }
         // Delete the cluster, because it has the name of the one that other test groups share.
-        outcome.and(fixture.cache.delete().await).and(valkey::remove().await)
+        outcome.and(volumes::clear(&fixture.cache).await).and(valkey::remove().await)
     }
 
     async fn migrate(&self, fixture: &Fixture) -> Result<()> {
