@@ -72,6 +72,16 @@ fn a_lost_read_is_not_repeated_after_the_write_that_followed_it() {
 }
 
 #[test]
+fn a_waitaof_closes_a_connection_that_has_outlived_a_loss_of_writes() {
+    let mut node = proxying_node();
+    let mut client = proxy_client(&node);
+    assert_eq!(client.ask("SET b 1"), "OK");
+    node.publish_ring(|ring| ring.shards.values_mut().for_each(|shard| shard.disks.tails_lost += 1));
+    assert_eq!(client.ask("TTL b"), "-1");
+    client.send("WAITAOF 0 0 0").expect_closed();
+}
+
+#[test]
 fn a_pipeline_whose_replies_exceed_the_clients_memory_can_be_read_late() {
     let node = proxying_node();
     let (mut client, page) = (proxy_client(&node), "x".repeat(100_000));

@@ -220,7 +220,7 @@ impl PooledPlan {
             // may migrate in the meantime. Nor is it for a message, which may announce a write to any shard.
             is_exclusive: slots().any(|slot| slot.is_none()) && !is_ordered || publishes && thread.config.cluster_mode,
             is_slow: may_take_long || is_large,
-            may_block: spec.name == "waitaof",
+            awaits_disks: spec.name == "waitaof",
             primary: primaries.reduce(|first, next| first.filter(|_| first == next)).flatten(),
             uses_own_shard: slots().flatten().any(|slot| self.topology.is_mine(slot)),
         }

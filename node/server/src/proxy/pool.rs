@@ -173,6 +173,9 @@ impl Pool {
     /// Sends each unsent part of a proxied request to its target member.
     pub(crate) fn send(self: &Rc<Self>, thread: &Thread, topology: Option<&Topology>, proxied: &Rc<ProxiedRequest>) {
         let ring = topology.map(|topology| &topology.ring);
+        if ring.is_some_and(|ring| proxied.caller.awaits_lost_writes(ring)) {
+            return proxied.give_up();
+        }
         for (number, part) in proxied.take_unsent() {
             let to = match (part.target, part.slot_by(ring.map(Arc::as_ref))) {
                 // A member that neither answers nor holds data is treated as gone, together with its clients.

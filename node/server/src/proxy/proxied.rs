@@ -4,12 +4,12 @@
 //! parts are sent over pooled connections ([`Pool`](super::pool::Pool)). A part that was not executed is requeued, and
 //! sent again according to the newest ring.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ringmaster_ring::{Holder, Ring, RingEpoch, ShardId, Slot};
+use ringmaster_ring::{Holder, Ring, RingEpoch, Shard, ShardId, Slot};
 
 use super::merge::Join;
 use super::pool::ClientSettings;
@@ -25,8 +25,8 @@ pub(crate) struct Constraints {
     /// The request may take long, so it needs a private connection. Only requests to the same primary may follow it,
     /// and they use that connection too.
     pub(crate) is_slow: bool,
-    /// The request may wait forever, so it ends when its client stops sending.
-    pub(crate) may_block: bool,
+    /// The request is a WAITAOF. It may wait forever, so it ends when its client stops sending.
+    pub(crate) awaits_disks: bool,
     /// The primary that executes all of the request, if there is one.
     pub(crate) primary: Option<Holder>,
     pub(crate) uses_own_shard: bool,
@@ -47,6 +47,8 @@ pub(crate) struct Caller {
     bytes: Cell<usize>,
     window: ReplyWindow,
     has_requeued: Cell<bool>,
+    /// The result of [`count_losses`] at the client's first request.
+    losses: OnceCell<u32>,
 }
 
 impl Caller {
@@ -60,6 +62,7 @@ impl Caller {
             bytes: Cell::default(),
             window: ReplyWindow::default(),
             has_requeued: Cell::default(),
+            losses: OnceCell::new(),
         })
     }
 
@@ -94,8 +97,14 @@ impl Caller {
         self.constraints.get().is_slow
     }
 
-    pub(crate) fn is_blocked(&self) -> bool {
-        !self.is_idle() && self.constraints.get().may_block
+    pub(crate) fn awaits_disks(&self) -> bool {
+        !self.is_idle() && self.constraints.get().awaits_disks
+    }
+
+    /// Whether a WAITAOF is in flight that could confirm lost writes, because the connection has outlived a loss.
+    pub(super) fn awaits_lost_writes(&self, ring: &Ring) -> bool {
+        let first = *self.losses.get_or_init(|| count_losses(ring));
+        self.awaits_disks() && count_losses(ring) != first
     }
 
     /// Whether a read of this member's shard may run now, because no request in flight has to take effect before it.
@@ -126,6 +135,12 @@ impl Caller {
     pub(crate) fn take_requeued(&self) -> bool {
         self.has_requeued.take()
     }
+}
+
+/// How often shards have resumed without all of their acknowledged writes.
+fn count_losses(ring: &Ring) -> u32 {
+    let of_shard = |shard: &Shard| [shard.losses, shard.disks.tails_lost, shard.stale.resumes];
+    ring.shards.values().flat_map(of_shard).fold(0, u32::saturating_add)
 }
 
 /// The reply to a request for a shard whose last slots have migrated away. The shards that own them now may have

@@ -95,7 +95,7 @@ impl Connection {
             }
             _ => false,
         };
-        let is_blocked = self.session.proxy.caller().is_some_and(|caller| caller.is_blocked());
+        let is_blocked = self.session.proxy.caller().is_some_and(|caller| caller.awaits_disks());
         continues && !is_blocked && !self.replies.is_drained() || self.waits_briefly()
     }
 
