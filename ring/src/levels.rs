@@ -36,7 +36,7 @@
 //!   later. A primary writes it only once its ring has the level, which the engine receives through
 //!   `Engine::set_feature_level`. Until then, the primary writes an equivalent older operation, or refuses the command.
 
-use crate::{FeatureLevel, Ring};
+use crate::{FeatureLevel, MemberId, Presence, Ring};
 
 /// The features added after level 1. Each variant describes its change to the ring, to messages between members, or to
 /// their data.
@@ -209,8 +209,16 @@ impl Feature {
 impl FeatureLevel {
     /// The level of the first release.
     pub const FIRST: Self = Self(1);
+    /// The level of the previous release. This version works with no process below it: see [`UPGRADE_STEP`].
+    pub const PREVIOUS_RELEASE: Self = Self(15);
     /// The highest level that this version supports.
     pub const SUPPORTED: Self = Self(16);
+
+    /// Whether a process that supports at most this level is older than the previous release.
+    #[must_use]
+    pub const fn is_too_old(self) -> bool {
+        self.0 < Self::PREVIOUS_RELEASE.0
+    }
 
     /// Whether `feature` may be used at this level.
     #[must_use]
@@ -218,6 +226,10 @@ impl FeatureLevel {
         self.0 >= feature.level().0
     }
 }
+
+/// What users must do about a process that [is too old](FeatureLevel::is_too_old).
+pub const UPGRADE_STEP: &str =
+    "first upgrade the cluster to 0.4.0 with the operator of 0.4.0, until its status.featureLevel is 15";
 
 /// The ring's feature level is higher than this version supports, so the process cannot safely continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -235,6 +247,14 @@ impl Ring {
     pub fn check_supported(&self, supported: FeatureLevel) -> Result<(), RingTooNew> {
         let ring = self.feature_level;
         if ring > supported { Err(RingTooNew { ring, supported }) } else { Ok(()) }
+    }
+
+    /// The active members whose last announced process [is too old](FeatureLevel::is_too_old). In a ring that an old
+    /// release has stored, those processes have ended.
+    pub fn too_old_members(&self) -> impl Iterator<Item = (MemberId, &Presence)> {
+        let active = self.members.iter().filter(|(_, member)| member.is_active());
+        let present = active.filter_map(|(id, member)| Some((*id, member.present.as_ref()?)));
+        present.filter(|(_, presence)| presence.feature_level.is_too_old())
     }
 
     /// Whether the ring's level includes `feature`, which implies that every member supports it.
