@@ -10,7 +10,7 @@ use futures::StreamExt;
 use hyper::{Method, StatusCode};
 use ringmaster_client::members::{Cluster, Members, unexpected};
 use ringmaster_plan::counted;
-use ringmaster_ring::{Feature, MemberId, ShardId};
+use ringmaster_ring::{MemberId, ShardId};
 
 /// Outside Kubernetes, each concurrent check needs a `kubectl port-forward` process.
 const CONCURRENT_SHARDS: usize = 16;
@@ -33,7 +33,6 @@ enum ShardResult {
 /// Prints the result of each shard. Fails unless all copies were compared and are equal.
 pub(crate) async fn run<C: Cluster>(connect: impl Fn() -> C, options: CheckOptions) -> anyhow::Result<()> {
     let ring = connect().newest_ring().await?;
-    ensure!(ring.has(Feature::CopyChecks), "members are too old for this command: set spec.image to a newer version");
     let timeout = Duration::from_secs(options.timeout_seconds.into());
     let deadline = tokio::time::Instant::now() + timeout;
     let checks = ring.shards.keys().map(|&shard| {
@@ -75,7 +74,6 @@ async fn check_shard(cluster: &mut impl Cluster, id: ShardId, timeout: Duration)
     let ring = cluster.newest_ring().await?;
     let shard = ring.shards.get(&id).context("the shard was removed")?;
     let (endpoint, members) = (cluster.connect(&ring, shard.primary.member).await?, Members::default());
-    members.record_level(cluster.token(), ring.feature_level);
     let response = members.send(&endpoint, Method::POST, "/v1/check", Some(cluster.token()), Bytes::new(), timeout);
     let results: BTreeMap<MemberId, bool> = match response.await? {
         (StatusCode::OK, body) => serde_json::from_slice(&body)?,

@@ -23,8 +23,8 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use ringmaster_plan::names::HTTP_PORT;
 use ringmaster_ring::{
-    BridgeReport, Command, Feature, FeatureLevel, FlushReport, Formation, Generation, MemberId, MemberStatus,
-    ProposalFailure, ProposalSuccess, Rejection, Ring, RingEpoch, STATUS_WAIT, Succession,
+    BridgeReport, Command, FlushReport, Formation, Generation, MemberId, MemberStatus, ProposalFailure,
+    ProposalSuccess, Rejection, Ring, RingEpoch, STATUS_WAIT, Succession,
 };
 use ringmaster_tls::TlsFailure;
 use serde::Serialize;
@@ -34,7 +34,6 @@ use api_server::ApiServer;
 pub use body::BODY_BYTES_MAX;
 use body::{BodyBudget, STATUS_BYTES_MAX};
 pub use cluster::Cluster;
-use tls::RingsWithTls;
 pub use tls::has_certificate;
 
 use crate::kubectl::Kubectl;
@@ -134,7 +133,6 @@ pub struct Members {
     /// If set, requests go through the API server, because pod IPs are unreachable from here. Its proxy strips
     /// tokens, so only read-only requests work.
     api: Option<Arc<ApiServer>>,
-    with_tls: RingsWithTls,
     budget: BodyBudget,
 }
 
@@ -172,7 +170,7 @@ impl Default for Members {
             .pool_idle_timeout(Duration::from_secs(3))
             .pool_max_idle_per_host(8)
             .build(connector);
-        Self { client, api: None, with_tls: RingsWithTls::default(), budget: BodyBudget::new() }
+        Self { client, api: None, budget: BodyBudget::new() }
     }
 }
 
@@ -299,23 +297,11 @@ impl Members {
     }
 
     pub async fn ring(&self, endpoint: &Endpoint, token: Option<&str>) -> Result<Option<Ring>, MemberError> {
-        let ring = match self.read::<Ring>(endpoint, "/v1/ring", token).await {
+        match self.read::<Ring>(endpoint, "/v1/ring", token).await {
             // A member of another generation has another token. Read the public part of its ring, as would happen
             // without TLS.
-            Err(MemberError::OtherToken(_)) => return self.read(endpoint, "/v1/ring", None).await,
-            read => read?,
-        };
-        if let (Some(token), Some(ring)) = (token, &ring) {
-            self.record_level(token, ring.feature_level);
-        }
-        Ok(ring)
-    }
-
-    /// Records the feature level of this token's ring. Once all its members support TLS, the token is never sent to one
-    /// that has a certificate but answers in plain text.
-    pub fn record_level(&self, token: &str, level: FeatureLevel) {
-        if level.has(Feature::MemberTls) {
-            self.with_tls.record(token);
+            Err(MemberError::OtherToken(_)) => self.read(endpoint, "/v1/ring", None).await,
+            read => read,
         }
     }
 
@@ -462,22 +448,13 @@ impl Members {
         token: Option<&str>,
         request: Request<Bytes>,
     ) -> Result<Response<Incoming>, MemberError> {
-        if let Some(token) = token.filter(|_| endpoint.has_tls) {
-            match tls::send(&endpoint.address, token, request.clone()).await {
-                Ok(response) => return Ok(response),
-                // Fall back to plain HTTP. Otherwise a member that is too old for TLS could never be replaced by a
-                // newer one.
-                Err(TlsFailure::Plain) if !self.with_tls.has(token) => {
-                    tracing::warn!(
-                        member = endpoint.address,
-                        "the member is too old for TLS with the operator: set spec.image to the current version"
-                    );
-                }
-                Err(TlsFailure::OtherSecret) => return Err(MemberError::OtherToken(endpoint.address.clone())),
-                Err(failure) => return Err(endpoint.unreachable(&failure)),
-            }
+        match token.filter(|_| endpoint.has_tls) {
+            Some(token) => tls::send(&endpoint.address, token, request).await.map_err(|failure| match failure {
+                TlsFailure::OtherSecret => MemberError::OtherToken(endpoint.address.clone()),
+                failure => endpoint.unreachable(&failure),
+            }),
+            None => self.client.request(request.map(Full::new)).await.map_err(|error| endpoint.unreachable(&error)),
         }
-        self.client.request(request.map(Full::new)).await.map_err(|error| endpoint.unreachable(&error))
     }
 }
 
@@ -496,7 +473,7 @@ mod tests {
         let address = json!({"host": "10.0.0.1", "clientPort": 1, "peerPort": 2, "httpPort": 3});
         let status = json!({
             "cluster": ClusterUuid(1), "generation": Generation(1), "member": MemberId(member), "shard": ShardId(0),
-            "presence": {"boot": BootId(1), "voter": VoterId(1), "address": address, "featureLevel": FeatureLevel(1)},
+            "presence": {"boot": BootId(1), "voter": VoterId(1), "address": address, "featureLevel": ringmaster_ring::FeatureLevel::SUPPORTED},
             "ringEpoch": RingEpoch(epoch), "ringLeader": leader.map(MemberId), "role": "Copy", "serves": false, "inSync": true,
             "position": Position::default(), "lagRecords": 0, "sync": null, "copies": [], "keys": 0, "usedBytes": 0,
             "clients": 0, "lastClientUseMs": null, "terminating": false,

@@ -84,11 +84,9 @@ async fn query(
     request: TopRequest,
 ) -> anyhow::Result<TopReport> {
     let (endpoint, members) = (cluster.connect(ring, member).await?, Members::default());
-    members.record_level(cluster.token(), ring.feature_level);
     let (body, timeout) = (serde_json::to_vec(&request)?, Duration::from_secs(request.seconds.into()) + GRACE);
     match members.send(&endpoint, Method::POST, "/v1/top", Some(cluster.token()), body.into(), timeout).await? {
         (StatusCode::OK, body) => Ok(serde_json::from_slice(&body)?),
-        (StatusCode::NOT_FOUND, _) => bail!("it is too old for this command: set spec.image to a newer version"),
         (status, body) => Err(unexpected(&endpoint, status, &body).into()),
     }
 }

@@ -13,7 +13,7 @@ use ringmaster_client::members::{Cluster, Endpoint, Members, has_certificate};
 use ringmaster_controller::reconcile;
 use ringmaster_plan::crd::CacheCluster;
 use ringmaster_plan::names;
-use ringmaster_ring::{Feature, MemberId, Ring};
+use ringmaster_ring::{MemberId, Ring};
 
 use super::{is_in_cluster, kubectl, members};
 
@@ -41,7 +41,6 @@ impl Cluster for Pods {
         let (.., member) = known.max().context("no member that has the ring responds: see `ringmaster status`")?;
         // The ring lists its buckets only for a request with the token.
         let (endpoint, members) = (self.endpoint(member).await?, Members::default());
-        members.record_level(&self.token, Feature::Following.level());
         let ring = members.send(&endpoint, Method::GET, "/v1/ring", Some(&self.token), Bytes::new(), RING_TIMEOUT);
         let (status, ring) = ring.await?;
         anyhow::ensure!(status.is_success(), "member {member} responded with {status}");

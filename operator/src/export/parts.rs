@@ -49,7 +49,6 @@ impl<C: Cluster> Parts<C> {
     /// Creates a reader for `db` and its sibling databases.
     pub(super) fn new(cluster: C, ring: Arc<Ring>, db: Database, pads_lengths: bool) -> Self {
         let members = Members::default();
-        members.record_level(cluster.token(), ring.feature_level);
         Self { cluster, members, ring, db, pads_lengths }
     }
 

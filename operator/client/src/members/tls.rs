@@ -4,10 +4,6 @@
 //! Each request uses a new connection: a reconciliation sends only one or two, and a pool would have to separate the
 //! connections of different rings.
 
-use std::collections::BTreeSet;
-use std::hash::{BuildHasher, RandomState};
-use std::sync::{Arc, Mutex, PoisonError};
-
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -27,23 +23,6 @@ pub fn has_certificate(pod: &Pod) -> bool {
     let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
     let mut arguments = containers.flat_map(|container| container.args.iter().flatten());
     arguments.any(|argument| argument.starts_with(CERTIFICATE_OPTION))
-}
-
-/// The rings whose members all support TLS on the HTTP port, by the hashes of their tokens. Clones share the set.
-#[derive(Clone, Default)]
-pub(super) struct RingsWithTls {
-    hasher: RandomState,
-    tokens: Arc<Mutex<BTreeSet<u64>>>,
-}
-
-impl RingsWithTls {
-    pub(super) fn record(&self, token: &str) {
-        self.tokens.lock().unwrap_or_else(PoisonError::into_inner).insert(self.hasher.hash_one(token));
-    }
-
-    pub(super) fn has(&self, token: &str) -> bool {
-        self.tokens.lock().unwrap_or_else(PoisonError::into_inner).contains(&self.hasher.hash_one(token))
-    }
 }
 
 pub(super) async fn send(
@@ -71,7 +50,6 @@ fn to_failure(error: impl std::error::Error + Send + Sync + 'static) -> TlsFailu
 mod tests {
     use axum::routing::post;
     use hyper::StatusCode;
-    use ringmaster_ring::FeatureLevel;
     use ringmaster_tls::{MemberKeys, Side};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
@@ -114,13 +92,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn plain_http_is_used_until_no_member_of_the_ring_is_too_old_for_tls() {
+    async fn a_token_is_never_sent_to_a_member_that_has_a_certificate_but_answers_without_tls() {
         let ((listener, endpoint), members) = (listen().await, Members::default());
-        let older = axum::Router::new().route("/v1/recover", post(|| async { StatusCode::NO_CONTENT }));
-        tokio::spawn(axum::serve(listener, older).into_future());
-        members.record_level("token", FeatureLevel(6));
-        request(&members, &endpoint, "token").await.unwrap();
-        members.record_level("token", FeatureLevel(7));
+        let plain = axum::Router::new().route("/v1/recover", post(|| async { StatusCode::NO_CONTENT }));
+        tokio::spawn(axum::serve(listener, plain).into_future());
         let refused = request(&members, &endpoint, "token").await.unwrap_err().to_string();
         assert!(refused.ends_with("it answers without TLS"), "{refused}");
     }

@@ -77,11 +77,6 @@ pub(super) async fn observe_at(
 
     let identity = identity::newest(client, &cluster).await?;
     let (identity, token) = identity.map_or((None, None), |(identity, token)| (Some(identity), Some(token)));
-    if let (Some(status), Some(identity), Some(token)) = (&cluster.status, &identity, &token)
-        && let Some(level) = status.level_of(identity.generation)
-    {
-        members.record_level(token, level);
-    }
     let mut may_be_stale = recent.is_some();
     let mut endpoints = match recent {
         Some(recent) => recent,

@@ -33,8 +33,6 @@ pub struct RingClient {
 impl RingClient {
     pub fn new(cluster: ClusterUuid, token: &str, seeds: Vec<String>, has_tls: bool) -> Self {
         let (members, token) = (Members::default(), token.trim().to_owned());
-        // Every member that supports backups also supports TLS.
-        members.record_level(&token, ringmaster_ring::Feature::Backups.level());
         Self { cluster, token, members, seeds, has_tls, newest: Mutex::default() }
     }
 
