@@ -9,16 +9,15 @@ use std::time::{Duration, Instant};
 
 use axum::body::{Body, HttpBody};
 use axum::extract::{Query, State};
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::{BoxError, Json};
 use bytes::Bytes;
-use http_body_util::{BodyExt, Limited, StreamBody};
-use hyper::body::Frame;
+use http_body_util::{BodyExt, Limited};
 use ringmaster_cluster::backup::{self, PieceError, RestoreState, Snapshot};
 use ringmaster_engine::{FollowError, SourceProgress};
 use ringmaster_ring::SlotRange;
-use ringmaster_runtime::jobs::backup::{FRAMED, OUTCOME, PieceFence, PieceId, SnapshotSpec, WHOLE};
+use ringmaster_runtime::jobs::backup::{FRAMED, PieceFence, PieceId, SnapshotSpec, WHOLE};
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::mpsc::{self};
@@ -71,10 +70,9 @@ pub(super) async fn snapshot(
         Ok(snapshot) => snapshot,
         Err(refusal) => return (StatusCode::CONFLICT, refusal.to_string()).into_response(),
     };
-    let is_framed = headers.get(header::ACCEPT).is_some_and(|accepted| accepted == FRAMED);
     let (sender, mut frames) = mpsc::channel(FRAMES_QUEUED_MAX);
     tokio::task::spawn_blocking(move || {
-        let (_permit, writer) = (permit, BodyWriter { sender, is_framed });
+        let (_permit, writer) = (permit, BodyWriter(sender));
         let written = snapshot.write(BufWriter::with_capacity(FRAME_BYTES, &writer));
         let outcome = written.map_or_else(|failure| failure.to_string(), |()| WHOLE.to_owned());
         tracing::info!(outcome, "a snapshot for a backup has ended");
@@ -82,30 +80,21 @@ pub(super) async fn snapshot(
         drop(writer.finish(&outcome));
     });
     let frames = futures::stream::poll_fn(move |cx| frames.poll_recv(cx).map(|frame| frame.map(Ok::<_, Infallible>)));
-    let format = if is_framed { (header::CONTENT_TYPE, FRAMED) } else { (header::TRAILER, OUTCOME) };
-    ([format], Body::new(StreamBody::new(frames))).into_response()
+    ([(header::CONTENT_TYPE, FRAMED)], Body::from_stream(frames)).into_response()
 }
 
 /// Writes a response body from a thread that may block.
-struct BodyWriter {
-    sender: mpsc::Sender<Frame<Bytes>>,
-    is_framed: bool,
-}
+struct BodyWriter(mpsc::Sender<Bytes>);
 
 impl BodyWriter {
     fn finish(&self, outcome: &str) -> io::Result<()> {
-        if self.is_framed {
-            return self.send(Frame::data([&[0; 4], outcome.as_bytes()].concat().into()));
-        }
-        let mut trailers = HeaderMap::new();
-        trailers.insert(OUTCOME, outcome.parse().unwrap_or(HeaderValue::from_static("broken")));
-        self.send(Frame::trailers(trailers))
+        self.send([&[0; 4], outcome.as_bytes()].concat().into())
     }
 
-    fn send(&self, mut frame: Frame<Bytes>) -> io::Result<()> {
+    fn send(&self, mut frame: Bytes) -> io::Result<()> {
         let began = Instant::now();
         loop {
-            match self.sender.try_send(frame) {
+            match self.0.try_send(frame) {
                 Ok(()) => return Ok(()),
                 Err(TrySendError::Closed(_)) => return Err(io::ErrorKind::BrokenPipe.into()),
                 Err(TrySendError::Full(_)) if began.elapsed() > SEND_TIMEOUT => {
@@ -122,8 +111,8 @@ impl Write for &BodyWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let chunk = bytes.get(..FRAME_BYTES).unwrap_or(bytes);
         let length = u32::try_from(chunk.len()).map_err(io::Error::other)?.to_be_bytes();
-        let prefix: &[u8] = if self.is_framed && !chunk.is_empty() { &length } else { &[] };
-        self.send(Frame::data([prefix, chunk].concat().into()))?;
+        let prefix: &[u8] = if chunk.is_empty() { &[] } else { &length };
+        self.send([prefix, chunk].concat().into())?;
         Ok(chunk.len())
     }
 

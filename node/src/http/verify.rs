@@ -66,11 +66,11 @@ fn summary(engine: &Engine, server: &Shared) -> Summary {
         capacity_bytes: (memory_bytes > 0).then_some(memory_bytes + tier_bytes),
         eviction: engine.limits.eviction().to_string(),
         libraries: engine.libraries.all().iter().map(|library| (library.name.clone(), library.id())).collect(),
-        limits: Some(Limits {
+        limits: Limits {
             excess_bytes: if memory_bytes > 0 { engine.counted_bytes().saturating_sub(memory_bytes) } else { 0 },
             string_bytes_max: server.string_bytes_max() as u64,
             needs_login: server.acl.is_authentication_required(),
-        }),
+        },
     }
 }
 

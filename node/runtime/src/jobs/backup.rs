@@ -6,13 +6,10 @@ use serde::{Deserialize, Serialize};
 /// The media type of a snapshot that carries its outcome in the body, because proxies drop trailers. Each frame is a
 /// big-endian `u32` and that many bytes. After an empty frame, the rest of the body is the outcome.
 pub const FRAMED: &str = "application/vnd.ringmaster.snapshot-frames";
-/// The HTTP trailer of a snapshot that is not [`FRAMED`]. Its value is [`WHOLE`], or the reason why the snapshot
-/// failed.
-pub const OUTCOME: &str = "ringmaster-outcome";
+/// The outcome of a complete snapshot. Any other outcome is the reason why the snapshot failed.
 pub const WHOLE: &str = "whole";
 /// How many consecutive pieces of a restore may be in flight to one primary: one that it receives, one that it applies,
-/// and one that its replicas apply. More than one requires
-/// [`Feature::PipelinedRestores`](ringmaster_ring::Feature::PipelinedRestores).
+/// and one that its replicas apply.
 pub const PIECES_IN_FLIGHT_MAX: usize = 3;
 
 /// The body of `POST /v1/snapshot`. The snapshot fails unless the member's shard owns exactly these slots for the whole

@@ -50,8 +50,7 @@ pub struct Summary {
     pub eviction: String,
     /// The SHA-1 of each function library's code, by name.
     pub libraries: BTreeMap<String, ScriptId>,
-    /// `None` from a member of 0.2.0.
-    pub limits: Option<Limits>,
+    pub limits: Limits,
 }
 
 /// The limits that clients will be subject to after the cut-over.

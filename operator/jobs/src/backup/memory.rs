@@ -39,7 +39,7 @@ pub(crate) async fn summaries(client: &RingClient, ring: &Ring) -> Result<Vec<Su
 /// The shards that hold more than their limit, given the [`summaries`] of `ring`.
 pub(crate) fn overfull<'a>(ring: &Ring, all: &'a [Summary]) -> impl Iterator<Item = (ShardId, &'a Summary)> + use<'a> {
     let shards = ring.epochs().into_keys().zip(all);
-    shards.filter(|(_, shard)| shard.limits.is_some_and(|limits| limits.excess_bytes > 0))
+    shards.filter(|(_, shard)| shard.limits.excess_bytes > 0)
 }
 
 /// Fails if a shard holds more than its limit, unless `is_tolerated` accepts what its policy would then evict.

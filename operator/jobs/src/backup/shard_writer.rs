@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
 use ringmaster_client::members::{Endpoint, MemberError};
-use ringmaster_ring::{Feature, Ring, ShardId};
+use ringmaster_ring::{Ring, ShardId};
 use ringmaster_runtime::jobs::backup::{PIECES_IN_FLIGHT_MAX, PieceId};
 use tokio::task::JoinHandle;
 
@@ -28,7 +28,6 @@ pub(crate) struct ShardWriter {
     next: PieceId,
     /// The pieces whose outcomes were not checked yet, oldest first.
     in_flight: VecDeque<SentPiece>,
-    in_flight_max: usize,
 }
 
 /// The request that sends a piece. It is cancelled when this is dropped.
@@ -49,9 +48,7 @@ impl ShardWriter {
         let primary = client.primary(ring, shard)?;
         let epoch = ring.shards.get(&shard).map(|shard| shard.epoch).unwrap_or_default();
         let next = PieceId { run, attempt: NEXT_ATTEMPT.fetch_add(1, Ordering::Relaxed), epoch, piece: 0 };
-        let in_flight_max = if ring.has(Feature::PipelinedRestores) { PIECES_IN_FLIGHT_MAX } else { 1 };
-        let mut writer =
-            Self { client: Arc::clone(client), shard, primary, next, in_flight: VecDeque::new(), in_flight_max };
+        let mut writer = Self { client: Arc::clone(client), shard, primary, next, in_flight: VecDeque::new() };
         writer.send(Bytes::new()).await?;
         writer.flush().await.map(|()| writer)
     }
@@ -87,7 +84,7 @@ impl ShardWriter {
 
     fn has_room(&self, bytes: usize) -> bool {
         let in_flight_bytes: usize = self.in_flight.iter().map(|sent| sent.bytes).sum();
-        self.in_flight.len() < self.in_flight_max && in_flight_bytes.saturating_add(bytes) <= IN_FLIGHT_BYTES_MAX
+        self.in_flight.len() < PIECES_IN_FLIGHT_MAX && in_flight_bytes.saturating_add(bytes) <= IN_FLIGHT_BYTES_MAX
     }
 }
 
@@ -121,7 +118,7 @@ mod tests {
     /// The pieces that have arrived at a mock primary: each one's number, and the sender of its response.
     type Arrivals = mpsc::UnboundedReceiver<(u64, oneshot::Sender<StatusCode>)>;
 
-    async fn connect(in_flight_max: usize) -> (ShardWriter, Arrivals) {
+    async fn connect() -> (ShardWriter, Arrivals) {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let primary = Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port(), false);
         let (arrived, arrivals) = mpsc::unbounded_channel();
@@ -133,15 +130,13 @@ mod tests {
         tokio::spawn(async move { axum::serve(listener, axum::Router::new().fallback(answer)).await });
         let client = Arc::new(RingClient::new(ClusterUuid(1), "token", Vec::new(), false));
         let next = PieceId { run: 1, attempt: 0, epoch: ShardEpoch(1), piece: 1 };
-        (ShardWriter { client, shard: ShardId(0), primary, next, in_flight: VecDeque::new(), in_flight_max }, arrivals)
+        (ShardWriter { client, shard: ShardId(0), primary, next, in_flight: VecDeque::new() }, arrivals)
     }
 
     #[tokio::test]
     async fn the_pieces_in_flight_are_limited_in_number_and_in_bytes() {
-        for (in_flight_max, bytes, expected) in
-            [(1, 1, 1), (3, 1, 3), (3, IN_FLIGHT_BYTES_MAX / 2, 2), (3, IN_FLIGHT_BYTES_MAX + 1, 1)]
-        {
-            let (mut writer, _arrivals) = connect(in_flight_max).await;
+        for (bytes, expected) in [(1, 3), (IN_FLIGHT_BYTES_MAX / 2, 2), (IN_FLIGHT_BYTES_MAX + 1, 1)] {
+            let (mut writer, _arrivals) = connect().await;
             let piece = Bytes::from(vec![0; bytes]);
             let started = (0..10).take_while(|_| writer.send(piece.clone()).now_or_never().is_some()).count();
             assert_eq!(started, expected, "pieces of {bytes} bytes");
@@ -150,7 +145,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_first_piece_that_failed_is_reported_although_later_ones_are_answered_before_it() {
-        let (mut writer, mut arrivals) = connect(3).await;
+        let (mut writer, mut arrivals) = connect().await;
         let mut arrived = Vec::new();
         for _ in 0..3 {
             writer.send(Bytes::new()).await.unwrap();

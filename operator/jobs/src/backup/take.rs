@@ -9,7 +9,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use ringmaster_engine::PieceBuilder;
 use ringmaster_plan::Timestamp;
 use ringmaster_plan::backups::{JobStats, Location};
-use ringmaster_ring::{Database, Feature, MemberId, Ring, Shard};
+use ringmaster_ring::{Database, FeatureLevel, MemberId, Ring, Shard};
 use ringmaster_runtime::jobs::backup::SnapshotSpec;
 use ringmaster_store::{BackupIndex, BackupPart, ShardBackup};
 
@@ -118,7 +118,8 @@ async fn write_backup(client: &RingClient, folder: &Folder) -> Result<BackupInde
     let index = BackupIndex {
         policy: policy.unwrap_or_default(),
         cluster: client.cluster,
-        feature_level: last.feature_level,
+        // Members write these records also while a ring that an old release has stored is still below this level.
+        feature_level: last.feature_level.max(FeatureLevel::PREVIOUS_RELEASE),
         verified_ms: u64::try_from(Timestamp::now().as_millisecond()).unwrap_or_default(),
         bucket_entries: buckets.iter().map(|(name, db)| (name.clone(), entries(db))).collect(),
         buckets,
@@ -142,9 +143,6 @@ async fn copy_all(
     folder: &Folder,
     ring: &Arc<Ring>,
 ) -> Result<Vec<(SnapshotSpec, Vec<BackupPart>)>, Failure> {
-    if !ring.has(Feature::Backups) {
-        return Err(Failure::new("MembersTooOld", "some members are too old for backups: use a newer image"));
-    }
     if ring.settings.restoring.is_some() {
         return Err(Failure::new("ClusterNotReady", "the cluster is being restored"));
     }

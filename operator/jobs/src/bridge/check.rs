@@ -86,7 +86,7 @@ async fn run_with(
     if !topology.is_cluster {
         check.check_scripts(&infos).await?;
     }
-    if source.login()?.is_some() && ours.iter().filter_map(|shard| shard.limits).any(|limits| !limits.needs_login) {
+    if source.login()?.is_some() && ours.iter().any(|shard| !shard.limits.needs_login) {
         check.warn("The source needs a password, but this cluster lets anybody use its data: see spec.auth.".into());
     }
     bridge.source_durability.send_replace(durability);
@@ -290,7 +290,7 @@ impl Checker<'_> {
         shard: &SourceShard,
         ours: &[Summary],
     ) -> Result<(), Failure> {
-        let Some(max) = ours.iter().filter_map(|shard| Some(shard.limits?.string_bytes_max)).min() else {
+        let Some(max) = ours.iter().map(|shard| shard.limits.string_bytes_max).min() else {
             return Ok(());
         };
         let mut keys = self.bridge.long_values(max);

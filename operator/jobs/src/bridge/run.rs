@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use ringmaster_plan::backups::JobStats;
-use ringmaster_ring::{BridgePhase, Feature, FollowStage, Ring, Settings, SourceKind};
+use ringmaster_ring::{BridgePhase, FollowStage, Ring, Settings, SourceKind};
 use ringmaster_source::Source;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -43,12 +43,6 @@ pub(crate) async fn run(client: Arc<RingClient>, task: Task) -> Result<JobStats,
 async fn begin(client: &RingClient) -> Result<Arc<Ring>, Failure> {
     let ring = client.ring().await?;
     let Some(last) = ring.settings.restoring else { return Ok(ring) };
-    if !ring.has(Feature::Following) {
-        return Err(Failure::new(
-            "MembersTooOld",
-            "the members cannot take data from other servers: set spec.image to a newer version",
-        ));
-    }
     let restoring = Some(last.saturating_add(1));
     client.configure(&ring, Settings { restoring, ..ring.settings.with_stage(FollowStage::Forwarding) }).await?;
     let ring = Some(client.ring().await?).filter(|ring| ring.settings.restoring == restoring);

@@ -12,7 +12,7 @@ use hyper::body::{Frame, Incoming};
 use hyper::{Method, Request, header};
 use ringmaster_client::members::{BODY_BYTES_MAX, Endpoint, MemberError, PROPOSE_TIMEOUT, unexpected};
 use ringmaster_ring::{Ring, ShardId};
-use ringmaster_runtime::jobs::backup::{FRAMED, OUTCOME, PieceId, SnapshotSpec, WHOLE};
+use ringmaster_runtime::jobs::backup::{FRAMED, PieceId, SnapshotSpec, WHOLE};
 use ringmaster_runtime::jobs::verify::{self, Query};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -30,8 +30,7 @@ const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct SnapshotBody {
     from: String,
     body: Incoming,
-    /// `None` for an older member, which sends the outcome as a trailer.
-    frames: Option<Frames>,
+    frames: Frames,
 }
 
 impl SnapshotBody {
@@ -41,28 +40,21 @@ impl SnapshotBody {
             endpoint: self.from.clone(),
             why: why.to_string(),
         };
-        let end = |outcome: Option<&[u8]>| match outcome.map(String::from_utf8_lossy).as_deref() {
-            Some(WHOLE) => Ok(None),
-            outcome => Err(broken(&outcome.unwrap_or("the response ended early"))),
-        };
         loop {
-            if let Some(bytes) = self.frames.as_mut().and_then(Frames::data) {
+            if let Some(bytes) = self.frames.data() {
                 return Ok(Some(bytes));
             }
             let frame = tokio::time::timeout(IDLE_TIMEOUT, self.body.frame()).await;
             let frame = frame.map_err(|_| MemberError::Timeout(self.from.clone()))?;
             let frame = frame.transpose().map_err(|error| broken(&error))?;
-            match (frame.map(Frame::into_data), &mut self.frames) {
-                (Some(Ok(bytes)), Some(frames)) => frames.feed(bytes),
-                (_, Some(frames)) => return end(frames.outcome()),
-                (Some(Ok(bytes)), None) => return Ok(Some(bytes)),
-                (Some(Err(last)), None) => {
-                    return end(last.trailers_ref().and_then(|all| Some(all.get(OUTCOME)?.as_bytes())));
-                }
-                (None, None) => {
-                    return Err(broken(&"its outcome is missing: if a proxy drops trailers, upgrade spec.image"));
-                }
+            match frame.map(Frame::into_data) {
+                Some(Ok(bytes)) => self.frames.feed(bytes),
+                _ => break,
             }
+        }
+        match self.frames.outcome().map(String::from_utf8_lossy).as_deref() {
+            Some(WHOLE) => Ok(None),
+            outcome => Err(broken(&outcome.unwrap_or("the response ended early"))),
         }
     }
 }
@@ -79,14 +71,12 @@ impl RingClient {
             .header(header::CONTENT_TYPE, "application/json")
             .header(header::AUTHORIZATION, format!("Bearer {}", self.token))
             .header(header::ACCEPT, FRAMED)
-            .header(header::TE, "trailers")
             .body(serde_json::json!(wanted).to_string().into());
         let request = request.map_err(|error| unreachable(error.to_string()))?;
         let answer = async {
             let (head, body) = self.members.send_directly(endpoint, Some(&self.token), request).await?.into_parts();
             if head.status.is_success() {
-                let is_framed = head.headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind == FRAMED);
-                return Ok(SnapshotBody { from: from.clone(), body, frames: is_framed.then(Frames::default) });
+                return Ok(SnapshotBody { from: from.clone(), body, frames: Frames::default() });
             }
             let reply = Limited::new(body, BODY_BYTES_MAX).collect().await.unwrap_or_default();
             Err(unexpected(endpoint, head.status, &reply.to_bytes()))
@@ -145,24 +135,12 @@ mod tests {
     use super::*;
 
     /// Reads a response whose body arrives in chunks of the given size.
-    async fn read(
-        kind: &'static str,
-        body: &'static [u8],
-        chunk: usize,
-        trailer: Option<&'static str>,
-    ) -> Result<Vec<u8>, String> {
+    async fn read(body: &'static [u8], chunk: usize) -> Result<Vec<u8>, String> {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port(), false);
         let answer = move |_: Bytes| {
-            let mut frames: Vec<_> = body.chunks(chunk).map(Bytes::from_static).map(Frame::data).collect();
-            let trailer = trailer.map(|outcome| (header::HeaderName::from_static(OUTCOME), outcome.parse().unwrap()));
-            frames.extend(trailer.map(|trailer| Frame::trailers([trailer].into_iter().collect())));
-            let body =
-                http_body_util::StreamBody::new(futures::stream::iter(frames.into_iter().map(Ok::<_, Infallible>)));
-            std::future::ready((
-                [(header::CONTENT_TYPE, kind), (header::TRAILER, OUTCOME)],
-                axum::body::Body::new(body),
-            ))
+            let chunks = body.chunks(chunk).map(Ok::<_, Infallible>);
+            std::future::ready(axum::body::Body::from_stream(futures::stream::iter(chunks)))
         };
         tokio::spawn(async move { axum::serve(listener, axum::Router::new().fallback(answer)).await });
         let wanted = SnapshotSpec { shard: ringmaster_ring::ShardId(0), slots: Vec::new() };
@@ -178,17 +156,9 @@ mod tests {
     async fn a_snapshot_needs_no_trailer_and_counts_only_with_its_outcome() {
         let body = b"\0\0\0\x02ab\0\0\0\x05\0\0\0\0c\0\0\0\0whole";
         for at in 1..body.len() {
-            assert_eq!(read(FRAMED, body, at, None).await.unwrap(), b"ab\0\0\0\0c");
-            assert!(read(FRAMED, &body[..at], 7, None).await.is_err(), "cut at {at}");
+            assert_eq!(read(body, at).await.unwrap(), b"ab\0\0\0\0c");
+            assert!(read(&body[..at], 7).await.is_err(), "cut at {at}");
         }
-        assert!(read(FRAMED, b"\0\0\0\0slots moved", 3, None).await.unwrap_err().contains("slots moved"));
-    }
-
-    #[tokio::test]
-    async fn an_older_member_sends_the_outcome_as_a_trailer() {
-        let older = |trailer| read("application/octet-stream", b"abc", 2, trailer);
-        assert_eq!(older(Some(WHOLE)).await.unwrap(), b"abc");
-        assert!(older(Some("slots moved")).await.unwrap_err().contains("slots moved"));
-        assert!(older(None).await.unwrap_err().contains("drops trailers"));
+        assert!(read(b"\0\0\0\0slots moved", 3).await.unwrap_err().contains("slots moved"));
     }
 }
