@@ -74,6 +74,6 @@ bucket shop              1200       80.0%      too little traffic for an estimat
 ";
         assert_eq!(traffic.to_string(), expected);
         assert_eq!(Traffic { curves: BTreeMap::new(), ..traffic }.to_string(), "Hit ratio: no recent lookups.\n\n");
-        assert_eq!(Traffic::default().to_string(), "", "older members, or no right to ask them");
+        assert_eq!(Traffic::default().to_string(), "", "no right to ask the members");
     }
 }

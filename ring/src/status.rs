@@ -72,10 +72,9 @@ pub struct MemberStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former_boot: Option<BootId>,
     /// The voters according to this member's own Raft log, which outlives its process. A leader needs a majority of
-    /// each set. There are two sets during a membership change, and none before the member has joined Raft. Older
-    /// members omit this.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub electorates: Option<Vec<BTreeSet<VoterId>>>,
+    /// each set. There are two sets during a membership change, and none before the member has joined Raft.
+    #[serde(default)]
+    pub electorates: Vec<BTreeSet<VoterId>>,
     /// On a primary: the slots that it is importing from other shards.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub imports: Vec<ImportProgress>,

@@ -100,7 +100,7 @@ fn status() -> MemberStatus {
         clients_over_tls: 0,
         connections: ringmaster_ring::ConnectionCounts::default(),
         former_boot: None,
-        electorates: None,
+        electorates: Vec::new(),
         imports: Vec::new(),
         longest_write: None,
         buckets: Default::default(),

@@ -102,7 +102,7 @@ pub fn member_change(observed: &Observed) -> Option<[Spec; 2]> {
     (new.template != former.template).then_some([new, former])
 }
 
-/// Reconstructs a spec if the status records none, because an older operator wrote it. What needs a rolling update
+/// Reconstructs a spec if the status records none, for example because it was lost. What needs a rolling update
 /// comes from the newest member. So does an invalid window. The rest stays as the resource has it, since a member's
 /// recipe may be years old.
 fn of_members(observed: &Observed) -> Option<CacheClusterSpec> {

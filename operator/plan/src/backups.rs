@@ -13,7 +13,7 @@ mod schedule;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::ResourceExt;
-use ringmaster_ring::{Command, Feature};
+use ringmaster_ring::Command;
 
 use crate::crd::{BackupPhase, BackupSettings, CacheBackup, CacheBackupStatus, CacheCluster};
 use crate::plan::{health, is_forwarding, whole_seconds};
@@ -238,12 +238,7 @@ fn backup_job_builder(context: ClusterContext<'_>) -> Result<JobBuilder<'_>, Blo
     let builder = job_builder(context.observed, context.plan.spec(), context.jobs)?;
     let starts_migration =
         context.plan.steps.iter().any(|planned| matches!(planned.step, Step::Propose(Command::MoveSlots { .. })));
-    if !builder.ring.has(Feature::Backups) {
-        Err(blocker(
-            "MembersTooOld",
-            "some members are too old for backups: set spec.image of the CacheCluster to the current version",
-        ))
-    } else if is_forwarding(builder.ring) {
+    if is_forwarding(builder.ring) {
         Err(blocker("ClusterNotReady", "the cluster has not cut over from its source yet"))
     } else if builder.ring.settings.restoring.is_some() {
         Err(blocker("ClusterNotReady", "the cluster is being restored"))

@@ -14,8 +14,8 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::SignedDuration;
 use kube::ResourceExt;
 use ringmaster_ring::{
-    Author, BUCKET_DATABASES, Bucket, BucketPassword, BucketsChange, Command, Database, Feature, FormerPassword,
-    OnDataLoss, Ring,
+    Author, BUCKET_DATABASES, Bucket, BucketPassword, BucketsChange, Command, Database, FormerPassword, OnDataLoss,
+    Ring,
 };
 
 use crate::crd::{CacheBucket, CacheBucketSpec, CacheCluster, CacheClusterSpec, MemcachedAccess, WhenFull};
@@ -180,13 +180,6 @@ fn admit(
     if name.is_empty() || !is_label {
         return Err(invalid("metadata.name must be at most 63 lower-case letters, digits and '-'"));
     }
-    if !ring.has(Feature::Buckets) {
-        return Err(blocker(
-            "MembersTooOld",
-            "some members are too old for buckets: set spec.image of the CacheCluster to the current version"
-                .to_owned(),
-        ));
-    }
     let is_user = name == "default"
         || ring.users.users.contains_key(&name)
         || cluster.auth.users.iter().any(|user| user.name == name);
@@ -201,10 +194,6 @@ fn admit(
         return Err(invalid("placement cannot be changed: create a new CacheBucket"));
     }
     let uid = uid_in_ring(&observed.cluster, &wanted.resource);
-    if known.is_some_and(|known| known.uid != uid) && !ring.has(Feature::AdoptedBuckets) {
-        let why = "the members are too old to give an adopted bucket to a new CacheBucket: change spec.image";
-        return Err(blocker("MembersTooOld", why.to_owned()));
-    }
     if let Some(adopted) = known.filter(|known| known.uid != uid && known.memory_bytes > memory.0) {
         let quota = Bytes(adopted.memory_bytes);
         return Err(invalid(&format!(
@@ -229,12 +218,8 @@ fn admit(
         is_open: *memcached == MemcachedAccess::Open,
         placement: (*placement).into(),
         rejects_when_full: when_full.unwrap_or(cluster.default_when_full()) == WhenFull::Reject,
-        compresses: !compression.unwrap_or(cluster.memory.compression).is_none() && ring.has(Feature::Compression),
+        compresses: !compression.unwrap_or(cluster.memory.compression).is_none(),
     };
-    if bucket.needs_one_server() && !ring.has(Feature::OneServer) {
-        let why = "some members are too old for placement: OneShard and whenFull: Reject: set spec.image of the CacheCluster to the current version";
-        return Err(blocker("MembersTooOld", why.to_owned()));
-    }
     if grows {
         let others: Vec<&Bucket> = others.values().filter(|other| other.db != bucket.db).collect();
         capacity::check_shards(ring, Bytes::parse(&cluster.memory.max).unwrap_or_default(), &others, &bucket)?;

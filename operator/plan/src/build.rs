@@ -39,7 +39,7 @@ pub use room_check::{ROOM_CHECK, room_check};
 pub use scheduling::with_less_affinity;
 pub(crate) use services::for_clients;
 pub use services::services;
-pub use stateful_set::{CONTAINER, GRACE_S, has_foreign_seeds, stateful_set};
+pub use stateful_set::{CONTAINER, GRACE_S, stateful_set};
 pub(crate) use stateful_set::{restricted_container, restricted_pod, token_volume};
 pub use volumes::{
     adopt_pvc_patch, desired_volumes, expand_pvc_patch, protect_pvc_patch, pvc_owner_patch, storage_folders,

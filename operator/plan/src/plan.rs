@@ -164,8 +164,6 @@ pub struct NewMember {
     pub hard_avoid: Vec<String>,
     /// The keys of the taints that nodes have in normal operation. Empty unless `hard_avoid` names a node.
     pub ordinary_taints: Vec<String>,
-    /// Its image guards its own memory limit, so its memory request can scale with the data size.
-    pub guards_memory: bool,
     /// The amount of data that it must have room for, if that exceeds `memory.max`; otherwise 0. The next rolling
     /// update shrinks the member again.
     pub data: Bytes,
@@ -191,7 +189,6 @@ impl NewMember {
             soft_avoid: Vec::new(),
             hard_avoid: Vec::new(),
             ordinary_taints: Vec::new(),
-            guards_memory: false,
             data: Bytes(0),
             replaced_limit: None,
             former: None,
@@ -261,6 +258,10 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
         Err(problems) => return plan_invalid(observed, &problems, now),
     };
     let view = View::new(observed, &spec, last_status, now);
+    if let Some(refusal) = view.too_old_members().filter(|_| observed.cluster.metadata.deletion_timestamp.is_none()) {
+        let message = format!("{refusal}. Until then, the operator neither repairs nor drains this cluster");
+        return standstill(blocked_status(&observed.cluster, health::MEMBERS_TOO_OLD, message, now), Vec::new());
+    }
     let mut draft = Draft::new(view.ring);
     if observed.cluster.metadata.deletion_timestamp.is_none() {
         match view.ring {
@@ -357,7 +358,11 @@ fn is_new_cluster(observed: &Observed) -> bool {
 /// ring, and the problems in the status.
 fn plan_invalid(observed: &Observed, problems: &[SpecProblem], now: Timestamp) -> Plan {
     let status = blocked_status(&observed.cluster, INVALID_SPEC, describe_problems(problems), now);
-    let steps = cleanup::gone_steps(observed);
+    standstill(status, cleanup::gone_steps(observed))
+}
+
+/// A plan that takes only these steps, and leaves the cluster's objects as they are.
+fn standstill(status: CacheClusterStatus, steps: Vec<PlannedStep>) -> Plan {
     Plan {
         busy: !steps.is_empty(),
         steps,

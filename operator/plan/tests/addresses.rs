@@ -8,7 +8,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use ringmaster_plan::crd::ClientAddresses;
 use ringmaster_plan::names;
 use ringmaster_plan::{Observed, Spec, build, plan};
-use ringmaster_ring::{FeatureLevel, MemberId, Ring, ShardId, StableAddress};
+use ringmaster_ring::{MemberId, Ring, ShardId, StableAddress};
 
 const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
 
@@ -144,17 +144,9 @@ fn the_addresses_of_a_removed_shard_stay_until_its_members_are_gone() {
 }
 
 #[test]
-fn pods_are_advertised_if_a_member_is_too_old_or_cluster_mode_is_off() {
-    let at_level = |level| {
-        let mut world = world("{shards: 1, copies: 2, addresses: Services}");
-        world.level = FeatureLevel(level);
-        world.settle(60);
-        world
-    };
-    for world in [at_level(5), settled_world("{shards: 1, copies: 2, addresses: Services, clusterMode: false}")] {
-        assert_eq!((world.addresses.len(), address_counts(&world).len()), (0, 0));
-    }
-    assert_eq!(at_level(6).addresses.len(), 3);
+fn pods_are_advertised_if_cluster_mode_is_off() {
+    let world = settled_world("{shards: 1, copies: 2, addresses: Services, clusterMode: false}");
+    assert_eq!((world.addresses.len(), address_counts(&world).len()), (0, 0));
 }
 
 #[test]

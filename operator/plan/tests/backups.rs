@@ -8,7 +8,7 @@ use ringmaster_plan::backups::{
 };
 use ringmaster_plan::crd::{BackupPhase, CacheBackup};
 use ringmaster_plan::{Blocker, Timestamp, plan};
-use ringmaster_ring::{Command, FeatureLevel, Generation, Settings};
+use ringmaster_ring::{Command, Generation, Settings};
 use serde_json::{Value, json};
 
 const NODES: [(&str, &str); 3] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3")];
@@ -16,10 +16,9 @@ const WITH_BACKUP: &str = "{shards: 2, copies: 2, pod: {labels: {team: shop}}, b
 const RESTORED: &str =
     "{shards: 2, copies: 2, restoreFrom: {url: 's3://b/p/old/1', secretName: s3, buckets: {shop: copy}}}";
 
-fn running_world(spec: &str, level: FeatureLevel) -> World {
+fn running_world(spec: &str) -> World {
     let mut world = World::new(serde_yaml::from_str(spec).unwrap(), &NODES);
     world.cluster.metadata.creation_timestamp = Some(Time(world.now));
-    world.level = level;
     run_turns(&mut world, 40);
     world
 }
@@ -60,7 +59,7 @@ fn set_restoring(world: &mut World, restoring: Option<u32>) -> Result<(), String
 
 #[test]
 fn a_backup_job_is_restricted_has_the_users_labels_and_is_not_labelled_as_a_member() {
-    let world = running_world(WITH_BACKUP, FeatureLevel::SUPPORTED);
+    let world = running_world(WITH_BACKUP);
     let BackupPlan { job, status } = backup_plan(&world, &manual_backup(&world), None);
     assert_eq!((status.phase, &*status.url), (BackupPhase::Running, "s3://b/p/sessions/now"));
     assert!(
@@ -77,7 +76,7 @@ fn a_backup_job_is_restricted_has_the_users_labels_and_is_not_labelled_as_a_memb
 
 #[test]
 fn jobs_may_have_their_own_service_account_without_new_members() {
-    let mut world = running_world(WITH_BACKUP, FeatureLevel::SUPPORTED);
+    let mut world = running_world(WITH_BACKUP);
     let account = |world: &World| {
         json!(backup_plan(world, &manual_backup(world), None).job)["spec"]["template"]["spec"]["serviceAccountName"]
             .clone()
@@ -93,7 +92,7 @@ fn jobs_may_have_their_own_service_account_without_new_members() {
 
 #[test]
 fn slot_migrations_and_backups_wait_for_each_other() {
-    let mut world = running_world(WITH_BACKUP, FeatureLevel::SUPPORTED);
+    let mut world = running_world(WITH_BACKUP);
     world.environment.running_backup = Some("now".to_owned());
     world.cluster.spec.shards = 3;
     run_turns(&mut world, 40);
@@ -111,15 +110,16 @@ fn slot_migrations_and_backups_wait_for_each_other() {
 
 #[test]
 fn a_backup_that_cannot_start_reports_why_even_after_its_deadline() {
-    let mut world = running_world(WITH_BACKUP, FeatureLevel(8));
+    let mut world = running_world(WITH_BACKUP);
+    world.ring.as_mut().unwrap().settings.restoring = Some(1);
     let mut backup = manual_backup(&world);
     backup.spec.deadline_seconds = Some(10);
     backup.status = Some(backup_plan(&world, &backup, None).status);
-    assert_eq!(backup.status.as_ref().unwrap().reason, "MembersTooOld");
+    assert_eq!(backup.status.as_ref().unwrap().reason, "ClusterNotReady");
     run_turns(&mut world, 10);
     let status = backup_plan(&world, &backup, None).status;
     assert_eq!((status.phase, &*status.reason), (BackupPhase::Failed, "DeadlineExceeded"));
-    assert!(status.message.contains("too old for backups"), "{}", status.message);
+    assert!(status.message.contains("is being restored"), "{}", status.message);
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn a_backup_whose_job_cannot_be_read_reports_that_and_fails_at_its_deadline() {
     let forbidden =
         || Some(JobState::Forbidden(Blocker { reason: "Forbidden".into(), message: "no right on jobs".into() }));
     for phase in [BackupPhase::Pending, BackupPhase::Running] {
-        let world = running_world(WITH_BACKUP, FeatureLevel::SUPPORTED);
+        let world = running_world(WITH_BACKUP);
         let mut backup = manual_backup(&world);
         backup.status = (phase == BackupPhase::Running).then(|| backup_plan(&world, &backup, None).status);
         let BackupPlan { job, status } = backup_plan(&world, &backup, forbidden());
@@ -156,7 +156,7 @@ fn the_exit_of_a_sidecar_does_not_affect_the_job_state() {
 
 #[test]
 fn a_copy_of_a_scheduled_resource_is_a_manual_backup() {
-    let world = running_world(WITH_BACKUP, FeatureLevel::SUPPORTED);
+    let world = running_world(WITH_BACKUP);
     let schedule = Schedule::of(&world.cluster, world.now).unwrap().unwrap();
     let scheduled = schedule.due(&world.cluster, &[], "2027-01-16T03:00:02Z".parse().unwrap()).unwrap();
     for name in ["urgent", "sessions-20270116-0300-copy", "sessions-20270117-0300"] {
@@ -192,7 +192,7 @@ fn the_job_state_comes_from_the_termination_message_of_its_last_pod() {
     );
     assert_eq!(state("Other", &[exited_with(json!({"failed": {"reason": "A", "message": "b"}}))]), failed("A", "b"));
     assert_eq!(state("Complete", &[]), JobState::Done(None));
-    let world = running_world(WITH_BACKUP, FeatureLevel::SUPPORTED);
+    let world = running_world(WITH_BACKUP);
     let done = state("Other", &[exited_with(json!({"done": {"bytes": 3 << 19, "keys": 5}})), killed]);
     let status = backup_plan(&world, &manual_backup(&world), Some(done)).status;
     assert_eq!(
@@ -203,7 +203,7 @@ fn the_job_state_comes_from_the_termination_message_of_its_last_pod() {
 
 #[test]
 fn a_schedule_creates_each_backup_once_and_deletes_the_resources_of_pruned_backups() {
-    let mut world = running_world(WITH_BACKUP, FeatureLevel::SUPPORTED);
+    let mut world = running_world(WITH_BACKUP);
     let (cluster, schedule) = (world.cluster.clone(), Schedule::of(&world.cluster, world.now).unwrap().unwrap());
     let due = |time: &str, present: &[CacheBackup]| schedule.due(&cluster, present, time.parse().unwrap());
     // The cluster was created on 15 January at 08:00.
@@ -247,7 +247,7 @@ fn a_schedule_creates_each_backup_once_and_deletes_the_resources_of_pruned_backu
 
 #[test]
 fn a_cluster_is_restored_when_it_is_created_and_never_after_a_loss() {
-    let mut world = running_world(RESTORED, FeatureLevel::SUPPORTED);
+    let mut world = running_world(RESTORED);
     assert_eq!(condition(&world, "Ready"), ("False".into(), "Restoring".into()));
     let job = restore_job(&world.observed(), &settings()).unwrap().unwrap();
     assert!(arguments(&job).ends_with("restore --url=s3://b/p/old/1 --bucket=shop=copy"));
@@ -271,7 +271,7 @@ fn lose_ring(world: &mut World) -> (Generation, Option<u32>) {
 
 #[test]
 fn a_ring_that_is_lost_during_a_restore_is_followed_by_one_that_restores_again() {
-    let mut world = running_world(RESTORED, FeatureLevel::SUPPORTED);
+    let mut world = running_world(RESTORED);
     let job = |world: &World| restore_job(&world.observed(), &settings()).unwrap().unwrap().metadata.name;
     for generation in [2, 3] {
         let former = job(&world);
@@ -290,7 +290,7 @@ fn a_ring_that_is_lost_during_a_restore_is_followed_by_one_that_restores_again()
 
 #[test]
 fn losing_the_status_while_the_next_ring_forms_does_not_restore_the_old_backup_again() {
-    let mut world = running_world(RESTORED, FeatureLevel::SUPPORTED);
+    let mut world = running_world(RESTORED);
     set_restoring(&mut world, None).unwrap();
     world.settle(60);
     world.workloads.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| world.kill_pod(id));
@@ -305,16 +305,9 @@ fn losing_the_status_while_the_next_ring_forms_does_not_restore_the_old_backup_a
 
 #[test]
 fn a_cluster_that_loses_its_status_with_its_ring_does_not_claim_to_be_restored() {
-    let mut world = running_world(RESTORED, FeatureLevel::SUPPORTED);
+    let mut world = running_world(RESTORED);
     world.cluster.status = None;
     assert_eq!(lose_ring(&mut world), (Generation(2), None));
     assert_eq!(condition(&world, "DataLost").0, "True");
     assert!(world.cluster.status.unwrap().conditions.iter().all(|condition| condition.type_ != "Restored"));
-}
-
-#[test]
-fn members_that_would_serve_without_waiting_for_the_data_form_no_ring() {
-    let world = running_world(RESTORED, FeatureLevel(8));
-    assert!(world.ring.is_none());
-    assert_eq!(condition(&world, "Progressing").1, "MembersTooOld");
 }

@@ -59,7 +59,7 @@ fn assert_lost_ring_is_replaced(with_disks: &[MemberId]) {
         status.ring_epoch = None;
         if !with_disks.contains(id) {
             status.presence.voter = VoterId(1_000 + u64::from(id.0));
-            status.electorates = Some(Vec::new());
+            status.electorates = Vec::new();
         }
     }
     let first = *observed.workloads.keys().next().unwrap();
@@ -89,7 +89,7 @@ fn the_next_generation_waits_for_the_long_lease_to_expire_unless_shards_have_one
         observed.identity.as_mut().unwrap().generation = Generation(2);
         observed.workloads.values_mut().for_each(|workload| workload.generation = Generation(2));
         for status in observed.statuses.values_mut() {
-            (status.generation, status.ring_epoch, status.electorates) = (Generation(2), None, Some(Vec::new()));
+            (status.generation, status.ring_epoch, status.electorates) = (Generation(2), None, Vec::new());
         }
         observed.cluster.status = Some(plan(&observed, world.now).status);
         let forms = |after| {

@@ -8,8 +8,8 @@ use ringmaster_plan::buckets::{DesiredBucket, password_of, plan_buckets, service
 use ringmaster_plan::crd::CacheBucket;
 use ringmaster_plan::{NewMember, Observed, Spec, Timestamp, build};
 use ringmaster_ring::{
-    Author, Bucket, BucketUse, Command, FeatureLevel, Generation, MemberId, MemberStatus, Ring, RingEpoch, RingUser,
-    ShardId, UserRules,
+    Author, Bucket, BucketUse, Command, Generation, MemberId, MemberStatus, Ring, RingEpoch, RingUser, ShardId,
+    UserRules,
 };
 
 const NODES: [(&str, &str); 3] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3")];
@@ -32,8 +32,7 @@ struct Fixture {
 fn new_fixture(fields: &str) -> Fixture {
     let mut world = world(fields);
     world.settle(60);
-    let mut observed = world.observed();
-    observed.ring.as_mut().unwrap().feature_level = FeatureLevel::SUPPORTED;
+    let observed = world.observed();
     Fixture { observed, services: Vec::new(), now: world.now }
 }
 
@@ -136,8 +135,6 @@ fn each_rejection_names_its_cause_and_blocks_no_other_bucket() {
     let mut other = new_fixture(WITH_PASSWORD);
     other.observed.cluster.spec.maintenance.paused = true;
     assert_eq!(other.reconcile(&all[..1]), ["False Paused"]);
-    other.observed.ring.as_mut().unwrap().feature_level = FeatureLevel(7);
-    assert_eq!(other.reconcile(&all[..1]), ["False MembersTooOld"]);
     other.observed.ring = None;
     assert_eq!(other.reconcile(&all[..1]), ["False ClusterNotReady"]);
 }
@@ -335,17 +332,11 @@ fn a_bucket_on_one_shard_goes_to_the_emptiest_and_has_to_fit_there() {
     assert_eq!(fixture.reconcile(&all), ["True Served", "True Served", "True Served", "False NoRoom"]);
     assert_eq!(shards_of(fixture.observed.ring.as_ref()), [0, 1, 1]);
     assert_eq!(fixture.reconcile(&[desired_bucket("a", "")]), ["True InvalidSpec"]);
-    fixture.observed.ring.as_mut().unwrap().feature_level = FeatureLevel(10);
-    assert_eq!(
-        fixture.reconcile(&[on_one_shard("e", 1), desired_bucket("f", "whenFull: Reject")]),
-        ["False MembersTooOld"; 2]
-    );
 }
 
 #[test]
 fn scaling_moves_a_bucket_only_to_a_shard_with_room_for_it() {
     let mut world = world(WITH_PASSWORD);
-    world.level = FeatureLevel::SUPPORTED;
     world.settle(60);
     let all = [on_one_shard("a", 100), on_one_shard("b", 100)];
     let Some(Command::Buckets(mut change)) = plan_buckets(&world.observed(), &all, &[], world.now).change else {

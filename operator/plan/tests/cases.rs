@@ -25,8 +25,6 @@ struct Case {
     /// The zone of each node, by name. Default: four nodes in three zones.
     #[serde(default)]
     nodes: BTreeMap<String, String>,
-    /// The feature level that members support. Default: the newest.
-    level: Option<FeatureLevel>,
     script: Vec<Action>,
 }
 
@@ -227,9 +225,7 @@ fn new_world(case: &Case) -> World {
     let spec: CacheClusterSpec = serde_yaml::from_value(case.spec.clone()).unwrap();
     let default_nodes = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
     let own_nodes: Vec<(&str, &str)> = case.nodes.iter().map(|(name, zone)| (name.as_str(), zone.as_str())).collect();
-    let mut world = World::new(spec, if own_nodes.is_empty() { &default_nodes } else { &own_nodes });
-    world.level = case.level.unwrap_or(world.level);
-    world
+    World::new(spec, if own_nodes.is_empty() { &default_nodes } else { &own_nodes })
 }
 
 fn run(name: &str, case: &Case) -> String {

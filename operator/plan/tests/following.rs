@@ -3,7 +3,7 @@
 use ringmaster_plan::backups::{JobSettings, Schedule, needs_restore_job, restore_job};
 use ringmaster_plan::crd::{Follow, FollowStatus, Serve, Stage};
 use ringmaster_plan::{NewMember, RecoveryStep, Spec, StaleCopies, Step, build, names, recover};
-use ringmaster_ring::{Command, FeatureLevel, FollowSettings, FollowStage, Generation, MemberId, ShardId};
+use ringmaster_ring::{Command, FollowSettings, FollowStage, Generation, MemberId, ShardId};
 use serde_json::{Value, json};
 
 use crate::world::World;
@@ -222,16 +222,6 @@ fn survivors_that_missed_the_cut_over_do_not_forward_after_a_recovery() {
         let RecoveryStep::Succeed { succession, .. } = next(&[record]) else { panic!("{:?}", next(&[record])) };
         let settings = succession.former.settings;
         assert_eq!((settings.following.is_some(), settings.restoring.is_some()), (forwards, forwards));
-    }
-}
-
-#[test]
-fn founders_that_are_too_old_form_no_ring() {
-    for fields in [FOLLOW, "restoreFrom: {url: 'memcached://old'}"] {
-        let mut world = new_world(fields);
-        world.level = FeatureLevel(11);
-        run_turns(&mut world, 60);
-        assert_eq!((&world.ring, &*condition(&world, "Progressing")), (&None, "False MembersTooOld"));
     }
 }
 

@@ -22,6 +22,7 @@ mod health;
 mod mistakes;
 mod nodes;
 mod objects;
+mod old_releases;
 mod pods;
 mod properties;
 mod recovery;

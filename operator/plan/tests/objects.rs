@@ -4,8 +4,8 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use ringmaster_plan::crd::CacheCluster;
 use ringmaster_plan::{NewMember, PdbTargets, Spec, build, names};
 use ringmaster_ring::{
-    Address, BootId, ClusterUuid, Feature, FeatureLevel, Formation, FoundingMember, Generation, MemberId, Placement,
-    Presence, Ring, Settings, ShardId, SlotRange, VoterId,
+    Address, BootId, ClusterUuid, FeatureLevel, Formation, FoundingMember, Generation, MemberId, Placement, Presence,
+    Ring, Settings, ShardId, SlotRange, VoterId,
 };
 use serde_json::{Value, json};
 
@@ -95,16 +95,12 @@ fn clients_reach_members_that_are_ready_and_members_reach_all() {
 }
 
 #[test]
-fn the_proxy_service_is_created_once_every_member_supports_it() {
-    let (level, former) = (Feature::HandoverForwarding.level(), Feature::Tls.level());
-    let proxy_service = |yaml: &str, level: FeatureLevel| {
-        let mut ring = ring_of_one();
-        ring.feature_level = level;
-        build::proxy_service(&spec(yaml), Some(&ring)).map(|service| serde_json::to_value(service).unwrap())
+fn the_proxy_service_follows_spec_expose() {
+    let proxy_service = |yaml: &str| {
+        build::proxy_service(&spec(yaml), Some(&ring_of_one())).map(|service| serde_json::to_value(service).unwrap())
     };
-    assert_eq!(proxy_service("{shards: 3, copies: 2}", level), None);
-    assert_eq!(proxy_service("{shards: 3, copies: 2, expose: {}}", former), None);
-    let plain = proxy_service("{shards: 3, copies: 2, expose: {}}", level).unwrap();
+    assert_eq!(proxy_service("{shards: 3, copies: 2}"), None);
+    let plain = proxy_service("{shards: 3, copies: 2, expose: {}}").unwrap();
     assert_eq!((&plain["metadata"]["name"], &plain["spec"]["type"]), (&json!("sessions-outside"), &json!("ClusterIP")));
     assert_eq!(
         (&plain["spec"]["ports"][0]["port"], &plain["spec"]["ports"][0]["targetPort"]),
@@ -112,7 +108,7 @@ fn the_proxy_service_is_created_once_every_member_supports_it() {
     );
     assert_eq!(plain["spec"]["selector"][names::LABEL_HOLDS], json!(names::HOLDS_DATA));
     let balanced = "{shards: 3, copies: 2, expose: {type: LoadBalancer, annotations: {scheme: internal}}}";
-    let balanced = proxy_service(balanced, level).unwrap();
+    let balanced = proxy_service(balanced).unwrap();
     assert_eq!(balanced["spec"]["type"], json!("LoadBalancer"));
     assert_eq!(balanced["metadata"]["annotations"]["scheme"], json!("internal"));
     // This annotation changes with `spec.expose`, so the operator can detect that the user has removed an annotation.

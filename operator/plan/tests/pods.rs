@@ -2,7 +2,7 @@
 
 use ringmaster_plan::observed::{PodProblem, Taint};
 use ringmaster_plan::{NewMember, Spec, SpecProblem, build, names};
-use ringmaster_ring::{Feature, FeatureLevel, Generation, MemberId, ShardId};
+use ringmaster_ring::{Generation, MemberId, ShardId};
 use serde_json::{Value, json};
 
 use crate::world::World;
@@ -20,7 +20,7 @@ fn spec(fields: &str) -> Result<Spec, Vec<SpecProblem>> {
 }
 
 fn template(fields: &str, shard: Option<ShardId>) -> Value {
-    let new = NewMember { guards_memory: true, ..NewMember::anywhere(MemberId(1), shard, Generation(1)) };
+    let new = NewMember::anywhere(MemberId(1), shard, Generation(1));
     json!(build::stateful_set(&spec(fields).unwrap(), &new).spec.unwrap().template)
 }
 
@@ -51,19 +51,6 @@ fn a_member_requests_its_data_headroom_log_and_program() {
         assert_eq!(container["resources"]["limits"]["memory"], limit);
         let log = json!({"name": "RINGMASTER_LOG_BYTES_MAX", "value": (log_mib << 20).to_string()});
         assert!(container["env"].as_array().unwrap().contains(&log), "{max}");
-    }
-}
-
-#[test]
-fn a_custom_image_gets_smaller_requests_once_the_ring_shows_support_but_no_member_is_replaced_for_that() {
-    for (level, spare_request) in [(Feature::Backups.level(), "276Mi"), (FeatureLevel::SUPPORTED, "112Mi")] {
-        let mut world = new_pair(&format!("{SMALLEST}, image: other"));
-        world.level = level;
-        world.settle(100);
-        assert_eq!(memory(&world, "requests"), ["276Mi", "276Mi", "256Mi"]);
-        world.delete_pod(MemberId(2));
-        world.settle(200);
-        assert_eq!(memory(&world, "requests"), ["276Mi", "256Mi", spare_request]);
     }
 }
 

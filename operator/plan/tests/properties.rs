@@ -4,7 +4,7 @@ use crate::world::World;
 use proptest::prelude::*;
 use ringmaster_plan::crd::CacheClusterSpec;
 use ringmaster_plan::{Observed, Step, plan};
-use ringmaster_ring::{Command, Feature, MemberId, Shard, SlotRange};
+use ringmaster_ring::{Command, MemberId, Shard, SlotRange};
 
 const NODES: [(&str, &str); 5] =
     [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3"), ("node5", "zone-1")];
@@ -43,7 +43,6 @@ fn shape() -> impl Strategy<Value = (i32, i32)> {
 
 fn settled_world(shards: i32, copies: i32) -> World {
     let mut world = World::new(spec(shards, copies), &NODES);
-    world.level = Feature::SlotMoves.level();
     world.settle(100);
     world
 }

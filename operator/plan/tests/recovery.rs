@@ -125,20 +125,6 @@ fn a_process_in_the_ring_may_be_running_although_its_kubelet_has_not_reported_it
     assert!(refusal.contains("may still be running") && refusal.contains("sessions-4 on"), "{refusal}");
 }
 
-/// During a rolling update, members 1 and 3 are lost with their disks, and the quorum with them.
-#[test]
-fn an_older_member_that_holds_data_is_reported_before_any_member_restarts() {
-    let mut world = World::new(serde_yaml::from_str("{shards: 2, copies: 2}").unwrap(), &NODES);
-    world.settle(60);
-    [1, 3].into_iter().for_each(|id| world.kill_pod(MemberId(id)));
-    let mut observed = world.observed();
-    assert!(recover(&observed, &[], None, world.now).is_ok());
-    observed.statuses.get_mut(&MemberId(4)).unwrap().presence.feature_level = FeatureLevel::FIRST;
-    let refusal = recover(&observed, &[], None, world.now).unwrap_err();
-    assert!(refusal.contains("sessions-4 is too old"), "{refusal}");
-    assert!(refusal.contains("kubectl delete pod -n default sessions-4-0 --force"), "{refusal}");
-}
-
 #[test]
 fn an_older_member_that_holds_no_data_is_left_out() {
     let mut world = World::new(serde_yaml::from_str("{shards: 2, copies: 2}").unwrap(), &NODES);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use ringmaster_plan::observed::Taint;
 use ringmaster_plan::{Step, plan};
-use ringmaster_ring::{FeatureLevel, MemberId, Ring, ShardId};
+use ringmaster_ring::{MemberId, Ring, ShardId};
 
 use crate::world::World;
 
@@ -90,12 +90,11 @@ fn a_shard_that_lacks_a_copy_blocks_only_itself_unless_an_updated_member_has_cra
 }
 
 #[test]
-fn a_retired_member_is_deleted_early_only_with_automatic_lingering_and_an_image_that_supports_it() {
-    for (fields, level, deleted_after_s) in [
-        ("", FeatureLevel::SUPPORTED, 6),
-        ("", FeatureLevel(12), 60),
-        ("maintenance: {lingerSeconds: 60}", FeatureLevel::SUPPORTED, 60),
-        ("expose: {type: LoadBalancer}, auth: {passwordSecret: {name: p}}", FeatureLevel::SUPPORTED, 60),
+fn a_retired_member_is_deleted_early_only_with_automatic_lingering() {
+    for (fields, deleted_after_s) in [
+        ("", 6),
+        ("maintenance: {lingerSeconds: 60}", 60),
+        ("expose: {type: LoadBalancer}, auth: {passwordSecret: {name: p}}", 60),
     ] {
         let mut world = settled_world(&format!("{{shards: 3, copies: 2, {fields}}}"));
         let id = world.members_on("n2")[0];
@@ -105,11 +104,10 @@ fn a_retired_member_is_deleted_early_only_with_automatic_lingering_and_an_image_
         let mut observed = world.observed();
         let first = (0..100).find(|seconds| {
             let status = observed.statuses.get_mut(&id).unwrap();
-            status.presence.feature_level = level;
             (status.retired_ms, status.last_client_use_ms) = (Some(seconds * 1_000), Some(seconds * 1_000));
             plan(&observed, world.now).steps.iter().any(|planned| matches!(planned.step, Step::DeleteMember { .. }))
         });
-        assert_eq!(first, Some(deleted_after_s), "{fields} at {level}");
+        assert_eq!(first, Some(deleted_after_s), "{fields}");
     }
 }
 

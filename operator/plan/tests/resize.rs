@@ -79,8 +79,7 @@ fn the_next_pod_of_a_resized_member_has_the_size_of_a_new_one() {
     let small = build::stateful_set(&Spec::of(&world.cluster, "a").unwrap(), &new);
     world.cluster.spec.memory.max = "8Gi".into();
     let spec = Spec::of(&world.cluster, "a").unwrap();
-    let patch =
-        build::resized_stateful_set(&spec, &small, Some(build::MemberMemory::of(Bytes(8 << 30), None).limit()), true);
+    let patch = build::resized_stateful_set(&spec, &small, Some(build::MemberMemory::of(Bytes(8 << 30), None).limit()));
     let large = serde_json::to_value(build::stateful_set(&spec, &new)).unwrap();
     assert_eq!(patch["metadata"]["annotations"], large["metadata"]["annotations"]);
     let mut patched = serde_json::to_value(&small).unwrap();
@@ -90,7 +89,7 @@ fn the_next_pod_of_a_resized_member_has_the_size_of_a_new_one() {
     for (request, resized) in [("1600Mi", "11456Mi"), ("1500Mi", "10740Mi"), ("1376Mi", "10336Mi")] {
         let mut set = serde_json::to_value(&small).unwrap();
         set["spec"]["template"]["spec"]["containers"][0]["resources"]["requests"]["memory"] = request.into();
-        let patch = build::resized_pod(&spec, &serde_json::from_value(set).unwrap(), "", Bytes(11_456 << 20), true);
+        let patch = build::resized_pod(&spec, &serde_json::from_value(set).unwrap(), "", Bytes(11_456 << 20));
         assert_eq!(patch["spec"]["containers"][0]["resources"]["requests"]["memory"], resized);
     }
 }

@@ -114,20 +114,6 @@ fn a_volume_that_is_too_small_for_a_full_tier_is_accepted_with_advice() {
 }
 
 #[test]
-fn an_image_without_tier_support_is_reported() {
-    for (lacks_tier_support, reason) in [(false, "OnDisk"), (true, "TierUnsupported")] {
-        let mut world = new_world("{type: Volume, tier: {size: 10Gi}}");
-        world.storage.lacks_tier_support = lacks_tier_support;
-        let conditions = world.settle(60).status.conditions;
-        assert_eq!(conditions.iter().find(|condition| condition.type_ == PERSISTENT).unwrap().reason, reason);
-        assert_eq!(
-            conditions.iter().any(|condition| condition.type_ == "Degraded" && condition.reason == reason),
-            lacks_tier_support
-        );
-    }
-}
-
-#[test]
 fn a_member_with_an_empty_dir_gets_its_size_and_its_pods_limit() {
     let sets = first_members(new_world("{type: Ephemeral, size: 8Gi}"));
     assert_eq!(pvc_templates(&sets[0]), json!([]));

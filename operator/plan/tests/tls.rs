@@ -3,7 +3,7 @@
 use crate::world::World;
 use ringmaster_plan::crd::{Tls, TlsMode};
 use ringmaster_plan::observed::CertificateProblem;
-use ringmaster_ring::{FeatureLevel, MemberId, TlsUse};
+use ringmaster_ring::{MemberId, TlsUse};
 
 const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
 
@@ -139,22 +139,6 @@ fn no_client_is_sent_to_a_member_whose_dns_name_may_not_resolve_yet() {
     }
 }
 
-/// Older members drop the setting when they read the ring. If the planner still requested it, every reconcile would
-/// change the ring.
-#[test]
-fn a_setting_that_older_members_do_not_support_is_not_proposed_repeatedly() {
-    let mut world = World::new(
-        serde_yaml::from_str("{shards: 1, copies: 3, tls: {secretName: sessions-tls, mode: Optional}}").unwrap(),
-        &NODES,
-    );
-    world.level = FeatureLevel::FIRST;
-    world.settle(60);
-    let before = world.ring.clone().unwrap();
-    assert_eq!((before.feature_level, before.settings.tls), (FeatureLevel::FIRST, TlsUse::Off));
-    (0..10).for_each(|_| drop(world.turn(|| true)));
-    assert_eq!(world.ring.as_ref().unwrap().settings_version, before.settings_version);
-}
-
 #[test]
 fn tls_is_not_required_while_a_retired_member_without_it_runs() {
     let mut world = settled_world();
@@ -218,21 +202,4 @@ fn no_member_requires_certificates_while_others_forward_in_plaintext() {
     run_rollout(&mut world, TlsUse::Required, true);
     set_tls(&mut world, None);
     run_rollout(&mut world, TlsUse::Off, false);
-}
-
-#[test]
-fn an_image_that_cannot_require_certificates_is_reported_until_it_is_upgraded() {
-    let spec = "{shards: 1, copies: 3, image: old, tls: {secretName: sessions-tls}}";
-    let mut world = World::new(serde_yaml::from_str(spec).unwrap(), &NODES);
-    world.levels.insert("old".to_owned(), FeatureLevel(12));
-    world.settle(60);
-    let before = members(&world);
-    require_certificates(&mut world);
-    (0..20).for_each(|_| drop(world.turn(|| true)));
-    let status = world.cluster.status.clone().unwrap();
-    assert_eq!((status.state.as_str(), members(&world)), ("MembersTooOld", before));
-    assert!(status.message.contains("tls.clientCertificates is not applied"), "{}", status.message);
-    world.cluster.spec.image = "new".to_owned();
-    world.settle(1_500);
-    assert_eq!(requiring(&world), [true; 3]);
 }

@@ -185,38 +185,20 @@ fn no_member_allows_anonymous_access_while_the_default_password_moves_to_a_file(
 fn members_are_created_with_the_password_until_the_ring_has_the_user() {
     let mut world = World::new(spec("auth: {passwordSecret: {name: everybody}}"), &NODES);
     world.environment.user_passwords = Some(BTreeMap::new());
-    world.level = FeatureLevel(Feature::SharedUsers.level().0 - 1);
     world.settle(60);
     let before = members(&world);
     let password = |world: &World| plan(&world.observed(), world.now).desired.unwrap().0.password.map(|key| key.name);
     set_spec(&mut world, "auth: {users: [{name: default, rules: '~* +@all', passwordSecret: {name: late}}]}");
     world.settle(30);
     assert_eq!((members(&world), password(&world).as_deref()), (before.clone(), Some("everybody")));
-    // Members of a newer version are still created with the old password.
-    world.level = FeatureLevel::SUPPORTED;
     world.cluster.spec.image = "ringmaster-node:2".to_owned();
     world.settle(600);
-    assert!(ring(&world).has(Feature::SharedUsers) && members(&world) != before);
+    assert!(members(&world) != before);
     assert_eq!((users(&world).len(), password(&world).as_deref()), (0, Some("everybody")), "its Secret is missing");
     let found = PasswordDigests::of(b"old").unwrap();
     world.environment.user_passwords = Some(BTreeMap::from([("default".to_owned(), Ok(found))]));
     world.settle(600);
     assert_eq!((users(&world), password(&world)), (vec![("default", &*format!("on ~* +@all {OLD}"))], None));
-}
-
-#[test]
-fn users_and_settings_wait_until_the_members_support_them() {
-    for (fields, feature) in [
-        (format!("auth: {{users: [{DEFAULT_OFF}]}}"), Feature::SharedUsers),
-        ("config: {timeout: 60}".to_owned(), Feature::SharedConfig),
-    ] {
-        let mut world = World::new(spec(&fields), &NODES);
-        world.environment.user_passwords = Some(BTreeMap::new());
-        world.level = FeatureLevel(feature.level().0 - 1);
-        world.settle(60);
-        assert_eq!((users(&world).len(), ring(&world).config.settings.len()), (0, 0));
-        assert_eq!(degraded(&world).0, "MembersTooOld", "{fields}");
-    }
 }
 
 #[test]

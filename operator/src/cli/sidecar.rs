@@ -7,7 +7,7 @@ use kube::{Api, Client, ResourceExt};
 use ringmaster_controller::reconcile;
 use ringmaster_plan::crd::{CacheBucket, CacheCluster, Tls};
 use ringmaster_plan::sidecar::{Upstream, pod_fields};
-use ringmaster_ring::Feature;
+use ringmaster_ring::{FeatureLevel, UPGRADE_STEP};
 use serde_json::json;
 
 use super::{Target, blocking, client, read};
@@ -85,9 +85,9 @@ fn patch(cluster: &CacheCluster, is_bucket: bool, options: &Sidecar) -> anyhow::
     let level = status.feature_level.with_context(|| format!("{name} has not started yet: wait until it is Ready"));
     let image = match image {
         Some(image) => image,
-        None if level? >= Feature::Sidecars.level().0.into() => &status.image,
+        None if level? >= FeatureLevel::PREVIOUS_RELEASE.0.into() => &status.image,
         None => {
-            anyhow::bail!("the members' image has no sidecar: upgrade the cluster, or name a newer one with --image")
+            anyhow::bail!("the members are older than 0.4.0: {UPGRADE_STEP}")
         }
     };
     let upstream = Upstream { cluster, bucket: is_bucket.then_some(name), ca_config_map, tls_secret };

@@ -271,7 +271,7 @@ async fn status(State(Member(cluster, id)): State<Member>, Query(query): Query<B
         terminating: false,
         disk_full: false,
         former_boot: None,
-        electorates: Some(ring.map(|ring| ring.voters.clone()).into_iter().collect()),
+        electorates: ring.map(|ring| ring.voters.clone()).into_iter().collect(),
         imports: Vec::new(),
         clients_over_tls: 0,
         connections: ringmaster_ring::ConnectionCounts::default(),

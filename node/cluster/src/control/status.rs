@@ -46,7 +46,7 @@ impl<E: Env> Control<E> {
             terminating: self.is_leaving(),
             disk_full: self.consensus().is_disk_full(),
             former_boot: None,
-            electorates: Some(self.consensus().electorates()),
+            electorates: self.consensus().electorates(),
             imports: driver.import_progress(),
             longest_write: clients.longest_write(),
             work: clients.work(),

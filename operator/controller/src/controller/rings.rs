@@ -18,7 +18,7 @@ use super::ClusterKey;
 
 /// The pause before a new watch. It bounds the reconciliations that clients can cause, for example with `ACL SETUSER`.
 const START_DELAY: Duration = Duration::from_millis(200);
-/// The shortest time between two polls of a member that fails, or that is too old to wait for a change.
+/// The shortest time between two polls of a member that fails.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// With many clusters, that time is this much for each of them.
 const POLL_SPACING: Duration = Duration::from_millis(25);

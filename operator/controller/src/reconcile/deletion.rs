@@ -7,8 +7,8 @@ use k8s_openapi::api::core::v1::{Pod, Secret};
 use kube::api::{Api, ListParams};
 use kube::{Resource, ResourceExt};
 use ringmaster_plan::crd::CacheCluster;
+use ringmaster_plan::names;
 use ringmaster_plan::observed::Identity;
-use ringmaster_plan::{build, names};
 use ringmaster_ring::Generation;
 
 use super::{ClusterError, Context, guards, with_timeout};
@@ -87,10 +87,7 @@ pub(crate) async fn disband(
     context.tokens.forget(namespace, name, is_alive);
     for pod in &pods {
         let Some(uid) = pod.labels().get(names::LABEL_CLUSTER).filter(|uid| live_uid != Some(uid)) else { continue };
-        // A member forwards the request to its whole ring, and a copied pod may have joined the original cluster's
-        // ring.
-        let is_copy = pod.spec.as_ref().is_some_and(|spec| build::has_foreign_seeds(spec, namespace));
-        if is_copy || pod.metadata.deletion_timestamp.is_none() && doomed != Some(uid) {
+        if pod.metadata.deletion_timestamp.is_none() && doomed != Some(uid) {
             continue;
         }
         let Some(endpoint) = context.members.endpoint_of(pod) else { continue };

@@ -11,7 +11,7 @@ use ringmaster_client::members::{Endpoint, Members};
 use ringmaster_plan::backups::{self, JobState, RestoreOrigin, RestoreTask, needs_restore_job};
 use ringmaster_plan::crd::{CacheCluster, CacheClusterStatus};
 use ringmaster_plan::{Blocker, CAUGHT_UP, Observed, RESTORED, Timestamp};
-use ringmaster_ring::{BridgePhase, BridgeReport, Feature, MemberId};
+use ringmaster_ring::{BridgePhase, BridgeReport, MemberId};
 
 use super::act::publish;
 use super::backups::{create_job, creation_blocker, delete, state_of};
@@ -32,7 +32,7 @@ pub async fn bridge_report(
     let conditions = &observed.cluster.status.as_ref()?.conditions;
     let was_restoring = conditions.iter().any(|it| it.type_ == RESTORED && it.status == "False");
     let is_expected = was_restoring || needs_restore_job(observed);
-    let ring = observed.ring.as_ref().filter(|ring| is_expected && ring.has(Feature::Following))?;
+    let ring = observed.ring.as_ref().filter(|_| is_expected)?;
     let primaries = ring.shards.values().map(|shard| shard.primary.member);
     let primaries: Vec<_> =
         primaries.filter(|id| observed.statuses.contains_key(id)).take(PRIMARIES_TO_QUERY).collect();

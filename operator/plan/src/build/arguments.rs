@@ -33,7 +33,7 @@ pub fn member_arguments(spec: &Spec, new: &NewMember) -> Vec<String> {
     arguments
 }
 
-/// Settings that are passed as environment variables, so that an older image that does not know them still starts.
+/// Settings that are passed as environment variables.
 #[must_use]
 pub fn member_environment(spec: &Spec, new: &NewMember) -> Vec<(&'static str, String)> {
     let spec = new.spec(spec);

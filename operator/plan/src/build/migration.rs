@@ -16,8 +16,6 @@ pub(crate) fn source_volume(secret_name: &str) -> Volume {
     volume
 }
 
-/// These are environment variables and not arguments, so that an older image still starts and the status can report it
-/// as too old.
 pub(super) fn environment(spec: &Spec, new: &NewMember) -> Vec<(&'static str, String)> {
     let secret = new.shard.and(spec.source_secret());
     let mut variables = Vec::from_iter(secret.map(|_| ("RINGMASTER_SOURCE_SECRET_DIR", SOURCE_SECRET_DIR.to_owned())));

@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use ringmaster_ring::{Feature, Ring};
+use ringmaster_ring::Ring;
 
 use super::owned;
 use crate::{Spec, names};
@@ -11,10 +11,10 @@ use crate::{Spec, names};
 /// operator could not detect that the user has removed one.
 const ANNOTATION_EXPOSE: &str = "ringmaster.dev/expose";
 
-/// Returns `None` without `spec.expose`, and while some members are too old to have the proxy port.
+/// Returns `None` without `spec.expose`, and until there is a ring.
 #[must_use]
 pub fn proxy_service(spec: &Spec, ring: Option<&Ring>) -> Option<Service> {
-    let expose = spec.expose.as_ref().filter(|_| ring.is_some_and(|ring| ring.has(Feature::HandoverForwarding)))?;
+    let expose = spec.expose.as_ref().filter(|_| ring.is_some())?;
     let mut selector = names::selector(&spec.uid);
     selector.insert(names::LABEL_HOLDS.to_owned(), names::HOLDS_DATA.to_owned());
     let port = ServicePort {

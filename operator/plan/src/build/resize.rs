@@ -11,15 +11,15 @@ use crate::{Bytes, Spec, names};
 
 /// The patch for the `resize` subresource of the pod with this UID, which belongs to `set`.
 #[must_use]
-pub fn resized_pod(spec: &Spec, set: &StatefulSet, uid: &str, limit: Bytes, guards_memory: bool) -> Value {
-    let resources = resources(spec, set, limit, guards_memory);
+pub fn resized_pod(spec: &Spec, set: &StatefulSet, uid: &str, limit: Bytes) -> Value {
+    let resources = resources(spec, set, limit);
     json!({"metadata": {"uid": uid}, "spec": {"containers": [{"name": CONTAINER, "resources": resources}]}})
 }
 
 /// The patch for a StatefulSet, so that its next pod starts with the size of the resized pod. Everything else stays as
 /// it was rendered.
 #[must_use]
-pub fn resized_stateful_set(spec: &Spec, set: &StatefulSet, limit: Option<Bytes>, guards_memory: bool) -> Value {
+pub fn resized_stateful_set(spec: &Spec, set: &StatefulSet, limit: Option<Bytes>) -> Value {
     let annotations = json!({names::ANNOTATION_TEMPLATE: spec.template.0, names::ANNOTATION_RECIPE: spec.recipe()});
     let metadata = json!({"uid": set.metadata.uid, "annotations": annotations});
     let Some(limit) = limit else { return json!({"metadata": metadata}) };
@@ -33,7 +33,7 @@ pub fn resized_stateful_set(spec: &Spec, set: &StatefulSet, limit: Option<Bytes>
     let environment =
         [(BESIDE_DATA, memory.beside_data()), (LOG_SIZE, memory.log_size()), (CLIENT_MEMORY, memory.client_buffers)];
     let environment = environment.map(|(name, bytes)| json!({"name": name, "value": bytes.0.to_string()}));
-    let resources = resources(spec, set, limit, guards_memory);
+    let resources = resources(spec, set, limit);
     let container = json!({"name": CONTAINER, "args": arguments, "env": environment, "resources": resources});
     let pod = json!({"containers": [container], "terminationGracePeriodSeconds": grace_s(spec, spec.memory_max)});
     json!({"metadata": metadata, "spec": {"template": {"spec": pod}}})
@@ -53,14 +53,14 @@ fn main_container(set: &StatefulSet) -> Option<&Container> {
 
 /// The request stays at least the same share of the limit. A LimitRange or the pod's QoS class may demand that share,
 /// and a member of an older operator has a larger log.
-fn resources(spec: &Spec, set: &StatefulSet, limit: Bytes, guards_memory: bool) -> Value {
+fn resources(spec: &Spec, set: &StatefulSet, limit: Bytes) -> Value {
     let same_share = || {
         let ResourceRequirements { requests, limits, .. } = main_container(set)?.resources.as_ref()?;
         let [request, former] = [requests, limits].map(|of| Bytes::parse(&of.as_ref()?.get("memory")?.0).ok());
         let bytes = (u128::from(limit.0) * u128::from(request?.0)).div_ceil(u128::from(former?.0.max(1)));
         Some(Bytes(u64::try_from(bytes).ok()?).round_up_to_mebibytes().min(limit))
     };
-    let request = MemberMemory::for_spec(spec, spec.memory_max).request(spec, guards_memory);
+    let request = MemberMemory::for_spec(spec, spec.memory_max).request(spec);
     let request = request.max(same_share().unwrap_or(request));
     json!({"requests": {"memory": request.to_string()}, "limits": {"memory": limit.to_string()}})
 }

@@ -76,11 +76,11 @@ impl MemberMemory {
         Bytes((self.data.0 / 4).clamp(LOG_MIN, LOG_MAX))
     }
 
-    /// The memory request: what a full member holds, without bursts of its clients. An image that does not guard its
-    /// memory limit may fragment up to the limit, so it requests all of it. So does a store without volumes: a node
-    /// that runs out of memory first evicts the pods above their request, and all copies get there together.
-    pub(super) fn request(self, spec: &Spec, guards_memory: bool) -> Bytes {
-        if !guards_memory || is_guaranteed(spec) {
+    /// The memory request: what a full member holds, without bursts of its clients. A store without volumes requests
+    /// its whole limit: a node that runs out of memory first evicts the pods above their request, and all copies get
+    /// there together.
+    pub(super) fn request(self, spec: &Spec) -> Bytes {
+        if is_guaranteed(spec) {
             return self.limit();
         }
         if self.data == Bytes(0) {
@@ -120,9 +120,9 @@ pub(super) fn resources(spec: &Spec, new: &NewMember) -> ResourceRequirements {
         std::iter::once(memory).chain(cpu.map(|cpu| ("cpu".to_owned(), Quantity(cpu)))).collect::<BTreeMap<_, _>>()
     };
     let (memory, (cpu_request, cpu_limit)) = (memory(spec, new), cpu(spec, new));
-    let mut requests = amounts(memory.request(spec, new.guards_memory), cpu_request);
+    let mut requests = amounts(memory.request(spec), cpu_request);
     let mut limits = amounts(memory.limit(), cpu_limit);
-    // `size` does not become a limit: older images would exceed it, and the kubelet evicts without waiting for a spare.
+    // `size` does not become a limit: the kubelet evicts without waiting for a spare.
     if let Some(Medium::Ephemeral { size, limit }) = data_medium(spec, new) {
         let entry = |bytes: Bytes| ("ephemeral-storage".to_owned(), Quantity(bytes.to_string()));
         requests.extend(size.map(entry));

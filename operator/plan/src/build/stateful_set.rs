@@ -3,8 +3,8 @@
 //!
 //! **The rule**: the image is pinned, but the operator is not. A cluster keeps the image that it was created with,
 //! while a newer operator renders the StatefulSets of its spares. Whatever is rendered for a spec must therefore start
-//! under every image since the first release. An argument, path or port that a later image introduced may be rendered
-//! only if the spec sets a field that was introduced with it, and nothing that the first image needs may be removed.
+//! under the previous release's image too. An argument, path or port that this release introduces may be rendered only
+//! if the spec sets a field that is introduced with it, and nothing that the previous image needs may be removed.
 //! Environment variables are safe, because an image ignores unknown ones. `tests/golden/` records the output; any other
 //! change to it breaks the next spare of every cluster that has an older image.
 
@@ -283,7 +283,6 @@ fn environment(spec: &Spec, new: &NewMember) -> Vec<EnvVar> {
         from_pod("POD_NAME", "metadata.name"),
         from_pod(NAMESPACE_VARIABLE, "metadata.namespace"),
     ];
-    // An environment variable, so that an older image still starts.
     let unassigned = serves_unassigned(spec, new).then(|| EnvVar {
         name: "RINGMASTER_GUEST_PORT".to_owned(),
         value: Some(names::UNASSIGNED_PORT.to_string()),
@@ -316,19 +315,6 @@ fn arguments(spec: &Spec, new: &NewMember) -> Vec<String> {
     }
     arguments.extend(spec.tls.iter().flat_map(|tls| tls.client_arguments("/etc/ringmaster/client-ca/ca.crt")));
     arguments
-}
-
-/// Whether a pod looks for its peers in another namespace. Earlier operators wrote the namespace into the seeds, so a
-/// copy of such a pod may have joined the original's ring.
-#[must_use]
-pub fn has_foreign_seeds(pod: &PodSpec, namespace: &str) -> bool {
-    let arguments = pod
-        .containers
-        .iter()
-        .filter(|container| container.name == CONTAINER)
-        .flat_map(|container| container.args.iter().flatten());
-    let mut named = arguments.filter_map(|argument| argument.strip_prefix("--seeds=")?.split('.').nth(1));
-    named.any(|named| named != namespace && named != format!("$({NAMESPACE_VARIABLE})"))
 }
 
 /// Tells a member how much of its node's disk to aim for, and how much it may use. The limit comes from the pod,

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ringmaster_ring::{AddressTarget, Command, Feature, MemberId, Ring, ShardId, StableAddress, StableAddressTable};
+use ringmaster_ring::{AddressTarget, Command, MemberId, Ring, ShardId, StableAddress, StableAddressTable};
 
 use super::draft::Draft;
 use super::view::View;
@@ -75,9 +75,6 @@ pub(super) fn desired(view: &View<'_>, ring: &Ring) -> Addresses {
 
 /// Proposes the addresses to the ring once all of them are known.
 pub(super) fn reconcile(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
-    if !ring.has(Feature::StableAddresses) {
-        return;
-    }
     let is_propagated = |address: &&AddressService| view.seconds_since(address.created_at) >= PROPAGATION_S;
     let address = |shard, number| view.observed.addresses.get(&(shard, StableAddress(number))).filter(is_propagated);
     let host = |shard, number| address(shard, number).map(|address| address.host.clone());
@@ -139,7 +136,7 @@ fn uses_stable_addresses(view: &View<'_>, ring: &Ring) -> bool {
             is_any_new(view) || ring.shards.keys().all(has_all)
         }
     };
-    are_wanted && view.spec.cluster_mode && ring.has(Feature::StableAddresses)
+    are_wanted && view.spec.cluster_mode
 }
 
 /// The number of stable addresses of a shard: one more than `copies`, or more if members left from a higher `copies`

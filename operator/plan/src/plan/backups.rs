@@ -1,12 +1,12 @@
 //! How backups affect the cluster's plan: a new cluster may be restored from one, and no slots migrate during a backup
 //! or restore.
 
-use ringmaster_ring::{Feature, FeatureLevel, Generation, Ring};
+use ringmaster_ring::{Generation, Ring};
 
 use super::draft::{Blocker, Draft};
 use super::following;
 use super::view::View;
-use crate::backups::{RestoreOrigin, Schedule};
+use crate::backups::Schedule;
 
 /// The `Ready` reason of a cluster that is waiting for a restore.
 pub(super) const RESTORING: &str = "Restoring";
@@ -41,30 +41,6 @@ pub(super) fn condition(view: &View<'_>) -> Option<(bool, Blocker)> {
         false => (RESTORING, format!("the restore from {url} has not finished yet")),
     };
     Some((has_ended, Blocker { reason: reason.to_owned(), message }))
-}
-
-/// Blocks the bootstrap if the founders are too old to wait for the initial data, and would serve without it. Returns
-/// whether it blocked.
-pub(super) fn refuse_old_founders(
-    view: &View<'_>,
-    generation: Generation,
-    level: FeatureLevel,
-    draft: &mut Draft,
-) -> bool {
-    let origin = view.observed.cluster.spec.restore_from.as_ref().and_then(|from| from.url.parse().ok());
-    let (field, feature) = match origin {
-        _ if following::at_bootstrap(view, generation).is_some() => ("follow", Feature::Following),
-        _ if at_bootstrap(view, generation).is_none() => return false,
-        Some(RestoreOrigin::Server(_) | RestoreOrigin::Local(_)) => ("restoreFrom", Feature::Following),
-        Some(RestoreOrigin::Bucket(_)) | None => ("restoreFrom", Feature::Backups),
-    };
-    let are_too_old = !level.has(feature);
-    if are_too_old {
-        let message =
-            format!("the image {} is too old for {field}: set spec.image to a newer version", view.spec.image);
-        draft.block("MembersTooOld", message);
-    }
-    are_too_old
 }
 
 /// The operation that slot migrations must wait for, if any.

@@ -8,11 +8,12 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringmaster_ring::{
-    Feature, Formation, FoundingMember, Generation, LONG_LEASE, MemberId, MemberStatus, OnDataLoss, Placement, Ring,
-    Settings, ShardId, SlotRange, VoterId,
+    Formation, FoundingMember, Generation, LONG_LEASE, MemberId, MemberStatus, OnDataLoss, Placement, Ring, Settings,
+    ShardId, SlotRange, VoterId,
 };
 
 use super::draft::Draft;
+use super::health::MEMBERS_TOO_OLD;
 use super::replace::{KILL_GRACE_S, new_member};
 use super::view::View;
 use super::{NewMember, Step, adoption, backups, disks, following, loss, reasons, recovery, users, volumes};
@@ -117,11 +118,9 @@ fn form_ring(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
         }
         return;
     };
-    let level = answers.values().map(|status| status.presence.feature_level).min();
-    if record.is_none()
-        && level.is_some_and(|level| backups::refuse_old_founders(view, identity.generation, level, draft))
-    {
-        return;
+    if answers.values().any(|status| status.presence.feature_level.is_too_old()) {
+        let message = format!("the image {} is older than 0.4.0: set spec.image to a newer one", view.spec.image);
+        return draft.block(MEMBERS_TOO_OLD, message);
     }
     let since = answers.keys().filter_map(|id| view.without_ring_since(*id)).min();
     let (waited_s, wait_s) = (since.map_or(0, |since| view.seconds_since(since)), lease_wait_s(view, identity));
@@ -170,7 +169,7 @@ fn can_form(view: &View<'_>, record: BootstrapRecord, answers: &BTreeMap<MemberI
 
 /// Whether a member's disk records a set of voters, which proves that the ring of its generation was formed.
 fn has_votes(status: &MemberStatus) -> bool {
-    status.electorates.as_ref().is_some_and(|sets| !sets.is_empty())
+    !status.electorates.is_empty()
 }
 
 /// Whether the disk of any responding member proves that the ring of this generation was formed.
@@ -432,9 +431,8 @@ fn succeed_lost_generation(view: &View<'_>, lost: &Identity, draft: &mut Draft) 
 /// How long the founders of a generation wait, because force-deleted members of the lost one may still serve under a
 /// long lease (rule L11). The founders were created after its last renewal.
 fn lease_wait_s(view: &View<'_>, identity: &Identity) -> i64 {
-    let has_long_leases = |status: &MemberStatus| status.presence.feature_level.has(Feature::ReplicaLeases);
     let succeeds_a_ring = identity.generation.0 > 1 && view.last_status.ring_was_known();
-    match succeeds_a_ring && view.spec.copies > 1 && view.observed.statuses.values().any(has_long_leases) {
+    match succeeds_a_ring && view.spec.copies > 1 {
         // Add a second, because the status rounds times down.
         true => LONG_LEASE.as_secs().cast_signed() + 1,
         false => 0,
@@ -477,12 +475,6 @@ fn is_ring_lost(view: &View<'_>) -> bool {
     view.observed.workloads.iter().all(|(id, workload)| {
         let Some(pod) = workload.pod.as_ref().filter(|pod| pod.node.is_some()) else { return true };
         let Some(status) = view.status(*id).filter(|status| status.ring_epoch.is_none()) else { return false };
-        let cannot_lead = match &status.electorates {
-            Some(electorates) => !loss::could_win_election(view, electorates),
-            // An older version does not report its voters. Its first process on a disk has never been a voter if it
-            // never had a ring.
-            None => pod.restarts == 0 && is_ring_overdue(view, *id),
-        };
-        cannot_lead && !pod.is_deleting()
+        !loss::could_win_election(view, &status.electorates) && !pod.is_deleting()
     })
 }

@@ -15,7 +15,9 @@ use crate::{Observed, names, parse_uid};
 /// would count on a dead copy, and a change that the ring keeps rejecting would block this report forever.
 pub(super) fn declare_gone(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     for (id, member) in ring.members.iter().filter(|(_, member)| member.is_active()) {
-        prove_gone(view, ring, *id, member, draft);
+        if let Some(process) = gone_process(view.observed, ring, *id) {
+            draft.propose_on(member.shard, Command::Gone(process), why_gone(view.observed, *id));
+        }
     }
 }
 
@@ -54,10 +56,6 @@ fn update_placement(view: &View<'_>, id: MemberId, member: &Member, draft: &mut 
     }
 }
 
-/// How long an unreachable member's kubelet may report that it never started, before the operator deletes the member to
-/// make sure.
-const KUBELET_TIMEOUT_S: i64 = 60;
-
 /// The steps that declare processes gone while nothing else is done, because the cluster is paused or has no
 /// usable spec. The ring admits a new pod's process only after that, so without them a shard could stay down.
 pub(super) fn gone_steps(observed: &Observed) -> Vec<PlannedStep> {
@@ -69,31 +67,22 @@ pub(super) fn gone_steps(observed: &Observed) -> Vec<PlannedStep> {
     let ring = observed.ring.as_ref().filter(is_own).filter(|_| cluster.deletion_timestamp.is_none());
     let Some(ring) = ring else { return Vec::new() };
     let members = ring.members.iter().filter(|(_, member)| member.is_active());
-    let gone = members.filter_map(|(id, member)| match fate(observed, ring, *id, member)? {
-        Fate::Gone(process, why) => Some(PlannedStep { step: Step::Propose(Command::Gone(process)), why }),
-        Fate::Unreachable(_) => None,
-    });
-    gone.collect()
+    let gone = members.filter_map(|(id, _)| gone_process(observed, ring, *id));
+    gone.map(|it| PlannedStep { step: Step::Propose(Command::Gone(it)), why: why_gone(observed, it.member) }).collect()
 }
 
-/// Whether the pod of a member's process no longer exists, and the ring does not know that yet.
-pub(super) fn has_lost_pod(observed: &Observed, ring: &Ring, id: MemberId) -> bool {
-    matches!(ring.members.get(&id).and_then(|member| fate(observed, ring, id, member)), Some(Fate::Gone(..)))
+fn why_gone(observed: &Observed, id: MemberId) -> String {
+    let name = names::member(observed.cluster.metadata.name.as_deref().unwrap_or_default(), id);
+    format!("The pod of {name} no longer exists.")
 }
 
-/// What became of a process that the ring lists and that does not respond.
-enum Fate<'a> {
-    /// Its pod no longer exists. The string is the step's explanation.
-    Gone(Holder, String),
-    Unreachable(&'a Pod),
-}
-
-/// Returns `None` while the process responds, and once the ring knows that it is gone. An unreachable process is not
+/// A member's process, if its pod no longer exists and the ring does not know that yet. An unreachable process is not
 /// necessarily gone.
 ///
 /// The proof must be newer than the process's registration in the ring. Pods are listed after the ring is read, so a
 /// missing or different pod is valid proof. A container status from the kubelet may be older, so it is not.
-fn fate<'a>(observed: &'a Observed, ring: &Ring, id: MemberId, member: &Member) -> Option<Fate<'a>> {
+pub(super) fn gone_process(observed: &Observed, ring: &Ring, id: MemberId) -> Option<Holder> {
+    let member = ring.members.get(&id)?;
     let present = member.present.as_ref().filter(|present| member.gone != Some(present.boot))?;
     let pod = observed.workloads.get(&id).and_then(|workload| workload.pod.as_ref());
     let is_another = |pod: &Pod| present.pod.as_ref().is_some_and(|of_process| *of_process != pod.uid);
@@ -105,37 +94,8 @@ fn fate<'a>(observed: &'a Observed, ring: &Ring, id: MemberId, member: &Member) 
     if observed.statuses.get(&id).is_some_and(|status| !may_be_displaced(status)) {
         return None;
     }
-    let gone = || {
-        let name = names::member(observed.cluster.metadata.name.as_deref().unwrap_or_default(), id);
-        Fate::Gone(Holder { member: id, boot: present.boot }, format!("The pod of {name} no longer exists."))
-    };
     // An unscheduled pod must also be a different pod, because a pod never leaves its node.
-    Some(pod.filter(|pod| pod.node.is_some() && !is_another(pod)).map_or_else(gone, Fate::Unreachable))
-}
-
-/// Reports to the ring that a member's process and its in-memory data are gone, once that is proven.
-fn prove_gone(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft: &mut Draft) {
-    let pod = match fate(view.observed, ring, id, member) {
-        None => return,
-        Some(Fate::Gone(process, why)) => return draft.propose_on(member.shard, Command::Gone(process), why),
-        Some(Fate::Unreachable(pod)) => pod,
-    };
-    let name = view.name(id);
-    // Below feature level 2, the ring does not know which pod the process ran in. Deleting the member settles it: the
-    // pod disappears once its kubelet responds, and a process that does run there gets its grace period, and so a
-    // replacement.
-    let is_silent_for_long =
-        || view.absent_since(ring, id).is_some_and(|since| view.seconds_since(since) >= KUBELET_TIMEOUT_S);
-    if let Some(set) = view.stateful_set(id).filter(|set| !set.deleting)
-        && !view.observed.volumes.contains_key(&id)
-        && view.has_never_run(id, pod)
-        && is_silent_for_long()
-    {
-        let why = format!(
-            "Deleting {name} to make sure that it is not running: it does not respond, and its container never started."
-        );
-        draft.step(Step::DeleteMember { member: id, uid: set.uid.clone() }, why);
-    }
+    pod.is_none_or(|pod| pod.node.is_none() || is_another(pod)).then_some(Holder { member: id, boot: present.boot })
 }
 
 /// Deletes a member that can never join, because it was started for a different generation or shard than the ring has
@@ -209,12 +169,11 @@ fn clear_retired(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, dr
     }
 }
 
-/// Whether a retired member has lingered long enough. It lingers for the full time if its image cannot tell whether
-/// clients need it, or while a Service points to it.
+/// Whether a retired member has lingered long enough. It lingers for the full time while a Service points to it.
 fn has_lingered(view: &View<'_>, ring: &Ring, status: &MemberStatus) -> bool {
     let mut targets = view.observed.addresses.values().filter_map(|address| address.target);
     let is_reached = view.is_ready(status.member) || targets.any(|target| target.member == status.member);
-    let mut settings = ring.settings.clone().at_level(status.presence.feature_level);
+    let mut settings = ring.settings.clone();
     settings.quick_linger &= !is_reached;
     settings.has_lingered(status.retired_ms, status.last_client_use_ms)
 }

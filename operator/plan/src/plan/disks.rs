@@ -2,8 +2,8 @@
 //! and which volumes a shard is waiting for after it has lost every process.
 
 use ringmaster_ring::{
-    Feature, Member, MemberId, MemberStatus, OnDataLoss, Position, RecoveryOutlook, ReplaceReason, Ring, ShardId,
-    StorageCause, StorageProblem, StorageState, StorageStatus, TierStatus,
+    Member, MemberId, MemberStatus, OnDataLoss, Position, RecoveryOutlook, ReplaceReason, Ring, ShardId, StorageCause,
+    StorageProblem, StorageState, StorageStatus, TierStatus,
 };
 
 use super::draft::{Blocker, Draft};
@@ -120,9 +120,7 @@ pub(super) fn is_writing(view: &View<'_>, id: MemberId) -> bool {
 
 pub(super) fn report(view: &View<'_>, draft: &mut Draft) {
     let Some(ring) = view.ring else { return };
-    for Blocker { reason, message } in
-        write_problems(view, ring).into_iter().chain(almost_full(view, ring)).chain(without_tier(view, ring))
-    {
+    for Blocker { reason, message } in write_problems(view, ring).into_iter().chain(almost_full(view, ring)) {
         draft.warn(&reason, message);
     }
     for (id, _) in data_members(ring).filter(|(id, _)| view.status(*id).is_some_and(is_loading)) {
@@ -177,7 +175,7 @@ pub(super) fn condition(view: &View<'_>, without_ring: impl FnOnce() -> Blocker)
             view.spec.advised_storage_size().map(|size| format!("; a full tier needs a storage.size of {size}"));
         blocker("OnDisk", format!("every in-sync copy writes to its disk{}", advice.unwrap_or_default()))
     };
-    Some((true, merge(almost_full(view, ring)).or_else(|| without_tier(view, ring)).unwrap_or_else(is_well)))
+    Some((true, merge(almost_full(view, ring)).unwrap_or_else(is_well)))
 }
 
 /// The condition's reason while members are being replaced to match a changed `spec.storage`.
@@ -201,37 +199,7 @@ fn data_members(ring: &Ring) -> impl Iterator<Item = (MemberId, &Member)> {
 
 /// The problems that keep members with storage from writing to disk.
 fn write_problems(view: &View<'_>, ring: &Ring) -> Vec<Blocker> {
-    let is_unsupported = |(id, member): &(MemberId, &Member)| {
-        let is_configured = || match view.is_outdated(member) {
-            false => view.spec.persistence.is_some(),
-            true => view.member_spec(*id, &member.template).is_some_and(|spec| spec.persistence.is_some()),
-        };
-        view.spec.persistence.is_some()
-            && view.status(*id).is_some_and(|status| status.storage.is_none())
-            && is_configured()
-    };
-    let too_old = data_members(ring).find(is_unsupported).map(|(id, _)| {
-        let image = view.image(id).unwrap_or_else(|| view.spec.image.clone());
-        let message = format!(
-            "data is only in memory, because {image} does not support storage: set spec.image to the current version"
-        );
-        blocker("StorageUnsupported", message)
-    });
-    let problems = data_members(ring).filter_map(|(id, _)| Some(of_problem(view, id, problem(view, id)?)));
-    too_old.into_iter().chain(problems).collect()
-}
-
-/// Reports a member that was configured with a disk tier but runs without one.
-fn without_tier(view: &View<'_>, ring: &Ring) -> Option<Blocker> {
-    view.spec.tier()?;
-    let is_unsupported = |(id, member): &(MemberId, &Member)| {
-        !view.is_outdated(member) && storage(view, *id).is_some_and(|storage| storage.tier.is_none())
-    };
-    let image = view.image(data_members(ring).find(is_unsupported)?.0).unwrap_or_else(|| view.spec.image.clone());
-    let message = format!(
-        "shards are limited to memory.max, because {image} does not support storage.tier: set spec.image to the current version"
-    );
-    Some(blocker("TierUnsupported", message))
+    data_members(ring).filter_map(|(id, _)| Some(of_problem(view, id, problem(view, id)?))).collect()
 }
 
 fn of_problem(view: &View<'_>, id: MemberId, StorageProblem { cause, message }: &StorageProblem) -> Blocker {
@@ -296,7 +264,7 @@ fn unwritten(view: &View<'_>, ring: &Ring) -> Option<Blocker> {
         let disk = member.present.as_ref().and_then(|present| present.disk.as_ref());
         view.is_in_sync(ring, *id) && view.is_outdated(member) && disk.is_none_or(|disk| wants_volumes && !disk.lasts)
     };
-    if !ring.has(Feature::Storage) || data_members(ring).any(|member| lacks_disk(&member)) {
+    if data_members(ring).any(|member| lacks_disk(&member)) {
         return Some(blocker(
             CHANGING,
             "some members were created without this storage and have not been replaced yet",

@@ -4,9 +4,7 @@
 mod status;
 
 use kube::ResourceExt;
-use ringmaster_ring::{
-    COPY_REQUEST, Feature, FollowRequests, FollowSettings, FollowStage, Generation, Ring, Settings, VOLUMES,
-};
+use ringmaster_ring::{COPY_REQUEST, FollowRequests, FollowSettings, FollowStage, Generation, Ring, Settings, VOLUMES};
 
 use super::draft::Draft;
 use super::view::View;
@@ -110,10 +108,6 @@ fn requests(view: &View<'_>, follow: &Follow) -> FollowRequests {
 }
 
 pub(super) fn report_progress(view: &View<'_>, draft: &mut Draft) {
-    let Some(ring) = view.ring else { return };
-    if view.spec.sentinel.is_some() && !ring.has(Feature::Following) {
-        draft.warn("MembersTooOld", "some members are too old for sentinel: set spec.image to a newer version");
-    }
     let Some(status) = report(view) else { return };
     let Some(follow) = &view.observed.cluster.spec.follow else {
         if status.stage != Stage::Serving {

@@ -12,6 +12,7 @@ use crate::crd::CacheCluster;
 
 pub(crate) const RECONCILING: &str = "Reconciling";
 pub(crate) const STALLED: &str = "Stalled";
+pub(super) const MEMBERS_TOO_OLD: &str = "MembersTooOld";
 
 /// Problems that never resolve on their own. Tools stop waiting at `Stalled`, so a missing Secret or node is not
 /// listed.
@@ -48,8 +49,9 @@ pub(super) fn of_cluster<'a>(
     let former = cluster.status.as_ref().map(|status| status.conditions.as_slice()).unwrap_or_default();
     let progressing = find(conditions, "Progressing")?;
     // Members that are too old are a permanent problem unless a rolling update is replacing them.
-    let is_permanent =
-        |reason: &str| PERMANENT.contains(&reason) || reason == "MembersTooOld" && progressing.reason == SETTLED;
+    let is_permanent = |reason: &str| {
+        PERMANENT.contains(&reason) || reason == MEMBERS_TOO_OLD && [SETTLED, reason].contains(&&*progressing.reason)
+    };
     if is_permanent(&progressing.reason) {
         return Some(summary(STALLED, progressing, former, now));
     }

@@ -28,11 +28,7 @@ const LEADERLESS_S: i64 = 10;
 pub(super) fn is_total_loss(view: &View<'_>, ring: &Ring) -> bool {
     let is_spent = |status: &MemberStatus| {
         // A leader that has lost its majority still calls itself the leader.
-        let could_lead = match &status.electorates {
-            Some(electorates) => could_win_election(view, electorates),
-            None => status.ring_leader.is_some(),
-        };
-        !recovery::holds_data(status) && !could_lead
+        !recovery::holds_data(status) && !could_win_election(view, &status.electorates)
     };
     view.lacks_quorum(ring)
         && view.observed.volumes.is_empty()

@@ -1,7 +1,7 @@
 //! What the planner decides about the contents of members' pods: whether they may request less memory, and what happens
 //! when a sidecar fails.
 
-use ringmaster_ring::{Feature, MemberId};
+use ringmaster_ring::MemberId;
 
 use super::draft::Draft;
 use super::view::View;
@@ -12,12 +12,6 @@ use crate::observed::PodProblem;
 const STEADY_AFTER_S: i64 = 10;
 /// How long the sidecars of a new member may take to become ready before the status reports them.
 const READY_TIMEOUT_S: i64 = 30;
-
-/// Whether new members defragment their memory and guard their limit. A ring admits no image below its feature level.
-/// Before there is a ring, only the operator's default image is taken to be that recent.
-pub(super) fn guards_memory(view: &View<'_>) -> bool {
-    view.ring.map_or(view.spec.image == view.observed.defaults.image, |ring| ring.has(Feature::MemoryPressure))
-}
 
 /// The sidecar that keeps a running member's pod from being ready, and so out of the cluster's Service.
 pub(super) fn unready_sidecar<'a>(view: &View<'a>, id: MemberId) -> Option<&'a PodProblem> {

@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use ringmaster_ring::{
-    Feature, Generation, LONG_LEASE, Member, MemberId, MemberStatus, OnDataLoss, Position, Presence, Ring, RingEpoch,
-    ShardId, SlotMove, StorageState, Succession, SurvivingData, Survivor, VoterId,
+    FeatureLevel, Generation, LONG_LEASE, Member, MemberId, MemberStatus, OnDataLoss, Position, Presence, Ring,
+    RingEpoch, ShardId, SlotMove, StorageState, Succession, SurvivingData, Survivor, VoterId,
 };
 
 use super::last_status::LastStatus;
@@ -94,7 +94,9 @@ pub fn recover(
     }
     check_others_are_gone(&view)?;
     check_none_loading(&view)?;
-    check_versions(&view, ring)?;
+    if let Some(refusal) = view.too_old_members() {
+        return Err(refusal);
+    }
     let survivors: BTreeMap<MemberId, &MemberStatus> = survivors(&view, ring).collect();
     let generation = generation_after(&view, identity, records);
     // Data that was written under a newer ring may lack slots that this ring still assigns to its shard.
@@ -141,9 +143,9 @@ fn survivors<'a>(view: &View<'a>, ring: &Ring) -> impl Iterator<Item = (MemberId
     responding_members(view, ring).filter(|(_, status)| can_succeed(ring, &status.presence))
 }
 
-/// Whether a member's version supports recovery, and all features that the old ring used.
+/// Whether a member's version is recent enough, and supports all features that the old ring used.
 fn can_succeed(ring: &Ring, presence: &Presence) -> bool {
-    presence.feature_level >= ring.feature_level.max(Feature::Succession.level())
+    presence.feature_level >= ring.feature_level.max(FeatureLevel::PREVIOUS_RELEASE)
 }
 
 pub(super) fn holds_data(status: &MemberStatus) -> bool {
@@ -177,33 +179,6 @@ fn check_none_loading(view: &View<'_>) -> Result<(), String> {
         )),
         None => Ok(()),
     }
-}
-
-/// Fails if a member that is too old to recover holds data. At feature level 1 it would refuse the restart after other
-/// members have irreversibly restarted. A member without data is not needed.
-fn check_versions(view: &View<'_>, ring: &Ring) -> Result<(), String> {
-    let too_old: Vec<MemberId> = responding_members(view, ring)
-        .filter(|(_, status)| !can_succeed(ring, &status.presence) && holds_data(status))
-        .map(|(id, _)| id)
-        .collect();
-    if too_old.is_empty() {
-        return Ok(());
-    }
-    let names: Vec<String> = too_old.iter().map(|id| view.name(*id)).collect();
-    let hint = match survivors(view, ring).next() {
-        Some(_) => {
-            let pods: Vec<String> = too_old.iter().map(|id| names::pod(&view.spec.name, *id)).collect();
-            let (namespace, pods) = (&view.spec.namespace, pods.join(" "));
-            format!(
-                "`kubectl delete pod -n {namespace} {pods} --force` discards their data so that the others can recover"
-            )
-        }
-        None => start_empty_hint(view),
-    };
-    Err(format!(
-        "the image of {} is too old to recover without a majority of the ring. Wait for the voters or, if they are permanently lost, {hint}",
-        names.join(", ")
-    ))
 }
 
 /// The active members that respond and have the ring.

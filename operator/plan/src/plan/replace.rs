@@ -22,7 +22,7 @@ use super::draft::{Draft, Replacement};
 use super::image::{self, Trust};
 use super::reasons::{self, Urgency};
 use super::view::{View, replaced_by};
-use super::{NewMember, copies, disks, placement, pods, preemption, resize, stale, tls, volumes};
+use super::{NewMember, copies, disks, placement, preemption, resize, stale, tls, volumes};
 use budget::Budget;
 pub use budget::URGENT_MAX;
 pub(super) use canary::report as report_canary;
@@ -147,7 +147,6 @@ pub(super) fn new_member(
         on_openshift: view.observed.nodes.values().any(|node| node.is_openshift()),
         hard_avoid: placement::to_avoid(view),
         ordinary_taints: placement::ordinary_taints(view),
-        guards_memory: pods::guards_memory(view),
         data: memory::required_data_size(view, shard),
         ..NewMember::anywhere(member, shard, generation)
     }

@@ -27,13 +27,7 @@ fn reconcile_config(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     if settings.contains_key(DENIED_COMMANDS) && !ring.has(Feature::DeniedCommands) {
         users::report_missing_feature(ring, Feature::DeniedCommands, "config.denied-commands", draft);
     }
-    if !ring.has(Feature::SharedConfig) {
-        if !settings.is_empty() {
-            users::report_missing_feature(ring, Feature::SharedConfig, "config", draft);
-        }
-    } else if view.observed.environment.is_valid("spec.config")
-        && !ring.config.is_unchanged_by(Author::Resource, settings)
-    {
+    if view.observed.environment.is_valid("spec.config") && !ring.config.is_unchanged_by(Author::Resource, settings) {
         let (if_version, author) = (ring.config.version, Author::Resource);
         let change = ConfigChange { if_version, author, settings: settings.clone() };
         let why = format!("Applying spec.config of {}.", view.spec.name);

@@ -11,9 +11,7 @@ mod stall;
 
 use std::collections::BTreeSet;
 
-use ringmaster_ring::{
-    Command, Feature, Member, MemberId, ReplaceReason, ReserveMember, Ring, Shard, ShardId, SlotMove,
-};
+use ringmaster_ring::{Command, Member, MemberId, ReplaceReason, ReserveMember, Ring, Shard, ShardId, SlotMove};
 
 use super::disks;
 use super::draft::Draft;
@@ -48,42 +46,12 @@ pub(super) fn with_slots(ring: &Ring) -> impl Iterator<Item = (ShardId, &Shard)>
 
 pub(super) fn reconcile(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let (all, staying) = (all(ring), staying(view, ring));
-    if !ring.has(Feature::SlotMoves) {
-        if all.len() != usize::from(view.spec.shards) {
-            report_old_members(view, ring, draft);
-        }
-        return;
-    }
     add(view, ring, &all, draft);
     found_shards(view, ring, &staying, draft);
     move_slots(view, ring, &staying, draft);
     for (id, shard) in ring.shards.iter().filter(|(id, _)| !staying.contains(id)) {
         dissolve(view, ring, *id, shard, draft);
     }
-}
-
-fn report_old_members(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
-    let wanted = Feature::SlotMoves.level();
-    let is_older = |member: &Member| member.present.as_ref().is_none_or(|present| present.feature_level < wanted);
-    let older = ring.members.iter().filter(|(_, member)| member.is_active() && is_older(member));
-    let names: Vec<String> = older.map(|(id, _)| view.name(*id)).collect();
-    let (present, wanted) = (ring.shards.len(), view.spec.shards);
-    if names.is_empty() {
-        draft
-            .activities
-            .push(format!("waiting for the ring's feature level to allow changing shards from {present} to {wanted}"));
-        return;
-    }
-    let own = &view.observed.defaults.image;
-    let image =
-        if own.is_empty() || *own == view.spec.image { String::new() } else { format!(", for example to {own}") };
-    draft.block(
-        "MembersTooOld",
-        format!(
-            "cannot change shards from {present} to {wanted}, because these members are too old: {}. Change spec.image first{image}",
-            names.join(", ")
-        ),
-    );
 }
 
 /// Reserves the first member of each missing shard. `copies` adds the others.

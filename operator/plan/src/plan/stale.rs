@@ -1,6 +1,6 @@
 //! Protects and reports stale copies: complete copies outside the in-sync set, from which a lost shard can resume.
 
-use ringmaster_ring::{Feature, Holder, MemberId, OnDataLoss, Position, Ring, ShardId};
+use ringmaster_ring::{Holder, MemberId, OnDataLoss, Position, Ring, ShardId};
 
 use super::view::{View, holder};
 use crate::{Timestamp, counted};
@@ -14,10 +14,7 @@ pub(super) fn is_kept(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
         Some(status) => shard.may_resume_from(status.position),
         None => member.boot().is_some_and(|boot| !member.is_superseded(boot)),
     };
-    may_have_copy
-        && ring.has(Feature::StaleCopies)
-        && !ring.has_live_copy(shard)
-        && ring.on_data_loss(shard_id) != OnDataLoss::StartEmpty
+    may_have_copy && !ring.has_live_copy(shard) && ring.on_data_loss(shard_id) != OnDataLoss::StartEmpty
 }
 
 /// The most advanced stale copy of a shard that has no in-sync copy left, among the members that respond.

@@ -3,10 +3,9 @@
 
 use std::borrow::Cow;
 
-use ringmaster_ring::{Feature, Holder, Member, MemberId, Ring, TlsUse};
+use ringmaster_ring::{Holder, Member, MemberId, Ring, TlsUse};
 
 use super::draft::Draft;
-use super::users;
 use super::view::View;
 use crate::crd::{CacheCluster, CacheClusterSpec, Tls, TlsMode};
 use crate::observed::Observed;
@@ -42,12 +41,11 @@ fn retained(observed: &Observed, ring: &Ring) -> Option<Tls> {
 /// Defers a change of `clientCertificates`. A member that requires certificates accepts forwarded requests only over
 /// TLS, from members that present the ring's key. The old setting stays until all members forward that way.
 fn deferred(observed: &Observed, ring: &Ring, wanted: &Tls) -> Option<Tls> {
-    let is_too_old = wanted.client_certificates.is_some() && !ring.has(Feature::ClientCertificates);
     let is_early = wanted.requires_client_certificates()
         && wanted.mode == TlsMode::Required
         && ring.settings.tls != TlsUse::Required;
     let current = || of_members(observed).next()?.client_certificates;
-    (is_too_old || is_early).then(|| Tls { client_certificates: current(), ..wanted.clone() })
+    is_early.then(|| Tls { client_certificates: current(), ..wanted.clone() })
 }
 
 fn some_require_certificates(observed: &Observed) -> bool {
@@ -111,9 +109,6 @@ pub(super) fn is_dns_pending(view: &View<'_>, member: MemberId) -> bool {
 /// Reports why a change of the TLS settings is not applied yet.
 pub(super) fn report(view: &View<'_>, draft: &mut Draft) {
     let wanted = &view.observed.cluster.spec.tls;
-    if let Some(ring) = view.ring.filter(|_| wanted.is_some() && *wanted != view.spec.tls) {
-        users::report_missing_feature(ring, Feature::ClientCertificates, "tls.clientCertificates", draft);
-    }
     if view.spec.tls.is_some() && wanted.is_none() && may_be_used(view.observed) {
         let connections: u64 = view.observed.statuses.values().map(|status| status.clients_over_tls).sum();
         let users = match connections {

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ringmaster_ring::{Author, Command, Feature, MemberId, Ring, RingUser, UserRules, UsersChange};
 
 use super::draft::Draft;
+use super::health::MEMBERS_TOO_OLD;
 use super::view::View;
 use crate::Spec;
 use crate::buckets::needs_no_password;
@@ -76,12 +77,6 @@ pub(super) fn reconcile(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
             draft.warn("PasswordMissing", format!("the password of the user {name} cannot be updated: {missing}"));
         }
     }
-    if !ring.has(Feature::SharedUsers) {
-        if !view.spec.users.is_empty() {
-            report_missing_feature(ring, Feature::SharedUsers, "auth.users", draft);
-        }
-        return;
-    }
     let (if_version, author, deleted) = (ring.users.version, Author::Resource, BTreeSet::new());
     let change = UsersChange { if_version, author, users: desired_users(view, ring, passwords), deleted };
     if !ring.users.is_unchanged_by(&change) {
@@ -99,7 +94,7 @@ pub(super) fn report_missing_feature(ring: &Ring, feature: Feature, field: &str,
     }
     let why =
         format!("{field} is not applied yet because some members are too old: set spec.image to the current version");
-    draft.warn("MembersTooOld", why);
+    draft.warn(MEMBERS_TOO_OLD, why);
 }
 
 /// A user's passwords. `None` if the Secret could not be read.

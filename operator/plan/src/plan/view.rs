@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use ringmaster_ring::{
-    BootId, FeatureLevel, Holder, Member, MemberId, MemberStatus, Ring, Role, Shard, ShardId, VoterId,
+    BootId, FeatureLevel, Holder, Member, MemberId, MemberStatus, Ring, Role, Shard, ShardId, UPGRADE_STEP, VoterId,
 };
 
 use super::image::{self, Trust};
@@ -151,7 +151,7 @@ impl<'a> View<'a> {
             ring.is_superseded(Holder { member: id, boot })
                 || match self.status(id) {
                     Some(status) => status.presence.boot != boot,
-                    None => self.is_on_lost_node(id) || cleanup::has_lost_pod(self.observed, ring, id),
+                    None => self.is_on_lost_node(id) || cleanup::gone_process(self.observed, ring, id).is_some(),
                 }
         };
         shard.in_sync.iter().filter(move |(id, boot)| !is_gone(**id, **boot)).map(|(id, _)| *id)
@@ -262,6 +262,19 @@ impl<'a> View<'a> {
     pub(super) fn refused_level(&self, id: MemberId) -> Option<FeatureLevel> {
         let ring = self.ring.filter(|ring| ring.members.get(&id).is_some_and(Member::is_active))?;
         self.status(id).map(|status| status.presence.feature_level).filter(|level| *level < ring.feature_level)
+    }
+
+    /// Says which members run a release before the previous one, and what to do. `None` if none does, or if the ring
+    /// is recent: such a ring refuses those members itself.
+    pub(super) fn too_old_members(&self) -> Option<String> {
+        let counts = |id: &MemberId| match self.ring {
+            Some(ring) => ring.feature_level.is_too_old() && ring.members.get(id).is_some_and(Member::is_active),
+            None => self.observed.bootstrap.is_some(),
+        };
+        let is_old =
+            |(id, status): &(&MemberId, &MemberStatus)| status.presence.feature_level.is_too_old() && counts(id);
+        let (first, _) = self.observed.statuses.iter().find(is_old)?;
+        Some(format!("{} is older than 0.4.0: {UPGRADE_STEP}", self.name(*first)))
     }
 
     /// A progress counter for a member that should be receiving data. For an out-of-sync replica whose primary is

@@ -1,9 +1,8 @@
 claim: A lost copy is made again although the ring refuses the image that is wanted, and so is a copy beyond those, since no canary has passed.
 planned: false
 spec: {shards: 1, copies: 2, image: "ringmaster-node:1"}
-level: 2
 script:
-  - !levels {"ringmaster-node:1": 1}
+  - !levels {"ringmaster-node:1": 15}
   - !settle 60
   - !spec {image: "ringmaster-node:2"}
   - !settle 300

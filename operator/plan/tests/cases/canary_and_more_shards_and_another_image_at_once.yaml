@@ -1,7 +1,6 @@
 claim: The image changes while the first members of a new shard are planned. The shard is founded, a canary passes, and every member gets the image.
 planned: true
 spec: {shards: 3, copies: 2}
-level: 4
 script:
   - !settle 60
   - !spec {shards: 4}

@@ -1,9 +1,8 @@
 claim: A lost copy is made again although the ring refuses the image that is wanted, and a copy beyond those says that it waits for another image.
 planned: false
 spec: {shards: 1, copies: 2, image: "ringmaster-node:1", maintenance: {canarySeconds: 0}}
-level: 2
 script:
-  - !levels {"ringmaster-node:1": 1}
+  - !levels {"ringmaster-node:1": 15}
   - !settle 60
   - !spec {image: "ringmaster-node:2"}
   - !settle 120

@@ -1,7 +1,6 @@
 claim: A full cache that evicts keys may shrink. Its slots move in small parts, so that each shard keeps the keys that are used, and the status says that keys go.
 planned: true
 spec: {shards: 3, copies: 1, memory: {max: 1Gi, policy: allkeys-lru}}
-level: 4
 script:
   - !settle 60
   - !hold-data 1024

@@ -1,7 +1,6 @@
 claim: Without eviction, too little room in the shards that would be left is refused with the figures. Once there is room the cluster shrinks.
 planned: true
 spec: {shards: 3, copies: 1, memory: {max: 1Gi, policy: noeviction}, storage: {type: Memory}}
-level: 4
 script:
   - !settle 60
   - !hold-data 800

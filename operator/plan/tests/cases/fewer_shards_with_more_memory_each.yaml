@@ -1,7 +1,6 @@
 claim: The shards that are left get the memory that they need by the same change. Slots move to them once their members have it.
 planned: true
 spec: {shards: 3, copies: 2, memory: {max: 1Gi, policy: noeviction}, storage: {type: Memory}}
-level: 4
 script:
   - !settle 60
   - !hold-data 800

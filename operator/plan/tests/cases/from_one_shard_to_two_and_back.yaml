@@ -1,7 +1,6 @@
 claim: Two members need a witness, and four do not. It goes after others have come, and comes before they go.
 planned: true
 spec: {shards: 1, copies: 2}
-level: 4
 script:
   - !settle 60
   - !spec {shards: 2}

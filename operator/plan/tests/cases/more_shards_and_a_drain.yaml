@@ -1,7 +1,6 @@
 claim: A node is drained while the cluster grows.
 planned: true
 spec: {shards: 2, copies: 2}
-level: 4
 script:
   - !settle 60
   - !spec {shards: 3}

@@ -1,7 +1,6 @@
 claim: The image changes while the first members of a new shard are planned. They are made from the new one, and the shard is founded.
 planned: true
 spec: {shards: 3, copies: 2, maintenance: {canarySeconds: 0}}
-level: 4
 script:
   - !settle 60
   - !spec {shards: 4}

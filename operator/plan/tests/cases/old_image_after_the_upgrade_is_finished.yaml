@@ -1,9 +1,8 @@
 claim: After a finished upgrade no member can be made from the image of before. The status says why, and drains end all the same.
 planned: true
 spec: {shards: 1, copies: 2, image: "ringmaster-node:1"}
-level: 2
 script:
-  - !levels {"ringmaster-node:1": 1}
+  - !levels {"ringmaster-node:1": 15}
   - !settle 60
   - !spec {image: "ringmaster-node:2"}
   - !settle 240

@@ -1,7 +1,6 @@
 claim: The number of shards is changed back while slots move. What was begun is taken back, and nothing is left over.
 planned: true
 spec: {shards: 2, copies: 2}
-level: 4
 script:
   - !settle 60
   - !spec {shards: 4}

@@ -559,7 +559,7 @@ impl World {
             clients_over_tls: self.clients_over_tls,
             connections: self.connections,
             former_boot: process.former_boot,
-            electorates: (self.level_of(id) > FeatureLevel::FIRST).then(|| self.electorates(process)),
+            electorates: self.electorates(process),
             imports: self.imports_of(holder),
             longest_write: None,
             buckets: Default::default(),

@@ -6,8 +6,7 @@
 use ringmaster_plan::observed::VolumeClaim;
 use ringmaster_plan::{NewMember, VolumeChange, VolumeStep};
 use ringmaster_ring::{
-    DiskBoot, DiskClaim, Feature, RecoveryOutlook, StorageCause, StorageProblem, StorageState, StorageStatus,
-    TierStatus,
+    DiskBoot, DiskClaim, RecoveryOutlook, StorageCause, StorageProblem, StorageState, StorageStatus, TierStatus,
 };
 
 use super::*;
@@ -23,8 +22,6 @@ pub struct Storage {
     pub problems: BTreeMap<MemberId, StorageCause>,
     /// How many MiB each member has written.
     pub written_mib: u64,
-    /// The members' version supports storage, but not the disk tier.
-    pub lacks_tier_support: bool,
     /// No value can move to a tier, as with small strings and collections.
     pub values_stay_in_memory: bool,
     /// For how many turns each shard has waited for disks.
@@ -111,7 +108,7 @@ impl World {
     /// Loads the voter ID and the data of a newly started process from its disk.
     pub(super) fn open_disk(&mut self, id: MemberId) {
         let is_persistent = self.storage.pvcs.contains_key(&id);
-        let sync = self.env_var(id, "RINGMASTER_STORAGE_SYNC").filter(|_| self.level_of(id).has(Feature::Storage));
+        let sync = self.env_var(id, "RINGMASTER_STORAGE_SYNC");
         let is_complete = sync.map(|sync| sync == "always");
         let Some(node) = self.node_of(id).map(str::to_owned) else { return };
         let Some(process) = self.processes.get_mut(&id) else { return };
@@ -180,7 +177,7 @@ impl World {
 
     /// Data that exceeds a member's memory is in its disk tier.
     pub(super) fn tier_status(&self, id: MemberId) -> Option<TierStatus> {
-        let size = self.env_var(id, "RINGMASTER_STORAGE_TIER_SIZE").filter(|_| !self.storage.lacks_tier_support)?;
+        let size = self.env_var(id, "RINGMASTER_STORAGE_TIER_SIZE")?;
         let memory_max = Spec::of(&self.cluster, &self.operator_image).unwrap().memory_max;
         let used_bytes = self.used_bytes(self.workloads[&id].shard).saturating_sub(memory_max.0);
         let is_exhausted = self.storage.values_stay_in_memory && used_bytes > 0;

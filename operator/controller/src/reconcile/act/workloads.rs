@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{Api, DeleteParams, Patch, Preconditions};
 use kube::runtime::events::EventType;
 use ringmaster_plan::{Bytes, KILL_GRACE_S, NewMember, Spec, Timestamp, build, names};
-use ringmaster_ring::{Feature, MemberId};
+use ringmaster_ring::MemberId;
 use serde_json::json;
 
 use super::{Executor, StepOutcome, patch_params, publish};
@@ -112,10 +112,8 @@ impl Executor<'_> {
     ) -> Result<StepOutcome, ClusterError> {
         let Some(set) = self.stateful_set(spec, member).await? else { return Ok(StepOutcome::AlreadyDone) };
         let api: Api<Pod> = Api::namespaced(self.context.client.clone(), &spec.namespace);
-        let (name, patch) = (
-            names::pod(&spec.name, member),
-            Patch::Strategic(build::resized_pod(spec, &set, uid, limit, self.guards_memory())),
-        );
+        let (name, patch) =
+            (names::pod(&spec.name, member), Patch::Strategic(build::resized_pod(spec, &set, uid, limit)));
         match with_timeout("resize pod", api.patch_subresource("resize", &name, &patch_params(), &patch)).await {
             Ok(_) => Ok(StepOutcome::Done),
             // It is not an error if Kubernetes cannot resize the pod: the member is replaced instead.
@@ -137,7 +135,7 @@ impl Executor<'_> {
         let Some(set) = set.filter(|set| set.metadata.uid.as_deref() == Some(uid)) else {
             return Ok(StepOutcome::AlreadyDone);
         };
-        let patch = Patch::Strategic(build::resized_stateful_set(spec, &set, limit, self.guards_memory()));
+        let patch = Patch::Strategic(build::resized_stateful_set(spec, &set, limit));
         with_timeout("patch statefulset", api.patch(&name, &patch_params(), &patch)).await.map(|_| StepOutcome::Done)
     }
 
@@ -146,8 +144,7 @@ impl Executor<'_> {
         with_timeout("get statefulset", api.get_opt(&spec.member_name(member))).await
     }
 
-    /// Fits a member to the namespace's LimitRanges, and gives it the operator's log format. The format is set in an
-    /// environment variable, because older images reject unknown options.
+    /// Fits a member to the namespace's LimitRanges, and gives it the operator's log format.
     fn customize(&self, mut set: StatefulSet, ranges: &[LimitRange]) -> StatefulSet {
         let Some(pod) = set.spec.as_mut().and_then(|spec| spec.template.spec.as_mut()) else { return set };
         build::fit_limit_ranges(pod, ranges);
@@ -162,10 +159,6 @@ impl Executor<'_> {
             }
         }
         set
-    }
-
-    fn guards_memory(&self) -> bool {
-        self.observed.ring.as_ref().is_some_and(|ring| ring.has(Feature::MemoryPressure))
     }
 }
 
