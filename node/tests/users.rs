@@ -8,9 +8,7 @@ const PASSWORD: &str = "open-sesame";
 /// The SHA-256 of `PASSWORD`.
 const DIGEST: &str = "d7ecdf25eaf3deba0f2628771dbdd22d4138ab6cf38f91ed02a2ca0dec7c8ab7";
 
-fn until_users_are_shared(node: &Node) {
-    node.until("the feature level", |ring| ring.has(Feature::SharedUsers));
-}
+fn until_users_are_shared(node: &Node) {}
 
 #[test]
 fn a_user_created_at_one_member_exists_at_all_also_after_a_restart() {

@@ -56,7 +56,7 @@ impl MemberKeys {
         Self::with_verifier(secrets, Arc::new(NoClientAuth))
     }
 
-    /// Accepts only callers that present one of the ring's keys. Members below feature level 13 present none.
+    /// Accepts only callers that present one of the ring's keys.
     ///
     /// # Errors
     /// rustls rejects the keys.

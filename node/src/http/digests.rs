@@ -13,7 +13,7 @@ use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use ringmaster_cluster::peer::Secrets;
 use ringmaster_engine::Engine;
-use ringmaster_ring::{Database, Feature, Slot};
+use ringmaster_ring::Slot;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
@@ -50,21 +50,16 @@ pub(super) async fn digests(
 ) -> Result<Response, Response> {
     let is_restricted = !has_token(&http, &headers) && http.reporter.has_passwords();
     let turn = http.digest_queue.acquire(is_restricted).await;
-    // All members start keying their digests at the same time, so that digests of two versions stay comparable during a
-    // rolling update.
-    let is_keyed = is_restricted && http.reporter.ring().is_none_or(|ring| ring.has(Feature::KeyedDigests));
-    let key = is_keyed.then(|| http.secrets.clone());
+    let key = is_restricted.then(|| http.secrets.clone());
     let read = move |reporter: &Reporter| {
         // If the caller disconnects, the work continues, so it keeps its turn in the queue.
         let _turn = turn;
-        let lists_all = reporter.ring().is_some_and(|ring| ring.has(Feature::OneServer));
-        digests_of(reporter.engine(), &query, key.as_ref(), lists_all)
+        digests_of(reporter.engine(), &query, key.as_ref())
     };
     Ok(Json(http.blocking(read).await?).into_response())
 }
 
-/// Without `lists_all`, omits slots whose keys are all in buckets, as older members do.
-fn digests_of(engine: &Engine, query: &DigestsQuery, key: Option<&Secrets>, lists_all: bool) -> Digests {
+fn digests_of(engine: &Engine, query: &DigestsQuery, key: Option<&Secrets>) -> Digests {
     let before = engine.log().end();
     let slots = Slot::all().filter(|slot| {
         query.first.is_none_or(|first| slot.number() >= first) && query.last.is_none_or(|last| slot.number() <= last)
@@ -75,7 +70,6 @@ fn digests_of(engine: &Engine, query: &DigestsQuery, key: Option<&Secrets>, list
         })
     };
     let digests = slots
-        .filter(|slot| lists_all || Database::ZERO.siblings().any(|db| engine.count_keys_in_slot(db, *slot) != Ok(0)))
         .map(|slot| (slot, engine.lanes.slot_digest(slot)))
         .filter(|(_, plain)| *plain != 0)
         .map(|(slot, plain)| (slot.number(), format!("{:016x}", digest(plain))))

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use ringmaster_engine::{Ctx, ReplyBuf, UnixMs, lookup};
 use ringmaster_node::serve::{DebugCommand, Watchdog};
-use ringmaster_ring::{Database, FeatureLevel};
+use ringmaster_ring::Database;
 use ringmaster_testkit::wait::Wait;
 
 use super::control_plane::FakeDeparture;
@@ -38,7 +38,6 @@ fn client_pause_delays_commands_until_it_ends() {
 #[test]
 fn client_pause_write_delays_a_transaction_only_for_its_writes() {
     let node = Node::primary();
-    node.engine.set_feature_level(FeatureLevel::SUPPORTED);
     let (mut admin, mut client) = (node.connect(), node.connect());
     let library = "#!lua name=l\nredis.register_function('writes', function() return 2 end) \
         redis.register_function{function_name='reads', callback=function() return 1 end, flags={'no-writes'}}";

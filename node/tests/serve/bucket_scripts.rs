@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use ringmaster_engine::UnixMs;
 use ringmaster_node::serve::maintain_buckets;
-use ringmaster_ring::{Bucket, BucketPlacement, BucketsChange, Command, FeatureLevel, Ring, ShardId, SlotRange};
+use ringmaster_ring::{Bucket, BucketPlacement, BucketsChange, Command, Ring, ShardId, SlotRange};
 
 use super::forwarding::until_blocked;
 use super::harness::{Client, Node, until};
@@ -36,21 +36,18 @@ fn queue() -> Bucket {
 }
 
 /// The node has one thread, so that all clients compete for the same interpreters and stacks.
-fn node_at(level: FeatureLevel) -> Node {
-    let node = Node::with_first_ring(
+fn node_with_buckets() -> Node {
+    Node::with_first_ring(
         |config| (config.cluster_mode, config.threads, config.script_memory_bytes_max) = (false, 1, 8 << 20),
         |ring| {
-            ring.feature_level = level;
             Arc::make_mut(&mut ring.buckets).buckets =
                 [("shop".into(), bucket(16)), ("jobs".into(), jobs()), ("queue".into(), queue())].into();
         },
-    );
-    node.engine.set_feature_level(level);
-    node
+    )
 }
 
 fn node(limit_ms: u32) -> Node {
-    let node = node_at(FeatureLevel::SUPPORTED);
+    let node = node_with_buckets();
     assert_eq!(node.connect().ask(&format!("CONFIG SET bucket-script-time-limit {limit_ms}")), "OK");
     node
 }
@@ -130,7 +127,6 @@ fn a_script_without_keys_is_routed_by_the_slot_of_its_bucket() {
     let slot = own.database().slot().unwrap();
     let mut node =
         Node::with_first_ring(|_| {}, |ring| Arc::make_mut(&mut ring.buckets).buckets = [("jobs".into(), own)].into());
-    node.engine.set_feature_level(FeatureLevel::SUPPORTED);
     let [mut alone, mut queueing] = ["jobs"; 2].map(|name| log_in(node.port(), name));
     for (request, reply) in [("SCRIPT FLUSH", "[OK]"), ("DBSIZE", "[0]")] {
         assert_eq!(["MULTI", request, "EXEC"].map(|request| queueing.ask(request)), ["OK", "QUEUED", reply]);
@@ -234,16 +230,6 @@ fn deleting_a_bucket_deletes_its_cached_scripts() {
     maintain_buckets(&node.engine, &|| Some(Arc::new(node.ring.clone())), (UnixMs(1), 1), &|_| true);
     assert_eq!(node.engine.script_caches.buckets().len(), 1);
     assert_eq!(jobs.ask(&format!("EVALSHA {id} 0")), "secret");
-}
-
-#[test]
-fn scripts_are_refused_while_a_member_could_not_read_their_records() {
-    let node = node_at(FeatureLevel(10));
-    let mut shop = log_in(node.port(), "shop");
-    for request in ["EVAL return 0", "SCRIPT LOAD return", "SCRIPT FLUSH"] {
-        assert!(shop.ask(request).starts_with("-NOPERM"), "{request}");
-    }
-    assert_eq!(node.engine.log().end().seq.0, 0);
 }
 
 #[test]

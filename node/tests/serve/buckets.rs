@@ -5,12 +5,10 @@ use std::sync::Arc;
 
 use ringmaster_engine::{Arity, CommandSpec, Flags, Handler, Keys, UnixMs, commands};
 use ringmaster_node::serve::{ProxyPort, ServeConfig, maintain_buckets};
-use ringmaster_ring::{
-    BootId, Bucket, BucketPlacement, Database, FeatureLevel, Holder, MemberId, Ring, Slot, SlotRange,
-};
+use ringmaster_ring::{BootId, Bucket, BucketPlacement, Database, Holder, MemberId, Ring, Slot, SlotRange};
 
 use super::forwarding::Pair;
-use super::harness::{Client, ME, Node, SILENCE, until, until_reply, with_secrets};
+use super::harness::{Client, ME, Node, SILENCE, until_reply, with_secrets};
 use crate::support::buckets::{PASSWORD, bucket};
 
 const SHOP: u8 = 16;
@@ -21,16 +19,13 @@ fn put(ring: &mut Ring, name: &str, bucket: Bucket) {
 }
 
 fn node_with(shop: Bucket) -> Node {
-    let node = Node::with_first_ring(
+    Node::with_first_ring(
         |config| config.cluster_mode = false,
         |ring| {
-            ring.feature_level = FeatureLevel::SUPPORTED;
             put(ring, "shop", shop);
             put(ring, "blog", bucket(BLOG));
         },
-    );
-    node.engine.set_feature_level(FeatureLevel::SUPPORTED);
-    node
+    )
 }
 
 /// Logs in as the bucket `name`. It retries, because a member applies a ring shortly after it is published.
@@ -181,26 +176,6 @@ fn no_database_number_gives_access_into_or_out_of_a_bucket() {
 }
 
 #[test]
-fn a_bucket_has_only_prefixed_channels_until_the_feature_level_rises() {
-    let mut node = Node::with_first_ring(|_| {}, |ring| put(ring, "shop", bucket(SHOP)));
-    let (mut listener, mut shop) = (client_of(&node, "shop"), client_of(&node, "shop"));
-    for request in [
-        "SUBSCRIBE blog:news",
-        "PSUBSCRIBE *",
-        "PSUBSCRIBE shop*",
-        "PUBLISH blog:news x",
-        "SUBSCRIBE __keyevent@0__:set",
-    ] {
-        assert_eq!(shop.ask(request), "-NOPERM No permissions to access a channel");
-    }
-    listener.ask("PSUBSCRIBE shop:*");
-    assert_eq!(shop.ask("PUBLISH shop:news x"), "1");
-    assert_eq!(listener.reply(), "[pmessage shop:* shop:news x]");
-    node.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
-    until("all channels are open", || shop.ask("PUBLISH news x") == "0");
-}
-
-#[test]
 fn a_buckets_writes_send_no_invalidations_or_notifications_to_other_users() {
     let node = node_with(bucket(SHOP));
     let (mut shop, mut owner) = (client_of(&node, "shop"), node.connect());
@@ -249,7 +224,6 @@ fn a_member_with_a_stale_ring_forwards_no_client_into_a_recreated_bucket() {
         [|_| {}, |config| (config.cluster_mode, config.proxy_port) = (true, ProxyPort::At(0))];
     for mode in modes {
         let mut pair = Pair::with_services(with_secrets, mode);
-        pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
         pair.publish_ring(|ring| put(ring, "shop", bucket(SHOP)));
         for node in [&pair.first, &pair.second] {
             client_of(node, "shop");
@@ -286,7 +260,6 @@ fn a_flush_reaches_a_shard_whose_first_slots_migrate_away_meanwhile() {
     let ports = [(MemberId(1), source.port()), (holder.member, target.port())];
     for node in [&mut source, &mut target] {
         node.publish_ring(|ring| {
-            ring.feature_level = FeatureLevel::SUPPORTED;
             put(ring, "shop", bucket(SHOP));
             for (member, port) in ports {
                 ring.members.get_mut(&member).unwrap().present.as_mut().unwrap().address.client_port = port;
@@ -317,15 +290,12 @@ fn a_client_of_a_bucket_is_shown_in_database_0() {
 /// A node in cluster mode, with the bucket `jobs` in slot 544.
 fn node_with_jobs() -> Node {
     let jobs = Bucket { placement: BucketPlacement::OneShard, ..bucket(16) };
-    let node = Node::with_first_ring(
+    Node::with_first_ring(
         |_| {},
         |ring| {
-            ring.feature_level = FeatureLevel::SUPPORTED;
             put(ring, "jobs", jobs);
         },
-    );
-    node.engine.set_feature_level(FeatureLevel::SUPPORTED);
-    node
+    )
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use ringmaster_ring::{Author, Command, ConfigChange, DENIED_COMMANDS, FeatureLevel, Ring};
+use ringmaster_ring::{Author, Command, ConfigChange, DENIED_COMMANDS, Ring};
 
 use super::harness::{Client, Node, until, until_reply};
 use super::http_api::HttpClient;
@@ -35,11 +35,9 @@ fn assert_denied(reply: &str) {
 #[test]
 fn no_user_runs_a_denied_command_until_the_resource_permits_it() {
     let mut node = Node::with(|config| config.cluster_mode = false);
-    node.engine.set_feature_level(FeatureLevel::SUPPORTED);
     let mut early = node.connect();
     assert_eq!(ask_all(&mut early, "SET k 1|MULTI|FLUSHALL"), "OK|OK|QUEUED");
     node.publish_ring(|ring| {
-        ring.feature_level = FeatureLevel::SUPPORTED;
         ring.config = ring.apply(&change(ring, "FLUSHALL,flushdb later config|set")).unwrap().config;
         Arc::make_mut(&mut ring.buckets).buckets.insert("shop".to_owned(), bucket(16));
     });

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use ringmaster_node::ClientStats;
-use ringmaster_ring::{FeatureLevel, Ring, ShardId};
+use ringmaster_ring::{Ring, ShardId};
 
 use super::forwarding::Pair;
 use super::harness::{Client, ME, Node, until};
@@ -20,7 +20,6 @@ fn is_needed(node: &Node) -> bool {
 /// A pair whose first member has handed over.
 fn pair(cluster_mode: bool) -> Pair {
     let mut pair = Pair::with_proxy_port(cluster_mode);
-    pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
     pair.hand_over();
     pair
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use ringmaster_ring::{BucketsChange, Command, FeatureLevel, ShardId, Slot, SlotRange};
+use ringmaster_ring::{BucketsChange, Command, ShardId, Slot, SlotRange};
 use ringmaster_runtime::stats::{ClientStats, SampleValue};
 
 use super::harness::{Client, until};
@@ -86,20 +86,6 @@ fn a_buckets_channels_are_private_unless_they_begin_with_its_name() {
     assert_eq!(ask("PUBSUB NUMSUB jobs"), ["[jobs 1]", "[jobs 0]", "[jobs 0]"]);
     assert_eq!(ask("PUBSUB NUMPAT"), ["1"; 3]);
     listeners[0].send(&format!("AUTH blog {PASSWORD}")).expect_closed();
-}
-
-#[test]
-fn below_the_feature_level_only_prefixed_channels_work() {
-    let cluster = cluster("old-channels", Shape { level: FeatureLevel(10), ..STEADY });
-    let mut listeners = ["shop", "default"].map(|user| prepare(proxied(&cluster, 3, user), "SUBSCRIBE shop:news"));
-    for user in ["shop", "default"] {
-        run(&mut proxied(&cluster, 0, user), "PUBLISH shop:news x");
-        listeners.iter_mut().for_each(|listener| assert_eq!(listener.reply(), "[message shop:news x]"));
-    }
-    assert!(listeners[0].ask("PUBLISH news x").starts_with("-NOPERM"));
-    for request in ["CLIENT TRACKING ON", "SSUBSCRIBE a"] {
-        assert!(listeners[1].ask(request).contains("until all members are upgraded"), "{request}");
-    }
 }
 
 #[test]

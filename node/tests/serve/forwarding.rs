@@ -9,7 +9,7 @@ use std::time::Duration;
 use ringmaster_node::bus::{Message, Scope};
 use ringmaster_node::serve::{DebugCommand, ProxyPort, Replication, ServeConfig, Services};
 use ringmaster_replica::Phase;
-use ringmaster_ring::{FeatureLevel, MemberState, Position, ReplicaStatus, Ring, Seq, ShardEpoch, ShardId};
+use ringmaster_ring::{MemberState, Position, ReplicaStatus, Ring, Seq, ShardEpoch, ShardId};
 
 use super::control_plane::FakeReplicas;
 use super::harness::{Client, ME, Node, OTHER, SILENCE, until, with_secrets};
@@ -390,7 +390,6 @@ fn a_retired_member_forwards_for_active_clients_and_closes_them_when_they_pause(
 #[test]
 fn a_retired_member_closes_a_proxy_port_client_that_it_has_just_answered() {
     let mut pair = Pair::with_proxy_port(true);
-    pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
     pair.hand_over();
     pair.retire_first(3);
     let mut client = Client::connect(pair.first.handle.as_ref().unwrap().proxy_port().unwrap());
@@ -402,7 +401,6 @@ fn a_retired_member_closes_a_proxy_port_client_that_it_has_just_answered() {
 fn a_busy_redis_py_client_gets_the_close_together_with_a_reply() {
     for cluster_mode in [false, true] {
         let mut pair = Pair::with_proxy_port(cluster_mode);
-        pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
         pair.hand_over();
         let mut client = Client::connect(pair.first.handle.as_ref().unwrap().proxy_port().unwrap());
         assert_eq!(client.ask("CLIENT SETINFO LIB-NAME redis-py"), "OK");
@@ -449,7 +447,6 @@ fn scripts_that_a_retired_member_has_dropped_are_found_by_the_primary() {
     }
     pair.hand_over();
     pair.retire_first(1_000);
-    pair.second.engine.set_feature_level(FeatureLevel::SUPPORTED);
     let mut direct = pair.second.connect();
     let library = b"#!lua name=l\nredis.register_function('f', function() return 'found' end)";
     assert_eq!(direct.send_args(&[b"FUNCTION", b"LOAD", library]).reply(), "l");

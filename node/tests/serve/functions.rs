@@ -1,13 +1,9 @@
 //! Tests FUNCTION, FCALL and CLUSTERSCAN over sockets.
 
-use ringmaster_ring::FeatureLevel;
-
 use super::harness::{Client, Node, until};
 
 fn node() -> Node {
-    let node = Node::primary();
-    node.engine.set_feature_level(FeatureLevel::SUPPORTED);
-    node
+    Node::primary()
 }
 
 fn load(client: &mut Client, code: &str) -> String {

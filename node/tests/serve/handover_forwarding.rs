@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use ringmaster_replica::Phase;
-use ringmaster_ring::{FeatureLevel, Seq, ShardEpoch, ShardId};
+use ringmaster_ring::{Seq, ShardEpoch, ShardId};
 use socket2::{Domain, Socket, Type};
 
 use super::forwarding::{Pair, until_blocked};
@@ -18,12 +18,7 @@ fn moved(to: &Node) -> String {
 }
 
 fn pair() -> Pair {
-    at_supported_level(Pair::with_services(with_secrets, |config| config.cluster_mode = true))
-}
-
-fn at_supported_level(mut pair: Pair) -> Pair {
-    pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
-    pair
+    Pair::with_services(with_secrets, |config| config.cluster_mode = true)
 }
 
 /// A client that the first member has served.
@@ -366,10 +361,10 @@ fn redirect_with_unreachable_successor() -> Duration {
 
 #[test]
 fn forwarded_clients_do_not_count_against_the_successors_connection_limit() {
-    let mut pair = at_supported_level(Pair::with_services(with_secrets, |config| {
+    let mut pair = Pair::with_services(with_secrets, |config| {
         config.cluster_mode = true;
         config.limits.connections_max = 8;
-    }));
+    });
     let mut clients = [(); 3].map(|()| client_of(&pair));
     pair.hand_over();
     for (client, count) in clients.iter_mut().zip(1..) {

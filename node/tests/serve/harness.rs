@@ -128,6 +128,7 @@ impl Node {
     pub fn publish_ring(&mut self, change: impl FnOnce(&mut Ring)) {
         change(&mut self.ring);
         self.ring.epoch = RingEpoch(self.ring.epoch.0 + 1);
+        self.engine.set_feature_level(self.ring.feature_level);
         self.rings.send_replace(Some(Arc::new(self.ring.clone())));
     }
 
@@ -216,7 +217,7 @@ fn ring(port: u16) -> Ring {
         boot: BootId(100 + u64::from(member)),
         voter: VoterId(u64::from(member)),
         address: Address { host: "127.0.0.1".into(), client_port, peer_port: 1, http_port: 2 },
-        feature_level: FeatureLevel(1),
+        feature_level: FeatureLevel::SUPPORTED,
         pod: None,
         disk: None,
     };

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use ringmaster_engine::Eviction;
 use ringmaster_node::serve::{ProtocolPort, ServeConfig, Services};
 use ringmaster_replica::Phase;
-use ringmaster_ring::{FeatureLevel, Seq, ShardId, SlotRange};
+use ringmaster_ring::{Seq, ShardId, SlotRange};
 use ringmaster_testkit::ports::free_port;
 
 use super::harness::{Client, ME, Node, until};
@@ -75,15 +75,12 @@ pub fn node_with_services(services: Services, configure: impl FnOnce(&mut ServeC
         configure(config);
     };
     let nowhere = free_port();
-    let node = Node::as_member(ME, services, ports, |ring| {
-        ring.feature_level = FeatureLevel::SUPPORTED;
+    Node::as_member(ME, services, ports, |ring| {
         ring.members
             .values_mut()
             .skip(1)
             .for_each(|other| other.present.as_mut().unwrap().address.client_port = nowhere);
-    });
-    node.engine.set_feature_level(FeatureLevel::SUPPORTED);
-    node
+    })
 }
 
 #[test]
@@ -292,13 +289,6 @@ fn a_set_that_runs_out_of_memory_deletes_the_old_value() {
     node.engine.set_maxmemory(1, Eviction::NoEviction);
     assert_eq!(client.ask("set k 0 0 3|new"), "SERVER_ERROR out of memory storing object");
     assert_eq!(client.ask("get k b"), "VALUE b 0 3|old|END");
-}
-
-#[test]
-fn the_memcached_port_serves_no_data_below_its_feature_level() {
-    let mut node = node();
-    node.publish_ring(|ring| ring.feature_level = FeatureLevel(7));
-    assert!(Memcached::of(&node).ask("get k").starts_with("SERVER_ERROR this port serves data once"));
 }
 
 #[test]

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use ringmaster_node::bus::{Bus, Message, Scope};
 use ringmaster_node::serve::Services;
-use ringmaster_ring::{FeatureLevel, MemberId, ShardId, SlotRange};
+use ringmaster_ring::{MemberId, ShardId, SlotRange};
 
 use super::forwarding::Pair;
 use super::harness::{Client, Node, until, with_secrets};
 
-/// Two members at the current feature level. The first one is the primary.
+/// Two members. The first one is the primary.
 fn pair() -> Pair {
     pair_with(with_secrets)
 }
@@ -17,7 +17,6 @@ fn pair() -> Pair {
 fn pair_with(services: impl Fn() -> Services) -> Pair {
     let mut pair = Pair::with_services(services, |_| {});
     pair.publish_ring(|ring| {
-        ring.feature_level = FeatureLevel::SUPPORTED;
         // The harness's second shard is not running, and requests to all members would wait for it.
         ring.members.remove(&MemberId(3));
         ring.shards.remove(&ShardId(1));

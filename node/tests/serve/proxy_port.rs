@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use ringmaster_node::serve::ProxyPort;
-use ringmaster_ring::{BootId, FeatureLevel, ShardId, Slot, SlotRange};
+use ringmaster_ring::{BootId, ShardId, Slot, SlotRange};
 
 use super::forwarding::Pair;
 use super::harness::{Client, ME, Node};
@@ -295,14 +295,6 @@ fn a_member_starts_without_the_default_proxy_port_if_it_is_in_use() {
 }
 
 #[test]
-fn the_proxy_port_serves_no_data_below_its_feature_level() {
-    let cluster = InProcessCluster::new("old", Shape { level: FeatureLevel(5), ..SHAPE });
-    let mut client = Client::connect(cluster.members[0].proxy_port());
-    assert_eq!(client.ask("PING"), "PONG");
-    assert!(client.ask("GET a").starts_with("-ERR this port serves data once"));
-}
-
-#[test]
 fn users_keep_their_rights_and_connections_outlive_passwords() {
     let cluster = InProcessCluster::new("users", Shape { shards: 3, is_attached: false, ..SHAPE });
     let run_at_all = |request: &str| {
@@ -337,7 +329,6 @@ fn requests_wait_while_the_ring_has_an_earlier_boot_of_the_primary() {
     }
     let set_boot = |pair: &mut Pair, boot| {
         pair.publish_ring(|ring| {
-            ring.feature_level = FeatureLevel::SUPPORTED;
             ring.shards.get_mut(&ShardId(0)).unwrap().primary.boot = boot;
             ring.members.get_mut(&ME.member).unwrap().present.as_mut().unwrap().boot = boot;
         });

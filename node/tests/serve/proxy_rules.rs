@@ -147,8 +147,7 @@ fn a_subscriber_loses_no_message_while_it_is_blocked() {
 
 #[test]
 fn forwarding_by_a_replica_shows_neither_in_replies_nor_in_monitor() {
-    let mut pair = Pair::with(|_| {});
-    pair.publish_ring(|ring| ring.feature_level = ringmaster_ring::FeatureLevel::SUPPORTED);
+    let pair = Pair::with(|_| {});
     let (mut monitor, mut client) = (pair.first.connect(), pair.second.connect());
     assert_eq!([monitor.ask("MONITOR"), client.ask("GET k")], ["OK", "nil"]);
     assert!(monitor.reply().ends_with(r#""GET" "k""#));

@@ -2,7 +2,7 @@
 
 use ringmaster_engine::{Eviction, LaneBusy};
 use ringmaster_replica::Phase;
-use ringmaster_ring::{FeatureLevel, Seq};
+use ringmaster_ring::Seq;
 
 use super::harness::{Client, Node, TIMEOUT, until, until_reply};
 
@@ -479,7 +479,6 @@ fn allow_oom_lets_scripts_and_functions_write_until_the_container_is_full() {
         "#!lua name=l\nredis.register_function{{function_name='f', flags={{'allow-oom'}}, \
          callback=function(KEYS) {set} end}}"
     );
-    node.engine.set_feature_level(FeatureLevel::SUPPORTED);
     assert_eq!(client.send_args(&[b"FUNCTION", b"LOAD", library.as_bytes()]).reply(), "l");
     assert_eq!(client.ask("SET k v"), "OK");
     node.engine.set_maxmemory(1, Eviction::NoEviction);

@@ -4,7 +4,7 @@ use std::sync::mpsc::{Receiver, channel};
 
 use ringmaster_node::peer::ProposalOutcome;
 use ringmaster_node::serve::OnProposed;
-use ringmaster_ring::{Author, Command, ConfigChange, FeatureLevel, Rejection, Ring};
+use ringmaster_ring::{Author, Command, ConfigChange, Rejection, Ring};
 
 use super::control_plane::FakeProposals;
 use super::forwarding::Pair;
@@ -20,8 +20,7 @@ pub struct PairWithFakeLeader {
 
 impl PairWithFakeLeader {
     pub fn new() -> Self {
-        let mut pair = Pair::new();
-        pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
+        let pair = Pair::new();
         let (propose, proposals) = channel();
         for node in [&pair.first, &pair.second] {
             let propose = propose.clone();

@@ -3,7 +3,7 @@
 
 use ringmaster_node::peer::ProposalOutcome;
 use ringmaster_node::serve::UserFiles;
-use ringmaster_ring::{Author, Command, Feature, FeatureLevel, UserRules, UsersChange};
+use ringmaster_ring::{Author, Command, UserRules, UsersChange};
 
 use super::harness::{Client, Node, TIMEOUT, until_reply};
 use super::shared_settings::PairWithFakeLeader;
@@ -171,17 +171,9 @@ fn a_password_from_a_file_can_only_be_changed_in_the_file() {
 }
 
 #[test]
-fn users_are_local_below_the_feature_level_and_with_an_acl_file() {
-    let mut cluster = PairWithFakeLeader::new();
-    cluster.pair.publish_ring(|ring| ring.feature_level = FeatureLevel(Feature::SharedUsers.level().0 - 1));
-    let (mut client, mut other) = (cluster.pair.first.connect(), cluster.pair.second.connect());
-    assert_eq!(client.ask("ACL SETUSER ann on nopass"), "OK");
-    assert_eq!((client.ask("ACL USERS"), other.ask("ACL USERS")), ("[ann default]".into(), "[default]".into()));
-    cluster.pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
-    cluster.decide_next();
-    until_reply(&mut other, "ACL USERS", "[ann default]");
-    cluster.expect_no_proposal();
-    assert_eq!(client.ask("ACL SETUSER ann on nopass"), "OK", "the ring took her over as she is");
+fn users_are_local_with_an_acl_file() {
+    let cluster = PairWithFakeLeader::new();
+    let mut client = cluster.pair.first.connect();
     assert_eq!(client.ask("ACL SETUSER default on nopass ~* &* +@all"), "OK", "that is what everybody has");
     cluster.expect_no_proposal();
 
@@ -191,34 +183,6 @@ fn users_are_local_below_the_feature_level_and_with_an_acl_file() {
     std::fs::remove_file(path).unwrap();
     assert_eq!(client.ask("ACL SETUSER dan on"), "OK");
     assert_eq!(client.ask("ACL USERS"), "[cy dan default]");
-    cluster.expect_no_proposal();
-}
-
-#[test]
-fn existing_local_users_reach_all_members_once_the_feature_level_rises() {
-    let mut cluster = PairWithFakeLeader::new();
-    cluster.pair.publish_ring(|ring| ring.feature_level = FeatureLevel(Feature::SharedUsers.level().0 - 1));
-    let (mut one, mut other) = (cluster.pair.first.connect(), cluster.pair.second.connect());
-    for (client, name) in [(&mut one, "bob"), (&mut other, "cy")] {
-        for name in ["ann", name] {
-            assert_eq!(client.ask(&format!("ACL SETUSER {name} on >pw ~* &* +@all")), "OK");
-        }
-    }
-    cluster.pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
-    // Both members propose their users at once. One proposal is rejected as stale, and its member then proposes the
-    // users that the ring still lacks.
-    let both = [(); 2].map(|()| cluster.proposals.recv_timeout(TIMEOUT).unwrap());
-    both.into_iter().for_each(|proposal| cluster.decide(proposal));
-    cluster.decide_next();
-    for client in [&mut one, &mut other] {
-        until_reply(client, "ACL USERS", "[ann bob cy default]");
-    }
-    assert_eq!(one.ask("ACL LIST"), other.ask("ACL LIST"));
-    cluster.expect_no_proposal();
-    assert_eq!(change(&mut cluster, &mut other, "DELUSER ann"), "1");
-    // Wait for the deletion first: a client that logged in as `ann` before it arrived would be disconnected.
-    until_reply(&mut one, "ACL USERS", "[bob cy default]");
-    assert_eq!(one.ask("AUTH ann pw"), WRONGPASS);
     cluster.expect_no_proposal();
 }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use ringmaster_node::ClientStats;
-use ringmaster_ring::{Acks, Command, ConnectionCounts, FeatureLevel, Holder, MemberId, Ring, Settings, ShardId};
+use ringmaster_ring::{Acks, Command, ConnectionCounts, Holder, MemberId, Ring, Settings, ShardId};
 use ringmaster_testkit::sidecar::Sidecar;
 
 use super::harness::{Client, until};
@@ -261,12 +261,4 @@ fn a_cluster_client_sees_one_node_at_the_sidecar() {
     let nodes = client.ask("CLUSTER NODES");
     assert!(nodes.lines().count() == 1 && nodes.contains(&format!(" 127.0.0.1:{port}@")), "{nodes}");
     assert_eq!(ask_all(&mut client, "SET a 1|SET b 2|MGET a b|DBSIZE"), "OK|OK|[1 2]|2");
-}
-
-#[test]
-fn members_without_support_get_plain_bytes() {
-    let site = Site::new(Shape { level: FeatureLevel(14), ..ONE_SERVER }, Member::port);
-    let mut client = site.connect();
-    assert_eq!(ask_all(&mut client, "SET a 1|GET a"), "OK|1");
-    assert_eq!(site.sidecar.counters.plain.load(Ordering::SeqCst), 1);
 }

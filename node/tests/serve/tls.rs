@@ -302,7 +302,6 @@ fn with_cluster_mode_off_requests_are_forwarded_over_tls_too() {
     let files = TestCertificate::with("forwarded", &["*.members.test"]);
     let mut pair = Pair::with_services(|| files.services(), |_| {});
     pair.publish_ring(|ring| {
-        ring.feature_level = ringmaster_ring::FeatureLevel::SUPPORTED;
         ring.settings.tls = TlsUse::Required;
     });
     let mut client = files.connect(pair.second.port(), "cache-2.members.test");
@@ -327,7 +326,6 @@ fn clients_of_the_proxy_port_use_tls_as_well() {
     let files = TestCertificate::with("outside", &["*.members.test"]);
     let mut pair = Pair::with_services(|| files.services(), configure);
     pair.publish_ring(|ring| {
-        ring.feature_level = ringmaster_ring::FeatureLevel::SUPPORTED;
         ring.settings.tls = TlsUse::Required;
     });
     let port = pair.second.handle.as_ref().unwrap().proxy_port().unwrap();
@@ -375,7 +373,6 @@ fn per_client_upstream_connections_are_reopened_without_loss_once_tls_is_require
 
 fn make_tls_optional(pair: &mut Pair) {
     pair.publish_ring(|ring| {
-        ring.feature_level = ringmaster_ring::FeatureLevel::SUPPORTED;
         ring.settings.tls = TlsUse::Optional;
     });
 }

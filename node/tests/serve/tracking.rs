@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use ringmaster_ring::FeatureLevel;
-
 use super::harness::{Client, Node};
 
 fn resp3(node: &Node) -> Client {
@@ -217,7 +215,6 @@ fn new_keys_misses_and_past_expiries_have_events() {
 #[test]
 fn a_write_that_keeps_the_expiry_of_fields_has_one_event() {
     let node = Node::primary();
-    node.engine.set_feature_level(FeatureLevel::SUPPORTED);
     let (mut listener, mut client) = (node.connect(), node.connect());
     assert_eq!(client.ask("HSETEX b PXAT 9000000000000 FIELDS 2 x 1 y 1"), "1");
     client.ask("CONFIG SET notify-keyspace-events EA");

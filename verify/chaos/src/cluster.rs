@@ -12,7 +12,7 @@ use rand::seq::IteratorRandom;
 use ringmaster_differential::reply::Reply;
 use ringmaster_plan::Spec;
 use ringmaster_plan::build::MemberMemory;
-use ringmaster_ring::{Feature, MemberId, Ring};
+use ringmaster_ring::{MemberId, Ring};
 use ringmaster_testkit::http;
 use ringmaster_testkit::playground::{Options, Playground, Ports, Process, SKIP_WAITS};
 use ringmaster_testkit::sidecar::CONSTANT_MOVES;
@@ -82,10 +82,9 @@ impl Cluster {
         }
         let (topology, tls) =
             (Arc::new(Mutex::new(Topology::read(&playground)?)), scenario.has_tls.then(|| Arc::new(tls)));
-        let has_sidecars = scenario.has_sidecars && topology.lock().ring.has(Feature::Sidecars);
         Ok(Self {
             ports: playground.status()?.ports,
-            sidecars: has_sidecars.then(|| Sidecars::start(&topology, tls.as_ref())),
+            sidecars: scenario.has_sidecars.then(|| Sidecars::start(&topology, tls.as_ref())),
             topology,
             tls,
             directory: directory.to_owned(),
@@ -111,18 +110,9 @@ impl Cluster {
         Some(Arc::clone(&newest))
     }
 
-    /// False for members of version 0.2.0.
-    pub fn has_copy_checks(&self) -> bool {
-        self.topology().ring.has(Feature::CopyChecks)
-    }
-
     /// Asks the members to compare their copies of all data. Fails unless the copies are equal.
     pub fn check_copies(&self) -> anyhow::Result<()> {
-        if self.has_copy_checks() {
-            self.playground.run(&["check", "--timeout-seconds", "60"]).map(drop)
-        } else {
-            Ok(())
-        }
+        self.playground.run(&["check", "--timeout-seconds", "60"]).map(drop)
     }
 
     pub fn connect(&self, port: u16) -> anyhow::Result<Connection> {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, ensure};
 use parking_lot::Mutex;
-use ringmaster_ring::{Feature, FeatureLevel};
+use ringmaster_ring::FeatureLevel;
 
 use crate::cluster::{Cluster, POLL_INTERVAL, wait_for};
 use crate::events::EventRunner;
@@ -60,7 +60,7 @@ pub fn run(scenario: Scenario, program: Option<&Path>, directory: &Path) -> anyh
     }
     round.check("copies", || compare_copies(&cluster));
     round.check("invariants", || check_invariants(&cluster));
-    if cluster.scenario.loses_last_copy && cluster.topology().ring.has(Feature::StaleCopies) {
+    if cluster.scenario.loses_last_copy {
         round.check("last copy", || last_copy::lose(&cluster, &events));
     }
     round.check("logs", || monitor.save_and_check_logs());

@@ -36,7 +36,6 @@ impl Node {
     pub fn start(seed: u64, compresses: bool) -> anyhow::Result<Self> {
         let config = |seed| EngineConfig { hash_seed: [seed, 7], cluster_mode: false, ..EngineConfig::default() };
         let (engine, copy) = (Arc::new(Engine::new(config(seed))), Engine::new(config(!seed)));
-        engine.set_feature_level(FeatureLevel::SUPPORTED);
         let gate = Arc::new(Gate::default());
         let shared = Shared::new(ME, Arc::clone(&engine), Arc::clone(&gate), Services::default());
         let rings = watch::Sender::new(None);
@@ -128,7 +127,7 @@ fn ring(port: u16) -> anyhow::Result<Ring> {
         boot: ME.boot,
         voter: VoterId(1),
         address: Address { host: "127.0.0.1".into(), client_port: port, peer_port: 1, http_port: 2 },
-        feature_level: FeatureLevel(1),
+        feature_level: FeatureLevel::SUPPORTED,
         pod: None,
         disk: None,
     };

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use ringmaster_engine::{CommandSpec, Ctx, ExecOutcome, KeyLocation, ReplyBuf};
 use ringmaster_replica::{Access, Admission, Answer, TicketKind};
-use ringmaster_ring::Feature;
 use ringmaster_runtime::env::boot_now;
 
 use super::moment::Moment;
@@ -75,7 +74,7 @@ fn is_allowed(thread: &Thread, session: &Session) -> bool {
     let shared = &thread.shared;
     let Some(topology) = thread.rings.newest() else { return false };
     let ring = &topology.ring;
-    let is_enabled = shared.reads_own_copy.load(Ordering::Relaxed) && ring.has(Feature::ReplicaReads) && !follows(ring);
+    let is_enabled = shared.reads_own_copy.load(Ordering::Relaxed) && !follows(ring);
     // The primary has the client's state, counts a bucket's requests, and reports missing keys. If the slow log takes
     // every command, only the primary's can show their order.
     let needs_primary = session.is_tracked()

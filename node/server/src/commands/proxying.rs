@@ -29,8 +29,7 @@ use crate::state::registry::Client;
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
 
-const NEEDS_UPGRADE: &str =
-    "ERR this port serves data once all members have a version that knows it: use port 6379 until then";
+const NO_SECRET: &str = "ERR this member cannot forward requests, because it lacks the ring's secret";
 const REFUSED_BY_PRIMARY: &str = "ERR the member that has the data refuses this client: does it know the user?";
 const WAIT_SPANS_SHARDS: &str =
     "ERR with acks: primary, WAIT covers one shard: send it after each write, or use acks: inSync";
@@ -126,8 +125,8 @@ pub(super) fn plan(call: Call<'_>, protocol: Protocol) -> Result<Option<PooledPl
         return if session.proxy.is_busy() && !may_overtake(spec, args) { Err(Diversion::Park) } else { Ok(None) };
     };
     let topology = topology.ok_or(NO_RING)?;
-    if !topology.ring.has(Feature::HandoverForwarding) || thread.shared.secrets.is_none() {
-        return Err(Diversion::Refuse(NEEDS_UPGRADE));
+    if thread.shared.secrets.is_none() {
+        return Err(Diversion::Refuse(NO_SECRET));
     }
     if session.peer.needs_proxy() {
         thread.shared.clock.record_use(now);
@@ -290,11 +289,7 @@ fn transport(
             let targets = shards.filter_map(|(id, shard)| Some(Target::Shard(*id, shard.slots.first()?.first)));
             Transport::Pooled(targets.map(part).collect(), Join::of(merge, args))
         }
-        Route::AllMembers(merge) => {
-            // Older members assign overlapping client IDs, so one ID would match a client on each member.
-            let ring = ring.filter(|ring| ring.has(Feature::OneServer))?;
-            members::to_all(thread, ring, request, merge)?
-        }
+        Route::AllMembers(merge) => members::to_all(thread, ring?, request, merge)?,
     };
     Some(match topology {
         Some(topology) => members::add_statistics(topology, request, transport),

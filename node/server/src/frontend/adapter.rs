@@ -35,7 +35,6 @@ use crate::state::wake::Waiter;
 const NOT_EXECUTED: &str =
     "TRYAGAIN the request waited too long for the key's primary or for its bucket's rate, and was not executed";
 const UNKNOWN: &str = "TRYAGAIN the key's primary has not confirmed the request, which may have been executed";
-const TOO_EARLY: &str = "TRYAGAIN this port serves data once all members have a version that knows it";
 const FOLLOWING: &str = "FOLLOWING this port is not available until the cut-over";
 
 /// A batch is full once its requests and replies take this many bytes.
@@ -349,9 +348,6 @@ impl Adapter {
         else {
             return State::Queued;
         };
-        if !topology.ring.has(Feature::OtherProtocols) {
-            return self.fail(TOO_EARLY);
-        }
         if follows(&topology.ring) {
             return self.fail(FOLLOWING);
         }

@@ -44,7 +44,7 @@ use crate::proxy::sidecar::{Handover, Sidecar};
 use crate::proxy::source::relay::IN_FLIGHT_MAX;
 use crate::proxy::upstream::ENDED;
 use crate::routing::redirect_loop::should_reconnect;
-use crate::routing::scope::{can_forward_listeners, forwards_to_primary};
+use crate::routing::scope::forwards_to_primary;
 use crate::state::flush::{Flush, PendingFlush};
 use crate::state::limits::OutputLimit;
 use crate::state::registry::{Client, MemoryUsage, Registration};
@@ -320,7 +320,7 @@ impl Connection {
             // If the forwarded request blocks, the messages that were held back may be delivered.
             session.client.poke();
         }
-        let mut transfer = session.export_state(replies.buf().protocol(), pinned::can_lose_watch(&thread))?;
+        let mut transfer = session.export_state(replies.buf().protocol(), !thread.config.cluster_mode)?;
         let watches = input.args().next().is_some_and(|name| name.eq_ignore_ascii_case(b"watch"));
         let temporary = slot.map(|slot| session.begin_forwarding(&thread, slot, watches));
         if temporary.is_none() {
@@ -508,15 +508,14 @@ impl Connection {
             if !session.may_keep_subscriptions(&thread.shared.acl) {
                 session.client.request_close();
             }
-            if !can_forward_listeners(thread) {
+            if thread.config.cluster_mode {
                 self.closes_when_idle |= session.recheck_subscriptions(thread, replies.buf());
             }
         }
         self.closes_when_idle |= !session.is_subscribed() && should_reconnect(thread, &session.client);
         let listens = session.is_subscribed() || session.is_tracked();
         // A client that is connected through another member is moved to the new primary by that member.
-        self.follows_primary =
-            listens && !session.peer.is_forwarded && can_forward_listeners(thread) && forwards_to_primary(thread);
+        self.follows_primary = listens && !session.peer.is_forwarded && forwards_to_primary(thread);
         if replies.mark() > mark {
             replies.hold_for_order(mark);
         }

@@ -262,7 +262,6 @@ impl ThreadArgs {
                 spawn_local(Arc::clone(&thread.shared.outbox).run());
                 spawn_local(ring_config::follow(Rc::clone(&thread)));
                 spawn_local(ring_config::propose_pending_settings(Rc::clone(&thread)));
-                spawn_local(ring_config::propose_local_users(Rc::clone(&thread)));
             }
             tokio::select! {
                 () = async {

@@ -151,17 +151,17 @@ impl ConnectionState {
         self.set(Setting::RejectWhenThrottled, &[b"CLIENT", b"FORWARDED", b"IMPATIENT"]);
     }
 
-    /// Tells the other member how a pooled connection is used. Older members ignore this.
+    /// Tells the other member how a pooled connection is used.
     pub(crate) fn set_pooled(&mut self, sharing: Sharing) {
         self.set(Setting::Pooled, &[b"CLIENT", b"FORWARDED", sharing.name()]);
     }
 
-    /// Makes the primary show this id for the client. Older members ignore this.
+    /// Makes the primary show this id for the client.
     pub(crate) fn set_id(&mut self, id: u64) {
         self.set(Setting::Id, &[b"CLIENT", b"FORWARDED", b"ID", id.to_string().as_bytes()]);
     }
 
-    /// Tells the primary that the client treats the cluster as one server. Older members ignore this.
+    /// Tells the primary that the client treats the cluster as one server.
     pub(crate) fn set_proxied(&mut self, writer: u64) {
         self.set(Setting::Proxied, &[b"CLIENT", b"FORWARDED", b"PROXIED"]);
         if writer != 0 {
@@ -178,7 +178,7 @@ impl ConnectionState {
     }
 
     /// Makes the primary skip the messages that other members have published before `epoch`, and that may still be on
-    /// their way to it. Older members ignore this.
+    /// their way to it.
     pub(crate) fn skip_messages_before(&mut self, epoch: Option<RingEpoch>) {
         match epoch {
             Some(epoch) => self.set(Setting::Since, &[b"CLIENT", b"FORWARDED", b"SINCE", epoch.to_string().as_bytes()]),
@@ -302,10 +302,9 @@ impl ConnectionState {
         if version.is_some_and(|version| version == b"3") { Protocol::Resp3 } else { Protocol::Resp2 }
     }
 
-    /// Returns the requests that replay this state at another member. If `marks` is set, that member marks its replies,
-    /// and each request gets one. Otherwise subscriptions get no reply, so they are followed by a request that does. A
-    /// client with an `introduction` needs no password.
-    pub(crate) fn as_requests(&self, marks: bool, introduction: Option<[Vec<u8>; 3]>) -> Requests {
+    /// Returns the requests that replay this state at another member. That member marks its replies, so each
+    /// request gets one. A client with an `introduction` needs no password.
+    pub(crate) fn as_requests(&self, introduction: Option<[Vec<u8>; 3]>) -> Requests {
         let mut requests = Requests::default();
         let is_introduced = introduction.is_some();
         if let Some([user, addr, proof]) = introduction {
@@ -324,18 +323,11 @@ impl ConnectionState {
         self.add_tracking(&mut requests);
         if is_introduced {
             requests.add(&[b"CLIENT", b"FORWARDED", b"LIVE"]);
-        } else if marks {
+        } else {
             requests.add(&[b"CLIENT", b"FORWARDED", b"MARKED"]);
         }
         for (kind, name) in &self.subscriptions {
-            let request: [&[u8]; 2] = [kind.confirmations().0.as_bytes(), name];
-            match marks {
-                true => requests.add(&request),
-                false => requests.add_unanswered(&request),
-            }
-        }
-        if !marks {
-            requests.add(&[b"CLIENT", b"FORWARDED"]);
+            requests.add(&[kind.confirmations().0.as_bytes(), name]);
         }
         requests
     }
@@ -346,7 +338,7 @@ mod tests {
     use super::*;
 
     fn wire(state: &ConnectionState) -> String {
-        String::from_utf8(state.as_requests(true, None).wire().to_vec()).unwrap()
+        String::from_utf8(state.as_requests(None).wire().to_vec()).unwrap()
     }
 
     #[test]

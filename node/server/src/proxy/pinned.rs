@@ -41,7 +41,7 @@ use effects::{Effect, Request};
 use overlap::Overlap;
 use ringmaster_engine::{ParseLimits, Protocol};
 use ringmaster_replica::Mono;
-use ringmaster_ring::{Feature, Holder, Shard, Slot};
+use ringmaster_ring::{Holder, Shard, Slot};
 use ringmaster_runtime::env::boot_now;
 use temp_forwarding::Failure;
 pub(crate) use temp_forwarding::{ForwardingState, ResumedConnection, TempForwarding};
@@ -131,7 +131,6 @@ pub(crate) async fn run(parts: Parts) -> Option<ResumedConnection> {
         in_transaction,
         is_queueing: in_transaction,
         watches,
-        opaque: false,
         ending: false,
         is_input_closed: false,
         reads_ahead: false,
@@ -143,8 +142,6 @@ pub(crate) async fn run(parts: Parts) -> Option<ResumedConnection> {
         temporary,
         sidecar: sidecar.map(sidecar::WithSidecar::new),
     };
-    forward.opaque =
-        forward.state.is_subscribed() && !forward.thread.rings.newest().as_deref().is_some_and(marks_replies);
     forward.take_mail();
     let mut rings = forward.thread.shared.rings.get().cloned();
     while forward.turn().is_continue() {
@@ -234,8 +231,6 @@ struct PinnedConnection {
     /// Like `in_transaction`, but according to the requests that were read, whether or not they are answered.
     is_queueing: bool,
     watches: bool,
-    /// Replies can no longer be counted, because the client has subscribed at a primary that does not mark its replies.
-    opaque: bool,
     /// Nothing more is read.
     ending: bool,
     /// The client has closed its sending side, but may still wait for replies.
@@ -260,10 +255,9 @@ impl PinnedConnection {
     /// member resumes serving it.
     fn turn(&mut self) -> ControlFlow<()> {
         let topology = self.thread.rings.newest();
-        let marks = topology.as_deref().is_some_and(marks_replies);
         let waits_for_tls = self.move_to_tls(topology.as_deref())?;
         if !waits_for_tls {
-            self.take_requests(self.upstream.as_ref().map_or(marks, |upstream| upstream.marks));
+            self.take_requests();
         }
         let has_taken_all = self.unanswered() < SENT_MAX;
         let slot = self.temporary.as_ref().map(|temporary| temporary.slot);
@@ -301,14 +295,13 @@ impl PinnedConnection {
             self.reads_ahead = self.thread.limits().can_queue(waiting, self.input.bytes(), all_clients_bytes);
         }
         // A client that waits for a reply, or for messages, is not idle.
-        let listens = self.opaque || self.state.listens();
-        self.client.blocked.store(self.unanswered() > 0 || listens, Ordering::Relaxed);
+        self.client.blocked.store(self.unanswered() > 0 || self.state.listens(), Ordering::Relaxed);
         self.publish_transaction();
         self.record_memory();
         let done = is_quiet && self.to_client.is_empty();
-        // If replies are not counted, only the primary knows when it has sent the last one. It then closes the
-        // connection. The same goes for messages that are carried to another member.
-        let has_all = self.is_input_closed && !((self.opaque || self.is_carrying()) && self.upstream.is_some());
+        // While messages are carried to another member, only the primary knows when it has sent the last one. It then
+        // closes the connection.
+        let has_all = self.is_input_closed && !(self.is_carrying() && self.upstream.is_some());
         let is_between = self.input.unparsed() == 0;
         self.close_timer = None;
         // Keys were watched at a former primary, so no connection is left whose end would end this one.
@@ -329,7 +322,7 @@ impl PinnedConnection {
             return ControlFlow::Break(());
         }
         if self.upstream.is_none() && (!self.sent.is_empty() || self.state.listens()) {
-            self.dial(primary, marks);
+            self.dial(primary);
         }
         if self.upstream.as_ref().is_some_and(Upstream::is_greeted) {
             let is_new = std::mem::take(&mut self.attempts) > 0;
@@ -369,7 +362,7 @@ impl PinnedConnection {
         delay == Some(Duration::ZERO)
     }
 
-    fn dial(&mut self, primary: Option<(Holder, String, u16)>, marks: bool) {
+    fn dial(&mut self, primary: Option<(Holder, String, u16)>) {
         // The keys were watched on an earlier connection.
         self.state.set_lost_watch(self.watches && self.temporary.is_none());
         let topology = self.thread.rings.newest();
@@ -379,7 +372,7 @@ impl PinnedConnection {
         let pause = RETRY.saturating_mul(self.attempts);
         let pause = if self.sent.is_empty() { pause.min(RETRY_MAX) } else { pause.min(RETRY) };
         let introduction = Introduction { user: state.user().map(<[u8]>::to_vec), addr: self.client.addr.effective() };
-        let secrets = self.thread.shared.secrets.as_ref().filter(|_| marks);
+        let secrets = self.thread.shared.secrets.as_ref();
         let introduction = primary.as_ref().zip(secrets).map(|((to, ..), secrets)| introduction.sign(*to, secrets));
         let tls = topology.and_then(|topology| {
             tls_to_members(self.thread.shared.tls.as_deref(), &topology.ring, self.stream.is_over_tls())
@@ -387,7 +380,7 @@ impl PinnedConnection {
         let is_handover = self.temporary.as_ref().is_some_and(|temporary| !temporary.is_dedicated);
         let connect_timeout = if is_handover { HANDOVER_DIAL_TIMEOUT } else { DIAL_TIMEOUT };
         let destination =
-            Destination { primary, connect_timeout, tls, marks, introduction, state, begun, answered: *answered };
+            Destination { primary, connect_timeout, tls, introduction, state, begun, answered: *answered };
         self.upstream = Some(Upstream::dial(destination, pause));
         self.attempts = self.attempts.saturating_add(1);
         self.unsent = 0;
@@ -406,7 +399,7 @@ impl PinnedConnection {
         }
         let former = self.upstream.take();
         let is_greeted = former.as_ref().is_some_and(Upstream::is_greeted);
-        if self.watches && !can_lose_watch(&self.thread) || is_greeted && (self.opaque || self.state.is_bound()) {
+        if self.watches && self.thread.config.cluster_mode || is_greeted && self.state.is_bound() {
             return ControlFlow::Break(());
         }
         if is_connected && is_greeted && self.state.is_subscribed() {
@@ -450,8 +443,7 @@ impl PinnedConnection {
         self.to_client.len().saturating_add(self.message_bytes)
     }
 
-    /// The bytes that are not yet written to the primary's socket. If replies are not counted, this is the only sign
-    /// that the primary is not keeping up.
+    /// The bytes that are not yet written to the primary's socket.
     fn unwritten_bytes(&self) -> usize {
         self.upstream.as_ref().map_or(0, Upstream::unwritten_bytes)
     }
@@ -498,7 +490,7 @@ impl PinnedConnection {
         let Some(requests) = self.upstream.as_mut().and_then(Upstream::requests) else {
             return ControlFlow::Continue(());
         };
-        while (self.opaque || requests.len() < READ_AHEAD_BYTES_MAX)
+        while requests.len() < READ_AHEAD_BYTES_MAX
             && let Some(request) = self.sent.get(self.unsent)
         {
             let Some(bytes) = self.input.kept_from(request.offset).and_then(|buffered| buffered.get(..request.len))
@@ -511,11 +503,6 @@ impl PinnedConnection {
             };
             requests.extend_from_slice(in_time.as_ref().map_or(bytes, Requests::wire));
             self.unsent = self.unsent.saturating_add(1);
-        }
-        if self.opaque {
-            // Without counted replies, requests cannot be resent, so there is no need to keep them.
-            self.sent.clear();
-            (self.answered, self.unsent) = (0, 0);
         }
         ControlFlow::Continue(())
     }
@@ -555,7 +542,7 @@ impl PinnedConnection {
         let now_ms = self.thread.shared.clock.now_ms();
         loop {
             let wants = ReplyOptions {
-                protocol: self.protocol(),
+                protocol: self.state.protocol(),
                 is_silent: self.sent.get(self.answered).is_some_and(|request| request.is_silent),
             };
             let Some(upstream) = &mut self.upstream else { return ControlFlow::Continue(()) };
@@ -597,24 +584,6 @@ impl PinnedConnection {
             }
         }
     }
-
-    /// The protocol to convert replies to. A primary that does not mark replies already sends them in the client's
-    /// protocol, and RESP3 leaves them unchanged.
-    fn protocol(&self) -> Protocol {
-        let marks = self.upstream.as_ref().is_none_or(|upstream| upstream.marks);
-        if marks { self.state.protocol() } else { Protocol::Resp3 }
-    }
-}
-
-/// Whether a client that watches keys can move to another primary, where its EXEC returns null.
-pub(crate) fn can_lose_watch(thread: &Thread) -> bool {
-    !thread.config.cluster_mode
-        && thread.rings.newest().is_some_and(|topology| topology.ring.has(Feature::HiddenForwarding))
-}
-
-/// Whether every primary of this ring marks the replies and messages of forwarded connections.
-fn marks_replies(topology: &Topology) -> bool {
-    topology.ring.has(Feature::ForwardedListeners)
 }
 
 /// The primary of a slot, or of the only shard, and its address.

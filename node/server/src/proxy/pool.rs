@@ -339,7 +339,6 @@ fn dial(
         tls: ring.and_then(|ring| tls_to_members(shared.tls.as_deref(), ring, connection.settings.over_tls)),
         primary: address,
         connect_timeout: DIAL_TIMEOUT,
-        marks: true,
         state: &connection.settings.to_state(connection.sharing),
         begun: &Requests::default(),
         answered: 0,

@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use ringmaster_engine::ParseLimits;
 use ringmaster_replica::Mono;
-use ringmaster_ring::Feature;
 use ringmaster_runtime::env::{boot_now, wall_now_ms};
 use ringmaster_sidecar::frames::{Greeting, Kind};
 use tokio::time::{Instant, Sleep};
@@ -324,9 +323,7 @@ impl Issued {
 
 /// The greeting in the words of a connection's first line, if it is one and this member does not refuse sidecars.
 pub(crate) fn greeting_in(thread: &Thread, client: &Client, words: &[&[u8]]) -> Option<Greeting> {
-    let is_supported = thread.shared.secrets.is_some()
-        && thread.rings.newest().is_none_or(|topology| topology.ring.has(Feature::Sidecars));
-    Greeting::parse(words).filter(|_| is_supported && !client.has_sidecar())
+    Greeting::parse(words).filter(|_| thread.shared.secrets.is_some() && !client.has_sidecar())
 }
 
 /// Takes the input that was not executed. If its first request has blocked until the deadline in `waits_until`, that

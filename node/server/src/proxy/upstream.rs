@@ -5,8 +5,7 @@
 //!
 //! Both ends are members, so the primary can add marks where plain RESP is ambiguous (`CLIENT FORWARDED MARKED`): each
 //! request gets exactly one reply, messages are distinguishable from replies even in RESP2, and the primary announces
-//! when the client's connection must be closed. A primary whose ring lacks
-//! [`Feature::ForwardedListeners`](ringmaster_ring::Feature::ForwardedListeners) sends no marks.
+//! when the client's connection must be closed.
 
 use std::future::Future;
 use std::io;
@@ -70,8 +69,6 @@ const EMPTY_BYTES_MAX: usize = 16 << 10;
 pub(crate) struct Upstream {
     /// The process at the other end. `None` if there is no primary.
     pub(crate) holder: Option<Holder>,
-    /// The primary marks replies and messages.
-    pub(crate) marks: bool,
     pub(crate) is_over_tls: bool,
     /// [`WITHDRAW`] was sent, and nothing was answered since.
     pub(crate) is_withdrawing: bool,
@@ -153,7 +150,6 @@ pub(crate) struct Destination<'a> {
     pub(crate) connect_timeout: Duration,
     /// `None` for a plaintext connection.
     pub(crate) tls: Option<MemberConnector>,
-    pub(crate) marks: bool,
     /// The client's signed identity. `None` if the client is authenticated by its password alone.
     pub(crate) introduction: Option<[Vec<u8>; 3]>,
     pub(crate) state: &'a ConnectionState,
@@ -166,7 +162,7 @@ pub(crate) struct Destination<'a> {
 impl Upstream {
     /// Starts connecting to the primary after `pause`.
     pub(crate) fn dial(destination: Destination<'_>, pause: Duration) -> Self {
-        let Destination { primary, connect_timeout, tls, marks, introduction, state, begun, answered } = destination;
+        let Destination { primary, connect_timeout, tls, introduction, state, begun, answered } = destination;
         let holder = primary.as_ref().map(|(holder, ..)| *holder);
         let is_over_tls = tls.is_some();
         let dialling = async move {
@@ -186,10 +182,9 @@ impl Upstream {
             };
             tokio::time::timeout(DIAL_TIMEOUT, connect).await?
         };
-        let greeting = state.as_requests(marks, introduction);
+        let greeting = state.as_requests(introduction);
         Self {
             holder,
-            marks,
             is_over_tls,
             is_withdrawing: false,
             state: State::Dialling(Box::pin(dialling)),
@@ -499,7 +494,6 @@ mod tests {
             primary: None,
             connect_timeout: DIAL_TIMEOUT,
             tls: None,
-            marks: true,
             introduction: None,
             state: &state,
             begun: &begun,

@@ -5,7 +5,7 @@
 use ringmaster_engine::{CommandSpec, Flags, Handler, Merge, Routing, SessionCommand, slot_of_scan};
 use ringmaster_ring::{Database, Slot};
 
-use super::scope::{is_dispatched_locally, is_pubsub_command};
+use super::scope::is_dispatched_locally;
 use super::{CROSS_SLOT, slot_of};
 
 const MSET_ARITY: &str = "ERR wrong number of arguments for 'mset' command";
@@ -13,9 +13,8 @@ const MSET_ARITY: &str = "ERR wrong number of arguments for 'mset' command";
 /// How a client sees the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ClientMode {
-    /// Cluster mode is off. `forwards_listeners` is set if the ring's feature level lets subscribers be forwarded to
-    /// the primary.
-    Standalone { forwards_listeners: bool },
+    /// Cluster mode is off.
+    Standalone,
     /// A cluster client, which chooses members itself. A former primary forwards its requests for a while.
     Cluster { reads_from_replicas: bool },
     /// The proxy port, memcached or HTTP.
@@ -39,12 +38,8 @@ pub(crate) enum Route {
 pub(crate) fn route(mode: ClientMode, db: Database, spec: &CommandSpec, args: &[&[u8]]) -> Route {
     match (mode, spec.handler) {
         (ClientMode::Proxy { is_sharded }, _) => proxy_route(is_sharded, db, spec, args),
-        (ClientMode::Standalone { forwards_listeners }, Handler::Session(command))
-            if is_dispatched_locally(command, args) || !forwards_listeners && is_pubsub_command(command) =>
-        {
-            Route::Local
-        }
-        (ClientMode::Standalone { .. }, _) => Route::Primary(Slot::FIRST),
+        (ClientMode::Standalone, Handler::Session(command)) if is_dispatched_locally(command, args) => Route::Local,
+        (ClientMode::Standalone, _) => Route::Primary(Slot::FIRST),
         (ClientMode::Cluster { .. }, Handler::Session(SessionCommand::Wait)) => Route::History,
         (ClientMode::Cluster { .. }, Handler::Session(_)) if !spec.flags.has(Flags::SCRIPT) => Route::Local,
         (ClientMode::Cluster { reads_from_replicas: true }, _) if spec.flags.has(Flags::READONLY) => Route::Local,
@@ -91,7 +86,7 @@ mod tests {
     fn a_request_is_routed_by_its_command_and_client_mode() {
         let bucket = Database::of_bucket(16, BucketPlacement::OneShard);
         let clients = [
-            (ClientMode::Standalone { forwards_listeners: true }, Database::ZERO),
+            (ClientMode::Standalone, Database::ZERO),
             (ClientMode::Cluster { reads_from_replicas: true }, Database::ZERO),
             (ClientMode::Proxy { is_sharded: true }, Database::ZERO),
             (ClientMode::Proxy { is_sharded: true }, bucket),

@@ -1,7 +1,6 @@
 //! With cluster mode off, all members together act as one server. This file decides which requests go to the primary.
 
 use ringmaster_engine::SessionCommand;
-use ringmaster_ring::Feature;
 
 use super::is_primary;
 use crate::state::thread::Thread;
@@ -9,14 +8,6 @@ use crate::state::thread::Thread;
 /// Whether cluster mode is off and another member is the primary, which must answer requests about the server.
 pub(crate) fn forwards_to_primary(thread: &Thread) -> bool {
     !thread.config.cluster_mode && thread.rings.newest().is_some_and(|topology| !is_primary(thread, &topology))
-}
-
-/// Whether subscribers are served by the primary, directly or by forwarding. An older primary does not mark messages
-/// apart from replies, so a forwarded subscriber would be disconnected at each change of primary. Below that feature
-/// level, subscribers are served by the member that they are connected to.
-pub(crate) fn can_forward_listeners(thread: &Thread) -> bool {
-    !thread.config.cluster_mode
-        && thread.rings.newest().is_some_and(|topology| topology.ring.has(Feature::ForwardedListeners))
 }
 
 /// Whether a command is dispatched locally: it depends only on the connection, or its handler does its own routing.
@@ -56,9 +47,4 @@ pub(super) fn is_dispatched_locally(command: SessionCommand, args: &[&[u8]]) -> 
 pub(crate) fn is_subscription_command(command: SessionCommand) -> bool {
     use SessionCommand::{Psubscribe, Punsubscribe, Ssubscribe, Subscribe, Sunsubscribe, Unsubscribe};
     matches!(command, Psubscribe | Punsubscribe | Ssubscribe | Subscribe | Sunsubscribe | Unsubscribe)
-}
-
-pub(super) fn is_pubsub_command(command: SessionCommand) -> bool {
-    use SessionCommand::{Publish, Pubsub, Spublish};
-    is_subscription_command(command) || matches!(command, Publish | Pubsub | Spublish)
 }

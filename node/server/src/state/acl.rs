@@ -15,7 +15,6 @@ mod selector;
 mod sources;
 mod user;
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, OnceLock};
@@ -170,7 +169,7 @@ impl Acl {
 
     /// Applies the buckets from the ring.
     pub(crate) fn set_buckets(&self, ring: &ringmaster_ring::Ring) {
-        let mut users = buckets::users_of(&ring.buckets, ring.feature_level);
+        let mut users = buckets::users_of(&ring.buckets);
         let sources = self.sources.lock();
         sources.denied.apply_to(&mut users);
         *self.bucket_users.write() = users;
@@ -194,12 +193,6 @@ impl Acl {
             user.set_passwords(Vec::new());
         }
         sources::to_ring_user(&user)
-    }
-
-    /// The users that clients created or changed locally before the ring supported users, if the ring can store them.
-    pub(crate) fn local_only_users(&self) -> BTreeMap<String, UserRules> {
-        let left = self.sources.lock().local_only_users();
-        left.iter().filter_map(|user| self.to_ring_user(user)).collect()
     }
 
     /// Whether this user is the same on all members.

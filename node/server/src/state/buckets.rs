@@ -77,7 +77,7 @@ impl Rate {
 }
 
 /// Applies a ring's buckets. `former` holds those of the previous ring.
-pub(crate) fn apply_ring(shared: &Shared, former: &Arc<Buckets>, ring: &Ring, is_new_level: bool) {
+pub(crate) fn apply_ring(shared: &Shared, former: &Arc<Buckets>, ring: &Ring) {
     let compressed = ring.buckets.buckets.values().filter(|bucket| bucket.compresses).map(|bucket| bucket.db);
     shared.engine.compression.configure(ring.settings.compresses, &Vec::from_iter(compressed));
     if former.is_empty() && ring.buckets.is_empty() {
@@ -114,7 +114,7 @@ pub(crate) fn apply_ring(shared: &Shared, former: &Arc<Buckets>, ring: &Ring, is
             rate.set((1_000 * NS_PER_S).checked_div(requests).unwrap_or(0));
         }
     }
-    if *former == ring.buckets && !is_new_level {
+    if *former == ring.buckets {
         return;
     }
     for bucket in ring.buckets.buckets.values() {

@@ -344,7 +344,7 @@ impl Change {
         if let Some(change) = standalone::parse(shared, name, value).filter(|_| config.is_standalone) {
             return Ok(change?);
         }
-        if name == FENCE && ["0", FENCED].contains(&value) && shared.can_be_followed() {
+        if name == FENCE && ["0", FENCED].contains(&value) {
             return Ok(Self { name: FENCE, value: value.to_owned() });
         }
         let (name, current, why) = fixed().find(|(other, ..)| *other == name).ok_or(Refusal::Unknown)?;

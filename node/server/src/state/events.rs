@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use ringmaster_engine::{Cause, KeyChange, KeyChanges, KeyEvent};
-use ringmaster_ring::{BUCKET_DATABASES, Database, Feature, Seq};
+use ringmaster_ring::{BUCKET_DATABASES, Database, Seq};
 use ringmaster_runtime::bus::{Message, Scope};
 use ringmaster_runtime::feed::{Announcer, Event, Followers, Listeners, Namespace, Topic};
 use ringmaster_source::{BARRIER_CHANNEL, EVENTS_LOST};
@@ -63,12 +63,6 @@ impl Shared {
                 shared.notifications.notify(&changed, publish);
             }
         });
-    }
-
-    /// Whether all members support what another cluster needs in order to migrate from this one: refusing writes on
-    /// request, and `INFO follow TOKEN`.
-    pub(crate) fn can_be_followed(&self) -> bool {
-        self.ring().is_some_and(|ring| ring.has(Feature::Followed))
     }
 
     /// Invalidates a key for this member's clients. Returns the event for other members, if any of them wants it.

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use ringmaster_engine::{CommandSpec, Engine, Tag};
+use ringmaster_engine::{CommandSpec, Tag};
 use ringmaster_ring::Database;
 use ringmaster_runtime::control_plane::{ControlPlane, OnFlushed};
 
@@ -84,12 +84,12 @@ impl Flush {
     }
 
     /// The databases that other shards have to flush. `None` stands for all, including those of buckets.
-    pub(crate) fn databases(self, engine: &Engine) -> Vec<Option<Database>> {
+    pub(crate) fn databases(self) -> Vec<Option<Database>> {
         if self.numbers.is_none() && self.within.bucket().is_none() {
             return vec![None];
         }
         let is_flushed = |db: &Database| self.numbers.is_none_or(|numbers| numbers >> db.number() & 1 == 1);
-        self.within.siblings().filter(|db| is_flushed(db) && engine.has_database(*db)).map(Some).collect()
+        self.within.siblings().filter(is_flushed).map(Some).collect()
     }
 
     /// The error for the client if the migrated slots could not be flushed.

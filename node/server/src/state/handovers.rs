@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use ringmaster_replica::Mono;
-use ringmaster_ring::{Feature, Holder, Ring, RingEpoch, Shard, ShardId, Slot, SlotRange};
+use ringmaster_ring::{Holder, Ring, RingEpoch, Shard, ShardId, Slot, SlotRange};
 use ringmaster_runtime::env::boot_now;
 
 use super::thread::Thread;
@@ -70,14 +70,12 @@ impl Handovers {
         let was_handed_over = |id: &ShardId| ring.shards.get(id).is_some_and(|shard| !is_mine(shard));
         let former = std::mem::take(&mut history.shards);
         history.handed_over.retain(|left| now.since(left.at) <= forwarding_duration_max());
-        if ring.has(Feature::HandoverForwarding) {
-            let left = former.into_iter().filter(|(id, _)| was_handed_over(id));
-            history.handed_over.extend(left.map(|(_, slots)| HandedOverSlots {
-                slots,
-                at: now,
-                successor: Successor::Unknown,
-            }));
-        }
+        let left = former.into_iter().filter(|(id, _)| was_handed_over(id));
+        history.handed_over.extend(left.map(|(_, slots)| HandedOverSlots {
+            slots,
+            at: now,
+            successor: Successor::Unknown,
+        }));
         history.ring = ring.epoch;
         history.shards = ring
             .shards

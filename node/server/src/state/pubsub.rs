@@ -106,8 +106,7 @@ impl PubSub {
                     || !self.followers.is_complete(namespace, Kind::ShardChannel))
         };
         Message {
-            // A channel that a bucket shares with other clients is sent without its bucket, which older members
-            // understand.
+            // A channel that a bucket shares with other clients is sent without its bucket.
             bucket: namespace.filter(|_| self.bucket_sharing(channel) != namespace),
             leaves_shard: scope == Scope::Shard && self.audience(namespace, channel).any(has_proxy_subscriber),
             number: Some(self.next_number()),

@@ -16,12 +16,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 pub(crate) use pending::propose_pending_settings;
-use ringmaster_ring::{
-    Author, Command, Config, ConfigChange, Feature, Generation, Rejection, Ring, RingEpoch, Users, Version,
-};
+use ringmaster_ring::{Author, Command, Config, ConfigChange, Generation, Rejection, Ring, RingEpoch, Users, Version};
 use ringmaster_runtime::control_plane::{ControlPlane, ProposalOutcome};
 use tokio::sync::Notify;
-pub(crate) use users::propose_local_users;
 
 use super::Shared;
 use super::config::{self, Change};
@@ -42,7 +39,6 @@ pub(crate) struct RingConfig {
 struct AppliedState {
     /// The newest ring that was applied.
     ring: Option<(Generation, RingEpoch)>,
-    level: Option<ringmaster_ring::FeatureLevel>,
     config: Config,
     users: Arc<Users>,
     buckets: Arc<ringmaster_ring::Buckets>,
@@ -202,9 +198,8 @@ impl RingConfig {
         applied.ring = version;
         applied.waiting.drain(..).for_each(|client| client.poke());
         applied.apply_users(shared, &ring.users, is_first);
-        let is_new_level = applied.level.replace(ring.feature_level) != Some(ring.feature_level);
         let former_buckets = std::mem::replace(&mut applied.buckets, Arc::clone(&ring.buckets));
-        super::buckets::apply_ring(shared, &former_buckets, ring, is_new_level);
+        super::buckets::apply_ring(shared, &former_buckets, ring);
         bucket_events::apply_ring(shared, ring);
         if applied.config == ring.config {
             return;
@@ -267,12 +262,5 @@ impl Proposal {
             control.propose(command, Box::new(answer));
         }
         proposal
-    }
-}
-
-impl Shared {
-    /// Whether changes go through the ring. An older ring cannot store them, so each member then has its own settings.
-    pub(crate) fn shares_config(&self, ring: &Ring) -> bool {
-        self.control().accepts_proposals() && ring.has(Feature::SharedConfig)
     }
 }

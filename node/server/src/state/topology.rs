@@ -9,8 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ringmaster_ring::{
-    Feature, Holder, Member, MemberId, MemberState, Presence, Ring, SLOT_COUNT, Shard, ShardId, Slot, SlotRange,
-    StableAddress,
+    Holder, Member, MemberId, MemberState, Presence, Ring, SLOT_COUNT, Shard, ShardId, Slot, SlotRange, StableAddress,
 };
 use tokio::sync::watch;
 
@@ -137,10 +136,13 @@ impl Topology {
         self.owners.get(usize::from(number).checked_sub(1)?)
     }
 
-    /// The members whose statistics count: every in-sync copy, once replicas answer reads.
+    /// The members whose statistics count: every in-sync copy.
     pub(crate) fn counting_members(&self) -> impl Iterator<Item = Holder> {
-        let shards = self.ring.shards.values().filter(|_| self.ring.has(Feature::ReplicaReads));
-        shards.flat_map(|shard| &shard.in_sync).map(|(member, boot)| Holder { member: *member, boot: *boot })
+        self.ring
+            .shards
+            .values()
+            .flat_map(|shard| &shard.in_sync)
+            .map(|(member, boot)| Holder { member: *member, boot: *boot })
     }
 
     /// The shard that this member holds a copy of.

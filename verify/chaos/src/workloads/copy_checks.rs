@@ -25,7 +25,7 @@ pub fn start<'a>(client: &'a Client<'a>, _: StdRng) -> NewWorkload<'a> {
     // The filler may have taken all memory already.
     session.call(request!("SET {ALTERED_KEY} {INTACT}"))?;
     let exists = !session.retry(&request!("GET {ALTERED_KEY}"))?.is_null();
-    if exists && client.cluster.scenario.alters_a_copy && client.cluster.has_copy_checks() {
+    if exists && client.cluster.scenario.alters_a_copy {
         // The first request routes a cluster client to the key's shard.
         let requests = vec![request!("EXISTS {ALTERED_KEY}"), request!("DEBUG ALTER-COPY {ALTERED_KEY}")];
         Session::new(client, Route::Replica, Protocol::Resp2).pipeline(requests)?[1].reply()?;

@@ -5,14 +5,14 @@
 //! wherever they arrive.
 
 use ringmaster_engine::{CommandSpec, Flags, Handler, Routing, SessionCommand, TxnCommand};
-use ringmaster_ring::{Feature, Slot};
+use ringmaster_ring::Slot;
 
 use super::{Transport, is_blocking, is_repeatable, members};
 use crate::commands::session::{Peer, Session};
 use crate::proxy::merge::Join;
 use crate::proxy::pool::Sharing;
 use crate::proxy::proxied::{Part, Target};
-use crate::routing::scope::{can_forward_listeners, forwards_to_primary};
+use crate::routing::scope::forwards_to_primary;
 use crate::routing::{ClientMode, Route, is_primary, route};
 use crate::state::following::follows;
 use crate::state::thread::Thread;
@@ -32,15 +32,14 @@ pub(in crate::commands) fn must_pin(thread: &Thread, peer: Peer) -> bool {
 /// Whether this replica must pin the connection for a command that does not pass through the gate.
 pub(in crate::commands) fn needs_primary(thread: &Thread, session: &Session, request: TxnCommand<'_>) -> bool {
     let TxnCommand { spec, args } = request;
-    let mode = || ClientMode::Standalone { forwards_listeners: can_forward_listeners(thread) };
     let forwards = if session.peer.is_at_replica { spec.name != "multi" } else { must_pin(thread, session.peer) };
-    forwards && route(mode(), session.db, spec, args) != Route::Local
+    forwards && route(ClientMode::Standalone, session.db, spec, args) != Route::Local
 }
 
-/// Whether members use pooled connections for RESP clients. An older primary would not ask its replicas for their
-/// clients. While the cluster migrates from a source, each client needs a session at the primary.
+/// Whether members use pooled connections for RESP clients. While the cluster migrates from a source, each client
+/// needs a session at the primary.
 pub(super) fn has_pool(thread: &Thread, topology: &Topology) -> bool {
-    thread.shared.secrets.is_some() && topology.ring.has(Feature::ReplicaReads) && !follows(&topology.ring)
+    thread.shared.secrets.is_some() && !follows(&topology.ring)
 }
 
 /// Whether the primary may have to send a command to its replicas too.

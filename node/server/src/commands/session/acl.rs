@@ -187,8 +187,7 @@ fn delete_users(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
 
 /// Whether the ring stores the users for all members.
 fn are_users_in_ring(call: &Call<'_>) -> bool {
-    let shared = call.shared();
-    call.thread.rings.newest().is_some_and(|topology| shared.shares_users(&topology.ring))
+    call.thread.rings.newest().is_some() && call.shared().shares_users()
 }
 
 /// Proposes a change of users to the ring. Returns `None` once the change has been applied for all members.

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use ringmaster_engine::{Protocol, ReplyBuf, text_of};
-use ringmaster_ring::Feature;
 
 use super::{Call, NEEDS_AUTH, RequestOutcome, client_filter, is_valid_name, parse, set_name, tracking};
 use crate::commands::diversion::Diversion;
@@ -73,7 +72,7 @@ pub(super) fn client(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
         }
         "UNBLOCK" => unblock(call, reply),
         // Internal, sent only by members: see `proxy`.
-        "FORWARDED" if is_forwarding_enabled(call) => return forwarded(call, reply),
+        "FORWARDED" => return forwarded(call, reply),
         "HELP" => write_help("CLIENT", HELP, reply),
         _ => call.wrong_arguments(reply),
     }
@@ -149,15 +148,13 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     call.session.client.mail.is_proxied.store(call.session.peer.is_proxied, Ordering::Relaxed);
     call.session.peer.rejects_when_throttled |= call.arg(2).eq_ignore_ascii_case(b"impatient");
     // Only a proven member may claim an id, or a pooled connection, which is unlisted and may be exempt from pauses.
-    // A pinned client's own requests arrive on a proven connection too, and only older members do not set them apart.
-    let is_from_member = call.session.peer.is_replaying
-        || call.topology().is_none_or(|topology| !topology.ring.has(Feature::HiddenForwarding));
-    if call.session.client.addr.is_forwarded() && is_from_member {
+    // A pinned client's own requests arrive on a proven connection too, but after the replay.
+    if call.session.client.addr.is_forwarded() && call.session.peer.is_replaying {
         if let Some(sharing) = Sharing::parse(call.arg(2)) {
             call.session.peer.pooled = Some(sharing);
             call.session.client.is_unlisted.store(true, Ordering::Relaxed);
             // Closing it would disconnect other clients than the one that has used the memory.
-            call.session.client.set_no_evict(sharing == Sharing::Shared && call.session.peer.is_replaying);
+            call.session.client.set_no_evict(sharing == Sharing::Shared);
         } else if let Some(id) = parse(call.arg(3)).filter(|_| call.arg(2).eq_ignore_ascii_case(b"id")) {
             shared.registry.keep_id(&call.session.client, id);
         }
@@ -190,12 +187,6 @@ fn refuse_forwarded(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     }
     reply.error(NEEDS_AUTH);
     RequestOutcome::Replied
-}
-
-/// Whether members of this ring forward requests at all. Assumed true until this member has received the ring.
-fn is_forwarding_enabled(call: &Call<'_>) -> bool {
-    !call.thread.config.cluster_mode
-        || call.topology().is_none_or(|topology| topology.ring.has(Feature::HandoverForwarding))
 }
 
 /// Writes the reply to the HELP subcommand of a container command.

@@ -57,7 +57,7 @@ fn set(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     };
     let (shared, session) = (&call.thread.shared, &mut *call.session);
     let (ring_config, config) = (&shared.ring_config, &call.thread.config);
-    let status = match call.thread.rings.newest().filter(|topology| shared.shares_config(&topology.ring)) {
+    let status = match call.thread.rings.newest().filter(|_| shared.control().accepts_proposals()) {
         _ if session.db.bucket().is_some() => set_in_bucket(shared, session, &changes),
         None => {
             changes.iter().for_each(|change| change.apply(shared));

@@ -1,15 +1,12 @@
 //! The FLUSHTAG command. The receiving member asks all shards to flush the tag, and replies once they have.
 
 use ringmaster_engine::{ReplyBuf, tag_of};
-use ringmaster_ring::Feature;
 
 use super::state::PendingOperations;
 use super::{Call, RequestOutcome};
 use crate::commands::diversion::NO_RING;
 use crate::state::flush::PendingFlush;
 
-const NEEDS_UPGRADE: &str =
-    "ERR tags can be flushed once all members run a version that supports them: an upgrade is under way";
 const INCOMPLETE: &str =
     "TRYAGAIN The tag was not flushed in all shards: one is not served, or has no room for more flushes yet";
 
@@ -37,10 +34,6 @@ pub(super) fn flush_tag(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOut
     }
     let (shared, tag) = (call.shared(), tag_of(call.arg(1)));
     shared.clock.record_use(call.now);
-    if call.topology().is_some_and(|topology| !topology.ring.has(Feature::Extensions)) {
-        reply.error(NEEDS_UPGRADE);
-        return RequestOutcome::Replied;
-    }
     let begin = |_| PendingFlush::of_tag(shared.control(), call.session.db, tag, &call.session.client);
     call.session.pending.tag_flush = call.topology().and_then(begin);
     if call.session.pending.tag_flush.is_some() {

@@ -123,7 +123,7 @@ pub(super) fn info(call: &Call<'_>, reply: &mut ReplyBuf) {
 /// reply says how many primaries did.
 fn follow(call: &Call<'_>, lines: &mut Lines) {
     let shared = call.shared();
-    let Some(ring) = shared.ring().filter(|_| shared.can_be_followed()) else { return };
+    let Some(ring) = shared.ring() else { return };
     lines.0.push_str("# Follow\r\n");
     lines.add("primaries", 1);
     lines.add("buckets", ring.buckets.buckets.keys().map(|name| format!("{name} ")).collect::<String>());

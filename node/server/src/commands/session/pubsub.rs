@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ringmaster_engine::{Protocol, ReplyBuf, SubcommandError};
 use ringmaster_replica::Access;
-use ringmaster_ring::{Feature, Slot};
+use ringmaster_ring::Slot;
 use ringmaster_runtime::bus::{Message, Scope};
 use ringmaster_runtime::feed::Barrier;
 
@@ -20,8 +20,6 @@ use crate::state::pubsub::{Kind, PubSub, Subscriptions, View, is_keyspace_channe
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
 
-pub(super) const NEEDS_UPGRADE: &str =
-    "ERR this port does not serve this command until all members are upgraded: use a cluster client on port 6379";
 const TOO_MANY_NAMES: &str = "ERR there are too many subscriptions to count on this port: ask each member on port 6379";
 
 impl Session {
@@ -59,7 +57,7 @@ impl Session {
     /// A retired member still receives all messages, so it keeps its subscribers until just before it exits
     /// (`state/last_call.rs`).
     pub(crate) fn recheck_subscriptions(&mut self, thread: &Thread, reply: &mut ReplyBuf) -> bool {
-        if self.peer.at_proxy_port && has_feed(thread) {
+        if self.peer.at_proxy_port {
             // A client of the proxy port receives messages from all shards, whatever this member's role is.
             return false;
         }
@@ -140,10 +138,6 @@ pub(super) fn subscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -
     if call.session.awaits_announcements(&call.shared().outbox) {
         return RequestOutcome::Parked;
     }
-    if kind == Kind::ShardChannel && call.session.peer.at_proxy_port && !has_feed(call.thread) {
-        reply.error(NEEDS_UPGRADE);
-        return RequestOutcome::Replied;
-    }
     if kind == Kind::ShardChannel
         && !call.session.peer.at_proxy_port
         && !is_retired_from_shard(call)
@@ -189,11 +183,6 @@ pub(super) fn subscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -
     let barrier = pubsub.announcer.delivery_barrier(move || client.poke());
     subscriptions.unconfirmed = barrier.clone().filter(|_| session.request.in_transaction);
     RequestOutcome::Confirmed(barrier)
-}
-
-/// Whether the ring's feature level lets members announce their subscribers to each other.
-pub(super) fn has_feed(thread: &Thread) -> bool {
-    thread.rings.newest().is_some_and(|topology| topology.ring.has(Feature::OneServer))
 }
 
 /// The outcome of a subscription change. At the proxy port, confirmations wait until the other members know of it.

@@ -71,7 +71,7 @@ impl<'a> ScriptRequest<'a> {
         session: &Session,
         slices: &mut TimeSlices<'_>,
     ) -> Result<Self, String> {
-        let bucket = bucket_of(thread, session)?;
+        let bucket = bucket_of(session)?;
         let Handler::Session(command) = spec.handler else { return Err(NO_SCRIPT.into()) };
         let by_id = matches!(command, SessionCommand::Evalsha | SessionCommand::EvalshaRo);
         let is_function = matches!(command, SessionCommand::Fcall | SessionCommand::FcallRo);

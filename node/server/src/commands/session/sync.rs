@@ -1,7 +1,6 @@
 //! SYNC, PSYNC and REPLCONF, for tools that fetch an RDB file. No commands follow the file, so replicas are refused.
 
 use ringmaster_engine::{ReplyBuf, lookup, text_of};
-use ringmaster_ring::Feature;
 
 use super::{Call, RequestOutcome};
 
@@ -9,7 +8,6 @@ const NO_REPLICAS: &str = "ERR Ringmaster does not replicate to other servers: \
                            fetch an RDB file with `ringmaster export` or `valkey-cli --rdb`";
 const SEVERAL_SHARDS: &str = "ERR SYNC covers one shard, and this port covers several: \
                               use `ringmaster export`, or `valkey-cli --cluster backup` on port 6379";
-const NEEDS_UPGRADE: &str = "ERR some members are too old to pass on an RDB file: connect to the primary";
 
 /// A client's REPLCONF options, and its pending RDB transfer.
 #[derive(Debug, Default)]
@@ -70,7 +68,6 @@ fn refusal(call: &mut Call<'_>) -> Option<String> {
         Some(ring) if session.peer.at_proxy_port && ring.shards.len() > 1 && !session.sync.functions_only => {
             SEVERAL_SHARDS
         }
-        Some(ring) if session.peer.is_forwarded && !ring.has(Feature::Following) => NEEDS_UPGRADE,
         _ => return None,
     };
     Some(refusal.to_owned())

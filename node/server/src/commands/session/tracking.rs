@@ -8,7 +8,6 @@ use std::sync::Arc;
 use ringmaster_engine::{CommandSpec, Flags, Keys, Protocol, ReplyBuf, text_of};
 use ringmaster_runtime::feed::{Interest, Topic};
 
-use super::pubsub::{NEEDS_UPGRADE, has_feed};
 use super::{Call, RequestOutcome, Session, parse};
 use crate::net::requests::Requests;
 use crate::state::Shared;
@@ -53,10 +52,6 @@ impl TrackingState {
 pub(super) fn tracking(call: &mut Call<'_>, on: bool, reply: &mut ReplyBuf) -> RequestOutcome {
     let mut interest = None;
     if on && call.session.peer.at_proxy_port {
-        if !has_feed(call.thread) {
-            reply.error(NEEDS_UPGRADE);
-            return RequestOutcome::Replied;
-        }
         // The other members must report their changes before this client reads.
         let (announcer, client) = (&call.shared().pubsub.announcer, Arc::clone(&call.session.client));
         let (requested, barrier) = call.session.pending.tracking_setup.take().unwrap_or_else(|| {

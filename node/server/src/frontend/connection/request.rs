@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use ringmaster_engine::{Flags, ReplyBuf, lookup};
 use ringmaster_replica::TicketKind;
-use ringmaster_ring::Feature;
 
 use super::waits::alarm_at;
 use super::{ALARM_SLACK, Connection, Front, WaitCommand};
@@ -71,11 +70,8 @@ impl Connection {
             session.request.flushed.take().inspect(|flush| audit::log_flush(&thread.shared, session, flush))
             && thread.config.cluster_mode
             && let RequestOutcome::Gated { ticket, after, .. } = outcome
-            && let Some(flushing) = PendingFlush::of_moved_slots(
-                thread.shared.control(),
-                flush.databases(&thread.shared.engine),
-                &session.client,
-            )
+            && let Some(flushing) =
+                PendingFlush::of_moved_slots(thread.shared.control(), flush.databases(), &session.client)
         {
             let reply = replies.buf().as_bytes().get(mark..).filter(|_| !silent).unwrap_or_default().to_vec();
             replies.buf().truncate(mark);
@@ -173,9 +169,7 @@ impl Connection {
 /// Replaces a reply that exceeds the output limit by a mark, so that only its own client is disconnected.
 #[inline]
 fn replace_if_too_large(thread: &Thread, replies: &mut ReplyBuf, mark: usize) {
-    if replies.bytes_from(mark) > thread.limits().replies.hard_bytes()
-        && thread.rings.newest().is_some_and(|topology| topology.ring.has(Feature::HiddenForwarding))
-    {
+    if replies.bytes_from(mark) > thread.limits().replies.hard_bytes() {
         thread.counters.slow_readers().add(1);
         replies.truncate(mark);
         replies.raw(TOO_LARGE);

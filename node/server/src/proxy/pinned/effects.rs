@@ -5,7 +5,7 @@
 
 use std::sync::atomic::Ordering;
 
-use ringmaster_engine::{CommandSpec, Flags, Handler, Protocol, lookup};
+use ringmaster_engine::{CommandSpec, Flags, Protocol, lookup};
 use ringmaster_replica::Mono;
 use ringmaster_runtime::env::boot_now;
 
@@ -14,7 +14,6 @@ use super::time_left::{end_of_wait, timeout_of};
 use super::{PinnedConnection, SENT_MAX};
 use crate::net::requests::Requests;
 use crate::proxy::connection_state::{ConnectionState, ReplyMode};
-use crate::routing::scope::is_subscription_command;
 use crate::state::retirement::closes_at_ping;
 use crate::state::retirement::moving::{Notifications, push_before};
 
@@ -46,8 +45,8 @@ pub(super) enum Effect {
 }
 
 impl PinnedConnection {
-    /// Parses the available input, and appends its requests to `sent`. `marks` is true if the primary marks replies.
-    pub(super) fn take_requests(&mut self, marks: bool) {
+    /// Parses the available input, and appends its requests to `sent`.
+    pub(super) fn take_requests(&mut self) {
         let now = std::cell::LazyCell::new(boot_now);
         while !self.ending && self.unanswered() < SENT_MAX {
             self.input.parse_ahead(&self.limits);
@@ -55,7 +54,7 @@ impl PinnedConnection {
                 Ok(None) => break,
                 Ok(Some(_)) if self.waits_for_sidecar() || !self.continues_forwarding() => break,
                 Ok(Some(len)) => {
-                    match self.classify(marks, *now) {
+                    match self.classify(*now) {
                         None => {}
                         Some(Effect::Silences(mode)) => {
                             self.mode = mode;
@@ -88,7 +87,7 @@ impl PinnedConnection {
     }
 
     /// Determines the current request's effect. Returns `None` if the request gets no reply, as for an empty line.
-    fn classify(&mut self, marks: bool, now: Mono) -> Option<Effect> {
+    fn classify(&mut self, now: Mono) -> Option<Effect> {
         let (spec, shared) = (lookup(self.input.args().next()?), &self.thread.shared);
         shared.clock.record_use(now);
         if let Some(spec) = spec {
@@ -120,7 +119,6 @@ impl PinnedConnection {
                 }
             }
             _ => {
-                self.opaque |= !marks && spec.is_some_and(has_no_reply);
                 let can_block =
                     |spec: &&CommandSpec| spec.flags.has(Flags::BLOCKING) || spec.flags.has(Flags::WAIT_OPTION);
                 let may_wait =
@@ -135,8 +133,7 @@ impl PinnedConnection {
         if self.temporary.is_some() || self.thread.shared.retirement.elapsed(now).is_none() {
             return;
         }
-        let has_state =
-            self.watches || self.is_queueing || self.opaque || self.state.listens() || self.state.is_bound();
+        let has_state = self.watches || self.is_queueing || self.state.listens() || self.state.is_bound();
         let is_free = !has_state && self.sent.is_empty() && self.state.protocol() == Protocol::Resp3;
         if let Some(push) = push_before(&self.thread.shared, &self.client, command, is_free, now) {
             self.to_client.extend_from_slice(&push);
@@ -243,9 +240,4 @@ impl PinnedConnection {
         self.in_transaction = false;
         self.begun = Requests::default();
     }
-}
-
-/// Whether a command is confirmed only by pushes, as SUBSCRIBE is, and has no reply of its own.
-fn has_no_reply(spec: &'static CommandSpec) -> bool {
-    matches!(spec.handler, Handler::Session(command) if is_subscription_command(command))
 }

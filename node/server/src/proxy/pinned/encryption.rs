@@ -14,7 +14,7 @@ impl PinnedConnection {
         let is_due =
             topology.is_some_and(|now| lacks_tls(self.upstream.as_ref(), self.thread.shared.tls.as_deref(), &now.ring));
         // The client would lose the state that the primary keeps for this connection.
-        let is_tied = || self.watches || self.in_transaction || self.opaque || self.state.is_bound();
+        let is_tied = || self.watches || self.in_transaction || self.state.is_bound();
         if !is_due || is_tied() || self.is_input_closed {
             return ControlFlow::Continue(false);
         }

@@ -36,7 +36,9 @@ impl PinnedConnection {
     pub(super) fn write_push(&mut self, message: &[u8]) {
         match self.is_carrying() {
             true => self.to_client.extend_from_slice(message),
-            false => for_client(message, push_kind(self.protocol()), |piece| self.to_client.extend_from_slice(piece)),
+            false => {
+                for_client(message, push_kind(self.state.protocol()), |piece| self.to_client.extend_from_slice(piece))
+            }
         }
     }
 
@@ -106,7 +108,7 @@ impl PinnedConnection {
 
     /// Delivers the pushes that this member has queued for the client, which is still subscribed here.
     pub(super) fn take_mail(&mut self) {
-        let kind = push_kind(self.protocol());
+        let kind = push_kind(self.state.protocol());
         if let Some(temporary) = self.temporary.as_mut().filter(|temporary| temporary.is_dedicated) {
             // An invalidation must not overtake the reply that it concerns, so pushes wait until this member resumes
             // serving the connection. The exception is a blocking request, which may never end.

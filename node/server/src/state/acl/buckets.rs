@@ -3,12 +3,11 @@
 use std::sync::{Arc, LazyLock};
 
 use ringmaster_engine::BucketId;
-use ringmaster_ring::{Bucket, Buckets, Database, Feature, FeatureLevel};
+use ringmaster_ring::{Bucket, Buckets, Database};
 
 use super::selector::Selector;
 use super::sources::UsersByName;
 use super::user::User;
-use crate::state::pubsub::has_shared_channels;
 
 /// Each of these commands affects only the bucket's databases or the connection itself, or reports the slot map.
 const COMMANDS: &str = "@string @hash @list @set @sortedset @stream @geo @hyperloglog @bitmap @bloom \
@@ -16,19 +15,19 @@ const COMMANDS: &str = "@string @hash @list @set @sortedset @stream @geo @hyperl
     pexpiretime pttl randomkey rename renamenx restore restore-asking scan touch ttl type unlink \
     eval eval_ro evalsha evalsha_ro script|exists script|flush script|help script|load script|show \
     discard exec multi unwatch wait waitaof watch \
-    psubscribe publish punsubscribe spublish ssubscribe subscribe sunsubscribe unsubscribe \
-    asking command echo info ping readonly readwrite select time \
-    client|capa client|getname client|id client|info client|maint_notifications client|no-touch client|reply \
-    client|setinfo client|setname \
+    psubscribe publish pubsub punsubscribe spublish ssubscribe subscribe sunsubscribe unsubscribe \
+    asking command config|get config|set echo info ping readonly readwrite select time \
+    client|caching client|capa client|getname client|getredir client|id client|info client|list client|maint_notifications \
+    client|no-touch client|reply client|setinfo client|setname client|tracking client|trackinginfo \
     cluster|info cluster|keyslot cluster|myid cluster|myshardid cluster|nodes cluster|replicas cluster|shards cluster|slaves cluster|slots";
-
-/// These rules are safe only once all members isolate each bucket's channels and events.
-const EVENT_RULES: &str = "allchannels +pubsub +config|get +config|set \
-    +client|caching +client|getredir +client|tracking +client|trackinginfo";
 
 static PERMITTED: LazyLock<Selector> = LazyLock::new(|| {
     let mut selector = Selector::nothing();
-    for rule in COMMANDS.split_ascii_whitespace().map(|name| format!("+{name}")).chain(["allkeys".to_owned()]) {
+    for rule in COMMANDS
+        .split_ascii_whitespace()
+        .map(|name| format!("+{name}"))
+        .chain(["allkeys", "allchannels"].map(str::to_owned))
+    {
         let applied = selector.apply(rule.as_bytes());
         debug_assert!(applied.is_ok(), "{rule} is no rule");
     }
@@ -51,24 +50,14 @@ impl OwnBucket {
     }
 }
 
-pub(super) fn users_of(buckets: &Buckets, level: FeatureLevel) -> UsersByName {
-    buckets
-        .buckets
-        .iter()
-        .map(|(name, bucket)| (name.clone().into_bytes(), Arc::new(user_of(name, bucket, level))))
-        .collect()
+pub(super) fn users_of(buckets: &Buckets) -> UsersByName {
+    buckets.buckets.iter().map(|(name, bucket)| (name.clone().into_bytes(), Arc::new(user_of(name, bucket)))).collect()
 }
 
-fn user_of(name: &str, bucket: &Bucket, level: FeatureLevel) -> User {
+fn user_of(name: &str, bucket: &Bucket) -> User {
     let own = OwnBucket::new(name, bucket);
     let mut user = User { on: true, root: PERMITTED.clone(), bucket: Some(own), ..User::new(name.as_bytes()) };
-    let channels = match level.has(Feature::OneServer) {
-        true => EVENT_RULES.split_ascii_whitespace().map(str::to_owned).collect(),
-        false => Vec::from_iter(has_shared_channels(name).then(|| format!("&{name}:*"))),
-    };
-    // Older members would list the clients of all tenants.
-    let listing = level.has(Feature::ReplicaReads).then(|| "+client|list".to_owned());
-    for rule in bucket.passwords().map(|password| format!("#{}", password.0)).chain(channels).chain(listing) {
+    for rule in bucket.passwords().map(|password| format!("#{}", password.0)) {
         if let Err(error) = user.apply(rule.as_bytes()) {
             tracing::warn!(bucket = name, %error, "a password of a bucket does not hold");
         }

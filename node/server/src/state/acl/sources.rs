@@ -82,17 +82,6 @@ impl Sources {
         self.shared.contains_key(name) || is_initial()
     }
 
-    /// The users that clients created or changed on this member only. If there is a password file, `default` is
-    /// included only if it has exactly that file's passwords.
-    pub(super) fn local_only_users(&self) -> Vec<Arc<User>> {
-        let has_passwords_of_file = |user: &User| {
-            let of_file = self.passwords.as_ref().filter(|_| user.name == DEFAULT);
-            of_file.is_none_or(|passwords| user.passwords == *passwords)
-        };
-        let own = self.own.values().filter(|user| !self.is_on_all_members(&user.name) && has_passwords_of_file(user));
-        if self.has_acl_file { Vec::new() } else { own.cloned().collect() }
-    }
-
     /// Stores a user on this member only.
     pub(super) fn put_own(&mut self, user: User) {
         self.own.insert(user.name.clone(), Arc::new(User { denied: DeniedCommands::default(), ..user }));
@@ -237,27 +226,6 @@ mod tests {
         sources.set_ring_users(&Users::default());
         let left = sources.effective_users();
         assert_eq!(left.keys().collect::<Vec<_>>(), [b"bob".as_slice(), DEFAULT], "ann was deleted through the ring");
-    }
-
-    #[test]
-    fn users_that_only_this_member_has_are_listed_as_local() {
-        let left = |sources: &Sources| -> Vec<String> {
-            sources.local_only_users().iter().map(|user| String::from_utf8_lossy(&user.name).into_owned()).collect()
-        };
-        let mut sources = Sources::default();
-        sources.set_passwords(vec![digest(b"file")]);
-        ["ann", "bob"].into_iter().for_each(|name| sources.put_own(User::new(name.as_bytes())));
-        assert_eq!(left(&sources), ["ann", "bob"]);
-        sources.set_ring_users(&shared(&[("ann", "on nopass", Author::Client)]));
-        let mut default = User::clone(&sources.effective_users()[DEFAULT]);
-        default.apply(b"-flushall").unwrap();
-        sources.put_own(default.clone());
-        assert_eq!(left(&sources), ["bob", "default"]);
-        default.apply(b">of-this-member").unwrap();
-        sources.put_own(default);
-        assert_eq!(left(&sources), ["bob"], "the ring takes no password of default beside a file");
-        sources.set_file_users(BTreeMap::from([(b"cy".to_vec(), Arc::new(User::new(b"cy")))]));
-        assert!(left(&sources).is_empty());
     }
 
     #[test]

@@ -1,24 +1,19 @@
 //! Cluster-wide users: `ACL SETUSER` and `ACL DELUSER` go through the ring, like settings.
 
-use std::collections::BTreeSet;
-use std::rc::Rc;
 use std::sync::Arc;
 
-use ringmaster_ring::{Author, Command, Feature, Rejection, Ring, Users, UsersChange};
-use ringmaster_runtime::control_plane::{ControlPlane, ProposalOutcome};
-use tokio::sync::oneshot;
+use ringmaster_ring::{Author, Command, Users, UsersChange};
+use ringmaster_runtime::control_plane::ControlPlane;
 
-use super::{AppliedState, ChangeStatus, Proposal, RETRY_INTERVAL, RingConfig};
+use super::{AppliedState, ChangeStatus, Proposal, RingConfig};
 use crate::state::Shared;
 use crate::state::acl::DEFAULT;
 use crate::state::registry::Client;
-use crate::state::thread::Thread;
 
 impl Shared {
-    /// Whether user changes go through the ring. An older ring cannot store users, and a member with an ACL file has
-    /// its own.
-    pub(crate) fn shares_users(&self, ring: &Ring) -> bool {
-        self.control().accepts_proposals() && ring.has(Feature::SharedUsers) && !self.acl.has_file()
+    /// Whether user changes go through the ring. A member with an ACL file has its own users.
+    pub(crate) fn shares_users(&self) -> bool {
+        self.control().accepts_proposals() && !self.acl.has_file()
     }
 }
 
@@ -50,45 +45,6 @@ impl RingConfig {
         }
         *in_flight = Some(proposal);
         ChangeStatus::InProgress
-    }
-
-    /// The command that adds to the ring the users that clients created here before it supported users.
-    fn local_users_command(&self, thread: &Thread) -> Option<Command> {
-        let (topology, acl) = (thread.rings.newest()?, &thread.shared.acl);
-        let if_version = self.applied.lock().users.version;
-        let users = Some(acl.local_only_users())
-            .filter(|users| !users.is_empty() && thread.shared.shares_users(&topology.ring))?;
-        Some(Command::Users(UsersChange { if_version, author: Author::Client, users, deleted: BTreeSet::new() }))
-    }
-}
-
-/// Proposes the users that clients created here before the ring supported users, for as long as the thread lives. Other
-/// members do the same. Each proposes only users that the newest ring lacks, so the first proposal for a name wins.
-pub(crate) async fn propose_local_users(thread: Rc<Thread>) {
-    let Some(mut rings) = thread.shared.rings.get().cloned() else { return };
-    loop {
-        super::apply_newest(&thread);
-        let ring_config = &thread.shared.ring_config;
-        if let Some(command) =
-            ring_config.local_users_command(&thread).filter(|_| thread.shared.control().accepts_proposals())
-        {
-            let (answered, answer) = oneshot::channel();
-            thread.shared.control().propose(command, Box::new(move |proposed| drop(answered.send(proposed))));
-            match answer.await {
-                Ok(ProposalOutcome::Applied(_) | ProposalOutcome::Rejected(Rejection::StaleVersion { .. })) => {}
-                Ok(ProposalOutcome::Rejected(rejection)) => {
-                    tracing::warn!(%rejection, "users that clients made at this member are not known to others");
-                    return;
-                }
-                Ok(ProposalOutcome::Unknown) | Err(_) => {
-                    tokio::time::sleep(RETRY_INTERVAL).await;
-                    continue;
-                }
-            }
-        }
-        if rings.changed().await.is_err() {
-            return;
-        }
     }
 }
 

@@ -16,10 +16,9 @@ use crate::state::thread::Thread;
 const BUCKET_BODY_BYTES_MAX: usize = 1 << 20;
 
 /// The bucket whose cache and interpreters a client uses, if it has one.
-pub(super) fn bucket_of(thread: &Thread, session: &Session) -> Result<Option<BucketId>, &'static str> {
+pub(super) fn bucket_of(session: &Session) -> Result<Option<BucketId>, &'static str> {
     match session.identity.bucket() {
-        Some(bucket) if thread.shared.engine.allows_bucket_scripts() => Ok(Some(bucket.id)),
-        Some(_) => Err("NOPERM buckets can use scripts once all members have been upgraded"),
+        Some(bucket) => Ok(Some(bucket.id)),
         None if session.db.bucket().is_some() => Err("ERR the bucket was deleted"),
         None => Ok(None),
     }
@@ -75,7 +74,7 @@ pub(super) fn answer_or_change<'a>(
     slices: &mut TimeSlices<'_>,
     reply: &mut ReplyBuf,
 ) -> Option<(Option<BucketId>, CacheChange<'a>)> {
-    let bucket = bucket_of(thread, session).inspect_err(|error| reply.error(error)).ok()?;
+    let bucket = bucket_of(session).inspect_err(|error| reply.error(error)).ok()?;
     let [_, subcommand, rest @ ..] = args else { return None };
     match (subcommand.to_ascii_uppercase().as_slice(), rest) {
         (b"LOAD", [body]) => {
