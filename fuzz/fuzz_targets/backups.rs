@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use libfuzzer_sys::fuzz_target;
 use ringmaster_engine::{Engine, EngineConfig, PieceBuilder};
-use ringmaster_ring::{FeatureLevel, Slot, SlotRange};
+use ringmaster_ring::{Slot, SlotRange};
 use ringmaster_store::BackupIndex;
 
 /// Fixes up the checksum, which would otherwise reject nearly every mutation before it reaches the parser.
@@ -27,7 +27,6 @@ fuzz_target!(|data: &[u8]| {
         return;
     }
     let [primary, replica] = [(); 2].map(|()| Engine::new(EngineConfig::default()));
-    primary.set_feature_level(FeatureLevel::SUPPORTED);
     let _ = primary.restore(&builder.take_piece(), &|_| true);
     while let Some(batch) = primary.log().read_after(replica.log().end().seq, 1 << 20).unwrap() {
         replica.apply(&batch).unwrap();

@@ -6,7 +6,7 @@
 use libfuzzer_sys::fuzz_target;
 use ringmaster_engine::memcached::{Arrival, FrameLimits, Framer, Request, ValueBlock, Words, binary};
 use ringmaster_engine::{Ctx, Engine, EngineConfig, ReplyBuf, UnixMs, lookup};
-use ringmaster_ring::{Database, FeatureLevel};
+use ringmaster_ring::{Database};
 
 const LIMITS: FrameLimits = FrameLimits { line_bytes_max: 1 << 14, data_bytes_max: 1 << 8 };
 
@@ -44,7 +44,6 @@ fuzz_target!(|input: &[u8]| {
     let whole = frames(bytes, &[bytes.len()]);
     assert_eq!(frames(bytes, &pieces.map(usize::from)), whole, "it does not matter how bytes arrive");
     let engine = Engine::new(EngineConfig::default());
-    engine.set_feature_level(FeatureLevel::SUPPORTED);
     for (number, frame) in whole.into_iter().enumerate() {
         let now = UnixMs(1_800_000_000_000 + 700 * number as u64);
         if let Arrival::Binary { packet, .. } = frame {

@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
 use ringmaster_engine::{BadRdb, Engine, EngineConfig, Pieces, RdbReader};
-use ringmaster_ring::{FeatureLevel, ShardId, SlotRange};
+use ringmaster_ring::{ShardId, SlotRange};
 
 /// Compression and shared field names let a short file describe gigabytes.
 const PIECES_MAX: usize = 4;
@@ -16,7 +16,6 @@ const PIECES_MAX: usize = 4;
 /// Shared by all inputs, because creating an engine takes longer than running most inputs.
 static ENGINE: LazyLock<Engine> = LazyLock::new(|| {
     let engine = Engine::new(EngineConfig { hash_seed: [1, 2], ..EngineConfig::default() });
-    engine.set_feature_level(FeatureLevel::SUPPORTED);
     engine
 });
 

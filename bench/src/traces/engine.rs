@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, ensure};
 use ringmaster_engine::{BucketLimits, Ctx, Engine, EngineConfig, Eviction, Lookups, ReplyBuf, UnixMs, lookup};
-use ringmaster_ring::{BUCKET_DATABASES, BucketPlacement, Database, FeatureLevel, HitCurve};
+use ringmaster_ring::{BUCKET_DATABASES, BucketPlacement, Database, HitCurve};
 
 use super::{MIXED_MEMORY_BYTES, UNIFORM_MEMORY_BYTES, VALUE_BYTES, VALUE_BYTES_MAX, ValueSize, mixed_size};
 use crate::load::{numbered_key, scrambled};
@@ -92,7 +92,6 @@ impl Replay {
         let maxmemory_bytes = if bucket.is_some() { 0 } else { bytes_max };
         let config = EngineConfig { maxmemory_bytes, eviction, log_bytes_max: 1 << 20, ..EngineConfig::default() };
         let engine = Engine::new(config);
-        engine.set_feature_level(FeatureLevel::SUPPORTED);
         let limits = BucketLimits { bytes_max, placement: layout.db().placement(), ..BucketLimits::default() };
         engine.set_buckets(&bucket.map(|bucket| (bucket, limits)).into_iter().collect());
         Self { engine, layout, now: START, reply: ReplyBuf::default() }

@@ -55,7 +55,7 @@ mod victims;
 mod work;
 
 use std::fmt;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use ringmaster_ring::{Database, Feature, FeatureLevel, Seq, Slot};
@@ -230,10 +230,6 @@ pub struct Engine {
     apply_lock: Mutex<()>,
     /// The ring's feature level, which determines the records that replicas can read.
     feature_level: AtomicU32,
-    /// Whether a ring has set the feature level.
-    has_ring: AtomicBool,
-    /// How many lanes count their entries at their size on an older member.
-    lanes_with_older_sizes: AtomicUsize,
     pub(crate) cluster_mode: bool,
     pub tier: DiskTier,
 }
@@ -281,9 +277,7 @@ impl Engine {
             notifier: ChangeNotifier::default(),
             work: Work::default(),
             apply_lock: Mutex::default(),
-            feature_level: AtomicU32::new(FeatureLevel::FIRST.0),
-            has_ring: AtomicBool::new(false),
-            lanes_with_older_sizes: AtomicUsize::new(0),
+            feature_level: AtomicU32::new(FeatureLevel::SUPPORTED.0),
             cluster_mode,
             tier: DiskTier::default(),
         }
@@ -293,14 +287,13 @@ impl Engine {
         &self.log
     }
 
-    /// Raises the feature level to the ring's. Commands that need a higher level are refused, because replicas could
-    /// not read their records.
+    /// Adopts the ring's feature level. A member calls this before its gate permits a write.
     pub fn set_feature_level(&self, level: FeatureLevel) {
-        self.feature_level.fetch_max(level.0, Ordering::Relaxed);
-        self.has_ring.store(true, Ordering::Release);
+        self.feature_level.store(level.0, Ordering::Relaxed);
     }
 
-    pub(crate) fn has_feature(&self, feature: Feature) -> bool {
+    /// Whether every replica can read the record operations of `feature`.
+    pub fn has_feature(&self, feature: Feature) -> bool {
         FeatureLevel(self.feature_level.load(Ordering::Relaxed)).has(feature)
     }
 

@@ -190,7 +190,7 @@ impl<'a> Export<'a> {
                 continue;
             };
             // Compact values expand when they are encoded.
-            let expanded_bytes = entry.bytes_at_level_13() + entry.compressed().map_or(0, Compressed::len);
+            let expanded_bytes = entry.expanded_bytes() + entry.compressed().map_or(0, Compressed::len);
             bytes += expanded_bytes + entry.cold().map_or(0, |cold| cold.locator().len as usize);
             let copied_bytes_max = if value.kind() == Kind::String { COPIED_STRING_BYTES_MAX } else { LARGE_KEY_BYTES };
             if entry.cold().is_none() && expanded_bytes <= LARGE_KEY_BYTES {
@@ -294,7 +294,7 @@ impl<'a> Export<'a> {
 
     /// Writes an entry that is outside the keyspace, from this offset in its value on.
     fn write_from(&mut self, entry: &Entry, mut from: Offset, version: RdbVersion) -> Result<(), ExportError> {
-        if from == 0 && entry.bytes_at_level_13() <= STEP_BYTES {
+        if from == 0 && entry.expanded_bytes() <= STEP_BYTES {
             // In one piece, small hashes and sets keep their order.
             let Some(value) = self.live_value(entry) else { return Ok(()) };
             self.write_piece(entry, value, Piece::whole(version))?;

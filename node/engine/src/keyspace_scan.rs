@@ -41,7 +41,7 @@ mod scan;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use ringmaster_ring::{Feature, Position, RingEpoch, SLOT_COUNT, Seq, Slot, SlotRange};
+use ringmaster_ring::{Position, RingEpoch, SLOT_COUNT, Seq, Slot, SlotRange};
 use serde::{Deserialize, Serialize};
 
 use self::cold::ColdEntry;
@@ -338,8 +338,8 @@ struct Chunk {
     bytes_max: usize,
     entries: usize,
     seed: Seed,
-    /// The time from which the entries' idle times count. `None` if the receiver cannot read usage hints.
-    usage_at: Option<UnixMs>,
+    /// The time from which the entries' idle times count.
+    usage_at: UnixMs,
     /// The entries whose values must still be read from disk, and the total size of these values.
     cold: Vec<ColdEntry>,
     cold_bytes: usize,
@@ -348,7 +348,7 @@ struct Chunk {
 impl Chunk {
     fn new(engine: &Engine, bytes_max: usize) -> Self {
         let (writer, seed) = (RecordWriter::default(), engine.seed);
-        let usage_at = engine.has_feature(Feature::UsageHints).then(|| engine.now());
+        let usage_at = engine.now();
         Self { writer, bytes_max, entries: 0, seed, usage_at, cold: Vec::new(), cold_bytes: 0 }
     }
 
@@ -404,8 +404,8 @@ impl Chunk {
             }
             None
         });
-        if let (None, Some(now)) = (&rest, self.usage_at) {
-            let hint = entry.usage().to_hint(lane.eviction.usage_kind(), now);
+        if rest.is_none() {
+            let hint = entry.usage().to_hint(lane.eviction.usage_kind(), self.usage_at);
             match self.cold.last_mut().filter(|_| entry.cold().is_some()) {
                 Some(cold) => cold.hint = Some(hint),
                 None => self.writer.push(&Effect::Usage { db: entry.db(), key: entry.key(), hint }),

@@ -79,15 +79,6 @@ pub enum LibraryChange {
 }
 
 impl LibraryChange {
-    /// Whether the change adds a library whose first line has to be split like an inline request: the line has quotes,
-    /// or a vertical tab.
-    pub(crate) fn has_quoted_header(&self) -> bool {
-        let is_quoted = |library: &Library| {
-            library.code.iter().take_while(|byte| **byte != b'\n').any(|byte| matches!(byte, b'"' | b'\'' | 0x0b))
-        };
-        matches!(self, Self::Put { libraries, .. } if libraries.iter().any(is_quoted))
-    }
-
     /// Encodes the change as the operations that a record stores.
     pub(crate) fn encode(&self) -> Vec<Vec<u8>> {
         match self {

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use proptest::prelude::*;
 use ringmaster_engine::*;
-use ringmaster_ring::{CompressionUse, Database, FeatureLevel, Seq, ShardEpoch, SlotRange};
+use ringmaster_ring::{CompressionUse, Database, Seq, ShardEpoch, SlotRange};
 
 use crate::common::tier::make_all_cold;
 use crate::common::writes::{command, key};
@@ -291,14 +291,11 @@ fn a_bucket_has_its_own_dictionary_which_follows_it_into_a_restore_and_not_to_it
 }
 
 #[test]
-fn a_plain_backup_is_compressed_as_it_is_restored_and_old_members_refuse_a_compressed_one() {
+fn a_plain_backup_is_compressed_as_it_is_restored() {
     let (plain, primary) = (Primary::new(), Primary::filled());
     plain.fill(0, 1, 2_000..3_000);
     primary.engine.restore(&backup(&plain.engine, BTreeMap::new()), &always).unwrap();
     assert_eq!(primary.usage(0).values, 3_000);
-    let old = Engine::new(EngineConfig::default());
-    old.set_feature_level(FeatureLevel(13));
-    assert_eq!(old.restore(&backup(&primary.engine, BTreeMap::new()), &always), Err(BadPiece::Compressed));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use ringmaster_engine::{
     lookup,
 };
 use ringmaster_ring::BucketPlacement::{OneShard, Spread};
-use ringmaster_ring::{Database, FeatureLevel, RingEpoch, Seq, ShardId, SlotRange};
+use ringmaster_ring::{Database, RingEpoch, Seq, ShardId, SlotRange};
 
 use crate::common::*;
 
@@ -23,15 +23,10 @@ fn set_limits(engine: &Engine, limits: BucketLimits) {
     engine.set_buckets(&[(16, limits), (17, BucketLimits { placement: OneShard, ..limits })].into());
 }
 
-fn shard_at(level: FeatureLevel) -> Engine {
+fn shard() -> Engine {
     let engine = Engine::new(EngineConfig { cluster_mode: true, ..EngineConfig::default() });
-    engine.set_feature_level(level);
     set_limits(&engine, quota(1 << 30));
     engine
-}
-
-fn shard() -> Engine {
-    shard_at(FeatureLevel::SUPPORTED)
 }
 
 fn run_on(engine: &Engine, db: Database, line: &str) -> String {
@@ -219,20 +214,6 @@ fn steady_expiry_in_one_database_does_not_starve_the_next() {
 }
 
 #[test]
-fn records_use_no_new_database_below_the_required_feature_level() {
-    let engine = shard_at(FeatureLevel(10));
-    for db in [Database::ZERO, SHOP] {
-        run_on(&engine, db, "SET k v");
-        for line in ["MOVE k 1", "COPY k k DB 1"] {
-            assert!(run_on(&engine, db, line).ends_with("an upgrade is under way"), "{line}");
-        }
-    }
-    let before = engine.log().end().seq;
-    run_on(&engine, SHOP, "FLUSHALL");
-    assert_eq!(engine.log().read_after(before, 1_000).unwrap().unwrap().bytes[..], [3, 1, 16, 16]);
-}
-
-#[test]
 fn counting_all_databases_at_once_agrees_with_dbsize() {
     let engine = shard();
     for (step, db) in (0..400_usize).zip(USED.into_iter().cycle()) {
@@ -248,7 +229,6 @@ fn counting_all_databases_at_once_agrees_with_dbsize() {
 fn a_full_member_accepts_writes_right_after_a_flush_beside_another_database() {
     let (maxmemory_bytes, eviction) = (1 << 20, Eviction::NoEviction);
     let engine = Engine::new(EngineConfig { maxmemory_bytes, eviction, ..EngineConfig::default() });
-    engine.set_feature_level(FeatureLevel::SUPPORTED);
     assert_eq!(run_in(&engine, 1, "SET {a}kept v", NOW), "OK");
     let value = "v".repeat(1_000);
     (0..2_000).for_each(|n| drop(run(&engine, &format!("SET {{a}}{n} {value}"))));

@@ -1,8 +1,7 @@
 //! Expiring hash fields: their replication, their removal by the expiry cycle, and their memory cost.
 
 use crate::common::{NOW, always, digests, engine, replicate, run, run_at};
-use ringmaster_engine::{Cursor, Engine, EngineConfig, UnixMs};
-use ringmaster_ring::FeatureLevel;
+use ringmaster_engine::{Cursor, UnixMs};
 
 fn later(ms: u64) -> UnixMs {
     UnixMs(NOW.0 + ms)
@@ -89,18 +88,4 @@ fn field_expiries_survive_copy_rename_and_full_sync() {
     // The expiry cycle also finds the field in both hashes.
     assert_eq!(engine.expire_cycle(later(5_000), 100, &always), 2);
     assert_eq!(synced.expire_cycle(later(5_000), 100, &always), 2);
-}
-
-#[test]
-fn members_of_an_older_version_are_sent_no_expiring_field() {
-    let engine = Engine::new(EngineConfig::default());
-    run(&engine, "HSET h a 1");
-    for refused in ["HEXPIRE h 5 FIELDS 1 a", "HSETEX h EX 5 FIELDS 1 a 1", "HGETEX h EX 5 FIELDS 1 a"] {
-        assert!(run(&engine, refused).contains("an upgrade is under way"), "{refused}");
-    }
-    assert_eq!(run(&engine, "HSETEX h FIELDS 1 a 2"), "1", "what needs no such record is executed");
-    assert_eq!(run(&engine, "HEXPIRE h 0 FIELDS 1 a"), "[2]");
-    engine.set_feature_level(FeatureLevel::SUPPORTED);
-    run(&engine, "HSET h a 1");
-    assert_eq!(run(&engine, "HEXPIRE h 5 FIELDS 1 a"), "[1]");
 }

@@ -10,7 +10,7 @@ use ringmaster_engine::{
     Cursor, Engine, EngineConfig, FollowError, FollowPiece, FollowSteps, PieceBuilder, SourcePosition, SourceState,
     UnixMs,
 };
-use ringmaster_ring::{Database, FeatureLevel, Seq, SlotRange};
+use ringmaster_ring::{Database, Seq, SlotRange};
 
 use crate::common::*;
 
@@ -101,7 +101,6 @@ fn repeated_late_and_lost_pieces_apply_once_through_full_syncs_and_failovers() {
 #[test]
 fn nothing_expires_or_is_evicted_and_streams_keep_their_times() {
     let target = Engine::new(EngineConfig { maxmemory_bytes: 1, cluster_mode: false, ..EngineConfig::default() });
-    target.set_feature_level(FeatureLevel::SUPPORTED);
     let claim = format!("XCLAIM s g c 0 1-0 TIME {} RETRYCOUNT 3 FORCE JUSTID", NOW.0 - 70);
     let lines = "SET n 5 PXAT 9;INCR n;RENAME n m;HSETEX h PXAT 9 FIELDS 1 f 1;HINCRBY h f 1;HPERSIST h FIELDS 1 f;\
                  SWAPDB 0 1;SWAPDB 0 1;XADD s 1-0 f v;XGROUP CREATE s g 0";

@@ -1,10 +1,10 @@
 //! The engine's storage of function libraries: replication, dumps and the memory limit.
 use crate::common::{NOW, always, engine, replicate};
 use ringmaster_engine::{
-    Ctx, Cursor, Engine, EngineConfig, ExecOutcome, Function, Library, LibraryChange, ReplyBuf, dump_libraries,
-    read_libraries, script_id,
+    Ctx, Cursor, Engine, ExecOutcome, Function, Library, LibraryChange, ReplyBuf, dump_libraries, read_libraries,
+    script_id,
 };
-use ringmaster_ring::{Database, FeatureLevel, Seq};
+use ringmaster_ring::{Database, Seq};
 
 fn library(name: &str, function: &str) -> Library {
     let function = Function { name: function.to_owned(), description: None, flags: vec!["no-writes".to_owned()] };
@@ -48,24 +48,6 @@ fn libraries_are_replicated_by_records_and_by_full_syncs() {
     change(&primary, &LibraryChange::Flush);
     replicate(&primary, &copy);
     assert!(copy.libraries.all().is_empty());
-}
-
-#[test]
-fn members_of_an_older_version_are_sent_no_library() {
-    let engine = Engine::new(EngineConfig::default());
-    assert!(load(&engine, library("a", "f")).contains("an upgrade is under way"));
-    assert!(engine.libraries.all().is_empty() && engine.log().end().seq == Seq(0));
-}
-
-#[test]
-fn members_of_an_older_version_are_sent_no_library_with_quotes_in_its_first_line() {
-    let engine = Engine::new(EngineConfig::default());
-    let with_code = |name, code: &str| Library { code: code.as_bytes().into(), ..library(name, name) };
-    engine.set_feature_level(FeatureLevel(13));
-    assert_eq!(load(&engine, with_code("a", "#!lua name=a\nlocal text = 'x'")), "");
-    assert!(load(&engine, with_code("q", "#!lua name='q'\n")).contains("an upgrade is under way"));
-    engine.set_feature_level(FeatureLevel(14));
-    assert_eq!(load(&engine, with_code("q", "#!lua name='q'\n")), "");
 }
 
 #[test]

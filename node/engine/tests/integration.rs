@@ -35,7 +35,6 @@ mod maintenance;
 mod memcached_binary;
 mod migrations;
 mod models;
-mod older_sizes;
 mod permits;
 mod refills;
 mod restores;

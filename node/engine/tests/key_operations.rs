@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use ringmaster_engine::{
     Ctx, Engine, EngineConfig, Eviction, Import, PieceBuilder, ReplyBuf, Scan, ScanScope, ScanStep, TxnCommand, lookup,
 };
-use ringmaster_ring::{Database, FeatureLevel, RingEpoch, ShardId, Slot, SlotRange};
+use ringmaster_ring::{Database, RingEpoch, ShardId, Slot, SlotRange};
 
 use crate::common::tier::make_all_cold;
 use crate::common::{
@@ -69,14 +69,12 @@ fn used_digests(engine: &Engine) -> [u64; 4] {
     used_slots().map(|slot| engine.lanes.slot_digest(slot))
 }
 
-fn engine_with(cluster_mode: bool, level: FeatureLevel) -> Engine {
-    let engine = Engine::new(EngineConfig { cluster_mode, ..EngineConfig::default() });
-    engine.set_feature_level(level);
-    engine
+fn engine_with(cluster_mode: bool) -> Engine {
+    Engine::new(EngineConfig { cluster_mode, ..EngineConfig::default() })
 }
 
 fn one_server() -> Engine {
-    engine_with(false, FeatureLevel::SUPPORTED)
+    engine_with(false)
 }
 
 /// Advances a scan through its next chunk that is not empty. Returns whether the scan continues.
@@ -120,27 +118,26 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64 / crate::SEARCH_DIVISOR))]
 
     #[test]
-    fn naming_the_keys_has_the_same_effect_as_logging_every_element(steps in steps(150)) {
-        let (naming, listing, replica) = (one_server(), engine_with(false, FeatureLevel(13)), engine_seeded(9));
+    fn a_record_that_names_the_keys_has_the_same_effect_at_a_replica(steps in steps(150)) {
+        let naming = one_server();
+        let replica = engine_seeded(9);
         for step in &steps {
-            // Keys with flushed tags count until they are freed, which the two ways of swapping do at different times.
-            if matches!(step, Step::Command(_, line) if line == "DBSIZE") {
-                [&naming, &listing].into_iter().for_each(sweep_tags);
-            }
-            prop_assert_eq!(perform(&naming, step), perform(&listing, step), "{:?}", step);
+            perform(&naming, step);
             if matches!(step, Step::MakeCold) {
                 replicate(&naming, &replica);
                 perform(&replica, step);
             }
         }
         replicate(&naming, &replica);
-        prop_assert_eq!([&naming, &replica].map(used_digests), [used_digests(&listing); 2]);
+        prop_assert_eq!(used_digests(&replica), used_digests(&naming));
+        [&naming, &replica].into_iter().for_each(sweep_tags);
+        for db in (0..DATABASES).map(Database::from_byte) {
+            prop_assert_eq!(replica.volatile_count_in(db), naming.volatile_count_in(db));
+        }
         for engine in [&naming, &replica] {
-            [engine, &listing].into_iter().for_each(sweep_tags);
             for db in (0..DATABASES).map(Database::from_byte) {
                 let listed = used_slots().map(|slot| engine.keys_in_slot(db, slot, usize::MAX).unwrap().len() as u64);
                 prop_assert_eq!(engine.dbsize(db), listed.iter().sum::<u64>());
-                prop_assert_eq!(engine.volatile_count_in(db), listing.volatile_count_in(db));
             }
             drop(engine.clear());
             prop_assert_eq!(engine.used_bytes(), 0);
@@ -182,7 +179,7 @@ proptest! {
 
     #[test]
     fn a_migration_reports_only_complete_slots_as_done(before in steps(60), meanwhile in steps(300)) {
-        let (source, target) = (engine_with(true, FeatureLevel::SUPPORTED), engine_seeded(9));
+        let (source, target) = (engine_with(true), engine_seeded(9));
         before.iter().for_each(|step| drop(perform(&source, step)));
         let ([slots], ring, position) = (ALL_SLOTS, RingEpoch(1), source.log().end());
         let mut import = Import { slots, started_in: ring, from: ShardId(0), position, slots_done: 0, ring };

@@ -2,7 +2,6 @@
 
 use crate::common::{NOW, digests, execute, replicate, run};
 use ringmaster_engine::{Engine, EngineConfig, HeldThrough, Protocol};
-use ringmaster_ring::FeatureLevel;
 
 const MEMBERS: usize = 1_000;
 const MEMBER_BYTES: usize = 60_000;
@@ -30,9 +29,9 @@ fn assert_refused(primary: &Engine, line: &str) {
 }
 
 #[test]
-fn beside_older_members_most_of_a_sorted_set_must_be_removed_in_parts_but_all_of_it_need_not() {
+fn most_of_a_sorted_set_must_be_popped_in_parts_but_all_of_it_need_not() {
     let (primary, replica) = filled(&["ZADD", "k", "1"]);
-    for line in ["ZREMRANGEBYRANK k 1 -1", "ZPOPMIN k 999", "ZMPOP 1 k MAX COUNT 999"] {
+    for line in ["ZPOPMIN k 999", "ZMPOP 1 k MAX COUNT 999"] {
         assert_refused(&primary, line);
     }
     assert_eq!(run(&primary, "ZREMRANGEBYRANK k 10 109"), "100");
@@ -51,7 +50,6 @@ fn beside_older_members_most_of_a_sorted_set_must_be_removed_in_parts_but_all_of
 #[test]
 fn the_record_of_a_range_has_only_its_bounds() {
     let (primary, replica) = filled(&["ZADD", "k", "1"]);
-    primary.set_feature_level(FeatureLevel::SUPPORTED);
     let before = primary.log().appended_bytes();
     assert_eq!(run(&primary, "ZREMRANGEBYRANK k 1 -2"), "998");
     assert!(primary.log().appended_bytes() - before < 3 * MEMBER_BYTES as u64);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::common::*;
 use proptest::prelude::*;
-use ringmaster_engine::{BadPiece, BadRecord, BucketLimits, Cursor, Engine, EngineConfig, PieceBuilder, UnixMs};
+use ringmaster_engine::{BadRecord, BucketLimits, Cursor, Engine, PieceBuilder, UnixMs};
 use ringmaster_ring::{Seq, Slot, SlotRange};
 
 /// Returns the whole log of `source`, restricted to `slots`, as one batch to restore.
@@ -82,13 +82,6 @@ fn a_flush_affects_only_the_slots_of_its_shard_and_a_bucket_is_renumbered() {
     );
     target.begin_restore(&always).unwrap();
     assert_eq!(target.lanes.key_count(), 0);
-}
-
-#[test]
-fn keys_that_no_client_could_reach_are_refused() {
-    let (source, target) = (engine(), Engine::new(EngineConfig { cluster_mode: true, ..EngineConfig::default() }));
-    run_in(&source, 3, "SET a 1", NOW);
-    assert_eq!(target.restore(&log_of(&source, ALL_SLOTS[0], &[]), &always), Err(BadPiece::Database(3)));
 }
 
 #[test]

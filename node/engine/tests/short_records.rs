@@ -1,13 +1,12 @@
 //! Records that name much more memory or work than they carry.
 
 use ringmaster_engine::{Ctx, Engine, EngineConfig, Eviction, ReplyBuf, TxnCommand, lookup};
-use ringmaster_ring::{Database, FeatureLevel};
+use ringmaster_ring::Database;
 
 use crate::common::{NOW, always, digests, engine_seeded, replicate, run};
 
 fn pair() -> (Engine, Engine) {
     let primary = Engine::new(EngineConfig { cluster_mode: false, ..EngineConfig::default() });
-    primary.set_feature_level(FeatureLevel::SUPPORTED);
     primary.set_maxmemory(16 << 20, Eviction::NoEviction);
     (primary, engine_seeded(9))
 }

@@ -20,7 +20,6 @@ mod extremes;
 mod key_operations;
 mod migrations;
 mod models;
-mod older_sizes;
 mod restores;
 mod stream;
 mod tier;

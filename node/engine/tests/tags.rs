@@ -8,7 +8,7 @@ use crate::common::{
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use ringmaster_engine::{Ctx, Cursor, Engine, EngineConfig, Protocol, ReplyBuf, TxnCommand, lookup};
-use ringmaster_ring::{BootId, Database, FeatureLevel, RingEpoch, ShardEpoch, Slot, SlotRange};
+use ringmaster_ring::{BootId, Database, RingEpoch, ShardEpoch, Slot, SlotRange};
 
 /// Key `n` of the model is `NAMES[n % 3]` in database `n / 3`.
 const NAMES: [&str; 3] = ["a", "b", "{a}c"];
@@ -70,9 +70,7 @@ struct World {
 }
 
 fn member(seed: u64) -> Engine {
-    let engine = Engine::new(EngineConfig { hash_seed: [seed, 1], cluster_mode: false, ..EngineConfig::default() });
-    engine.set_feature_level(FeatureLevel::SUPPORTED);
-    engine
+    Engine::new(EngineConfig { hash_seed: [seed, 1], cluster_mode: false, ..EngineConfig::default() })
 }
 
 fn run_on(engine: &Engine, key: usize, line: &str) -> String {
@@ -337,9 +335,7 @@ fn a_partly_sent_collection_does_not_outlive_the_flushed_string_that_replaced_it
 }
 
 #[test]
-fn tags_require_the_feature_level_and_a_valid_count() {
-    let old = Engine::new(EngineConfig::default());
-    assert!(run(&old, "SET k v TAGS 1 t").ends_with("an upgrade is under way"));
+fn tags_require_a_valid_count() {
     let engine = engine();
     let wrong = ["SET k v TAGS 2 t", "SET k v TAGS", "SET k v TAGS 1 a TAGS 1 b", "MSETEX 1 k v TAGS 1 t"];
     assert_eq!(wrong.map(|line| run(&engine, line)), ["(error) ERR syntax error"; 4]);

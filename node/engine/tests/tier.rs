@@ -10,7 +10,7 @@ use crate::common::writes::{command, key};
 use crate::common::{NOW, always, digests, engine, engine_seeded, replicate, run, run_at, run_in, show, words};
 use proptest::prelude::*;
 use ringmaster_engine::*;
-use ringmaster_ring::{Database, FeatureLevel, Seq};
+use ringmaster_ring::{Database, Seq};
 
 const MIB: u64 = 1 << 20;
 
@@ -84,9 +84,7 @@ fn with_paused_disk(engine: Engine) -> (Engine, Disk, Client) {
 }
 
 fn non_cluster_engine() -> Engine {
-    let engine = Engine::new(EngineConfig { cluster_mode: false, ..EngineConfig::default() });
-    engine.set_feature_level(FeatureLevel::SUPPORTED);
-    engine
+    Engine::new(EngineConfig { cluster_mode: false, ..EngineConfig::default() })
 }
 
 fn counts(engine: &Engine) -> TierCounts {

@@ -1,7 +1,7 @@
 //! How members learn which keys are in use elsewhere: from keyspace scans, and from usage hints.
 
 use ringmaster_engine::{Cursor, Engine, Eviction, HintCursor, Import, UnixMs};
-use ringmaster_ring::{FeatureLevel, RingEpoch, ShardId};
+use ringmaster_ring::{RingEpoch, ShardId};
 
 use crate::common::{ALL_SLOTS, NOW, always, engine_seeded, full_sync_into, replicate, run, run_at};
 
@@ -71,18 +71,6 @@ fn hot_keys_survive_eviction_on_a_spare_with_another_policy_and_clock() {
         full_sync_into(&primary, &spare);
         assert_eq!(hot_keys_kept(&spare, spare_now), 100, "{from} to {to}");
     }
-}
-
-#[test]
-fn members_of_an_older_version_are_sent_no_usage() {
-    let (primary, spare) = (Engine::new(Default::default()), member(2, Eviction::AllKeysLru));
-    primary.set_feature_level(FeatureLevel(13));
-    let (primary, mut cursor) = (filled(primary), HintCursor::default());
-    drain(&primary, &mut cursor, NOW);
-    read_hot_keys(&primary);
-    full_sync_into(&primary, &spare);
-    assert!(drain(&primary, &mut cursor, UnixMs(LATER.0 + 100)).is_empty());
-    assert!(hot_keys_kept(&spare, LATER) < 100);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
 use ringmaster_engine::{Ctx, Engine, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
-use ringmaster_ring::{Database, FeatureLevel, Slot, SlotRange};
+use ringmaster_ring::{Database, Slot, SlotRange};
 use ringmaster_store::BackupIndex;
 use serde_json::{Value, json};
 
@@ -171,7 +171,6 @@ fn words(line: &str) -> Request {
 /// The slot digests of a model shard that has executed these requests up to the record `seq`.
 fn digests_at(requests: &[Request], seq: u64) -> BTreeMap<String, Value> {
     let model = Engine::new(EngineConfig::default());
-    model.set_feature_level(FeatureLevel::SUPPORTED);
     for request in requests.iter().take_while(|_| model.log().end().seq.0 < seq) {
         let args: Vec<&[u8]> = request.iter().map(Vec::as_slice).collect();
         let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };

@@ -37,7 +37,7 @@ pub(crate) fn swapdb(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let database = |db| u8::try_from(db).ok().filter(|db| *db < DATABASES).ok_or(OUT_OF_RANGE);
     let (first, second) = (database(first)?, database(second)?);
     if first != second {
-        txn.swap(txn.db.with_number(first), txn.db.with_number(second))?;
+        txn.swap(txn.db.with_number(first), txn.db.with_number(second));
     }
     reply.ok();
     Ok(())

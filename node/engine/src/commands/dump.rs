@@ -1,7 +1,5 @@
 //! DUMP and RESTORE: convert a key's value to and from the serialized format that other servers and tools use.
 
-use ringmaster_ring::Feature;
-
 use super::options::{int, is};
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
@@ -87,10 +85,6 @@ pub(crate) fn restore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
         Ok(()) if decoded.len() <= bytes_max => {}
         Ok(()) | Err(BadPayload::TooLarge) => return Err(too_large),
         Err(error) => return Err(CommandError::Formatted(error.to_string())),
-    }
-    let expires_fields = |effect| matches!(effect, Ok(Effect::Keyed { change: Change::HashExpire { .. }, .. }));
-    if !txn.engine.has_feature(Feature::ExpiringFields) && effects(decoded.content()).any(expires_fields) {
-        return Err(CommandError::FieldExpiryTooNew);
     }
     txn.reserve_result(elements, decoded.len())?;
     let now = txn.now;

@@ -68,14 +68,6 @@ pub(crate) enum CommandError {
     UnsupportedOption(String),
     #[error(transparent)]
     Subcommand(#[from] SubcommandError),
-    #[error("ERR fields of hashes can expire once all members run a version that supports it: an upgrade is under way")]
-    FieldExpiryTooNew,
-    #[error("ERR functions can be loaded once all members run a version that supports them: an upgrade is under way")]
-    FunctionsTooNew,
-    #[error(
-        "ERR keys can have tags and flags once all members run a version that supports them: an upgrade is under way"
-    )]
-    ExtensionsTooNew,
     #[error("OOM the request is larger than the bucket's memory in this shard")]
     LargerThanBucket,
     #[error("OOM the bucket is full")]

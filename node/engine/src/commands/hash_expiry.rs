@@ -1,7 +1,5 @@
 //! Expiry of hash fields: the commands that set and report it, and HGETEX, HSETEX and HGETDEL.
 
-use ringmaster_ring::Feature;
-
 use super::expiry::{ExpireConditions, ExpiryOption, ExpiryUnit};
 use super::hashes::{expiry_of, restore_expiry};
 use super::options::{int, is};
@@ -48,9 +46,6 @@ impl Expiry {
         let at = UnixMs(u64::try_from(unit.instant(amount, txn.now, command)?).unwrap_or(0));
         if at <= txn.now {
             return Ok(Self::Past);
-        }
-        if !txn.engine.has_feature(Feature::ExpiringFields) {
-            return Err(CommandError::FieldExpiryTooNew);
         }
         Ok(Self::At(at))
     }

@@ -3,8 +3,6 @@
 
 use std::ops::Range;
 
-use ringmaster_ring::Feature;
-
 use super::options::{int, is, rank_range};
 use super::sorted_sets::reply_scored;
 use super::{CommandError, CommandResult};
@@ -334,10 +332,11 @@ fn remove(txn: &mut Txn<'_>, args: &[&[u8]], by: RangeBy, reply: &mut ReplyBuf) 
 const REMOVAL_BATCH: usize = 64;
 
 fn remove_ranks(txn: &mut Txn<'_>, key: &Key<'_>, ranks: Range<usize>) -> CommandResult {
-    let logs_bounds = ranks.len() > 2 && txn.engine.has_feature(Feature::KeyOperations);
     let Some(set) = txn.sorted_set(key)?.filter(|_| !ranks.is_empty()) else { return Ok(()) };
     let bound = |rank| set.get(rank).map(|(member, score)| (score, member.text().to_vec()));
-    if logs_bounds && let Some((first, last)) = bound(ranks.start).zip(bound(ranks.end - 1)) {
+    if ranks.len() > 2
+        && let Some((first, last)) = bound(ranks.start).zip(bound(ranks.end - 1))
+    {
         txn.apply(key, &Change::ZDelRange { first: (first.0, &first.1), last: (last.0, &last.1) });
         return Ok(());
     }

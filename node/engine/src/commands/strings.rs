@@ -27,9 +27,6 @@ pub(crate) fn set(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> Co
         Some(ExpiryOption::Amount(unit, amount)) => Some(unit.positive_instant(amount, txn.now, "set")?),
         _ => None,
     };
-    if !options.tags.is_empty() {
-        txn.check_extensions()?;
-    }
     let key = txn.key(key);
     let start = reply.len();
     if options.get {

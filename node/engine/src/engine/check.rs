@@ -244,6 +244,5 @@ fn prefetch_expected(seed: Seed, lane: &Lane, batch: &[ExpectedItem<'_>]) {
 
 /// About how many bytes a digest of the value reads. A string's spare capacity does not count.
 fn value_bytes(entry: &Entry) -> usize {
-    // A digest reads the elements as text, which is how older members store them.
-    entry.value().string_len().unwrap_or_else(|| entry.bytes_at_level_13().saturating_sub(entry.key().len()))
+    entry.value().string_len().unwrap_or_else(|| entry.expanded_bytes().saturating_sub(entry.key().len()))
 }

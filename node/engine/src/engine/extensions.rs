@@ -1,8 +1,6 @@
 //! Writes strings that have an extension: tags, or memcached metadata (`Marks`: flags, stale bit and CAS value). See
 //! `keyspace::extension`.
 
-use ringmaster_ring::Feature;
-
 use super::Txn;
 use crate::commands::CommandError;
 use crate::keyspace::{Extension, Key, Marks};
@@ -10,24 +8,9 @@ use crate::record::Change;
 use crate::time::UnixMs;
 
 impl Txn<'_> {
-    /// Returns an error if the ring's feature level does not yet let replicas read tags or memcached metadata.
-    pub(crate) fn check_extensions(&self) -> Result<(), CommandError> {
-        if self.engine.has_feature(Feature::Extensions) { Ok(()) } else { Err(CommandError::ExtensionsTooNew) }
-    }
-
     /// Sets a key to a string with the given memcached metadata, replacing any previous value.
-    pub(crate) fn put_marked(
-        &mut self,
-        key: &Key<'_>,
-        value: &[u8],
-        expires_at: Option<UnixMs>,
-        marks: Marks,
-    ) -> Result<(), CommandError> {
-        if marks != Marks::default() {
-            self.check_extensions()?;
-        }
+    pub(crate) fn put_marked(&mut self, key: &Key<'_>, value: &[u8], expires_at: Option<UnixMs>, marks: Marks) {
         self.apply(key, &Change::put(value, expires_at, Extension { marks, tags: &[] }));
-        Ok(())
     }
 
     /// Replaces a string's memcached metadata. Its value, expiry and tags are unchanged.
@@ -38,7 +21,6 @@ impl Txn<'_> {
             self.void_tokens(key);
             return Ok(());
         }
-        self.check_extensions()?;
         self.apply(key, &Change::Mark { marks });
         Ok(())
     }

@@ -17,7 +17,7 @@ impl Txn<'_> {
             self.unreported.push(&KeyChange::all_keys(db.or(bucket), Cause::Command(self.command)));
         }
         let flushed = match (db, bucket) {
-            (None, Some(own)) => own.siblings().filter(|db| engine.has_database(*db)).map(Some).collect(),
+            (None, Some(own)) => own.siblings().map(Some).collect(),
             _ => vec![db],
         };
         flushed.iter().flatten().for_each(|db| self.log_flush(*db));

@@ -15,7 +15,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use piece::Step;
 pub use piece::{FollowPiece, FollowSteps};
 pub use position::{SourcePosition, SourceState};
-use ringmaster_ring::{Database, Feature, Seq, Slot, SlotRange};
+use ringmaster_ring::{Database, Seq, Slot, SlotRange};
 use serde::{Deserialize, Serialize};
 
 use super::{BadPiece, Ctx, Engine, Txn, run};
@@ -82,7 +82,7 @@ impl Engine {
         self.set_now(now);
         let lanes = (0..if steps.is_empty() { 1 } else { LANE_COUNT }).filter_map(|number| self.lanes.lock(number));
         let mut txn = Txn::new(self, lanes, &Ctx { now, db: Database::ZERO, touches: false, permit, fetches: None });
-        if !self.has_feature(Feature::Following) || !txn.request_access(Access::Write) {
+        if !txn.request_access(Access::Write) {
             return Ok(None);
         }
         if to.is_among(&self.sources.lock()) {

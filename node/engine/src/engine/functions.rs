@@ -1,15 +1,9 @@
 //! Executes changes to the function libraries, and logs them.
 
-use ringmaster_ring::Feature;
-
 use super::{Ctx, Engine, ExecOutcome, QueuedScript, Txn};
-use crate::commands::CommandError;
 use crate::libraries::{Libraries, LibraryChange};
 use crate::record::Effect;
 use crate::resp::ReplyBuf;
-
-const QUOTES_TOO_NEW: &str =
-    "ERR a library's first line can have quotes once all members support that: an upgrade is under way";
 
 impl Engine {
     /// Changes the libraries, and replicates the change in a record. Replies with an error if the change is refused.
@@ -18,13 +12,6 @@ impl Engine {
     }
 
     fn change_libraries_in(&self, txn: &mut Txn<'_>, change: &LibraryChange, reply: &mut ReplyBuf) {
-        let is_put = matches!(change, LibraryChange::Put { .. });
-        if is_put && !self.has_feature(Feature::Functions) {
-            return reply.error(&CommandError::FunctionsTooNew.to_string());
-        }
-        if change.has_quoted_header() && !self.has_feature(Feature::QuotedHeaders) {
-            return reply.error(QUOTES_TOO_NEW);
-        }
         if let Err(error) = self.libraries.check(change) {
             return reply.error(&error);
         }

@@ -3,7 +3,6 @@
 //! Hints are outside the log. They change no data, and may be lost.
 
 use bytes::Bytes;
-use ringmaster_ring::Feature;
 
 use super::Engine;
 use crate::keyspace::{HintCursor, Key, Lane, UsageHint, lane_of};
@@ -14,7 +13,7 @@ impl Engine {
     /// The next batch of usage hints for another copy of the shard. The engine collects hints only while this is called
     /// regularly.
     pub fn next_hints(&self, cursor: &mut HintCursor, now: UnixMs) -> Option<Bytes> {
-        self.has_feature(Feature::UsageHints).then(|| self.shared.hints.next(cursor, now))?
+        self.shared.hints.next(cursor, now)
     }
 
     /// At a replica: adopts the usage data that keys have at the primary.

@@ -2,12 +2,12 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use ringmaster_ring::{Feature, Position, Seq};
+use ringmaster_ring::{Position, Seq};
 
 use super::observe::Unreported;
 use super::{Cause, Engine, GarbageBatch, KeyChange, LaneGuard, Txn};
 use crate::dictionary::Dictionaries;
-use crate::keyspace::{Garbage, Key, KeyEvent, KeyNames, LANE_COUNT, Sizing};
+use crate::keyspace::{Garbage, Key, KeyEvent, KeyNames, LANE_COUNT};
 use crate::permit::{Permit, WritePermit};
 use crate::record::{Change, Effect, RecordWriter};
 use crate::slots::LaneSlots;
@@ -76,26 +76,10 @@ impl Engine {
         deleted
     }
 
-    /// Does the work that SWAPDB and FLUSHDB have deferred, so that few clients find it in their lanes. It also counts
-    /// the entries again if the feature level calls for another size. It locks one lane at a time and writes no record,
-    /// so replicas run it too. Call it often.
+    /// Does the work that SWAPDB and FLUSHDB have deferred, so that few clients find it in their lanes. Locking a lane
+    /// does that work. This writes no record, so replicas run it too. Call it often.
     pub fn catch_up(&self) {
-        let has_ring = self.has_ring.load(Ordering::Acquire);
-        for mut lane in self.lanes.each_unless_busy() {
-            if has_ring && !self.has_feature(Feature::CompactSizes) {
-                if lane.set_sizing(Sizing::Older) {
-                    self.lanes_with_older_sizes.fetch_add(1, Ordering::Relaxed);
-                }
-            } else if lane.set_sizing(Sizing::Compact) {
-                lane.sync_used_bytes();
-                self.lanes_with_older_sizes.fetch_sub(1, Ordering::Release);
-            }
-        }
-    }
-
-    /// Whether the memory use is about to fall, because lanes still count their entries at the older size.
-    pub(super) fn awaits_compact_sizes(&self) -> bool {
-        self.lanes_with_older_sizes.load(Ordering::Acquire) > 0 && self.has_feature(Feature::CompactSizes)
+        self.lanes.each_unless_busy().for_each(drop);
     }
 
     /// Whether a primary's maintenance cycles may have work by the time `at`, even if no command arrives.

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use ringmaster_ring::{Database, Feature, Seq, Slot, SlotRange};
+use ringmaster_ring::{Database, Seq, Slot, SlotRange};
 
 use super::replica::lanes_of;
 use super::{Engine, SourcePosition};
@@ -39,10 +39,6 @@ pub enum BadPiece {
     Record(#[from] BadRecord),
     #[error("it holds a key of slot {0}, which this shard does not serve")]
     Slot(Slot),
-    #[error("it holds keys of database {0}, which needs a newer version on all members")]
-    Database(u8),
-    #[error("it holds compressed values, which need a newer version on all members")]
-    Compressed,
 }
 
 impl PieceBuilder {
@@ -214,16 +210,12 @@ impl Engine {
                 // Consecutive effects on one collection share the same key slice.
                 Effect::Keyed { key, .. }
                     if std::ptr::eq::<[u8]>(std::mem::replace::<&[u8]>(&mut previous, key), key) => {}
-                Effect::Keyed { db, .. } | Effect::Transfer(Transfer { to: (db, _), .. }) if !self.has_database(db) => {
-                    return Err(BadPiece::Database(db.number()));
-                }
                 Effect::Keyed { db, key, .. } | Effect::Transfer(Transfer { to: (db, key), .. }) => {
                     let slot = db.slot_of(key);
                     if self.slots.of(slot) != SlotState::Served {
                         return Err(BadPiece::Slot(slot));
                     }
                 }
-                Effect::Dictionary(..) if !self.has_feature(Feature::Compression) => return Err(BadPiece::Compressed),
                 Effect::Import(_)
                 | Effect::KnownRing(_)
                 | Effect::EmptySlots { .. }

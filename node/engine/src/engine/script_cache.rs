@@ -7,8 +7,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
-use ringmaster_ring::Feature;
-
 use super::{Ctx, Engine, ExecOutcome, Txn};
 use crate::record::{BucketId, CacheChange, Effect, ScriptId, script_id};
 
@@ -257,11 +255,6 @@ impl ScriptCache {
 }
 
 impl Engine {
-    /// Whether all members can read the records that change a bucket's script cache.
-    pub fn allows_bucket_scripts(&self) -> bool {
-        self.has_feature(Feature::OneServer)
-    }
-
     /// Refuses a body that would make loaded scripts and libraries take too much of the memory.
     ///
     /// # Errors

@@ -1,9 +1,9 @@
 //! RENAME, MOVE and COPY, which give a key the entry of another key, at the primary and at a replica.
 //!
-//! The record names only the two keys (docs/internals/adr/0039). It contains the whole value instead while the ring has
-//! older members, if a slot migration could separate the keys, or for a copy that follows other changes in its record.
+//! The record names only the two keys (docs/internals/adr/0039). It contains the whole value instead if a slot
+//! migration could separate the keys, or for a copy that follows other changes in its record.
 
-use ringmaster_ring::{Feature, Seq};
+use ringmaster_ring::Seq;
 
 use super::replica::lane_for_key;
 use super::work::Growth;
@@ -73,7 +73,7 @@ impl Txn<'_> {
 
     /// Whether the record can name the two keys, instead of containing the value.
     fn can_log_names(&self, from: &Key<'_>, to: &Key<'_>) -> bool {
-        self.engine.has_feature(Feature::KeyOperations) && (from.slot == to.slot || !self.engine.cluster_mode)
+        from.slot == to.slot || !self.engine.cluster_mode
     }
 
     /// Gives the absent key `to` the entry of `from`, and adds that to the record.

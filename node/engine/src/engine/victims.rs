@@ -109,7 +109,7 @@ impl Engine {
     /// Evicts one key, in a separate record. Returns whether it removed a key.
     pub(super) fn evict_one(&self, txn: &mut Txn<'_>, request: EvictionRequest<'_>) -> bool {
         let rules = self.eviction_rules(request.db);
-        if rules.policy == Eviction::NoEviction || self.awaits_compact_sizes() {
+        if rules.policy == Eviction::NoEviction {
             return false;
         }
         // If another thread holds the queue, an ordinary write leaves eviction to later writes. Urgent and background

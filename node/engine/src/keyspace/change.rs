@@ -60,8 +60,7 @@ impl Lane {
                 if self.entry(key).is_none() {
                     self.apply(key, &Change::Put { value: b"", expires_at: None }, now)?;
                 }
-                let sizing = self.sizing;
-                self.change_present(key, now, |entry| entry.splice(offset, bytes, sizing))
+                self.change_present(key, now, |entry| entry.splice(offset, bytes))
             }
             Change::Del => {
                 self.remove(key);

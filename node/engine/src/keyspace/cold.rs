@@ -18,7 +18,7 @@ use super::relocator::{DefragCursor, Relocator};
 use super::table::Element;
 use super::value::{DataType, Stored, Value, with_kind, with_value};
 use super::{Entry, Extension, Key, Kind, Lane, SLOTS_PER_LANE, ValueRef, is_bucket};
-use super::{Eviction, Sizing, index_in_lane};
+use super::{Eviction, index_in_lane};
 use crate::dictionary::{Compressed, Dictionary, DictionaryId, Frame};
 #[cfg(debug_assertions)]
 use crate::invariant::{Checked, recount};
@@ -92,7 +92,7 @@ pub(crate) struct Cold {
     locator: Locator,
     pub(super) kind: Kind,
     pub(super) digest: u64,
-    /// How much more memory the entry took with its value, by the [`Sizing`] of that time.
+    /// How much more memory the entry took with its value.
     saved_bytes: u32,
     /// When the value was last read, as the low 16 bits of the Unix time in seconds; 0 for never.
     read_at_s: u16,
@@ -310,9 +310,9 @@ impl Lane {
         now: UnixMs,
         totals: &mut SampleTotals,
     ) -> Option<TierCandidate> {
-        let bytes = self.sizing.bytes(entry);
+        let bytes = entry.bytes();
         totals.add(entry, bytes, self.eviction);
-        (is_movable(entry, self.sizing, bytes_min) && !self.is_flushed(entry)).then(|| {
+        (is_movable(entry, bytes_min) && !self.is_flushed(entry)).then(|| {
             let coldness = entry.usage().coldness(self.eviction.usage_kind(), now, || bytes);
             TierCandidate { slot, hash: entry.hash(self.seed), bytes, coldness }
         })
@@ -325,7 +325,7 @@ impl Lane {
         bytes_min: usize,
     ) -> Option<OutgoingValue> {
         let entry = self.entries(Database::ZERO, slot)?.get(hash, |entry| entry.hash(self.seed) == hash);
-        let value = entry.filter(|entry| is_movable(entry, self.sizing, bytes_min))?.value();
+        let value = entry.filter(|entry| is_movable(entry, bytes_min))?.value();
         let digest = if value.kind() == Kind::String { 0 } else { value.digest() };
         let dictionary = entry?.compressed().map(|compressed| Arc::clone(compressed.dictionary));
         Some(OutgoingValue { slot, hash, payload: payload_of(value)?, kind: value.kind(), digest, dictionary })
@@ -337,7 +337,7 @@ impl Lane {
         let (seed, &OutgoingValue { slot, hash, ref payload, kind, digest, ref dictionary }) = (self.seed, outgoing);
         let entry = self.entries(Database::ZERO, slot)?.get(hash, |entry| entry.hash(seed) == hash)?;
         let is_same = match entry.value() {
-            value if value.kind() != kind || !is_movable(entry, self.sizing, 0) => false,
+            value if value.kind() != kind || !is_movable(entry, 0) => false,
             ValueRef::String(bytes) => dictionary.is_none() && bytes == payload,
             ValueRef::Compressed(now) => {
                 dictionary.as_ref().is_some_and(|it| Arc::ptr_eq(it, now.dictionary)) && now.bytes == payload
@@ -346,7 +346,7 @@ impl Lane {
         };
         let cold = is_same.then(|| Cold::new(locator, kind, digest, dictionary.as_ref()))??;
         let mut stub = entry.with_value(Value::Cold(Box::new(cold)));
-        let saved_bytes = u32::try_from(self.sizing.bytes(entry).saturating_sub(self.sizing.bytes(&stub))).ok()?;
+        let saved_bytes = u32::try_from(entry.bytes().saturating_sub(stub.bytes())).ok()?;
         stub.cold_mut()?.saved_bytes = saved_bytes;
         self.swap_entry(slot, hash, stub)
     }
@@ -365,9 +365,9 @@ impl Lane {
         let slot_index = index_in_lane(slot);
         let table = self.slots.get_mut(slot_index)?;
         let entry = table.entries.get_mut(hash, |entry| entry.has_key(other.db(), other.key()))?;
-        let (bytes, saved_bytes) = (self.sizing.bytes(&other), other.cold().map(Cold::saved_bytes));
+        let (bytes, saved_bytes) = (other.bytes(), other.cold().map(Cold::saved_bytes));
         let former = entry.replace(other);
-        let former_bytes = self.sizing.bytes(&former);
+        let former_bytes = former.bytes();
         table.used_bytes = table.used_bytes + bytes - former_bytes;
         self.used_bytes = self.used_bytes + bytes - former_bytes;
         if let Some(cold) = former.cold() {
@@ -432,14 +432,14 @@ fn is_stored_at(entry: &Entry, locator: &Locator) -> bool {
     entry.cold().is_some_and(|cold| cold.locator.id() == locator.id())
 }
 
-fn is_movable(entry: &Entry, sizing: Sizing, bytes_min: usize) -> bool {
+fn is_movable(entry: &Entry, bytes_min: usize) -> bool {
     match entry.value() {
         ValueRef::String(bytes) | ValueRef::Compressed(Compressed { bytes, .. }) => {
             (bytes_min..=MOVED_STRING_BYTES_MAX).contains(&bytes.len())
         }
         value => {
             with_value!(value, value => value.can_move_to_tier(), _ => false)
-                && (bytes_min..=COLLECTION_BYTES_MAX).contains(&sizing.bytes(entry).saturating_sub(entry.key().len()))
+                && (bytes_min..=COLLECTION_BYTES_MAX).contains(&entry.bytes().saturating_sub(entry.key().len()))
         }
     }
 }

@@ -15,7 +15,6 @@ use super::hash::Seed;
 use super::prefetch::prefetch_lines;
 use super::relocator::Relocator;
 use super::size_class::{allocated, heap_allocated};
-use super::sizing::Sizing;
 use super::table::{Element, POINTER_BYTES};
 use super::usage::Usage;
 use super::value::{DataType, Value, ValueRef, digest_of, with_value};
@@ -357,7 +356,7 @@ impl Entry {
 
     /// Writes bytes into a string at an offset, zero-filling any gap before it. Clears memcached's CAS token, which
     /// identified the old value.
-    pub(super) fn splice(&mut self, offset: usize, bytes: &[u8], sizing: Sizing) -> Result<(), BadRecord> {
+    pub(super) fn splice(&mut self, offset: usize, bytes: &[u8]) -> Result<(), BadRecord> {
         if let Some(compressed) = self.compressed() {
             let plain = self.with_string(&compressed.decompress().map_err(|_| BadRecord::Compressed)?);
             drop(self.replace(plain));
@@ -370,7 +369,7 @@ impl Entry {
             Some((Area::String, short)) => short,
             _ => {
                 let Some(Value::Bytes(long)) = self.0.value_mut() else { return Err(BadRecord::Diverged) };
-                let long = grown(long, end, sizing);
+                let long = grown(long, end);
                 if let Some(target) = long.get_mut(offset..end) {
                     target.copy_from_slice(bytes);
                 }
@@ -455,14 +454,9 @@ impl fmt::Debug for Entry {
 }
 
 /// Makes a string unshared and at least `len` bytes long.
-fn grown(string: &mut Arc<Vec<u8>>, len: usize, sizing: Sizing) -> &mut Vec<u8> {
-    let capacity = match sizing {
-        _ if len <= string.capacity() => string.capacity(),
-        // Growing within the allocator's size class copies nothing.
-        Sizing::Compact => heap_allocated(len),
-        // An older member doubles the capacity, and this one counts what that member needs.
-        Sizing::Older => len.max(2 * string.capacity()),
-    };
+fn grown(string: &mut Arc<Vec<u8>>, len: usize) -> &mut Vec<u8> {
+    // Growing within the allocator's size class copies nothing.
+    let capacity = if len <= string.capacity() { string.capacity() } else { heap_allocated(len) };
     if Arc::strong_count(string) > 1 {
         let mut own = Vec::with_capacity(capacity);
         own.extend_from_slice(string);

@@ -62,7 +62,7 @@ impl Lane {
                 .and_then(|()| self.check_entry(entry, slot_index, next_expiry))
                 .map_err(|broken| broken.within(format_args!("key '{}'", entry.key().escape_ascii())))?;
             volatile += u32::from(entry.expires_at().is_some());
-            bytes += self.sizing.bytes(entry);
+            bytes += entry.bytes();
         }
         recount("a table's keys with an expiry", table.entries.tally, volatile)?;
         if is_bucket(db) {

@@ -18,7 +18,6 @@ use super::hints::HintQueue;
 use super::key_counts::{KeyCounts, SharedCounts};
 use super::preimages::Reader;
 use super::queues::Ghosts;
-use super::sizing::Sizing;
 use super::table::HashTable;
 use super::tags::FlushedTags;
 use super::tokens::Tokens;
@@ -62,7 +61,6 @@ pub(crate) struct Lane {
     pub(super) sweeps: BTreeMap<(Database, usize), (u64, UnixMs)>,
     pub(super) seed: Seed,
     pub(super) used_bytes: usize,
-    pub(super) sizing: Sizing,
     pub(super) cold: ColdCounts,
     len: usize,
     pub(super) volatile: usize,
@@ -127,7 +125,6 @@ impl Lane {
             sweeps: BTreeMap::new(),
             seed,
             used_bytes: 0,
-            sizing: Sizing::Compact,
             cold: ColdCounts::new(Arc::clone(&shared.cold)),
             len: 0,
             volatile: 0,
@@ -316,7 +313,7 @@ impl Lane {
         let is_match = |entry: &Entry| entry.has_key(key.db, key.bytes);
         let (before_bytes, was_volatile, expires_at, bytes) = match table.entries.get_mut(key.hash, is_match) {
             Some(entry) => {
-                let (before, was_volatile) = (self.sizing.bytes(entry), entry.expires_at().is_some());
+                let (before, was_volatile) = (entry.bytes(), entry.expires_at().is_some());
                 let saved_bytes = entry.cold().map(Cold::saved_bytes);
                 if self.flushed_tags.is_flushed(entry) {
                     self.garbage.extend(entry.replace(create()).take_slow_value());
@@ -329,7 +326,7 @@ impl Lane {
                 if let Some(saved_bytes) = saved_bytes.filter(|_| entry.cold().is_none()) {
                     self.cold.remove(slot_index, saved_bytes);
                 }
-                (before, was_volatile, entry.expires_at(), self.sizing.bytes(entry))
+                (before, was_volatile, entry.expires_at(), entry.bytes())
             }
             None => {
                 let mut entry = create();
@@ -342,7 +339,7 @@ impl Lane {
                     self.counts.change(key.db, slot_index, KeyCounts::default(), KeyCounts::one(false));
                     self.counts.occupied = self.counts.occupied.with(slot_index);
                 }
-                let after = (0, false, entry.expires_at(), self.sizing.bytes(&entry));
+                let after = (0, false, entry.expires_at(), entry.bytes());
                 table.entries.insert(self.seed, key.hash, entry);
                 after
             }
@@ -423,7 +420,7 @@ impl Lane {
         let slot_index = index_in_lane(key.slot);
         let table = table_of(&mut self.slots, &mut self.buckets, key)?;
         let entry = table.entries.remove(self.seed, key.hash, |entry| entry.has_key(key.db, key.bytes))?;
-        let (bytes, is_volatile) = (self.sizing.bytes(&entry), entry.expires_at().is_some());
+        let (bytes, is_volatile) = (entry.bytes(), entry.expires_at().is_some());
         self.used_bytes -= bytes;
         table.used_bytes -= bytes;
         self.len -= 1;

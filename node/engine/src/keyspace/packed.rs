@@ -13,7 +13,6 @@ use std::ops::Range;
 use super::relocator::Relocator;
 use super::size_class::{heap_allocated, resize_range};
 use super::value::item::{Item, copy_parts, with_encoded};
-use super::value::level_13::Tally;
 use crate::invariant::OrBug;
 #[cfg(debug_assertions)]
 use crate::invariant::{Checked, recount, require};
@@ -30,7 +29,7 @@ type Mark = [u8; 2];
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Packed<const N: usize, const LEN_MAX: usize> {
     bytes: Vec<u8>,
-    tally: Tally,
+    len: u16,
 }
 
 /// A packed collection, wherever it is stored.
@@ -124,11 +123,6 @@ impl<'a, const N: usize> PackedRef<'a, N> {
         let mut elements = Vec::with_capacity(count);
         elements.extend(self.iter_from(start).take(count));
         elements.into_iter().rev()
-    }
-
-    /// The elements of `span`.
-    pub(super) fn within(self, span: Span) -> Self {
-        Self::new(self.bytes.get(span.bytes()).or_bug(), span.count)
     }
 
     pub(super) fn get(self, index: usize) -> Option<[Item<'a>; N]> {
@@ -225,10 +219,6 @@ impl<'a, const N: usize> PackedRef<'a, N> {
 }
 
 impl<const N: usize, const LEN_MAX: usize> Packed<N, LEN_MAX> {
-    pub(super) fn tally(&self) -> Tally {
-        self.tally
-    }
-
     pub(super) fn heap_bytes(&self) -> usize {
         heap_allocated(self.bytes.capacity())
     }
@@ -241,17 +231,17 @@ impl<const N: usize, const LEN_MAX: usize> Packed<N, LEN_MAX> {
 impl<const N: usize, const LEN_MAX: usize> PackedMut<N> for Packed<N, LEN_MAX> {
     #[inline]
     fn view(&self) -> PackedRef<'_, N> {
-        PackedRef { bytes: &self.bytes, len: self.tally.len() as u32, has_marks: true }
+        PackedRef { bytes: &self.bytes, len: self.len.into(), has_marks: true }
     }
 
     fn splice(&mut self, span: Span, element: Option<[Item<'_>; N]>) -> bool {
-        if element.is_some_and(|items| self.tally.len() - span.count >= LEN_MAX || items.into_iter().any(is_long)) {
+        if element.is_some_and(|items| usize::from(self.len) - span.count >= LEN_MAX || items.into_iter().any(is_long))
+        {
             return false;
         }
         let first_mark = self.view().bytes().len() + span.index * size_of::<Mark>();
         let old_marks = first_mark..first_mark + span.count * size_of::<Mark>();
-        let kept = self.view().within(span).iter().fold(self.tally, Tally::without);
-        self.tally = element.into_iter().fold(kept, Tally::with);
+        self.len = self.len + u16::from(element.is_some()) - span.count as u16;
         with_encoded(element, |parts, size| {
             let mark = element.and_then(|items| Some([tag_of(*items.first()?), size as u8]));
             let mark = mark.as_slice().as_flattened();
@@ -333,8 +323,7 @@ impl<const N: usize, const LEN_MAX: usize> Packed<N, LEN_MAX> {
     pub(super) fn check(&self) -> Checked {
         self.view().check_named()?;
         let has_long_item = self.view().iter().flatten().any(is_long);
-        require(self.tally.len() <= LEN_MAX && !has_long_item, "a packed collection is within its limits")?;
-        recount("a packed collection's tally", self.tally, Tally::of(self.view()))
+        require(usize::from(self.len) <= LEN_MAX && !has_long_item, "a packed collection is within its limits")
     }
 }
 

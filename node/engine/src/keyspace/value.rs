@@ -7,7 +7,6 @@ mod data_type;
 mod digest;
 mod hashes;
 pub(super) mod item;
-pub(super) mod level_13;
 mod lists;
 mod parts;
 mod scan;
@@ -287,16 +286,9 @@ impl Value {
         })
     }
 
-    /// See [`Stored::heap_bytes_at_level_13`].
-    pub(super) fn heap_bytes_at_level_13(&self) -> usize {
-        self.box_bytes() + with_stored!(self, stored => stored.heap_bytes_at_level_13())
-    }
-
-    /// The bytes that the value takes in its entry on a member of feature level 13, if it is inline there.
-    pub(super) fn inline_bytes_at_level_13(&self) -> Option<usize> {
-        let Self::Hash(hash) = self else { return None };
-        let Hash::Packed(packed) = &**hash else { return None };
-        packed.tally().inline_hash_bytes()
+    /// See [`Stored::expansion_bytes`].
+    pub(super) fn expansion_bytes(&self) -> usize {
+        with_stored!(self, stored => stored.expansion_bytes())
     }
 
     /// The memory that the value uses outside its entry.

@@ -9,7 +9,7 @@ use ringmaster_engine::{
     Access, Ctx, Cursor, Engine, EngineConfig, ExecOutcome, ParseStatus, Protocol, ReplyBuf, RequestParser, UnixMs,
     lookup, tag_of,
 };
-use ringmaster_ring::{Database, FeatureLevel, Slot, SlotRange};
+use ringmaster_ring::{Database, Slot, SlotRange};
 
 pub const NOW: UnixMs = UnixMs(1_700_000_000_000);
 
@@ -18,9 +18,7 @@ pub fn engine() -> Engine {
 }
 
 pub fn engine_seeded(seed: u64) -> Engine {
-    let engine = Engine::new(EngineConfig { hash_seed: [seed, 2], ..EngineConfig::default() });
-    engine.set_feature_level(FeatureLevel::SUPPORTED);
-    engine
+    Engine::new(EngineConfig { hash_seed: [seed, 2], ..EngineConfig::default() })
 }
 
 /// On the heap, because several engines would overflow the stack of an unoptimized test.

@@ -16,9 +16,8 @@ fn folder(name: &str) -> PathBuf {
 }
 
 /// Writes a snapshot with records between its chunks, a closed log file, and an open one with an unsynced tail.
-fn write(level: FeatureLevel) -> BTreeMap<String, Vec<u8>> {
+fn write() -> BTreeMap<String, Vec<u8>> {
     let (disk, engine, mut history) = (MemoryDisk::new(0), Engine::new(EngineConfig::default()), History::new());
-    engine.set_feature_level(level);
     let follow = |store: &mut Store, lines: &[&str]| {
         lines.iter().for_each(|line| drop(run(&engine, line)));
         while let Some(batch) = engine.log().read_after(store.end(), 1 << 10).unwrap() {
@@ -57,20 +56,22 @@ fn golden(name: &str) -> BTreeMap<String, Vec<u8>> {
 }
 
 #[test]
-fn the_files_of_version_1_are_written_and_loaded() {
-    assert_written_and_loaded("version-1", FeatureLevel(13));
+fn the_files_of_version_1_are_loaded() {
+    assert_loaded("version-1");
 }
 
 #[test]
 fn files_with_the_usage_of_keys_are_written_and_loaded() {
-    assert_written_and_loaded("version-1-level-14", FeatureLevel(14));
-}
-
-fn assert_written_and_loaded(name: &str, level: FeatureLevel) {
+    let name = "version-1-level-14";
     if std::env::var_os("WRITE_GOLDEN").is_some() {
         std::fs::create_dir_all(folder(name)).unwrap();
-        write(level).iter().for_each(|(file, bytes)| std::fs::write(folder(name).join(file), bytes).unwrap());
+        write().iter().for_each(|(file, bytes)| std::fs::write(folder(name).join(file), bytes).unwrap());
     }
+    assert_loaded(name);
+    assert!(write() == golden(name), "this program writes other bytes");
+}
+
+fn assert_loaded(name: &str) {
     let (disk, engine) = (MemoryDisk::new(0), engine());
     golden(name).iter().for_each(|(name, bytes)| disk.put(name, Some(bytes)));
     let found = Store::open(config(&disk, 3)).unwrap();
@@ -91,5 +92,4 @@ fn assert_written_and_loaded(name: &str, level: FeatureLevel) {
         assert_eq!(run(&engine, line).trim_end().replace("\r\n", " "), reply, "{line}");
     }
     assert_eq!(SnapshotReader::new(&golden(name)["snap-0000000002"][..]).unwrap().origin(), origin(1));
-    assert!(write(level) == golden(name), "this program writes other bytes");
 }

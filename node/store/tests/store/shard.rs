@@ -22,9 +22,7 @@ pub fn config(disk: &MemoryDisk, boot: u64) -> StoreConfig {
 }
 
 pub fn engine() -> Engine {
-    let engine = Engine::new(EngineConfig::default());
-    engine.set_feature_level(FeatureLevel::SUPPORTED);
-    engine
+    Engine::new(EngineConfig::default())
 }
 
 pub fn run(engine: &Engine, line: &str) -> String {

@@ -134,7 +134,7 @@ fn replace(
         }
         _ => {}
     }
-    put(txn, key, data, expires_at, marks)?;
+    put(txn, key, data, expires_at, marks);
     Ok(Ok(data.len()))
 }
 
@@ -151,14 +151,13 @@ fn extend(
             txn.void_tokens(key);
             return Ok(Err(WriteFailure::NotStored));
         };
-        put(txn, key, data, instant_of(vivify, txn.now), marks)?;
+        put(txn, key, data, instant_of(vivify, txn.now), marks);
         return Ok(Ok(data.len()));
     };
     if has_cas_mismatch(txn, key, operation, &old) {
         return Ok(Err(WriteFailure::Exists));
     }
     let len = txn.check_length(old.len.checked_add(data.len()))?;
-    txn.check_extensions()?;
     if operation.mode == StoreMode::Append {
         // A compressed value may turn out to be damaged.
         txn.peek(key).map(|entry| entry.value().string()).transpose()?;
@@ -195,7 +194,7 @@ pub(super) fn incr_or_decr(
             push_number(&mut digits, b"", operation.initial);
             // If both `N` and `T` give an expiry, the flag that comes last wins.
             let exptime = operation.exptime.filter(|_| operation.precedes_touch(b'N')).unwrap_or(vivify);
-            put(txn, key, &digits, instant_of(exptime, now), Marks { cas, ..Marks::default() })?;
+            put(txn, key, &digits, instant_of(exptime, now), Marks { cas, ..Marks::default() });
             count_stat(txn, key, Counter::StoredItems);
             instant_of(vivify, now)
         }
@@ -210,7 +209,6 @@ pub(super) fn incr_or_decr(
                 _ => current.wrapping_add(operation.delta),
             };
             push_number(&mut digits, b"", next);
-            txn.check_extensions()?;
             txn.replace_string(key, &digits);
             txn.set_marks(key, Marks { cas, ..old.marks })?;
             if let Some(exptime) = operation.exptime {
@@ -273,7 +271,7 @@ pub(super) fn delete(
     let expires_at = operation.exptime.map_or(old.expires_at, |exptime| instant_of(exptime, txn.now));
     let (bits, cas) = (if operation.has(b'I') { STALE } else { 0 }, next_cas(txn, key, operation));
     if operation.has(b'x') {
-        put(txn, key, b"", expires_at, Marks { flags: operation.client_flags, bits, cas })?;
+        put(txn, key, b"", expires_at, Marks { flags: operation.client_flags, bits, cas });
     } else if operation.has(b'I') && !old.has_tags {
         txn.set_marks(key, Marks { flags: old.marks.flags, bits, cas })?;
         expire(txn, key, old.expires_at, expires_at);
@@ -318,10 +316,10 @@ fn has_cas_mismatch(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>,
 }
 
 /// Stores an item. If its expiry has already passed, deletes the key instead.
-fn put(txn: &mut Txn<'_>, key: &Key<'_>, value: &[u8], expires_at: Option<UnixMs>, marks: Marks) -> CommandResult {
+fn put(txn: &mut Txn<'_>, key: &Key<'_>, value: &[u8], expires_at: Option<UnixMs>, marks: Marks) {
     if is_expired(expires_at, txn.now) {
         txn.delete(key);
-        return Ok(());
+    } else {
+        txn.put_marked(key, value, expires_at, marks);
     }
-    txn.put_marked(key, value, expires_at, marks)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use ringmaster_ring::{BUCKET_DATABASES, Database, Feature, SLOT_COUNT};
+use ringmaster_ring::{BUCKET_DATABASES, Database, SLOT_COUNT};
 
 use super::SAVING_DIVISOR;
 use super::sample::Sample;
@@ -76,8 +76,7 @@ impl Compressor {
     /// `is_importing` tells whether a restore or a slot migration may still send values for a dictionary that it has
     /// sent before. No dictionary is dropped meanwhile.
     pub fn step(&mut self, engine: &Engine, now: UnixMs, is_importing: &dyn Fn() -> bool, permit: Permit<'_>) -> bool {
-        let may_work = engine.has_feature(Feature::Compression) && permit(Access::Write);
-        let has_more = may_work && self.work(engine, now, is_importing, permit);
+        let has_more = permit(Access::Write) && self.work(engine, now, is_importing, permit);
         if self.owners.values().all(|state| state.rewriting.is_none()) {
             engine.compression.counted_bytes_max.store(u64::MAX, Ordering::Relaxed);
         }

@@ -15,10 +15,7 @@ use crate::invariant::{Checked, require};
 use crate::keyspace::block::{AREA_BYTES_MAX, Area, Block};
 use crate::keyspace::hash::Seed;
 use crate::keyspace::packed::{PackedMut, PackedRef, Span};
-use crate::keyspace::size_class::allocated;
-use crate::keyspace::table::POINTER_BYTES;
 use crate::keyspace::value::item::{Item, copy_parts, with_encoded};
-use crate::keyspace::value::level_13::Tally;
 use crate::keyspace::value::{
     DataType, Hash, HashRef, Kind, ListRef, Set, SetRef, SortedSet, SortedSetRef, Value, ValueRef, with_kind,
     with_value,
@@ -86,34 +83,10 @@ impl Entry {
         fits
     }
 
-    /// Estimates what [`Entry::bytes`] returns for the same data on a member of feature level 13. The estimate is
-    /// within an eighth. It visits only the few elements of an inline collection, so it takes constant time.
-    pub(crate) fn bytes_at_level_13(&self) -> usize {
-        let with_area = |bare_bytes: usize, area_bytes: usize| POINTER_BYTES + allocated(bare_bytes + area_bytes);
-        let area = match (self.0.value(), self.0.area()) {
-            (Some(value), _) => {
-                return match value.inline_bytes_at_level_13() {
-                    Some(area_bytes) => with_area(self.0.len() - size_of::<Value>(), area_bytes),
-                    None => with_area(self.0.len(), 0) + value.heap_bytes_at_level_13(),
-                };
-            }
-            (None, Some((Area::Collection, area))) => area,
-            (None, _) => return self.bytes(),
-        };
-        let (bare_bytes, singles, pairs) = (self.0.len() - area.len(), elements::<1>(area), elements::<2>(area));
-        let heap_bytes = match kind_of(area) {
-            Kind::Hash => {
-                let (tally, has_long_item) = (Tally::of(pairs), pairs.has_long_item());
-                if let Some(area_bytes) = tally.inline_hash_bytes().filter(|_| !has_long_item) {
-                    return with_area(bare_bytes, area_bytes);
-                }
-                tally.set_or_hash_bytes(2, has_long_item)
-            }
-            Kind::Set => Tally::of(singles).set_or_hash_bytes(1, singles.has_long_item()),
-            Kind::SortedSet => Tally::of(pairs).sorted_set_bytes(pairs.has_long_item()),
-            _ => Tally::of(singles).list_bytes(),
-        };
-        with_area(bare_bytes, size_of::<Value>()) + heap_bytes
+    /// Roughly the entry's size with its elements written out as text, which is what a digest or an export has to
+    /// process. It takes constant time.
+    pub(crate) fn expanded_bytes(&self) -> usize {
+        self.bytes() + self.0.value().map_or(0, Value::expansion_bytes)
     }
 
     /// Returns `None` if the change does not fit the collection, and false if the result does not fit the area. The

@@ -72,15 +72,17 @@ pub(crate) trait DataType<'a>: Copy + RdbType {
     }
 }
 
+/// About how many more bytes an integer takes as text than in a compact collection.
+const INT_EXPANSION_BYTES: usize = 8;
+
 /// The owner of a value's memory: a variant of [`Value`].
 pub(in crate::keyspace) trait Stored {
     /// The memory that the value uses outside its box.
     fn heap_bytes(&self) -> usize;
 
-    /// Estimates [`heap_bytes`](Self::heap_bytes) for the same data on a member of feature level 13, in constant time.
-    /// If the box has another size there, the difference is included.
-    fn heap_bytes_at_level_13(&self) -> usize {
-        self.heap_bytes()
+    /// Estimates how much larger than [`heap_bytes`](Self::heap_bytes) the elements are as text, in constant time.
+    fn expansion_bytes(&self) -> usize {
+        self.element_count() * INT_EXPANSION_BYTES
     }
 
     /// How many elements must be freed with the value. 1 if it is not a collection.

@@ -9,7 +9,6 @@ pub(crate) use self::expiring::ExpiringHash;
 use self::expiring::ExpiringRef;
 use self::field::Field;
 use super::digest::{digest_of, sum};
-use super::level_13::BOX_BYTES;
 use super::parts::elements;
 use super::{DataType, Item, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, ValueScan};
 #[cfg(debug_assertions)]
@@ -220,14 +219,6 @@ impl Stored for Hash {
             Self::Packed(packed) => packed.heap_bytes(),
             Self::Table { fields, heap_bytes } => size_of_val(&**fields) + fields.excess_bytes() + heap_bytes,
         }
-    }
-
-    fn heap_bytes_at_level_13(&self) -> usize {
-        let bytes = match self {
-            Self::Packed(packed) => packed.tally().set_or_hash_bytes(2, false),
-            Self::Table { heap_bytes, .. } => BOX_BYTES + heap_bytes,
-        };
-        bytes - size_of::<Self>()
     }
 
     fn element_count(&self) -> usize {

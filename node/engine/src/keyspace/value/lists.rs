@@ -10,7 +10,7 @@ use self::block::Block;
 use self::groups::Groups;
 use super::digest::{digest_of, sum};
 use super::parts::{ITEM_BYTES, RANGE_BYTES, ranges};
-use super::{DataType, Item, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, ValueScan, level_13};
+use super::{DataType, Item, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, ValueScan};
 #[cfg(debug_assertions)]
 use crate::invariant::Checked;
 use crate::keyspace::Seed;
@@ -163,16 +163,6 @@ impl Stored for List {
             Self::Short(block) => block.heap_bytes(),
             Self::Long(groups) => size_of::<Groups>() + groups.heap_bytes(),
         }
-    }
-
-    fn heap_bytes_at_level_13(&self) -> usize {
-        let text_bytes = match self {
-            Self::Short(block) => block.text_bytes(),
-            Self::Long(groups) => groups.text_bytes(),
-        };
-        // Elements of different lengths leave blocks emptier than the estimate assumes, at every level. Level 13 does
-        // not round blocks up to their size classes.
-        (level_13::list_bytes(self.view().len(), text_bytes) - size_of::<Self>()).max(self.heap_bytes() / 8 * 7)
     }
 
     fn element_count(&self) -> usize {

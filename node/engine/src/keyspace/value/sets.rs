@@ -6,7 +6,6 @@ mod rdb;
 
 use self::ints::IntSet;
 use super::digest::{digest_of, sum};
-use super::level_13::BOX_BYTES;
 use super::parts::elements;
 use super::{DataType, Item, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, ValueScan};
 #[cfg(debug_assertions)]
@@ -206,15 +205,6 @@ impl Stored for Set {
             Self::Packed(packed) => packed.heap_bytes(),
             Self::Table { members, heap_bytes } => size_of_val(&**members) + members.excess_bytes() + heap_bytes,
         }
-    }
-
-    fn heap_bytes_at_level_13(&self) -> usize {
-        let bytes = match self {
-            Self::Ints(ints) => ints.tally().set_or_hash_bytes(1, false),
-            Self::Packed(packed) => packed.tally().set_or_hash_bytes(1, false),
-            Self::Table { heap_bytes, .. } => BOX_BYTES + heap_bytes,
-        };
-        bytes.saturating_sub(size_of::<Self>())
     }
 
     fn element_count(&self) -> usize {

@@ -10,7 +10,6 @@ use std::ops::{Range, RangeInclusive};
 
 use self::score_text::format_score;
 use super::digest::{digest_of, sum};
-use super::level_13::BOX_BYTES;
 use super::parts::elements;
 use super::{DataType, Item, Kind, Part, PartDigest, Parts, ScanPosition, Sha1Sum, Stored, ValueScan};
 #[cfg(debug_assertions)]
@@ -315,14 +314,6 @@ impl Stored for SortedSet {
                 boxes + by_member.excess_bytes() + heap_bytes
             }
         }
-    }
-
-    fn heap_bytes_at_level_13(&self) -> usize {
-        let bytes = match self {
-            Self::Packed(packed) => packed.tally().sorted_set_bytes(false),
-            Self::Indexed { heap_bytes, .. } => BOX_BYTES + heap_bytes,
-        };
-        bytes - size_of::<Self>()
     }
 
     fn element_count(&self) -> usize {

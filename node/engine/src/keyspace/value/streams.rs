@@ -32,9 +32,6 @@ use crate::keyspace::Seed;
 use crate::keyspace::relocator::{DefragCursor, Relocator};
 use crate::record::Change;
 
-/// What a member at feature level 13 counts for an entry, apart from its fields.
-const ENTRY_BYTES_AT_LEVEL_13: usize = 56;
-
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Stream {
     entries: Entries,
@@ -44,9 +41,8 @@ pub(crate) struct Stream {
     /// The highest id that was deleted, other than by trimming.
     pub(crate) deleted_max: EntryId,
     groups: BTreeMap<Box<[u8]>, Box<Group>>,
-    /// The sums over all groups.
+    /// The memory of all groups.
     group_bytes: usize,
-    group_bytes_at_level_13: usize,
 }
 
 impl Stream {
@@ -119,13 +115,11 @@ impl Stream {
                 let mut group = Box::<Group>::default();
                 (group.last_id, group.read) = (last_id, read);
                 self.group_bytes += group.heap_bytes(name);
-                self.group_bytes_at_level_13 += group.heap_bytes_at_level_13(name);
                 self.groups.insert(name.into(), group);
             }
             StreamChange::GroupDelete { group: name } => {
                 let group = group::remove_named(&mut self.groups, name)?;
                 self.group_bytes -= group.heap_bytes(name);
-                self.group_bytes_at_level_13 -= group.heap_bytes_at_level_13(name);
             }
             StreamChange::Group { group: name, .. }
             | StreamChange::Consumer { group: name, .. }
@@ -134,10 +128,8 @@ impl Stream {
             | StreamChange::PendingDelete { group: name, .. } => {
                 let group = self.groups.get_mut(name)?;
                 self.group_bytes -= group.heap_bytes(name);
-                self.group_bytes_at_level_13 -= group.heap_bytes_at_level_13(name);
                 let applied = group.apply(change);
                 self.group_bytes += group.heap_bytes(name);
-                self.group_bytes_at_level_13 += group.heap_bytes_at_level_13(name);
                 applied?;
             }
         }
@@ -189,9 +181,9 @@ impl Stored for Stream {
         self.entries.heap_bytes() + group::root_bytes(&self.groups) + self.group_bytes
     }
 
-    /// At that level, each entry's fields are stored as in a record, so this also bounds their size in a record.
-    fn heap_bytes_at_level_13(&self) -> usize {
-        self.entries.text_bytes() + self.len() * ENTRY_BYTES_AT_LEVEL_13 + self.group_bytes_at_level_13
+    /// Entries share the names of their fields, so their text can be many times as large.
+    fn expansion_bytes(&self) -> usize {
+        self.entries.text_bytes()
     }
 
     fn element_count(&self) -> usize {
@@ -237,9 +229,8 @@ impl Stored for Stream {
     fn check(&self, _: Seed) -> Checked {
         self.entries.check()?;
         self.groups.values().try_for_each(|group| group.check())?;
-        let sum = |of: fn(&Group, &[u8]) -> usize| self.groups().map(|(name, group)| of(group, name)).sum();
-        let bytes = (sum(Group::heap_bytes), sum(Group::heap_bytes_at_level_13));
-        recount("the bytes of a stream's groups", (self.group_bytes, self.group_bytes_at_level_13), bytes)
+        let bytes = self.groups().map(|(name, group)| group.heap_bytes(name)).sum();
+        recount("the bytes of a stream's groups", self.group_bytes, bytes)
     }
 }
 
@@ -331,21 +322,6 @@ mod tests {
     use super::*;
     use crate::keyspace::Rng;
 
-    /// The sum that a member at feature level 13 keeps, computed from the stream's description.
-    fn counted_at_level_13(stream: &Stream) -> usize {
-        let mut bytes = 0;
-        stream.describe_all_from(&StreamPosition::START, |change| {
-            bytes += match change {
-                StreamChange::Add { fields, .. } => fields.len() + 56,
-                StreamChange::Group { group, .. } => group.len() + 160,
-                StreamChange::Consumer { consumer, .. } => consumer.len() + 96,
-                StreamChange::Pending { .. } => 96,
-                _ => 0,
-            };
-        });
-        bytes
-    }
-
     #[test]
     fn sizes_and_owners_stay_consistent_through_changes_and_clones() {
         let (mut rng, mut stream) = (Rng::new(1), Stream::default());
@@ -366,7 +342,6 @@ mod tests {
             if step % 100 == 0 {
                 let clone = stream.clone();
                 assert_eq!((clone.digest(), clone.heap_bytes()), (stream.digest(), stream.heap_bytes()));
-                assert_eq!(clone.heap_bytes_at_level_13(), counted_at_level_13(&stream));
                 stream.check(Seed([1, 2])).unwrap();
                 stream = clone;
                 for (_, group) in stream.groups() {
@@ -378,7 +353,7 @@ mod tests {
             }
         }
         [&b"a"[..], b"other", b""].into_iter().for_each(|group| _ = stream.apply(&StreamChange::GroupDelete { group }));
-        assert_eq!((stream.group_bytes, stream.group_bytes_at_level_13), (0, 0));
+        assert_eq!(stream.group_bytes, 0);
     }
 
     #[test]

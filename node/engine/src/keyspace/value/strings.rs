@@ -26,10 +26,6 @@ impl Stored for Arc<Vec<u8>> {
         COUNTS_BYTES + self.capacity()
     }
 
-    fn heap_bytes_at_level_13(&self) -> usize {
-        self.capacity()
-    }
-
     fn defragment(&mut self, _from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
         relocator.vec(Arc::get_mut(self)?);
         None

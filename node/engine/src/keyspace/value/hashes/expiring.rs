@@ -6,11 +6,11 @@
 
 use super::{Field, Hash, HashRef, Pair};
 #[cfg(debug_assertions)]
-use crate::invariant::{Checked, recount, require};
+use crate::invariant::{Checked, require};
 use crate::keyspace::hash::{Rng, Seed};
 use crate::keyspace::relocator::{DefragCursor, Relocator};
 use crate::keyspace::sequence::{HANDLE_BYTES, Sequence};
-use crate::keyspace::value::{Item, SortedSet, Stored, level_13};
+use crate::keyspace::value::{Item, SortedSet, Stored};
 use crate::record::Change;
 use crate::time::UnixMs;
 
@@ -27,9 +27,8 @@ pub(crate) struct ExpiringHash {
 enum Expiries {
     /// For a packed hash: the names of the expiring fields, scored by their times (see [`score_of`]).
     Named(SortedSet),
-    /// For a table, whose fields store their own times: a second handle of each expiring field, and the total length of
-    /// their names.
-    Shared { by_time: Sequence<Field>, name_bytes: usize },
+    /// For a table, whose fields store their own times: a second handle of each expiring field.
+    Shared(Sequence<Field>),
 }
 
 /// A view of a hash at a given time, without the fields that have expired by then.
@@ -44,8 +43,6 @@ pub(crate) struct ExpiringRef<'a> {
 const DRAWS_MAX: usize = 32;
 /// The latest time that can be stored, 292 million years from now. Later times are clamped to it.
 const LATEST_MS: u64 = f64::MAX.to_bits();
-/// If names are longer than this on average, the estimate for level 13 assumes that some are too long to be packed.
-const SHORT_NAME_BYTES_MAX: usize = 48;
 
 /// Encodes a time as a score. Positive doubles sort like their bit patterns, so no precision is lost.
 fn score_of(UnixMs(at): UnixMs) -> f64 {
@@ -77,7 +74,7 @@ impl ExpiringHash {
     pub(in crate::keyspace) fn next_expiry(&self) -> Option<UnixMs> {
         match &self.expiries {
             Expiries::Named(set) => set.view().get(0).map(|(_, score)| time_of(score)),
-            Expiries::Shared { by_time, .. } => by_time.get(0)?.expiry(),
+            Expiries::Shared(by_time) => by_time.get(0)?.expiry(),
         }
     }
 
@@ -114,13 +111,12 @@ impl ExpiringHash {
     /// Sets or clears the expiry of a field. Returns whether the field exists.
     fn set_expiry(&mut self, name: &[u8], at: Option<UnixMs>) -> bool {
         match (&mut self.expiries, &mut self.fields) {
-            (Expiries::Shared { by_time, name_bytes }, Hash::Table { fields, heap_bytes }) => {
+            (Expiries::Shared(by_time), Hash::Table { fields, heap_bytes }) => {
                 let Some(field) = fields.get_mut(self.seed.hash(name), |field| field.name() == name) else {
                     return false;
                 };
                 if field.expiry().is_some() {
                     by_time.remove(rank_of(by_time, field));
-                    *name_bytes -= name.len();
                 } else if at.is_none() {
                     return true;
                 }
@@ -129,7 +125,6 @@ impl ExpiringHash {
                 *heap_bytes += field.accounted_bytes();
                 if at.is_some() {
                     by_time.insert(rank_of(by_time, field), field.clone());
-                    *name_bytes += name.len();
                 }
             }
             (Expiries::Named(set), fields) if fields.view().get(self.seed, name).is_some() => match at {
@@ -145,7 +140,7 @@ impl ExpiringHash {
     fn share_with_table(&mut self) {
         if let (Expiries::Named(set), Hash::Table { .. }) = (&mut self.expiries, &self.fields) {
             let named = std::mem::take(set);
-            self.expiries = Expiries::Shared { by_time: Sequence::default(), name_bytes: 0 };
+            self.expiries = Expiries::Shared(Sequence::default());
             named.view().iter().for_each(|(name, score)| _ = self.set_expiry(&name.text(), Some(time_of(score))));
         }
     }
@@ -153,7 +148,7 @@ impl ExpiringHash {
     fn expiring_count(&self) -> usize {
         match &self.expiries {
             Expiries::Named(set) => set.view().len(),
-            Expiries::Shared { by_time, .. } => by_time.len(),
+            Expiries::Shared(by_time) => by_time.len(),
         }
     }
 }
@@ -162,21 +157,9 @@ impl Stored for ExpiringHash {
     fn heap_bytes(&self) -> usize {
         let expiries = match &self.expiries {
             Expiries::Named(set) => set.heap_bytes(),
-            Expiries::Shared { by_time, .. } => by_time.len() * HANDLE_BYTES,
+            Expiries::Shared(by_time) => by_time.len() * HANDLE_BYTES,
         };
         self.fields.heap_bytes() + expiries
-    }
-
-    /// At that level, the times are always in a sorted set.
-    fn heap_bytes_at_level_13(&self) -> usize {
-        let expiries = match &self.expiries {
-            Expiries::Named(set) => size_of_val(set) + set.heap_bytes_at_level_13(),
-            Expiries::Shared { by_time, name_bytes } => {
-                let has_long_name = *name_bytes > by_time.len() * SHORT_NAME_BYTES_MAX;
-                level_13::sorted_set_bytes(by_time.len(), *name_bytes, has_long_name)
-            }
-        };
-        size_of::<Hash>() + self.fields.heap_bytes_at_level_13() + expiries + size_of::<Seed>() - size_of::<Self>()
     }
 
     fn element_count(&self) -> usize {
@@ -186,7 +169,7 @@ impl Stored for ExpiringHash {
     fn drop_some(&mut self, count: usize) -> usize {
         let expiries = match &mut self.expiries {
             Expiries::Named(set) => set.drop_some(count),
-            Expiries::Shared { by_time, .. } => by_time.drop_some(count),
+            Expiries::Shared(by_time) => by_time.drop_some(count),
         };
         if expiries > 0 { expiries } else { self.fields.drop_some(count) }
     }
@@ -196,14 +179,13 @@ impl Stored for ExpiringHash {
         if from.part < SortedSet::PARTS {
             let next = match &mut self.expiries {
                 Expiries::Named(set) => set.defragment(from, relocator),
-                Expiries::Shared { by_time, .. } => {
+                Expiries::Shared(by_time) => {
                     by_time.defragment(from.at.0 as usize, relocator).map(|rank| from.at(rank as u64))
                 }
             };
             return next.or(Some(DefragCursor::start_of(SortedSet::PARTS)));
         }
-        let (Expiries::Shared { by_time, .. }, Hash::Table { fields, .. }) = (&mut self.expiries, &mut self.fields)
-        else {
+        let (Expiries::Shared(by_time), Hash::Table { fields, .. }) = (&mut self.expiries, &mut self.fields) else {
             return self.fields.defragment(from, relocator);
         };
         relocator.boxed(fields);
@@ -225,15 +207,14 @@ impl Stored for ExpiringHash {
                 let exists = |(name, _): (Item<'_>, _)| self.fields.view().get(seed, &name.text()).is_some();
                 require(set.view().iter().all(exists), "each time belongs to a field")
             }
-            (Expiries::Shared { by_time, name_bytes }, Hash::Table { fields, .. }) => {
+            (Expiries::Shared(by_time), Hash::Table { fields, .. }) => {
                 by_time.check()?;
                 let indexed = || by_time.range(0, usize::MAX);
                 let mut expiring: Vec<_> =
                     fields.iter().filter_map(|it| Some((Some(it.expiry()?), it.name()))).collect();
                 expiring.sort_unstable();
                 let is_same = indexed().map(|field| (field.expiry(), field.name())).eq(expiring);
-                require(is_same, "the index of a hash has its expiring fields in order")?;
-                recount("the names of expiring fields", *name_bytes, indexed().map(|field| field.name().len()).sum())
+                require(is_same, "the index of a hash has its expiring fields in order")
             }
             _ => require(false, "the index of a hash suits its encoding"),
         }
@@ -249,7 +230,7 @@ impl<'a> ExpiringRef<'a> {
         let expired = match &self.hash.expiries {
             _ if !self.has_expired_fields() => 0,
             Expiries::Named(set) => set.view().partition_point(|score, _| time_of(score) <= self.now),
-            Expiries::Shared { by_time, .. } => by_time.partition_point(|field| field.expiry() <= Some(self.now)),
+            Expiries::Shared(by_time) => by_time.partition_point(|field| field.expiry() <= Some(self.now)),
         };
         self.hash.fields.len() - expired
     }
@@ -286,7 +267,7 @@ impl<'a> ExpiringRef<'a> {
     pub(super) fn expiries(self) -> Box<dyn Iterator<Item = (Item<'a>, UnixMs)> + 'a> {
         match &self.hash.expiries {
             Expiries::Named(set) => Box::new(set.view().iter().map(|(name, score)| (name, time_of(score)))),
-            Expiries::Shared { by_time, .. } => {
+            Expiries::Shared(by_time) => {
                 Box::new(by_time.range(0, usize::MAX).filter_map(|field| Some((field.pair().0, field.expiry()?))))
             }
         }

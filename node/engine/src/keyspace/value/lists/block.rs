@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use crate::invariant::OrBug;
 #[cfg(debug_assertions)]
-use crate::invariant::{Checked, recount, require};
+use crate::invariant::{Checked, require};
 use crate::keyspace::packed::PackedRef;
 use crate::keyspace::prefetch::prefetch;
 use crate::keyspace::relocator::Relocator;
@@ -29,8 +29,6 @@ pub(crate) struct Block {
     /// The length of the gap, in bytes.
     gap: u32,
     len: u16,
-    /// How many more bytes the integers would take as strings.
-    saved_bytes: u16,
 }
 
 impl Block {
@@ -50,11 +48,6 @@ impl Block {
 
     pub(super) fn heap_bytes(&self) -> usize {
         heap_allocated(self.bytes.capacity())
-    }
-
-    /// The size of the elements if all of them were encoded as strings.
-    pub(super) fn text_bytes(&self) -> usize {
-        self.elements().len() + usize::from(self.saved_bytes)
     }
 
     pub(super) fn defragment(&mut self, relocator: &mut Relocator) {
@@ -81,7 +74,6 @@ impl Block {
             return;
         }
         let Some(span) = self.view().span(range) else { return };
-        self.saved_bytes = self.saved_bytes + value.map_or(0, saved_by) - saved_in(self.view().within(span));
         self.len = self.len + u16::from(value.is_some()) - span.count as u16;
         with_encoded(value.map(|value| [value]), |parts, size| copy_parts(parts, self.resize(span.bytes(), size)));
         if span.count > 0 && self.bytes.capacity() / 2 > capacity_for(self.elements().len()) {
@@ -92,11 +84,10 @@ impl Block {
     /// Keeps the first `index` elements, and returns the others.
     pub(super) fn split_off(&mut self, index: usize) -> Self {
         let Some(span) = self.view().span(index..self.len()) else { return Self::default() };
-        let saved_bytes = saved_in(self.view().within(span));
         let bytes = self.bytes.split_off(self.gap as usize + span.offset);
-        (self.len, self.saved_bytes) = (index as u16, self.saved_bytes - saved_bytes);
+        self.len = index as u16;
         self.shrink();
-        Self { bytes, gap: 0, len: span.count as u16, saved_bytes }
+        Self { bytes, gap: 0, len: span.count as u16 }
     }
 
     /// Moves all elements of the following block into this one, if the result stays well below the limits.
@@ -105,7 +96,7 @@ impl Block {
         let fits = is_half_empty(self.len() + right.len(), end + more.len());
         if fits {
             self.resize(end..end, more.len()).copy_from_slice(more);
-            (self.len, self.saved_bytes) = (self.len + right.len, self.saved_bytes + right.saved_bytes);
+            self.len += right.len;
             *right = Self::default();
         }
         fits
@@ -167,24 +158,11 @@ fn is_half_empty(len: usize, bytes: usize) -> bool {
     len <= BLOCK_LEN_MAX / 2 && bytes <= BLOCK_BYTES_MAX / 2
 }
 
-/// How many more bytes an element would take as a string.
-fn saved_by(element: Item<'_>) -> u16 {
-    match element {
-        Item::Bytes(_) => 0,
-        Item::Int(_) => (1 + element.text_len() - element.encoded_len()) as u16,
-    }
-}
-
-fn saved_in(elements: PackedRef<'_, 1>) -> u16 {
-    elements.iter().map(|[element]| saved_by(element)).sum()
-}
-
 #[cfg(debug_assertions)]
 impl Block {
     pub(super) fn check(&self) -> Checked {
         self.view().check()?;
         let is_within_limits = self.len() <= BLOCK_LEN_MAX && (self.len() == 1 || !self.is_oversized());
-        require(is_within_limits, "a list's block is within its limits")?;
-        recount("the bytes that a block's integers save", self.saved_bytes, saved_in(self.view()))
+        require(is_within_limits, "a list's block is within its limits")
     }
 }

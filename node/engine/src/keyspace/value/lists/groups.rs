@@ -21,8 +21,6 @@ pub(crate) struct Groups {
     /// No group is empty, and neither is any block.
     groups: Vec<Group>,
     len: usize,
-    /// The total of [`Block::text_bytes`].
-    text_bytes: usize,
     heap_bytes: usize,
 }
 
@@ -51,9 +49,9 @@ impl Clone for Groups {
 impl Groups {
     /// A list of one block, which must not be empty.
     pub(super) fn of(block: Block) -> Self {
-        let (len, text_bytes) = (block.len(), block.text_bytes());
+        let len = block.len();
         let group = Group { len, blocks: VecDeque::from([block]) };
-        Self { heap_bytes: group.total_bytes(), groups: vec![group], len, text_bytes }
+        Self { heap_bytes: group.total_bytes(), groups: vec![group], len }
     }
 
     /// If at most one block is left and it is far from full, takes it out. The list must not be used afterwards.
@@ -78,10 +76,6 @@ impl Groups {
 
     pub(super) fn len(&self) -> usize {
         self.len
-    }
-
-    pub(super) fn text_bytes(&self) -> usize {
-        self.text_bytes
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
@@ -308,10 +302,9 @@ impl Groups {
     fn change(&mut self, position: ElementIndex, change: impl FnOnce(&mut Block)) {
         let Some(group) = self.groups.get_mut(position.group) else { return };
         let Some(block) = group.blocks.get_mut(position.block) else { return };
-        let (heap_bytes, text_bytes, len) = (block.heap_bytes(), block.text_bytes(), block.len());
+        let (heap_bytes, len) = (block.heap_bytes(), block.len());
         change(block);
         self.heap_bytes = self.heap_bytes + block.heap_bytes() - heap_bytes;
-        self.text_bytes = self.text_bytes + block.text_bytes() - text_bytes;
         self.len = self.len + block.len() - len;
         group.len = group.len + block.len() - len;
     }
@@ -371,8 +364,6 @@ impl Groups {
             recount("a group's elements", *len, blocks.iter().map(Block::len).sum())?;
         }
         recount("a list's elements", self.len, self.groups.iter().map(|group| group.len).sum())?;
-        recount("a list's bytes", self.heap_bytes, self.groups.iter().map(Group::total_bytes).sum())?;
-        let blocks = self.groups.iter().flat_map(|group| &group.blocks);
-        recount("a list's text", self.text_bytes, blocks.map(Block::text_bytes).sum())
+        recount("a list's bytes", self.heap_bytes, self.groups.iter().map(Group::total_bytes).sum())
     }
 }

@@ -5,8 +5,7 @@ use crate::invariant::OrBug;
 use crate::invariant::{Checked, recount, require};
 use crate::keyspace::relocator::Relocator;
 use crate::keyspace::size_class::{heap_allocated, resize_range};
-use crate::keyspace::value::item::{Item, copy_parts, first_word, signed_bits};
-use crate::keyspace::value::level_13::Tally;
+use crate::keyspace::value::item::{copy_parts, first_word, signed_bits};
 
 /// Valkey's default for `set-max-intset-entries`.
 const LEN_MAX: usize = 512;
@@ -17,16 +16,12 @@ pub(crate) struct IntSet {
     bytes: Vec<u8>,
     /// The bytes of each integer: 1 to 8, or 0 before the first one is added.
     width: usize,
-    tally: Tally,
+    len: usize,
 }
 
 impl IntSet {
     pub(super) fn len(&self) -> usize {
-        self.tally.len()
-    }
-
-    pub(super) fn tally(&self) -> Tally {
-        self.tally
+        self.len
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
@@ -64,7 +59,7 @@ impl IntSet {
         let (offset, word) = (index * self.width, int.to_le_bytes());
         let target = resize_range(&mut self.bytes, offset..offset, self.width);
         copy_parts(&[word.get(..self.width).or_bug()], target);
-        self.tally = self.tally.with([Item::Int(int)]);
+        self.len += 1;
         true
     }
 
@@ -72,7 +67,7 @@ impl IntSet {
     pub(super) fn remove(&mut self, int: i64) -> bool {
         let Ok(index) = self.search(int) else { return false };
         resize_range(&mut self.bytes, index * self.width..(index + 1) * self.width, 0);
-        self.tally = self.tally.without([Item::Int(int)]);
+        self.len -= 1;
         true
     }
 
@@ -106,11 +101,6 @@ impl IntSet {
 impl IntSet {
     pub(super) fn check(&self) -> Checked {
         recount("the bytes of a set of integers", self.len() * self.width, self.bytes.len())?;
-        require(
-            self.len() <= LEN_MAX && self.iter().is_sorted_by(|a, b| a < b),
-            "a set's integers are few and ascend",
-        )?;
-        let tally = self.iter().fold(Tally::default(), |tally, int| tally.with([Item::Int(int)]));
-        recount("the tally of a set of integers", self.tally, tally)
+        require(self.len() <= LEN_MAX && self.iter().is_sorted_by(|a, b| a < b), "a set's integers are few and ascend")
     }
 }

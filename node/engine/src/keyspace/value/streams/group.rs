@@ -17,11 +17,6 @@ const NODE_SHARE_BYTES: usize = 48;
 /// The reference counts in front of a consumer's name.
 const ARC_BYTES: usize = 2 * size_of::<usize>();
 
-/// What a member at feature level 13 counts for a group, a consumer and a pending entry, apart from names.
-const GROUP_BYTES_AT_LEVEL_13: usize = 160;
-const CONSUMER_BYTES_AT_LEVEL_13: usize = 96;
-const PENDING_BYTES_AT_LEVEL_13: usize = 96;
-
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Group {
     /// The last entry that was delivered.
@@ -30,9 +25,8 @@ pub(crate) struct Group {
     pub(crate) read: Option<u64>,
     pub(crate) pending: IdMap<Pending>,
     pub(crate) consumers: BTreeMap<Arc<[u8]>, Box<Consumer>>,
-    /// The memory of all consumers, and the length of all their names.
+    /// The memory of all consumers.
     consumer_bytes: usize,
-    consumer_name_bytes: usize,
 }
 
 /// An entry that was delivered and not acknowledged.
@@ -81,11 +75,6 @@ impl Group {
         item_bytes::<Self>(name.len()) + consumers + self.pending.heap_bytes()
     }
 
-    pub(super) fn heap_bytes_at_level_13(&self, name: &[u8]) -> usize {
-        let consumers = self.consumer_name_bytes + self.consumers.len() * CONSUMER_BYTES_AT_LEVEL_13;
-        name.len() + GROUP_BYTES_AT_LEVEL_13 + consumers + self.pending.len() * PENDING_BYTES_AT_LEVEL_13
-    }
-
     /// Applies a change. `None` if it does not match the group's state.
     pub(super) fn apply(&mut self, change: &StreamChange<'_>) -> Option<()> {
         match *change {
@@ -97,14 +86,12 @@ impl Group {
                 }
                 let consumer = Consumer { seen_ms, active_ms, pending: IdMap::default() };
                 self.consumer_bytes += consumer.heap_bytes(name);
-                self.consumer_name_bytes += name.len();
                 self.consumers.insert(name.into(), Box::new(consumer));
             }
             StreamChange::ConsumerDelete { consumer: name, .. } => {
                 let consumer = remove_named(&mut self.consumers, name)?;
                 consumer.pending.ids().for_each(|id| drop(self.pending.remove(id)));
                 self.consumer_bytes -= consumer.heap_bytes(name);
-                self.consumer_name_bytes -= name.len();
             }
             StreamChange::Pending { consumer: name, id, delivered_ms, deliveries, .. } => {
                 if let Some((_, pending)) = self.pending.floor_mut(id).filter(|(found, _)| *found == id)
@@ -166,16 +153,15 @@ fn item_bytes<T>(name_bytes: usize) -> usize {
 impl Group {
     pub(super) fn check(&self) -> Checked {
         self.pending.check()?;
-        let (mut owned, mut bytes, mut name_bytes) = (0, 0, 0);
+        let (mut owned, mut bytes) = (0, 0);
         for (name, consumer) in &self.consumers {
             consumer.pending.check()?;
             let is_own = |id| self.pending.get(id).is_some_and(|pending| pending.consumer == *name);
             require(consumer.pending.ids().all(is_own), "a consumer's entries are pending for it in its group")?;
             owned += consumer.pending.len();
             bytes += consumer.heap_bytes(name);
-            name_bytes += name.len();
         }
         recount("a group's pending entries", self.pending.len(), owned)?;
-        recount("the bytes of consumers", (self.consumer_bytes, self.consumer_name_bytes), (bytes, name_bytes))
+        recount("the bytes of consumers", self.consumer_bytes, bytes)
     }
 }

@@ -3,7 +3,7 @@
 mod read;
 
 use super::{Consumer, EntryId, Fields, Group, Pending, Stream};
-use crate::keyspace::value::{Item, Stored};
+use crate::keyspace::value::Item;
 use crate::rdb::compact::ListpackWriter;
 use crate::rdb::input::Input;
 use crate::rdb::read::{Buffers, Visit};
@@ -52,7 +52,7 @@ impl RdbType for &Stream {
 
     fn write_rdb(self, piece: Piece, out: &mut Vec<u8>) -> Option<Offset> {
         // The size in memory would not do: it depends on the history of the stream, and counts shared names only once.
-        let per_node = (NODE_BYTES * self.len() / self.heap_bytes_at_level_13().max(1)).clamp(1, ENTRIES_PER_NODE);
+        let per_node = (NODE_BYTES * self.len() / self.entries.text_bytes().max(1)).clamp(1, ENTRIES_PER_NODE);
         piece.count(self.len().div_ceil(per_node), out);
         let mut entries = self.range(id_at(piece.from), EntryId::MAX).peekable();
         let mut node = Vec::with_capacity(per_node.min(self.len()));
