@@ -84,7 +84,7 @@ fn check_pod() -> Result<(), String> {
 
 /// Starts logging. If `filter` is invalid, prints why and returns the exit status.
 pub(crate) fn install_log(filter: &str, format: LogFormat) -> Result<(), ExitCode> {
-    let filter = tracing_subscriber::EnvFilter::try_new(log::in_all_crates(filter)).map_err(|error| {
+    let filter = log::parse_filter(filter).map_err(|error| {
         eprintln!("error: --log {filter}: {error}");
         ExitCode::from(2)
     })?;

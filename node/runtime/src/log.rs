@@ -26,36 +26,30 @@ impl LogFormat {
     }
 }
 
-/// Top-level modules of `ringmaster_node` that existing log filters may name, with their current paths. The other
-/// top-level modules still have their old names.
-const MOVED_MODULES: [(&str, &str); 4] = [
-    ("anew", "ringmaster_cluster::restart"),
-    ("graveyard", "ringmaster_runtime::lazy_free"),
-    ("link", "ringmaster_cluster::replication"),
-    ("serve", "ringmaster_server"),
+/// Modules that only releases before 0.4.0 had. A filter that names one would match nothing.
+const FORMER_MODULES: [&str; 8] = [
+    "ringmaster_node::anew",
+    "ringmaster_node::graveyard",
+    "ringmaster_node::link",
+    "ringmaster_node::serve",
+    "::control::errands",
+    "::control::lost",
+    "::ring_config::owed",
+    "::tier::quick",
 ];
 
-/// Inner modules that existing log filters may name, with their current names.
-const RENAMED_MODULES: [(&str, &str); 4] = [
-    ("::control::errands", "::control::ring_requests"),
-    ("::control::lost", "::control::leader_loss"),
-    ("::ring_config::owed", "::ring_config::pending"),
-    ("::tier::quick", "::tier::async_reads"),
-];
-
-/// Extends a log filter, so that `ringmaster_node` stands for all of the node's crates.
-#[must_use]
-pub fn in_all_crates(filter: &str) -> String {
-    let filter = RENAMED_MODULES.iter().fold(filter.to_owned(), |filter, (old, new)| filter.replace(old, new));
-    let mut added = String::new();
-    for rest in filter.split(',').filter_map(|directive| directive.strip_prefix("ringmaster_node")) {
-        let (path, level) = rest.split_at(rest.find(['[', '=']).unwrap_or(rest.len()));
-        match MOVED_MODULES.iter().find(|(old, _)| path.split("::").nth(1) == Some(old)) {
-            Some((_, new)) => added += &format!("{new}{level},"),
-            None => added.extend(["runtime", "cluster", "server"].map(|name| format!("ringmaster_{name}{rest},"))),
-        }
+/// Parses a log filter, in which `ringmaster_node` stands for all of the node's crates.
+///
+/// # Errors
+/// What is wrong with the filter.
+pub fn parse_filter(filter: &str) -> Result<EnvFilter, String> {
+    if let Some(former) = FORMER_MODULES.iter().find(|former| filter.contains(**former)) {
+        return Err(format!("the module {former} no longer exists: use the name that the log's lines show now"));
     }
-    added + &filter
+    let of_node = filter.split(',').filter_map(|directive| directive.strip_prefix("ringmaster_node"));
+    let added =
+        of_node.flat_map(|rest| ["runtime", "cluster", "server"].map(|name| format!("ringmaster_{name}{rest},")));
+    EnvFilter::try_new(added.collect::<String>() + filter).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -63,11 +57,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn released_log_filters_reach_the_code_that_moved() {
-        assert_eq!(in_all_crates("info,openraft=error"), "info,openraft=error");
-        assert!(in_all_crates("ringmaster_node=debug").contains("ringmaster_server=debug,"));
-        assert!(in_all_crates("warn,ringmaster_node::control=info").contains("ringmaster_cluster::control=info,"));
-        assert!(in_all_crates("ringmaster_node::link=trace").starts_with("ringmaster_cluster::replication=trace,"));
-        assert_eq!(in_all_crates("ringmaster_cluster::control::lost"), "ringmaster_cluster::control::leader_loss");
+    fn a_filter_for_the_node_covers_all_its_crates() {
+        let parsed = |filter| parse_filter(filter).unwrap().to_string();
+        assert!(parsed("ringmaster_node=debug").contains("ringmaster_server=debug"));
+        assert!(parsed("warn,ringmaster_node::control=info").contains("ringmaster_cluster::control=info"));
+    }
+
+    #[test]
+    fn a_filter_for_a_former_module_is_refused() {
+        let refusal = parse_filter("info,ringmaster_node::link=trace").unwrap_err();
+        assert!(refusal.starts_with("the module ringmaster_node::link no longer exists"), "{refusal}");
     }
 }
