@@ -148,7 +148,7 @@ impl Reporter {
         if let Some((encrypted, plain)) = self.control.driver().env().opened() {
             let counter = |name, help, count| Sample { name, help, value: SampleValue::Counter(count) };
             samples.push(counter("peer_tls_connections", "Connections with other members opened with TLS", encrypted));
-            samples.push(counter("peer_plain_connections", "Connections with members too old for TLS", plain));
+            samples.push(counter("peer_plain_connections", "Connections with other members opened without TLS", plain));
         }
         let over_tls = self.clients.clients_over_tls();
         let labelled = LabelledMetrics {

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use ringmaster_replica::Mono;
-use ringmaster_ring::{Address, BootId, Feature, Holder, MemberId, Presence, Ring};
+use ringmaster_ring::{Address, BootId, Holder, MemberId, Presence, Ring};
 pub use ringmaster_runtime::bus::{Bus, Message, Outgoing, Scope};
 use ringmaster_runtime::bus::{QUEUE_MAX, QueuedBytes};
 use ringmaster_runtime::env::Env;
@@ -42,7 +42,6 @@ const FILTER_MARGIN: Duration = Duration::from_millis(20);
 const FILTER_SHARDS_MIN: usize = 4;
 
 /// The reply to a batch of messages, which permits the publisher to skip this member for channels without subscribers.
-/// Older members reply with the encoding of `None`.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct FilterLease {
     boot: BootId,
@@ -92,7 +91,6 @@ fn receivers<'a>(ring: &'a Ring, me: MemberId, message: &Message) -> impl Iterat
         .iter()
         .filter(move |(id, member)| **id != me && (is_for_all || my_shard.is_some() && member.shard == my_shard))
         .filter_map(|(id, member)| Some((*id, member.present.as_ref()?)))
-        .filter(|(_, present)| message.bucket.is_none() || present.feature_level.has(Feature::OneServer))
 }
 
 /// The outgoing queue for one member, drained by a task of its own.
@@ -169,9 +167,7 @@ pub(crate) struct Inbox<E> {
 impl<E: Env> Handler<Vec<Message>, Option<FilterLease>> for Inbox<E> {
     async fn handle(&self, from: Peer, messages: Vec<Message>) -> Option<FilterLease> {
         messages.iter().for_each(|message| self.listeners.deliver_message(message));
-        let ring =
-            self.view.ring().filter(|ring| ring.has(Feature::LargeRings) && ring.shards.len() >= FILTER_SHARDS_MIN)?;
-        ring.members.get(&from.member)?.present.as_ref().filter(|it| it.feature_level.has(Feature::LargeRings))?;
+        self.view.ring().filter(|ring| ring.shards.len() >= FILTER_SHARDS_MIN)?;
         let publisher = Holder { member: from.member, boot: from.boot };
         let announced = self.listeners.announcer().grant_filter_lease(publisher, self.env.now().plus(FILTER_LEASE))?;
         Some(FilterLease { boot: self.boot, announced })

@@ -274,6 +274,9 @@ impl<E: Env> Control<E> {
             self.env.spawn(async move {
                 let env = control.env.clone();
                 match accept(&env, &mut stream, &control.identity).await {
+                    Ok((peer, _)) if control.is_too_old(peer) => {
+                        tracing::debug!(member = %peer.member, "refused a member that is older than 0.4.0");
+                    }
                     Ok((peer, Purpose::Requests)) => serve_connection(&env, stream, peer, control).await,
                     Ok((peer, Purpose::Raft)) => {
                         serve_connection(&env, stream, peer, raft).await;
@@ -292,6 +295,11 @@ impl<E: Env> Control<E> {
                 }
             });
         }
+    }
+
+    /// The handshake names no feature level, so only the ring can tell.
+    fn is_too_old(&self, peer: Peer) -> bool {
+        self.view.ring().is_some_and(|ring| ring.too_old_members().any(|(_, presence)| presence.boot == peer.boot))
     }
 
     /// Passes each ring version that Raft applies to [`KnownRing`] and to the leader's state machine.

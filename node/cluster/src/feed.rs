@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringmaster_ring::{Address, Feature, Holder, MemberId, Ring};
+use ringmaster_ring::{Address, Holder, MemberId, Ring};
 use ringmaster_runtime::env::{Env, within};
 use ringmaster_runtime::feed::{Announcement, Event, Listeners, Namespace};
 use serde::{Deserialize, Serialize};
@@ -47,7 +47,7 @@ pub(crate) async fn run<E: Env>(env: E, identity: Identity, view: KnownRing, lis
     let mut known: Option<Arc<Ring>> = None;
     loop {
         let is_new = |ring: &Ring| known.as_ref().is_none_or(|known| known.epoch != ring.epoch);
-        if let Some(ring) = view.ring().filter(|ring| ring.has(Feature::OneServer) && is_new(ring)) {
+        if let Some(ring) = view.ring().filter(|ring| is_new(ring)) {
             let peers = peers(&ring, me);
             links.retain(|peer, (address, _)| peers.get(peer).copied() == Some(address));
             listeners.announcer().set_peers(&peers.keys().copied().collect());
@@ -72,7 +72,7 @@ pub(crate) async fn run<E: Env>(env: E, identity: Identity, view: KnownRing, lis
 /// The delay between keep-alive polls. It grows with the ring, so that the cluster's total poll rate grows only
 /// linearly.
 fn quiet_pause(view: &KnownRing) -> Duration {
-    let members = view.ring().filter(|ring| ring.has(Feature::LargeRings)).map_or(0, |ring| ring.members.len());
+    let members = view.ring().map_or(0, |ring| ring.members.len());
     Duration::from_secs((members / QUIET_POLLS_PER_S) as u64).saturating_sub(POLL_WAIT)
 }
 
@@ -80,7 +80,6 @@ fn peers(ring: &Ring, me: MemberId) -> BTreeMap<Holder, &Address> {
     let others = ring.members.iter().filter(|(id, member)| **id != me && member.shard.is_some());
     others
         .filter_map(|(id, member)| Some((*id, member.present.as_ref()?)))
-        .filter(|(_, present)| present.feature_level.has(Feature::OneServer))
         .map(|(member, present)| (Holder { member, boot: present.boot }, &present.address))
         .collect()
 }

@@ -20,7 +20,7 @@ fn slots(first: u16, last: u16) -> SlotRange {
 /// A ring in which slots 0 to 99 are migrating. Members 0 and 1 hold the source shard, 2 and 3 the target, and all are
 /// in sync.
 fn moving() -> Arc<Ring> {
-    let level = Feature::SlotMoves.level();
+    let level = FeatureLevel::SUPPORTED;
     let founder = |member: u32| FoundingMember {
         shard: Some(ShardId((member / 2) as u16)),
         template: String::new(),
@@ -358,30 +358,13 @@ fn a_member_reports_its_termination_before_its_shard_exists() {
     let third = ring.next_shard();
     let (if_next_serial, template) = (ring.next_serial, String::new());
     let reserve = ReserveMember { if_next_serial, shard: Some(third), template, replaces: None, reason: None };
-    let announced = crate::common::announced(
-        &after(&ring, &Command::ReserveMember(reserve)),
-        first(4),
-        Feature::SlotMoves.level().0,
-    );
+    let announced =
+        crate::common::announced(&after(&ring, &Command::ReserveMember(reserve)), first(4), FeatureLevel::SUPPORTED.0);
     let mut member = Member::of(third, first(4), HeldLog::default());
     assert_eq!(commands(&member.learn(&announced)), []);
     assert_eq!(commands(&member.handle(Input::Leave)), [Command::Leave(first(4))]);
     let founded = after(&announced, &Command::FoundShard { shard: third, on: first(4) });
     assert!(has(&member.learn(&founded), |output| matches!(output, Output::Serve { .. })));
-}
-
-#[test]
-fn there_are_no_slot_outputs_below_the_feature_level_of_moves() {
-    let (mut member, ring) = crate::common::member::primary(2);
-    assert!(!ring.has(Feature::SlotMoves));
-    let out = member.run_for(200);
-    let of_slots = |output: &Output| matches!(output, Output::Slots(_) | Output::Empty { .. });
-    assert!(!has(&out, of_slots), "{out:?}");
-    let level = Feature::SlotMoves.level();
-    let newer = [0, 1].iter().fold(ring, |ring, id| crate::common::announced(&ring, first(*id), level.0));
-    let out = member.learn(&after(&newer, &Command::RaiseFeatureLevel { to: level }));
-    assert_eq!(shares(&out), Some((vec![SlotRange::ALL], vec![])));
-    assert!(!has(&out, |output| matches!(output, Output::Empty { .. })), "all slots are its own");
 }
 
 #[test]

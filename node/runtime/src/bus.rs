@@ -21,15 +21,14 @@ pub struct Message {
     pub channel: Vec<u8>,
     #[serde(with = "crate::wire::whole")]
     pub payload: Vec<u8>,
-    /// The bucket whose private channel this is. Older members would ignore the field, so they never get such a
-    /// message.
+    /// The bucket whose private channel this is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket: Option<u8>,
     /// Whether the message of a shard channel (`SPUBLISH`) must also go to other shards, because clients of the proxy
     /// port subscribe to it and may be connected to any member. Only the sender needs this.
     #[serde(skip)]
     pub leaves_shard: bool,
-    /// Tells this message from equal ones, for a subscriber that moves to another member. Older members give it none.
+    /// Tells this message from equal ones, for a subscriber that moves to another member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub number: Option<u64>,
     /// The epoch of the sender's ring when it published the message. The sender's own copy has none.

@@ -61,9 +61,9 @@ pub trait Env: Clone + Send + Sync + 'static {
     fn namespace(&self) -> Option<&str> {
         None
     }
-    /// Whether this process wants TLS with other members. `None` if its network does not support TLS.
-    fn wants_tls(&self) -> Option<bool> {
-        None
+    /// Whether this process wants TLS with other members.
+    fn wants_tls(&self) -> bool {
+        false
     }
     /// Upgrades the connection to TLS, using the members' key pair. After an error the connection is unusable.
     fn encrypt(&self, _stream: &mut Self::Stream, _side: Side) -> impl Future<Output = io::Result<()>> + Send {

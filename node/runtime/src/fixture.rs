@@ -2,8 +2,8 @@
 #![allow(clippy::unwrap_used, reason = "only tests use this module")]
 
 use ringmaster_ring::{
-    Address, BootId, ClusterUuid, Command, Feature, FeatureLevel, Formation, FoundingMember, Generation, Holder,
-    MemberId, Placement, Presence, Ring, Settings, ShardId, SlotRange, VoterId,
+    Address, BootId, ClusterUuid, Command, FeatureLevel, Formation, FoundingMember, Generation, Holder, MemberId,
+    Placement, Presence, Ring, Settings, ShardId, SlotRange, VoterId,
 };
 
 use crate::peer::{Identity, Secrets};
@@ -23,7 +23,7 @@ pub fn identity() -> Identity {
 
 /// A ring of one shard with one copy.
 pub fn ring_of_one() -> Ring {
-    form(&[ME], FeatureLevel::FIRST, Settings { copies: 1, ..Settings::default() })
+    form(&[ME], Settings { copies: 1, ..Settings::default() })
 }
 
 /// A ring of two shards with one copy each, and leases of ten minutes. `ME` serves shard `mine`. Slots 0 to 99 are
@@ -32,15 +32,16 @@ pub fn ring_with_slot_migration(mine: ShardId) -> Ring {
     let other = Holder { member: MemberId(2), boot: BootId(2) };
     let primaries = if mine == ShardId(0) { [ME, other] } else { [other, ME] };
     let settings = Settings { copies: 1, lease_ms: 600_000, ..Settings::default() };
-    let ring = form(&primaries, Feature::SlotMoves.level(), settings);
+    let ring = form(&primaries, settings);
     let slots = SlotRange::new(0, 99).unwrap();
     ring.apply(&Command::MoveSlots { slots, from: ShardId(0), to: ShardId(1) }).unwrap()
 }
 
 /// Forms a ring with one shard for each of `primaries`, numbered from 0.
-fn form(primaries: &[Holder], feature_level: FeatureLevel, settings: Settings) -> Ring {
+fn form(primaries: &[Holder], settings: Settings) -> Ring {
     let founder = |(shard, holder): (u16, &Holder)| {
         let (voter, address) = (VoterId(holder.member.0.into()), address(1));
+        let feature_level = FeatureLevel::SUPPORTED;
         let presence = Presence { boot: holder.boot, voter, address, feature_level, pod: None, disk: None };
         let (shard, template, placement) = (Some(ShardId(shard)), String::new(), Placement::default());
         (holder.member, FoundingMember { shard, template, placement, presence })

@@ -38,7 +38,8 @@ impl World {
         }
         // After a downgrade to a version below the ring's feature level, the administrator sees the members fail, and
         // upgrades again.
-        let is_level_raised = self.checks.newest().is_some_and(|ring| ring.feature_level > FeatureLevel::FIRST);
+        let is_level_raised =
+            self.checks.newest().is_some_and(|ring| ring.feature_level > FeatureLevel::PREVIOUS_RELEASE);
         if is_level_raised && self.kubernetes.has_old_image() {
             self.trace.log(format_args!("the owner takes the later version again"));
             self.kubernetes.set_image(1);

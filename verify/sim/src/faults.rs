@@ -257,7 +257,7 @@ impl World {
             }
             Fault::SetImage { image } => {
                 let level = self.checks.newest().map(|ring| ring.feature_level);
-                if image > 0 || level == Some(FeatureLevel::FIRST) {
+                if image > 0 || level == Some(FeatureLevel::PREVIOUS_RELEASE) {
                     self.kubernetes.set_image(image);
                 }
             }

@@ -238,7 +238,7 @@ impl Kubernetes {
     pub(crate) fn pod_details(&self, member: MemberId) -> Option<(Generation, Option<ShardId>, FeatureLevel, String)> {
         let workload = self.workloads.get(&member)?;
         let is_old = self.images.get(&member).is_some_and(|image| image == OLD_IMAGE);
-        let level = if is_old { FeatureLevel::FIRST } else { FeatureLevel::SUPPORTED };
+        let level = if is_old { FeatureLevel::PREVIOUS_RELEASE } else { FeatureLevel::SUPPORTED };
         Some((workload.generation, workload.shard, level, workload.pod.as_ref()?.uid.clone()))
     }
 

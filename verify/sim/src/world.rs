@@ -563,7 +563,8 @@ impl World {
                 of_shards + ring.generation.0.saturating_sub(1)
             }),
             ring_epoch: ring.map_or(0, |ring| ring.epoch.0),
-            was_upgraded: self.scenario.starts_old && ring.is_some_and(|ring| ring.feature_level > FeatureLevel::FIRST),
+            was_upgraded: self.scenario.starts_old
+                && ring.is_some_and(|ring| ring.feature_level > FeatureLevel::PREVIOUS_RELEASE),
             primaries_changed: ring.map_or(0, |ring| ring.shards.values().map(|s| s.epoch.0.saturating_sub(1)).sum()),
             spares: self.checks.spares(),
             recoveries: self.checks.recoveries(),

@@ -14,7 +14,7 @@ use openraft::error::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, Config, Raft, RaftMetrics, ServerState, SnapshotPolicy, Vote};
 use parking_lot::Mutex;
 use ringmaster_replica::Mono;
-use ringmaster_ring::{Address, Command, FeatureLevel, Rejection, Ring, RingEpoch, VoteMove, VoterId};
+use ringmaster_ring::{Address, Command, FeatureLevel, Rejection, Ring, RingEpoch, UPGRADE_STEP, VoteMove, VoterId};
 use ringmaster_runtime::env::Env;
 use tokio::sync::watch;
 
@@ -279,7 +279,7 @@ impl<E: Env> Consensus<E> {
             return Err(ConsensusError::NotLeader);
         }
         let ring = self.ring.borrow().clone();
-        if let Some(Err(rejection @ Rejection::FeatureUnsupported { .. })) = ring.map(|ring| ring.apply(&command)) {
+        if let Some(rejection) = ring.and_then(|ring| level_rejection(&ring, &command)) {
             // Reject this without a log entry. A voter of an older version could not decode a command of a later level.
             // Also, a process that is too old for the ring keeps announcing itself, and each entry would be a write to
             // every voter's disk.
@@ -623,5 +623,19 @@ impl<E: Env> Consensus<E> {
     pub async fn stop(&self) {
         // This fails only if one of the tasks has already stopped.
         drop(self.raft.shutdown().await);
+    }
+}
+
+/// Why the feature level of the ring, or of an announcing process, rules a command out. [`Ring::apply`] cannot refuse a
+/// process for its age, because it also replays stored logs.
+fn level_rejection(ring: &Ring, command: &Command) -> Option<Rejection> {
+    match command {
+        Command::Announce { member, presence, .. } if presence.feature_level.is_too_old() => {
+            // The process repeats its announcement ten times a second.
+            static WARNING: std::sync::Once = std::sync::Once::new();
+            WARNING.call_once(|| tracing::warn!(%member, "refused a member that is older than 0.4.0: {UPGRADE_STEP}"));
+            Some(Rejection::FeatureUnsupported { level: ring.feature_level.max(FeatureLevel::PREVIOUS_RELEASE) })
+        }
+        _ => ring.apply(command).err().filter(|rejection| matches!(rejection, Rejection::FeatureUnsupported { .. })),
     }
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringmaster_ring::{Address, Feature, Member, MemberId, Ring, RingEpoch};
+use ringmaster_ring::{Address, Member, MemberId, Ring, RingEpoch};
 use ringmaster_runtime::env::Env;
 use ringmaster_runtime::wire::{self, WireError};
 
@@ -28,14 +28,8 @@ pub(super) struct Broadcast {
     recent: VecDeque<Arc<Ring>>,
     /// The encoded messages for the newest ring, keyed by the delta's base epoch. `None` is the key of the whole ring.
     encoded: BTreeMap<Option<RingEpoch>, Vec<u8>>,
-    /// The members to which a task is currently sending.
-    recipients: BTreeMap<Address, Recipient>,
-}
-
-#[derive(Debug)]
-struct Recipient {
-    reads_deltas: bool,
-    tries_left: u8,
+    /// The members to which a task is currently sending, and how many tries are left for each.
+    recipients: BTreeMap<Address, u8>,
 }
 
 impl Broadcast {
@@ -56,9 +50,8 @@ impl Broadcast {
 
     /// Returns the newest ring and its message for a member that has `base`, or `None` if no tries are left.
     fn next_try(&mut self, to: &Address, base: Option<&Ring>, leader: MemberId) -> Option<(Arc<Ring>, Vec<u8>)> {
-        let (recipient, ring) = (self.recipients.get_mut(to)?, Arc::clone(self.recent.front()?));
-        recipient.tries_left = recipient.tries_left.checked_sub(1)?;
-        let base = base.filter(|_| recipient.reads_deltas);
+        let (tries_left, ring) = (self.recipients.get_mut(to)?, Arc::clone(self.recent.front()?));
+        *tries_left = tries_left.checked_sub(1)?;
         let bytes =
             self.encode(&ring, base, leader).inspect_err(|error| tracing::error!(%error, "cannot send the ring"));
         Some((ring, bytes.ok()?))
@@ -91,9 +84,7 @@ impl<E: Env> Control<E> {
         // Send to the members of changed shards first, because clients may be waiting for them.
         members.sort_by_cached_key(|member| member.shard.is_none_or(|id| base.shards.get(&id) == ring.shards.get(&id)));
         for presence in members.into_iter().filter_map(|member| member.present.as_ref()) {
-            let reads_deltas = ring.has(Feature::LargeRings) && presence.feature_level.has(Feature::LargeRings);
-            let recipient = Recipient { reads_deltas, tries_left: SEND_TRIES };
-            if broadcast.recipients.insert(presence.address.clone(), recipient).is_none() {
+            if broadcast.recipients.insert(presence.address.clone(), SEND_TRIES).is_none() {
                 self.env.spawn(Arc::clone(self).send_ring(presence.address.clone(), Arc::clone(&base)));
             }
         }
@@ -108,10 +99,10 @@ impl<E: Env> Control<E> {
             let answer = self.peers.call_encoded(&to, bytes, SEND_TIMEOUT).await;
             let mut broadcast = self.broadcast.lock();
             let earlier = base.as_ref().and_then(|base| broadcast.version_before(base));
-            let Some(recipient) = broadcast.recipients.get_mut(&to) else { break };
-            let is_due_again = recipient.tries_left == SEND_TRIES;
+            let Some(tries_left) = broadcast.recipients.get_mut(&to) else { break };
+            let is_due_again = *tries_left == SEND_TRIES;
             match answer {
-                Ok(Response::NeedsWholeRing) if base.is_some() => (base, recipient.tries_left) = (earlier, SEND_TRIES),
+                Ok(Response::NeedsWholeRing) if base.is_some() => (base, *tries_left) = (earlier, SEND_TRIES),
                 Err(CallError::Broken | CallError::TimedOut) => {}
                 _ if is_due_again => base = Some(ring),
                 _ => break,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringmaster_replica::{Input, Mono};
-use ringmaster_ring::{Feature, Position};
+use ringmaster_ring::Position;
 use ringmaster_runtime::env::Env;
 
 use super::{Control, Upstream};
@@ -46,8 +46,7 @@ impl<E: Env> Control<E> {
         }
         let Some(Upstream { stream, primary, .. }) = *self.driver.following().borrow() else { return };
         self.driver.handle(Input::Applying { stream });
-        let is_understood = self.view.ring().is_some_and(|ring| ring.has(Feature::BusyReplicas));
-        if let Some(address) = self.address_of(primary.member).filter(|_| is_understood) {
+        if let Some(address) = self.address_of(primary.member) {
             let control = Arc::clone(self);
             self.env.spawn(async move {
                 // The next check reports again.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use ringmaster_ring::{Command, Feature, Generation, RingEpoch};
+use ringmaster_ring::{Command, Generation, RingEpoch};
 use ringmaster_runtime::env::{Env, within};
 
 use super::Control;
@@ -17,7 +17,7 @@ impl<E: Env> Control<E> {
     pub(super) async fn propose_for_client(self: &Arc<Self>, command: Command) -> ProposalOutcome {
         let outcome = self.propose(command).await;
         if let ProposalOutcome::Applied(epoch) = outcome
-            && let Some(ring) = self.view.ring().filter(|ring| ring.has(Feature::HiddenForwarding))
+            && let Some(ring) = self.view.ring()
         {
             let request = Request::AwaitRing { generation: ring.generation, epoch };
             let copies = ring.shards.values().flat_map(|shard| shard.in_sync.keys());

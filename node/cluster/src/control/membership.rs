@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use ringmaster_replica::MemberCore;
-use ringmaster_ring::{Address, Command, Holder, Member, Placement, Presence, Ring};
+use ringmaster_ring::{Address, Command, Holder, Member, MemberId, Placement, Presence, Ring, UPGRADE_STEP};
 use ringmaster_runtime::env::Env;
 
 use super::Control;
@@ -95,6 +96,10 @@ impl<E: Env> Control<E> {
                 }
                 return true;
             }
+            if let Some(old) = self.running_old_member(ring).await {
+                self.driver.fail(&format!("member {old} is older than 0.4.0: {UPGRADE_STEP}"));
+                return true;
+            }
             if ring.would_displace_copy(id, &presence) || self.is_other_copy_alive(ring, member, &presence).await {
                 return false;
             }
@@ -133,8 +138,20 @@ impl<E: Env> Control<E> {
         if !is_copy || other.pod.is_none() || self.is_own_address(&other.address) {
             return false;
         }
-        let answer = self.peers.call(&other.address, &Request::Identify, OTHER_PROCESS_TIMEOUT).await;
-        matches!(answer, Ok(Response::Identified(found)) if found.boot == other.boot)
+        self.is_running(other).await
+    }
+
+    /// A member whose process is too old to work with this one, and still answers. Only the first announcement waits
+    /// for this: a process that may hold data never exits because of another.
+    async fn running_old_member(&self, ring: &Ring) -> Option<MemberId> {
+        let old = ring.too_old_members().filter(|_| self.announced_in.get().is_none());
+        let calls = old.map(async |(id, presence)| self.is_running(presence).await.then_some(id));
+        join_all(calls).await.into_iter().flatten().next()
+    }
+
+    async fn is_running(&self, process: &Presence) -> bool {
+        let answer = self.peers.call(&process.address, &Request::Identify, OTHER_PROCESS_TIMEOUT).await;
+        matches!(answer, Ok(Response::Identified(found)) if found.boot == process.boot)
     }
 
     /// Whether a later process of this member has announced itself. If so, this process has no role and proposes

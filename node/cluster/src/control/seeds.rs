@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use ringmaster_replica::Mono;
-use ringmaster_ring::{Address, Feature};
+use ringmaster_ring::Address;
 use ringmaster_runtime::env::{Env, within};
 
 use super::Control;
@@ -49,11 +49,9 @@ impl<E: Env> Control<E> {
         };
         if is_cut_off && self.has_vote() {
             self.discover_voters(&self.peers, &all).await;
-        } else if is_cut_off && let Some(ring) = self.view.ring() {
+        } else if is_cut_off && self.view.ring().is_some() {
             self.discover_voters(&pool, &targets).await;
-            if ring.has(Feature::LargeRings) {
-                self.ask_leader(&Request::FindLeader).await;
-            }
+            self.ask_leader(&Request::FindLeader).await;
         }
         let pulls: stream::FuturesUnordered<_> = targets.iter().map(|address| self.pull_from(&pool, address)).collect();
         pulls.any(|newer| ready(newer == Some(true))).await;

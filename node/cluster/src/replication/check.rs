@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use ringmaster_engine::{CheckCursor, Comparison};
 use ringmaster_replica::{MemberCore, Mono};
-use ringmaster_ring::{Feature, Holder, Role, Seq, ShardEpoch};
+use ringmaster_ring::{Holder, Role, Seq, ShardEpoch};
 use ringmaster_runtime::env::Env;
 use tokio::sync::oneshot;
 
@@ -124,11 +124,6 @@ impl<E: Env> Checker<E> {
     /// send them.
     pub(super) fn probe(&mut self) -> Option<(Seq, Vec<u8>)> {
         let (driver, now) = (&self.driver, self.driver.env().now());
-        if !driver.ring().is_some_and(|ring| ring.has(Feature::CopyChecks)) {
-            self.requests.clear();
-            self.next_step_at = now.plus(FIRST_PASS_DELAY);
-            return None;
-        }
         let pass = self.pass.get_or_insert_with(|| {
             let first_seq = driver.engine().log().end().seq;
             Pass { cursor: CheckCursor::start(first_seq.0), started_at: now, first_seq }

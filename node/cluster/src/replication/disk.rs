@@ -10,7 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use ringmaster_engine::{Batch, Lag, ShardLog};
 use ringmaster_replica::{Access, Admission, History, MemberCore, Mono, RefuseReason};
-use ringmaster_ring::{Feature, Holder, Seq};
+use ringmaster_ring::{Holder, Seq};
 use ringmaster_runtime::env::{Env, within};
 use ringmaster_store::{LogReader, Logs, StoreError};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
@@ -220,7 +220,7 @@ pub(crate) async fn primary_history<E: Env>(driver: &Driver<E>, identity: &Ident
                 Some(ring) if ring.members.keys().eq([&identity.member]) => return None,
                 Some(_) => {}
             }
-            let ring = driver.ring().filter(|ring| ring.has(Feature::Storage));
+            let ring = driver.ring();
             let shard = ring.as_ref().and_then(|ring| ring.shard_of_member(identity.member));
             let in_sync = shard.iter().flat_map(|(_, shard)| &shard.in_sync);
             let in_sync = in_sync.map(|(member, boot)| Holder { member: *member, boot: *boot });

@@ -20,24 +20,21 @@ pub(crate) enum ReplicaFrame {
     Subscribe { stream: StreamId, from: Holder, epoch: ShardEpoch, last: Position, may_discard: bool },
     /// The replica holds everything up to `seq`, in this epoch.
     Ack { epoch: ShardEpoch, seq: Seq },
-    /// Like `Ack`, from a replica that has a disk. Requires [`Feature::Storage`](ringmaster_ring::Feature::Storage).
+    /// Like `Ack`, from a replica that has a disk.
     AckWithDisk { epoch: ShardEpoch, seq: Seq, disk: DiskAck },
     /// Sent instead of `Subscribe` by a member that is loading its disk. Answered by [`PrimaryFrame::History`], or
-    /// refused. Requires `Feature::Storage`.
+    /// refused.
     AskHistory,
     /// The restrictions that a replica short of memory asks its primary to apply: a data size limit, or pausing or
-    /// refusing writes. Repeated while the pressure lasts. Requires
-    /// [`Feature::MemoryPressure`](ringmaster_ring::Feature::MemoryPressure).
+    /// refusing writes. Repeated while the pressure lasts.
     Memory(Demand),
     /// Answers [`PrimaryFrame::AskGrant`].
     Grant { epoch: ShardEpoch, asked_at: Mono },
     /// Answers [`PrimaryFrame::Probe`].
     Compared { comparison: Comparison, took: Duration },
-    /// The keys that clients have read on the replica. Requires
-    /// [`Feature::UsageHints`](ringmaster_ring::Feature::UsageHints).
+    /// The keys that clients have read on the replica.
     Hints(Vec<u8>),
-    /// Asks for [`PrimaryFrame::ReadLease`]. This frame and the next two require
-    /// [`Feature::ReplicaReads`](ringmaster_ring::Feature::ReplicaReads).
+    /// Asks for [`PrimaryFrame::ReadLease`].
     AskReadLease { asked_at: Mono },
     /// The replica has stopped reading under this stream's leases. It sends nothing more.
     ReturnReadLease,
@@ -90,16 +87,13 @@ pub(crate) enum PrimaryFrame {
     History {
         history: History,
     },
-    /// Asks the replica to renew the primary's lease. Requires
-    /// [`Feature::ReplicaLeases`](ringmaster_ring::Feature::ReplicaLeases).
+    /// Asks the replica to renew the primary's lease.
     AskGrant(GrantRequest),
-    /// The payload holds digests of some data as of the record `at`. Requires
-    /// [`Feature::CopyChecks`](ringmaster_ring::Feature::CopyChecks).
+    /// The payload holds digests of some data as of the record `at`.
     Probe {
         at: Seq,
     },
-    /// The payload holds the usage of keys that clients have read. Requires
-    /// [`Feature::UsageHints`](ringmaster_ring::Feature::UsageHints).
+    /// The payload holds the usage of keys that clients have read.
     Hints,
     /// Answers [`ReplicaFrame::AskReadLease`].
     ReadLease(ReadLease),

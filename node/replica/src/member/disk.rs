@@ -261,8 +261,7 @@ impl MemberCore {
         let may_close =
             is_terminating && disk.synced.is_some() && disk.stop.is_none() && ring.settings.acks == Acks::InSync;
         let closes = may_close && shard.is_some_and(|shard| all_terminating(ring, shard, self.me));
-        // A primary of an older version would never add a replica that is always one sync behind.
-        if ring.has(Feature::Storage) && (disk.sync == SyncMode::Always || closes) {
+        if disk.sync == SyncMode::Always || closes {
             disk.syncs_first_from.get_or_insert(end);
         }
     }

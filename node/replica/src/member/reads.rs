@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ringmaster_ring::{Acks, Feature, Holder, Member, Ring, RingEpoch, Seq, Shard};
+use ringmaster_ring::{Acks, Holder, Member, Ring, RingEpoch, Seq, Shard};
 
 use super::follow::Stream;
 use super::lease::LeaseTerms;
@@ -143,10 +143,8 @@ impl MemberCore {
     /// Asks for a read lease if this replica has readers. The request follows each renewal of the primary's own lease,
     /// so it needs no timer and gets a long answer.
     pub(super) fn request_read_lease(&mut self, now: Mono, out: &mut Vec<Output>) {
-        let is_wanted = now < self.reads.wanted_until
-            && self
-                .own_shard()
-                .is_some_and(|(ring, shard)| ring.has(Feature::ReplicaReads) && shard.has_in_sync(self.me));
+        let is_wanted =
+            now < self.reads.wanted_until && self.own_shard().is_some_and(|(_, shard)| shard.has_in_sync(self.me));
         if let Some(stream) = self.follow.stream.as_mut().filter(|_| is_wanted) {
             stream.read_lease.was_requested = true;
             out.push(Output::AskReadLease { stream: stream.id, asked_at: now });

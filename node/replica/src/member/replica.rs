@@ -1,6 +1,6 @@
 //! A member's behaviour as replica: which primary it follows, which records it accepts, and when it discards its data.
 
-use ringmaster_ring::{Feature, Holder, Member, Position, Ring, Rule, Seq, Shard, ShardEpoch};
+use ringmaster_ring::{Holder, Member, Position, Ring, Rule, Seq, Shard, ShardEpoch};
 
 use super::follow::Stage;
 use super::log::Data;
@@ -204,8 +204,7 @@ impl MemberCore {
     pub(super) fn acknowledge(&self, out: &mut Vec<Output>) {
         if let Some(stream) = self.follow.stream.filter(|stream| stream.stage == Stage::Following) {
             let (to, epoch, seq) = (stream.primary, stream.epoch, self.ackable(Rule::AcksFollowSync));
-            let disk = self.disk_ack().filter(|_| self.view.as_ref().is_some_and(|ring| ring.has(Feature::Storage)));
-            out.push(Output::SendAck { stream: stream.id, to, epoch, seq, disk });
+            out.push(Output::SendAck { stream: stream.id, to, epoch, seq, disk: self.disk_ack() });
         }
     }
 

@@ -1,6 +1,6 @@
 //! A primary's streams to its replicas, and the message that tells its successor in a handover to start serving.
 
-use ringmaster_ring::{Feature, Holder, Position, Ring, Rule, Seq, Shard, ShardEpoch};
+use ringmaster_ring::{Holder, Position, Ring, Rule, Seq, Shard, ShardEpoch};
 
 use super::progress::ReplicaState;
 use super::{DiskAck, MemberCore, Output, RefuseReason, StreamId, StreamStart};
@@ -91,7 +91,7 @@ impl MemberCore {
         match &self.progress {
             Some(progress) if self.is_primary(shard) => {
                 let needed = progress.is_needed(self.me, shard, from);
-                self.decide_start(request, needed, ring.has(Feature::UsageHints))
+                self.decide_start(request, needed)
             }
             _ => Decision::Defer,
         }
@@ -108,11 +108,11 @@ impl MemberCore {
 
     /// Decides where a replica's stream starts. A replica whose acknowledgements are needed must leave the in-sync set
     /// before a full sync (rule 2).
-    fn decide_start(&self, request: &Subscription, needed: bool, has_usage: bool) -> Decision {
+    fn decide_start(&self, request: &Subscription, needed: bool) -> Decision {
         let may_scan = request.may_discard && !needed;
         // Replaying the whole log would give an empty replica the same keys, but only a full sync carries the usage
         // statistics that eviction relies on.
-        let prefers_scan = has_usage && may_scan && request.last.seq == Seq(0) && self.log.end > Seq(0);
+        let prefers_scan = may_scan && request.last.seq == Seq(0) && self.log.end > Seq(0);
         if self.can_resume(request) && !prefers_scan {
             Decision::Open(StreamStart::After(request.last.seq))
         } else if !may_scan && Rule::NoDiscardInSet.holds() {

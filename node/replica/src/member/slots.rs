@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ringmaster_ring::{Feature, Ring, RingEpoch, Rule, Shard, ShardEpoch, SlotRange};
+use ringmaster_ring::{Ring, RingEpoch, Rule, Shard, ShardEpoch, SlotRange};
 
 use super::{AfterPublish, MemberCore, Output, SlotShares};
 use crate::Mono;
@@ -51,7 +51,7 @@ impl MemberCore {
     /// `TakeSlots` wait until this member sees that command committed (rule M7).
     pub(super) fn share_slots(&mut self, ring: &Ring, now: Mono, out: &mut Vec<Output>) {
         let key = (ring.epoch, self.source.frozen(now), self.target.taking());
-        if !ring.has(Feature::SlotMoves) || self.shares_key == Some(key) {
+        if self.shares_key == Some(key) {
             return;
         }
         self.shares_key = Some(key);
@@ -69,7 +69,7 @@ impl MemberCore {
         let early = self.source.emptied_early();
         let settled = Some((ring.epoch, early));
         let empties = self.is_primary(shard) || !Rule::EmptyByLog.holds();
-        let is_enabled = empties && ring.has(Feature::SlotMoves) && Rule::LeftoversAreEmptied.holds();
+        let is_enabled = empties && Rule::LeftoversAreEmptied.holds();
         let StaleSlots { epoch, clean, emptying, settled: before, retry_at } = &mut self.stale_slots;
         if !is_enabled || *before == settled {
             return;

@@ -35,7 +35,7 @@ pub fn ring(members: u32, settings: Settings) -> Arc<Ring> {
         shard: Some(SHARD),
         template: String::new(),
         placement: Placement::default(),
-        presence: presence(first(member), 1),
+        presence: presence(first(member), FeatureLevel::SUPPORTED.0),
     };
     let formation = Formation {
         cluster: ClusterUuid(1),

@@ -160,14 +160,9 @@ fn each_dropped_rule_of_disks_fails_and_no_schedule_fails_with_all_rules() {
     }
 }
 
-/// Shards of two members that wait one second for disks. They acknowledged one write several seconds ago.
 fn settled_world(shards: u16, sync: SyncMode) -> World {
-    settled_world_at(shards, sync, Feature::Storage.level())
-}
-
-fn settled_world_at(shards: u16, sync: SyncMode, level: FeatureLevel) -> World {
     let setup = Setup { shards, data: 2, copies: 2, witnesses: 2, drift_ppm: 1_000, failover_after_ms: 150, seed: 1 };
-    let mut world = World::at_level(&setup, &[sync], level);
+    let mut world = World::with_disks(&setup, &[sync]);
     configure(&mut world, |settings| settings.disk_wait_s = Some(1));
     world.run_ms(500);
     acknowledged_write(&mut world, 0);
@@ -443,7 +438,7 @@ fn with_every_second_writes_continue_while_one_in_sync_disk_works() {
 #[test]
 fn an_awaited_record_is_synced_at_once_and_counted_only_on_disks_that_have_it() {
     for stopped in [None, Some(1)] {
-        let mut world = settled_world_at(1, EverySecond, Feature::SyncRequests.level());
+        let mut world = settled_world(1, EverySecond);
         stopped.into_iter().for_each(|index| world.stop_disk(index, true));
         // These writes take less than the interval between two ordinary syncs.
         for _ in 0..5 {
@@ -511,26 +506,6 @@ fn a_disk_that_takes_long_to_load_is_not_given_up() {
     world.release_held();
     world.run_ms(2_000);
     assert_eq!((recovery(&world), world.serving()), ((Some(true), 0, 0), vec![0]));
-}
-
-#[test]
-fn with_sync_always_a_spare_joins_a_ring_that_knows_of_no_disks_yet_and_is_complete_once_it_does() {
-    let setup =
-        Setup { shards: 1, data: 1, copies: 2, witnesses: 2, drift_ppm: 1_000, failover_after_ms: 150, seed: 1 };
-    let mut world = World::at_level(&setup, &[Always], FeatureLevel(7));
-    world.sync_ms_max = 30;
-    world.run_ms(500);
-    let spare = world.reserve().unwrap();
-    for _ in 0..200 {
-        world.write(0);
-        world.run_ms(3);
-    }
-    assert!(world.shard().has_in_sync(world.holder(spare)), "{}", trace_of(&world));
-    world.level = Feature::Storage.level();
-    world.run_ms(1_000);
-    acknowledged_write_within(&mut world, 0, 200);
-    cut(&mut world, &[0, spare], 1);
-    assert_eq!(recovery(&world), (Some(true), 0, 0));
 }
 
 #[test]

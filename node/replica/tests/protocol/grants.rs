@@ -135,7 +135,7 @@ fn a_released_successor_does_not_outwait_its_grant() {
 /// A shard that serves on its replicas' lease renewals: the initial short leases from the leader have expired.
 fn serving_by_grants(data: usize) -> World {
     let setup = Setup { shards: 1, data, copies: 2, witnesses: 2, drift_ppm: 1_000, failover_after_ms: 150, seed: 1 };
-    let mut world = World::at_level(&setup, &[], Feature::ReplicaLeases.level());
+    let mut world = World::new(&setup);
     world.run_ms(1_010);
     assert_eq!(world.serving(), [0]);
     world

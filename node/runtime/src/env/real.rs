@@ -166,8 +166,8 @@ impl Env for RealEnv {
         self.namespace.as_deref()
     }
 
-    fn wants_tls(&self) -> Option<bool> {
-        self.tls.as_ref().map(|tls| tls.is_wanted)
+    fn wants_tls(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls.is_wanted)
     }
 
     async fn encrypt(&self, stream: &mut RealStream, side: Side) -> io::Result<()> {

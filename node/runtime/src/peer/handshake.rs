@@ -3,7 +3,7 @@
 //! Each side answers the other's random challenge with HMAC-SHA256 over both challenges and both introductions, under
 //! the secret. Two secrets are valid at once, so that one can be rotated.
 //!
-//! If both sides support TLS and one wants it, TLS starts after the callee's proof, and the caller's proof is the first
+//! If either side wants TLS, it starts after the callee's proof, and the caller's proof is the first
 //! encrypted message. The proofs cover each side's TLS preference, so a man in the middle cannot turn TLS off. Without
 //! TLS, later traffic is neither encrypted nor signed.
 
@@ -55,7 +55,7 @@ pub enum Purpose {
     Messages,
     /// A slot migration, from the source shard's primary to the target shard's primary.
     Slots,
-    /// Subscriptions and key events. Used once the ring's feature level includes `Feature::OneServer`.
+    /// Subscriptions and key events.
     Events,
 }
 
@@ -112,10 +112,9 @@ struct Introduction {
     boot: BootId,
     purpose: Purpose,
     challenge: [u64; 2],
-    /// `None` if the member's version predates TLS on this port.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    wants_tls: Option<bool>,
-    /// `None` outside Kubernetes, or if the member's version predates this field.
+    #[serde(default)]
+    wants_tls: bool,
+    /// `None` outside Kubernetes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     namespace: Option<String>,
 }
@@ -238,7 +237,7 @@ async fn encrypt_if_agreed<E: Env>(
     theirs: &Introduction,
     side: Side,
 ) -> Result<(), HandshakeError> {
-    if env.wants_tls().zip(theirs.wants_tls).is_some_and(|(mine, theirs)| mine || theirs) {
+    if env.wants_tls() || theirs.wants_tls {
         env.encrypt(stream, side).await.map_err(HandshakeError::Tls)?;
     }
     Ok(())
@@ -271,11 +270,11 @@ mod tests {
 
     /// Runs a handshake with each side's secrets and TLS preference. Returns whether each side uses TLS, or `None` if
     /// its handshake fails.
-    async fn encrypts(sides: [(&str, Option<bool>); 2]) -> [Option<bool>; 2] {
-        let open = async |(secrets, wants): (&str, Option<bool>), mut stream, side| {
+    async fn encrypts(sides: [(&str, bool); 2]) -> [Option<bool>; 2] {
+        let open = async |(secrets, wants): (&str, bool), mut stream, side| {
             let identity = Identity { secrets: Secrets::parse(secrets).unwrap(), ..identity() };
             let keys = MemberKeys::new(&identity.secrets).unwrap();
-            let env = wants.map_or_else(env, |wants| env().with_tls(keys, wants));
+            let env = env().with_tls(keys, wants);
             let is_open = match side {
                 Side::Caller => connect(&env, &mut stream, &identity, Purpose::Stream).await.is_ok(),
                 Side::Callee => accept(&env, &mut stream, &identity).await.is_ok(),
@@ -287,15 +286,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tls_is_used_where_one_side_wants_it_and_neither_is_too_old() {
-        let (older, without, with) = (("secret", None), ("secret", Some(false)), ("secret", Some(true)));
-        for (one, other, expected) in [
-            (with, with, true),
-            (with, without, true),
-            (without, without, false),
-            (with, older, false),
-            (without, older, false),
-        ] {
+    async fn tls_is_used_where_one_side_wants_it() {
+        let [without, with] = [false, true].map(|wants| ("secret", wants));
+        for (one, other, expected) in [(with, with, true), (with, without, true), (without, without, false)] {
             assert_eq!(encrypts([one, other]).await, [Some(expected); 2], "{one:?} calls {other:?}");
             assert_eq!(encrypts([other, one]).await, [Some(expected); 2], "{other:?} calls {one:?}");
         }
@@ -303,7 +296,7 @@ mod tests {
 
     #[tokio::test]
     async fn tls_works_during_a_secret_rotation_and_rejects_other_secrets() {
-        let with = |secrets| (secrets, Some(true));
+        let with = |secrets| (secrets, true);
         assert_eq!(encrypts([with("old\nnew"), with("new\nold")]).await, [Some(true); 2]);
         assert_eq!(encrypts([with("other"), with("old")]).await, [None; 2]);
         let [_, callee] = encrypts([with("other\nold"), with("old")]).await;

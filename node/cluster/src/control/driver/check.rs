@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ringmaster_ring::{CheckResult, Command, Feature, Holder, MemberId, Ring, Seq, ShardEpoch};
+use ringmaster_ring::{CheckResult, Command, Holder, MemberId, Ring, Seq, ShardEpoch};
 use ringmaster_runtime::env::{Env, within};
 use tokio::sync::oneshot;
 
@@ -43,7 +43,7 @@ impl<E: Env> Driver<E> {
     pub(crate) fn report_check(&self, replica: Holder, epoch: ShardEpoch, differs: bool) -> bool {
         let (Some(ring), Some(shard)) = (self.ring(), self.shard()) else { return false };
         let result = CheckResult { shard, epoch, replica, differs };
-        let is_due = ring.has(Feature::CopyChecks) && ring.lacks_result(result);
+        let is_due = ring.lacks_result(result);
         if is_due {
             self.send(RingRequest::Propose(Command::RecordCheck(result)));
         }

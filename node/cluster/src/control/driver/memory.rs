@@ -1,7 +1,6 @@
 //! Shares memory pressure between a shard's copies: each replica reports its own, and the primary acts on all of them.
 
 use parking_lot::Mutex;
-use ringmaster_ring::Feature;
 use ringmaster_runtime::env::Env;
 use ringmaster_runtime::memory::Demand;
 
@@ -26,7 +25,6 @@ impl<E: Env> Driver<E> {
         }
         let before = std::mem::replace(&mut *self.memory.demand.lock(), demand);
         if before.and(demand) != Demand::default()
-            && self.view.ring().is_some_and(|ring| ring.has(Feature::MemoryPressure))
             && let Some((_, primary)) = self.acks.lock().as_ref()
         {
             drop(primary.send(ReplicaFrame::Memory(demand)));

@@ -357,19 +357,18 @@ impl World {
     }
 
     pub fn with_disks(setup: &Setup, modes: &[SyncMode]) -> Self {
-        let level = if setup.shards > 1 { Feature::SlotMoves.level() } else { FeatureLevel::FIRST };
-        Self::at_level(setup, modes, if modes.is_empty() { level } else { Feature::Storage.level() })
+        Self::at_level(setup, modes, FeatureLevel::SUPPORTED)
     }
 
-    /// Odd seeds use leases from replicas. Even seeds use the lowest feature level that the setup needs.
+    /// Every fourth seed runs on a ring like the oldest one that volumes can hold, in which replicas renew no leases.
     pub fn of_seed(setup: &Setup, modes: &[SyncMode]) -> Self {
-        match setup.seed % 2 {
-            0 => Self::with_disks(setup, modes),
-            _ => Self::at_level(setup, modes, Feature::ReplicaLeases.level()),
+        match setup.seed % 4 {
+            0 => Self::at_level(setup, modes, Feature::Backups.level()),
+            _ => Self::with_disks(setup, modes),
         }
     }
 
-    pub fn at_level(setup: &Setup, modes: &[SyncMode], level: FeatureLevel) -> Self {
+    fn at_level(setup: &Setup, modes: &[SyncMode], level: FeatureLevel) -> Self {
         let holders = setup.data * usize::from(setup.shards);
         let count = holders + setup.witnesses;
         let shard_of = |index: usize| (index < holders).then(|| ShardId((index / setup.data) as u16));
