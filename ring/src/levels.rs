@@ -7,6 +7,10 @@
 //! ([`Command::RaiseFeatureLevel`](crate::Command::RaiseFeatureLevel)), and it never falls. A process exits if the
 //! ring's level is higher than it supports ([`RingTooNew`]).
 //!
+//! A release shares a ring only with the release before it ([`FeatureLevel::PREVIOUS_RELEASE`]), but opens the stored
+//! ring of any. So this crate keeps the rules of every level, to replay stored logs. Other crates test only for features
+//! that the previous release lacks.
+//!
 //! `docs/internals/formats.md` lists the level of each release. `tests/released_levels.rs` checks that [`Ring::apply`]
 //! gives the same results as each release did.
 //!
@@ -38,8 +42,7 @@
 
 use crate::{FeatureLevel, MemberId, Presence, Ring};
 
-/// The features added after level 1. Each variant describes its change to the ring, to messages between members, or to
-/// their data.
+/// The features that changed the ring after level 1, and all features that the previous release lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Feature {
     /// A process announces its pod: the field [`Presence::pod`](crate::Presence::pod).
@@ -49,24 +52,12 @@ pub enum Feature {
     Succession,
     /// `CONFIG SET` applies to all members: [`Command::Config`](crate::Command::Config).
     SharedConfig,
-    /// Hash fields can expire: a new operation in log records.
-    ExpiringFields,
-    /// Redis functions: a new operation in log records.
-    Functions,
     /// Slots migrate between shards, and shards can be added and removed:
     /// [`Command::MoveSlots`](crate::Command::MoveSlots) and related commands, migration streams between primaries, and
     /// the records that import and empty slots.
     SlotMoves,
-    /// With cluster mode off, a primary labels the replies and messages that it sends to clients through another
-    /// member: `CLIENT FORWARDED MARKED`.
-    ForwardedListeners,
     /// The ring records whether clients use TLS: the field [`Settings::tls`](crate::Settings::tls).
     Tls,
-    /// A member with a certificate accepts TLS on its HTTP port, so the operator sends it the ring's token only over
-    /// TLS.
-    MemberTls,
-    /// A member can forward its clients' requests to another member even with cluster mode on: `CLIENT FORWARDED`.
-    HandoverForwarding,
     /// All members have the same users: [`Command::Users`](crate::Command::Users).
     SharedUsers,
     /// A ring can be formed with users: the field [`Formation::users`](crate::Formation::users).
@@ -79,23 +70,13 @@ pub enum Feature {
     /// [`Presence::disk`](crate::Presence::disk) and [`Settings::disk_wait_s`](crate::Settings::disk_wait_s), the rules
     /// that use them, and the stream frames about disks.
     Storage,
-    /// Strings can have tags and memcached metadata, and keys can be flushed by tag: new operations in log records, and
-    /// a request between members.
-    Extensions,
     /// The ring lists buckets: [`Command::Buckets`](crate::Command::Buckets).
     Buckets,
-    /// Members serve memcached and HTTP clients: the `MC.*` commands and the refill options, which members forward to
-    /// each other.
-    OtherProtocols,
     /// Members send snapshots for backups, and a ring may begin with a restore: the field
     /// [`Settings::restoring`](crate::Settings::restoring).
     Backups,
     /// The ring refuses a process that would displace an in-sync copy in another pod: [`Ring::would_displace_copy`].
     DisplacementGuard,
-    /// In a cluster with a password, `/v1/digests` gives keyed digests to callers without the ring's token.
-    KeyedDigests,
-    /// A replica reports to its primary when its container is short of memory: a new stream frame.
-    MemoryPressure,
     /// The proxy port and buckets behave like one server: numbered databases, buckets on one shard, their scripts and
     /// channels, and events from all shards.
     OneServer,
@@ -107,47 +88,18 @@ pub enum Feature {
     /// to the leader: new stream frames, requests between members, [`Command::EndGrants`](crate::Command::EndGrants)
     /// and [`Shard::leases`](crate::Shard::leases).
     ReplicaLeases,
-    /// Traffic between members grows less than quadratically with their number: new requests between members.
-    LargeRings,
-    /// Members verify the certificates of clients, and map them to users.
-    ClientCertificates,
     /// Retired members report how long clients need them: [`Settings::quick_linger`](crate::Settings::quick_linger).
     QuickLinger,
     /// Primaries compare their data with their replicas: new stream frames, and
     /// [`Command::RecordCheck`](crate::Command::RecordCheck) with its related rules.
     CopyChecks,
-    /// Every copy learns which keys are in use: a new operation in log records, and new stream frames.
-    UsageHints,
     /// A bucket can get a new UID and keep its data, as long as its name and number stay the same.
     AdoptedBuckets,
-    /// This cluster can be the source for another cluster: `INFO follow`, and `min-replicas-to-write 99` to block
-    /// writes.
-    Followed,
-    /// A primary receives the next pieces of a restore or an import while it applies one, and puts them in order.
-    PipelinedRestores,
-    /// The first line of a function library may have quotes, as in `#!lua name="q"`.
-    QuotedHeaders,
-    /// A record names a rename, a copy, a swap of databases or a range of a sorted set, instead of every element: new
-    /// operations in log records.
-    KeyOperations,
-    /// Members count data at its compact size. Below this level they count what an older member would need for it.
-    CompactSizes,
-    /// In-sync replicas answer reads under a lease from their primary: new stream frames. Members tell each other how
-    /// they use a pooled connection (`CLIENT FORWARDED SHARED`), and a bucket may list its own clients.
-    ReplicaReads,
     /// Strings may be compressed: new record operations, and `compresses` in the settings and in a bucket.
     Compression,
     /// A shard can resume from a copy that was not in sync: [`OnDataLoss::ResumeStale`](crate::OnDataLoss::ResumeStale),
     /// [`ShardChange::Resume`](crate::ShardChange::Resume) and [`Shard::stale`](crate::Shard::stale).
     StaleCopies,
-    /// Members hide more of their forwarding from clients: the mark `TOOLARGE`, `CLIENT FORWARDED LOSTWATCH`, and the
-    /// request `AwaitRing`.
-    HiddenForwarding,
-    /// A replica that is busy with a slow record says so, in the request `Busy`.
-    BusyReplicas,
-    /// Members accept the links of sidecars, and each other's tickets: `CLIENT FORWARDED SIDECAR` and `LEAVING`, the mark
-    /// `WITHDRAWN`, numbered messages, and leaving subscribers in announced counts.
-    Sidecars,
     /// Members enforce the setting [`DENIED_COMMANDS`](crate::DENIED_COMMANDS).
     DeniedCommands,
     /// On a pooled connection, a member names the client of a request that may be logged: `NEXTCLIENT`.
@@ -169,33 +121,19 @@ impl Feature {
     pub const fn level(self) -> FeatureLevel {
         match self {
             Self::PodOfProcess | Self::Succession => FeatureLevel(2),
-            Self::SharedConfig | Self::ForwardedListeners | Self::ExpiringFields | Self::Functions => FeatureLevel(3),
+            Self::SharedConfig => FeatureLevel(3),
             Self::SlotMoves => FeatureLevel(4),
             Self::Tls => FeatureLevel(5),
-            Self::Storage => FeatureLevel(8),
-            Self::MemberTls => FeatureLevel(7),
-            Self::HandoverForwarding => FeatureLevel(6),
-            Self::SharedUsers => FeatureLevel(6),
+            Self::SharedUsers | Self::StableAddresses => FeatureLevel(6),
             Self::FirstUsers => FeatureLevel(7),
-            Self::StableAddresses => FeatureLevel(6),
-            Self::Extensions | Self::Buckets => FeatureLevel(8),
-            Self::OtherProtocols => FeatureLevel(8),
+            Self::Storage | Self::Buckets => FeatureLevel(8),
             Self::Backups => FeatureLevel(9),
-            Self::DisplacementGuard | Self::KeyedDigests | Self::MemoryPressure => FeatureLevel(10),
+            Self::DisplacementGuard => FeatureLevel(10),
             Self::OneServer => FeatureLevel(11),
             Self::Following => FeatureLevel(12),
-            Self::ReplicaLeases | Self::LargeRings | Self::ClientCertificates | Self::QuickLinger => FeatureLevel(13),
-            Self::CopyChecks
-            | Self::UsageHints
-            | Self::AdoptedBuckets
-            | Self::Followed
-            | Self::PipelinedRestores
-            | Self::QuotedHeaders
-            | Self::KeyOperations
-            | Self::CompactSizes
-            | Self::ReplicaReads
-            | Self::Compression => FeatureLevel(14),
-            Self::StaleCopies | Self::HiddenForwarding | Self::BusyReplicas | Self::Sidecars => FeatureLevel(15),
+            Self::ReplicaLeases | Self::QuickLinger => FeatureLevel(13),
+            Self::CopyChecks | Self::AdoptedBuckets | Self::Compression => FeatureLevel(14),
+            Self::StaleCopies => FeatureLevel(15),
             Self::DeniedCommands
             | Self::NamedClients
             | Self::FormerSlots
