@@ -22,8 +22,7 @@ image:
   # CacheCluster, or the pull secrets of their ServiceAccount.
   pullSecrets: []
 
-# -- The number of operator pods. One is the elected leader, and the others stand by. The older name `replicas` still
-# works.
+# -- The number of operator pods. One is the elected leader, and the others stand by.
 replicaCount: 2
 
 # -- How long a standby waits for a leader that has stopped renewing its Lease, in seconds. The leader needs answers from
@@ -31,7 +30,7 @@ replicaCount: 2
 leaseSeconds: 15
 
 # -- The namespaces to watch. The operator gets a Role in each. If empty, it watches all namespaces with a ClusterRole.
-# Two releases must not watch the same namespace. The older `watchNamespace`, for a single namespace, still works.
+# Two releases must not watch the same namespace.
 watchNamespaces: []
 
 # -- Replaces the chart name in object names. These start with the release name, followed by the chart name unless the

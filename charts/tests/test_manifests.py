@@ -113,8 +113,8 @@ def test_whoever_edits_a_namespace_may_edit_its_caches():
     ]
 
 
-def test_values_of_the_first_release_work_as_before():
-    manifests = render("--set", "replicas=2,watchNamespace=shop,metrics.service=true")
+def test_one_namespace_gets_a_role_and_the_metrics_a_service():
+    manifests = render("--set", "watchNamespaces={shop},metrics.service=true")
     (deployment,) = of_kind(manifests, "Deployment")
     assert deployment["spec"]["replicas"] == 2
     environment = {
@@ -127,12 +127,12 @@ def test_values_of_the_first_release_work_as_before():
     assert "ringmaster-clusters" in [role["metadata"]["name"] for role in of_kind(manifests, "Role")]
 
 
-def test_an_upgrade_that_keeps_the_first_release_s_values_works():
+def test_an_upgrade_that_lacks_later_values_works():
     """`helm upgrade --reuse-values` knows nothing of what came later."""
-    first = {"image", "watchNamespace", "crds", "serviceAccount", "log", "resources", "metrics"}
+    first = {"image", "replicaCount", "crds", "serviceAccount", "log", "resources", "metrics"}
     first |= {"nodeSelector", "tolerations", "affinity", "podAnnotations"}
     later = set(yaml.safe_load((CHART / "values.yaml").read_text())) - first | {"serviceAccount.create"}
-    values = ["replicas=2", *(f"{name}=null" for name in sorted(later))]
+    values = [f"{name}=null" for name in sorted(later)]
     manifests, fresh = render("--set", ",".join(values)), render()
     for manifest in manifests + fresh:
         if manifest["kind"] == "Deployment":
@@ -146,6 +146,8 @@ def test_an_upgrade_that_keeps_the_first_release_s_values_works():
     ("value", "told"),
     [
         ("replicaCount=two", "'/replicaCount': got string, want integer"),
+        ("replicas=0", "the value replicas is now called replicaCount"),
+        ("watchNamespace=shop", "the value watchNamespace is now called watchNamespaces"),
         ("replicaCont=2", "'replicaCont' not allowed"),
         ("watchNamespaces={Shop}", "'/watchNamespaces/0': 'Shop' does not match"),
         ("image.operator.digest=latest", "'/image/operator/digest': 'latest' does not match pattern '^(sha256:"),

@@ -44,7 +44,7 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- /* The namespaces to look after, as a YAML list; none for all. */ -}}
 {{- define "ringmaster.namespaces" -}}
 {{- $namespaces := list }}
-{{- range append (.Values.watchNamespaces | default list) (.Values.watchNamespace | default "") }}
+{{- range .Values.watchNamespaces }}
 {{- with include "ringmaster.text" . }}{{ $namespaces = append $namespaces . }}{{ end }}
 {{- end }}
 {{- $namespaces | uniq | toYaml }}

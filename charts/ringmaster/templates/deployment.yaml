@@ -1,12 +1,15 @@
-{{- $replicas := .Values.replicaCount | default 0 }}
-{{- if not (kindIs "invalid" .Values.replicas) }}{{ $replicas = .Values.replicas }}{{ end }}
+{{- range $former, $name := dict "replicas" "replicaCount" "watchNamespace" "watchNamespaces" }}
+{{- if not (kindIs "invalid" (index $.Values $former)) }}
+{{- fail (printf "the value %s is now called %s: set that, and pass --set %s=null or remove it from your values" $former $name $former) }}
+{{- end }}
+{{- end }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ include "ringmaster.fullname" . | quote }}
   labels: {{- include "ringmaster.labels" . | nindent 4 }}
 spec:
-  replicas: {{ int $replicas }}
+  replicas: {{ int .Values.replicaCount }}
   selector:
     matchLabels: {{- include "ringmaster.selector" . | nindent 6 }}
   template:
