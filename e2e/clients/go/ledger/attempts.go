@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"slices"
 	"strings"
 
@@ -15,6 +16,22 @@ import (
 type unknown struct{ error }
 
 func (u unknown) Unwrap() error { return u.error }
+
+// isUnknown says whether the command may have had its effect: whatever is no answer of the server, to any attempt.
+func isUnknown(err error) bool {
+	if err == nil {
+		return false
+	}
+	if errors.As(err, &unknown{}) {
+		return true
+	}
+	var refused *net.OpError
+	if errors.As(err, &refused) && refused.Op == "dial" {
+		return false
+	}
+	var answer redis.Error
+	return !errors.As(err, &answer)
+}
 
 // attempts is what became of the attempts at one request.
 type attempts struct {

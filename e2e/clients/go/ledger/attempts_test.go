@@ -77,7 +77,7 @@ func TestAPipelineIsUnknownThoughTheLastAttemptWasRefused(t *testing.T) {
 			go serve(connection)
 		}
 	}()
-	worker := NewWorker(clientOf(t, member), NewRecord("go", io.Discard), "test", "go", 0)
+	worker := NewWorker(GoRedis{clientOf(t, member)}, NewRecord("go", io.Discard), "test", 0)
 
 	worker.setBatch()
 	worker.setBatch()

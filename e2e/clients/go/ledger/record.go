@@ -115,7 +115,7 @@ func (r *Record) Gap(gap time.Duration) {
 }
 
 // Failed notes an operation that ended in an error, of which the effect may be unknown.
-func (r *Record) Failed(op, key string, unknown bool, took time.Duration, err error) {
+func (r *Record) Failed(op, key string, unknown bool, took time.Duration, text string) {
 	ms := took.Seconds() * 1000
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -127,13 +127,13 @@ func (r *Record) Failed(op, key string, unknown bool, took time.Duration, err er
 	r.current().latencies = append(r.current().latencies, float32(ms))
 	r.second.errors++
 	r.second.maxMs = max(r.second.maxMs, ms)
-	if r.texts[err.Error()] > 0 || len(r.texts) < textsMax {
-		r.texts[err.Error()]++
+	if r.texts[text] > 0 || len(r.texts) < textsMax {
+		r.texts[text]++
 	} else {
 		r.texts["others"]++
 	}
 	if r.lines++; r.lines <= linesMax {
-		r.print(line{"kind": "error", "op": op, "key": key, "unknown": unknown, "ms": ms, "text": err.Error()})
+		r.print(line{"kind": "error", "op": op, "key": key, "unknown": unknown, "ms": ms, "text": text})
 	}
 }
 
@@ -155,15 +155,15 @@ func (r *Record) Wrong(what, op, key, expected, found string) {
 }
 
 // sawAttempts keeps what became of the attempts at a request, if one had no answer. That tells who broke the connection.
-func (r *Record) sawAttempts(tried *attempts) {
-	if tried.unanswered == 0 {
+func (r *Record) sawAttempts(reply Reply) {
+	if reply.Attempts == "" {
 		return
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if len(r.sentAgain) < sentAgainMax {
 		when := time.Now().UTC().Format("15:04:05.000")
-		r.sentAgain = append(r.sentAgain, fmt.Sprintf("%s in %s, %s", when, r.current().name, tried))
+		r.sentAgain = append(r.sentAgain, fmt.Sprintf("%s in %s, %s", when, r.current().name, reply.Attempts))
 	}
 }
 

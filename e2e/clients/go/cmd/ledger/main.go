@@ -42,19 +42,19 @@ func main() {
 	record := ledger.NewRecord("go", os.Stdout)
 	go tick(ctx, record)
 
-	client := target.Connect()
+	driver := ledger.GoRedis{Client: target.Connect()}
 	all := make([]*ledger.Worker, *workers)
 	var done sync.WaitGroup
 	for n := range all {
-		all[n] = ledger.NewWorker(client, record, *prefix, "go", n)
+		all[n] = ledger.NewWorker(driver, record, *prefix, n)
 		done.Go(func() { all[n].Run(ctx, *rate/float64(*workers)) })
 	}
 	move := func(host string, port int) {
-		old := client
+		old := driver
 		target.Host, target.Port = host, port
-		client = target.Connect()
+		driver = ledger.GoRedis{Client: target.Connect()}
 		for _, worker := range all {
-			worker.Move(client)
+			worker.Move(driver)
 		}
 		_ = old.Close()
 		record.Moved()
