@@ -3,6 +3,7 @@ with the keys of each, and the summary of each must say so. In: RINGMASTER_CLIEN
 
 import itertools
 import os
+import pathlib
 import signal
 import time
 
@@ -132,3 +133,13 @@ def test_a_phase_has_figures_of_its_own(ledgers):
     for ledger, summary in summaries(ledgers):
         phases = {phase["name"]: phase for phase in summary["phases"]}
         assert phases["drain"]["writes"] > 0 and phases["drain"]["max_ms"] > 0, ledger.said(summary)
+
+
+@pytest.mark.parametrize("writer", ["node", "python"])
+def test_a_ledger_fails_when_its_driver_dies(playground, writer):
+    with running_ledgers(playground.port, writers=[writer]) as (ledger,):
+        children = pathlib.Path(f"/proc/{ledger.process.pid}/task").glob("*/children")
+        (driver,) = "".join(file.read_text() for file in children).split()
+        os.kill(int(driver), signal.SIGKILL)
+        ledger.until(lambda line: "the driver did not reply" in line.get("text", ""), "complaint")
+        assert ledger.process.wait(PATIENCE_S) == 1

@@ -10,15 +10,17 @@ import (
 
 // Target names the cluster to talk to.
 type Target struct {
-	Host     string
-	Port     int
-	Password string
+	Host     string `json:"host"`
+	Port     int    `json:"port"`
+	Password string `json:"password"`
 	// IsPatient has requests outlast a crash, by the settings that the guide names for that.
-	IsPatient bool
+	IsPatient bool `json:"patient"`
 	// IsPlain is for a server without cluster mode.
-	IsPlain bool
+	IsPlain bool `json:"plain"`
 	// Sentinel is the name of the primary, if the address is a Sentinel's.
-	Sentinel string
+	Sentinel string `json:"sentinel"`
+	// Trust turns on TLS with these PEM certificates. Only the driver for redis-py supports it.
+	Trust string `json:"trust"`
 }
 
 // Connect gives the kind of client that the target needs.
