@@ -1,15 +1,15 @@
 //! The list of benchmarks, and the helpers that they share. Each benchmark starts the servers that it compares,
 //! measures them in turn for several rounds, and stops them.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::client::StopAfter;
 use crate::load::{LIMITER, LIMITER_SHA, Load, Request};
 use crate::results::Measure;
-use crate::servers::{Kind, Programs, Server, ServerConfig};
+use crate::servers::{Kind, MemoryLimit, Programs, Server, ServerConfig};
 use crate::{
-    copy_check, cpu, disk, generators, latency, maintenance, memory, one_address, shapes, stress, sweep, traces,
+    copy_check, cpu, disk, generators, latency, maintenance, memory, one_address, shapes, stress, sweep, tls, traces,
     training,
 };
 
@@ -18,6 +18,9 @@ pub(crate) const CONNECTIONS: usize = 50;
 pub(crate) const STANDALONE: [Kind; 5] = [Kind::Ringmaster, Kind::Before, Kind::Valkey, Kind::Redis, Kind::Memcached];
 /// The standalone servers that speak RESP.
 pub(crate) const STANDALONE_RESP: [Kind; 4] = [Kind::Ringmaster, Kind::Before, Kind::Valkey, Kind::Redis];
+/// A cache of 1Gi with Ringmaster's default policy.
+pub(crate) const SMALL_CACHE: ServerConfig =
+    ServerConfig { memory: Some(MemoryLimit { max_bytes: 1 << 30, policy: "allkeys-lru" }), ..ServerConfig::DEFAULT };
 
 pub(crate) struct Benchmark {
     pub(crate) name: &'static str,
@@ -26,7 +29,7 @@ pub(crate) struct Benchmark {
     pub(crate) run: fn(&Bench<'_>) -> anyhow::Result<Vec<Measure>>,
 }
 
-pub(crate) const BENCHMARKS: [Benchmark; 31] = [
+pub(crate) const BENCHMARKS: [Benchmark; 32] = [
     Benchmark { name: "strings", is_default: true, run: cpu::strings },
     Benchmark { name: "commands", is_default: true, run: cpu::commands },
     Benchmark { name: "valkey-benchmark", is_default: true, run: generators::valkey_benchmark },
@@ -56,6 +59,7 @@ pub(crate) const BENCHMARKS: [Benchmark; 31] = [
     Benchmark { name: "shapes", is_default: false, run: shapes::run },
     Benchmark { name: "sweep", is_default: false, run: sweep::run },
     Benchmark { name: "sweep-check", is_default: false, run: sweep::check },
+    Benchmark { name: "tls", is_default: false, run: tls::run },
     Benchmark { name: "maintenance", is_default: false, run: maintenance::run },
     Benchmark { name: "training", is_default: false, run: training::run },
 ];

@@ -1,7 +1,6 @@
 //! Benchmarks with third-party load generators: `valkey-benchmark`, and an application that uses redis-rs. Both measure
 //! a server's CPU time per operation, in microseconds.
 
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use redis::Commands as _;
@@ -10,8 +9,9 @@ use crate::benchmarks::{Bench, CONNECTIONS, STANDALONE_RESP, fill, in_parallel, 
 use crate::cpu::{ROUNDS, goal};
 use crate::load::{Load, Request, key_of, scrambled, value_of};
 use crate::results::Measure;
-use crate::servers::{Server, ServerConfig};
+use crate::servers::ServerConfig;
 use crate::usage::cpu_ns;
+use crate::valkey_benchmark;
 
 /// Approximate requests per second at pipeline depths 1 and 16. They are needed because `valkey-benchmark` takes a
 /// number of requests, not a duration.
@@ -31,15 +31,13 @@ pub(crate) fn valkey_benchmark(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>
         if filled.replace(fill_load) != Some(fill_load) {
             servers.clear();
             servers.extend(bench.start(&STANDALONE_RESP, ServerConfig::DEFAULT)?);
-            in_parallel(&servers, |server| {
-                run_valkey_benchmark(bench, server, fill_load, fill_load.keys, &["-P", "64", "--sequential"])
-            })?;
+            in_parallel(&servers, |server| valkey_benchmark::fill(bench, server, fill_load))?;
         }
         let [single, pipelined] = RATES;
         let count = ((if depth == 1 { single } else { pipelined }) as f64 * bench.duration.as_secs_f64()) as u64;
         for (round, server) in interleave(&servers, bench.rounds(ROUNDS)) {
             let before = cpu_ns(server.pid)?;
-            run_valkey_benchmark(
+            valkey_benchmark::run(
                 bench,
                 server,
                 request.load(),
@@ -51,23 +49,6 @@ pub(crate) fn valkey_benchmark(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>
         measures.push(measure);
     }
     Ok(measures)
-}
-
-/// Runs `valkey-benchmark` once. It fails if any reply is an error.
-fn run_valkey_benchmark(
-    bench: &Bench<'_>,
-    server: &Server,
-    load: Load,
-    count: u64,
-    options: &[&str],
-) -> anyhow::Result<()> {
-    let mut command = Command::new(&bench.programs.valkey_benchmark);
-    command.args(["-h", "127.0.0.1", "-p", &server.port.to_string(), "-q", "-c", &CONNECTIONS.to_string()]);
-    command.args(["-t", &load.request.name(), "-r", &load.keys.to_string(), "-d", &load.value_bytes.to_string()]);
-    let output = command.args(["-n", &count.to_string()]).args(options).output()?;
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    anyhow::ensure!(output.status.success(), "valkey-benchmark failed at {}: {stderr}", server.kind.name());
-    Ok(())
 }
 
 /// Simulates an application with one thread per connection. Each thread waits for a reply before its next request.

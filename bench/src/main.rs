@@ -30,9 +30,11 @@ mod servers;
 mod shapes;
 mod stress;
 mod sweep;
+mod tls;
 mod traces;
 mod training;
 mod usage;
+mod valkey_benchmark;
 
 use std::fs;
 use std::path::{PathBuf, absolute};
@@ -144,7 +146,10 @@ fn main() -> anyhow::Result<()> {
         let began = Instant::now();
         let measures = (benchmark.run)(&bench)?;
         let results = Results { machine: machine(), date: today(), versions: versions.clone(), measures };
-        let summary = if benchmark.name.starts_with("sweep") { sweep::summary } else { report::summary };
+        let summary = match benchmark.name {
+            "sweep" | "sweep-check" => sweep::summary,
+            _ => report::summary,
+        };
         println!("== {}, in {} s\n{}", benchmark.name, began.elapsed().as_secs(), summary(&results));
         if is_recorded {
             results.write(&programs.folder, benchmark.name)?;

@@ -2,14 +2,14 @@
 
 use std::fs;
 use std::net::TcpStream;
-use std::path::{Path, PathBuf};
+use std::path::{Path, PathBuf, absolute};
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use ringmaster_ring::{MemberStatus, Role};
 use ringmaster_testkit::playground::{Options, Playground, Process};
-use ringmaster_testkit::ports::free_port;
+use ringmaster_testkit::ports::{free_port, free_ports};
 use ringmaster_testkit::process::KillOnDrop;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
@@ -18,7 +18,7 @@ use crate::load::{Protocol, Request};
 
 /// How long a server may take to start serving.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
-const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a member may take to be replaced and exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// The size of a disk tier, as a multiple of the memory limit.
@@ -68,12 +68,25 @@ pub(crate) struct ServerConfig {
     pub(crate) threads: u16,
     /// `None` means no effective limit.
     pub(crate) memory: Option<MemoryLimit>,
-    /// Gives Ringmaster, Valkey or Redis a replica, and turns Ringmaster's cluster mode off.
-    pub(crate) is_plain_pair: bool,
+    /// Gives Ringmaster, Valkey or Redis a replica, even if its kind has none.
+    pub(crate) has_replica: bool,
+    /// Lets Ringmaster, Valkey or Redis accept clients with TLS, too.
+    pub(crate) has_tls: bool,
+    /// Ringmaster's `clusterMode`.
+    pub(crate) is_cluster_mode: bool,
+    /// Ringmaster's `memory.compression`.
+    pub(crate) compression: &'static str,
 }
 
 impl ServerConfig {
-    pub(crate) const DEFAULT: Self = Self { threads: 1, memory: None, is_plain_pair: false };
+    pub(crate) const DEFAULT: Self = Self {
+        threads: 1,
+        memory: None,
+        has_replica: false,
+        has_tls: false,
+        is_cluster_mode: true,
+        compression: "None",
+    };
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -173,26 +186,29 @@ impl Programs {
     }
 
     /// Starts a playground whose members run `node`.
-    pub(crate) fn playground(&self, node: &Path, manifest: &str) -> anyhow::Result<Playground> {
+    pub(crate) fn playground(&self, node: &Path, manifest: &str, arguments: &[&str]) -> anyhow::Result<Playground> {
         Playground::start(Options {
             program: Some(&self.playground),
             manifest: Some(manifest),
+            arguments,
             variables: &[("RINGMASTER_PLAYGROUND_NODE", node.to_str().context("the node's path is not UTF-8")?)],
             parent: Some(&self.folder),
-            ..Options::default()
         })
     }
 
     pub(crate) fn start(&self, kind: Kind, config: ServerConfig) -> anyhow::Result<Server> {
         let (port, owner) = if kind.is_competitor() {
-            let port = free_port();
+            // The second port is for TLS.
+            let port = free_ports(1 + u16::from(config.has_tls));
             (port, self.start_competitor(kind, config, port)?)
         } else {
-            (0, Owner::Playground(self.playground(self.program(kind)?, &cluster_manifest(kind, config))?))
+            let tls = config.has_tls.then(|| self.write_certificate(kind)).transpose()?;
+            let arguments = Vec::from_iter(tls.iter().flat_map(|[certificate, key]| ["--tls", certificate, key]));
+            (0, Owner::Playground(self.playground(self.program(kind)?, &cluster_manifest(kind, config), &arguments)?))
         };
         let mut server = Server { kind, port, protocol: kind.protocol(), pid: 0, replica_pid: None, owner };
         let exit = retry(|| match server.exit_status()? {
-            None => server.probe(config.is_plain_pair || kind.has_replica()).map(|()| None),
+            None => server.probe(config.has_replica || kind.has_replica()).map(|()| None),
             exit => Ok(exit),
         });
         if let Some(status) = exit.with_context(|| format!("{} does not serve", kind.name()))? {
@@ -202,7 +218,7 @@ impl Programs {
     }
 
     fn start_competitor(&self, kind: Kind, config: ServerConfig, port: u16) -> anyhow::Result<Owner> {
-        let ServerConfig { threads, memory, is_plain_pair } = config;
+        let ServerConfig { threads, memory, has_replica, has_tls, .. } = config;
         // Servers that run at the same time differ in kind or policy, so this name is unique.
         let name = [kind.name(), memory.map_or("", |memory| memory.policy)].join(" ");
         let mut command = Command::new(self.program(kind)?);
@@ -215,7 +231,12 @@ impl Programs {
             let threads = threads.max(if kind == Kind::ValkeyThreads { 2 } else { 1 }).to_string();
             command.args(["--bind", "127.0.0.1", "--save", "", "--appendonly", "no", "--io-threads", &threads]);
             command.arg("--port").arg(port.to_string()).arg("--dir").arg(&self.folder);
-            if is_plain_pair {
+            if has_tls {
+                let [certificate, key] = self.write_certificate(kind)?;
+                command.args(["--tls-port", &(port + 1).to_string(), "--tls-auth-clients", "no"]);
+                command.args(["--tls-cert-file", &certificate, "--tls-key-file", &key]);
+            }
+            if has_replica {
                 command.args(["--repl-diskless-sync-delay", "0", "--repl-diskless-load", "swapdb"]);
             }
             if let Some(MemoryLimit { max_bytes, policy }) = memory {
@@ -223,12 +244,22 @@ impl Programs {
             }
         }
         let primary = spawn(&mut command, &self.folder.join(format!("{}.log", name.trim_end())))?;
-        let replica = is_plain_pair.then(|| {
+        let replica = has_replica.then(|| {
             // The last `--port` counts.
             command.args(["--port", &free_port().to_string(), "--replicaof", "127.0.0.1", &port.to_string()]);
             spawn(&mut command, &self.folder.join(format!("{} replica.log", kind.name())))
         });
         Ok(Owner::Processes(primary, replica.transpose()?))
+    }
+
+    /// Writes a self-signed P-256 certificate for `localhost` and its key, and returns their paths.
+    fn write_certificate(&self, kind: Kind) -> anyhow::Result<[String; 2]> {
+        let signed = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
+        let stem = absolute(self.folder.join(kind.name()))?;
+        let [certificate, key] = ["crt", "key"].map(|extension| format!("{}.{extension}", stem.display()));
+        fs::write(&certificate, signed.cert.pem())?;
+        fs::write(&key, signed.signing_key.serialize_pem())?;
+        Ok([certificate, key])
     }
 }
 
@@ -237,10 +268,34 @@ impl Server {
         Client::connect(self.port, self.protocol, connections, seed)
     }
 
+    /// A connection for requests that are not measured.
+    pub(crate) fn connect(&self) -> anyhow::Result<redis::Connection> {
+        let connection = redis::Client::open(("127.0.0.1", self.port))?.get_connection()?;
+        connection.set_read_timeout(Some(REPLY_TIMEOUT))?;
+        Ok(connection)
+    }
+
+    /// Reads a number from a section of `INFO`.
+    pub(crate) fn info(&self, section: &str, field: &str) -> anyhow::Result<u64> {
+        let info: redis::InfoDict = redis::cmd("INFO").arg(section).query(&mut self.connect()?)?;
+        info.get(field).with_context(|| format!("INFO lacks {field}"))
+    }
+
+    /// The port for clients with TLS, if the server was started with `has_tls`.
+    pub(crate) fn tls_port(&self) -> u16 {
+        self.port + u16::from(self.kind.is_competitor())
+    }
+
+    /// All members, including a witness. A competitor has none.
+    pub(crate) fn members(&self) -> Vec<Process> {
+        let Owner::Playground(playground) = &self.owner else { return Vec::new() };
+        playground.processes()
+    }
+
     /// The member that clients connect to.
     pub(crate) fn member(&self) -> anyhow::Result<Process> {
-        let Owner::Playground(playground) = &self.owner else { anyhow::bail!("{} has no members", self.kind.name()) };
-        playground.processes().into_iter().find(|member| member.id() == self.pid).context("the member has exited")
+        let member = self.members().into_iter().find(|member| member.id() == self.pid);
+        member.with_context(|| format!("{} has no running member", self.kind.name()))
     }
 
     /// Makes later clients connect to the member's memcached port.
@@ -344,9 +399,9 @@ pub(crate) fn retry<T>(mut attempt: impl FnMut() -> anyhow::Result<T>) -> anyhow
     }
 }
 
-fn cluster_manifest(kind: Kind, ServerConfig { threads, memory, is_plain_pair }: ServerConfig) -> String {
-    let copies = if is_plain_pair || kind.has_replica() { 2 } else { 1 };
-    let cluster_mode = if is_plain_pair { "  clusterMode: false\n" } else { "" };
+fn cluster_manifest(kind: Kind, config: ServerConfig) -> String {
+    let ServerConfig { threads, memory, has_replica, has_tls: _, is_cluster_mode, compression } = config;
+    let copies = if has_replica || kind.has_replica() { 2 } else { 1 };
     let acks = if kind == Kind::RingmasterInSync { "inSync" } else { "primary" };
     let MemoryLimit { max_bytes, policy } = memory.unwrap_or(MemoryLimit { max_bytes: 8 << 30, policy: "noeviction" });
     let storage = match kind {
@@ -356,8 +411,9 @@ fn cluster_manifest(kind: Kind, ServerConfig { threads, memory, is_plain_pair }:
     };
     format!(
         "apiVersion: cache.ringmaster.dev/v1alpha1\nkind: CacheCluster\nmetadata: {{name: bench}}\nspec:\n  shards: 1\n  \
-         copies: {copies}\n  threads: {threads}\n  memory: {{max: \"{max_bytes}\", policy: {policy}}}\n  consistency: {{acks: {acks}}}\n  \
-         storage: {{{storage}}}\n  auth: {{generatePassword: false}}\n  maintenance: {{lingerSeconds: 1}}\n{cluster_mode}"
+         copies: {copies}\n  threads: {threads}\n  memory: {{max: \"{max_bytes}\", policy: {policy}, compression: {compression}}}\n  \
+         consistency: {{acks: {acks}}}\n  storage: {{{storage}}}\n  auth: {{generatePassword: false}}\n  \
+         maintenance: {{lingerSeconds: 1}}\n  clusterMode: {is_cluster_mode}\n"
     )
 }
 

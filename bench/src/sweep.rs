@@ -25,7 +25,6 @@ const DURATION_DIVISOR: u32 = 5;
 /// The pipeline is as deep as the slowest server can answer in this time, up to `DEPTH_MAX` requests.
 const BATCH_DURATION: Duration = Duration::from_millis(10);
 const DEPTH_MAX: u128 = 64;
-const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A server that holds a row's data, and has answered its request.
 struct Prepared<'a> {
@@ -45,10 +44,10 @@ pub(crate) fn check(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
 }
 
 fn sweep(bench: &Bench<'_>, rounds: usize) -> anyhow::Result<Vec<Measure>> {
-    let config = ServerConfig { is_plain_pair: true, ..ServerConfig::DEFAULT };
+    let config = ServerConfig { has_replica: true, is_cluster_mode: false, ..ServerConfig::DEFAULT };
     let servers = bench.start(&[Kind::Ringmaster, Kind::Before, Kind::Valkey], config)?;
     let known: Vec<BTreeSet<String>> =
-        in_parallel(&servers, |server| Ok(redis::cmd("COMMAND").arg("LIST").query(&mut connect(server)?)?))?;
+        in_parallel(&servers, |server| Ok(redis::cmd("COMMAND").arg("LIST").query(&mut server.connect()?)?))?;
     let (mut measures, mut set_ups) = (Vec::new(), BTreeMap::new());
     for row in rows::all()? {
         // Only a competitor may lack a command. Ringmaster is then measured alone.
@@ -70,7 +69,7 @@ fn sweep(bench: &Bench<'_>, rounds: usize) -> anyhow::Result<Vec<Measure>> {
 
 /// Replaces the server's data with the row's, and checks that the request succeeds and has a steady state.
 fn prepare<'a>(server: &'a Server, set_up: &Commands, row: &Row, size: usize) -> anyhow::Result<Prepared<'a>> {
-    let (mut client, mut connection) = (server.client(1, 1)?, connect(server)?);
+    let (mut client, mut connection) = (server.client(1, 1)?, server.connect()?);
     server.flush()?;
     client.closed_loop(set_up, 1, StopAfter::Count(1)).context("set-up")?;
     let dump: Vec<u8> =
@@ -97,7 +96,7 @@ fn measure(bench: &Bench<'_>, all: &[Prepared<'_>], rounds: usize, mut measure: 
 
 /// The CPU time of the primary and the replica for one request.
 fn cost_us(Prepared { server, request, .. }: &Prepared<'_>, depth: usize, duration: Duration) -> anyhow::Result<f64> {
-    let (mut client, mut connection) = (server.client(1, 1)?, connect(server)?);
+    let (mut client, mut connection) = (server.client(1, 1)?, server.connect()?);
     let replica = server.replica_pid.context("the server has no replica")?;
     let mut settled_cpu_ns = || {
         wait_for_replica(&mut connection)?;
@@ -136,10 +135,4 @@ fn data_sizes(connection: &mut redis::Connection) -> anyhow::Result<Vec<u64>> {
         sizes.push(redis::cmd(length_command).arg(key).query(connection)?);
     }
     Ok(sizes)
-}
-
-fn connect(server: &Server) -> anyhow::Result<redis::Connection> {
-    let connection = redis::Client::open(("127.0.0.1", server.port))?.get_connection()?;
-    connection.set_read_timeout(Some(REPLY_TIMEOUT))?;
-    Ok(connection)
 }

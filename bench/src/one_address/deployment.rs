@@ -163,7 +163,7 @@ impl Deployment {
         shards: usize,
         user: Option<&str>,
     ) -> anyhow::Result<()> {
-        let playground = self.playground.insert(programs.playground(node, manifest)?);
+        let playground = self.playground.insert(programs.playground(node, manifest, &[])?);
         let (primary, replica) = retry(|| roles(playground, shards))?;
         self.pids = playground.processes().iter().map(Process::id).collect();
         self.entries = vec![
