@@ -28,6 +28,7 @@ mod report;
 mod results;
 mod servers;
 mod shapes;
+mod sidecar;
 mod stress;
 mod sweep;
 mod tls;
@@ -102,6 +103,8 @@ struct Options {
     memcached: PathBuf,
     #[arg(long, default_value = "nutcracker")]
     twemproxy: PathBuf,
+    #[arg(long, default_value = "haproxy")]
+    haproxy: PathBuf,
     /// For raw results and logs.
     #[arg(long)]
     folder: PathBuf,
@@ -123,6 +126,7 @@ fn main() -> anyhow::Result<()> {
         redis: options.redis,
         memcached: options.memcached,
         twemproxy: options.twemproxy,
+        haproxy: options.haproxy,
         folder: options.folder,
     };
     let kinds: Vec<Kind> = Kind::ALL

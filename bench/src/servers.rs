@@ -58,6 +58,7 @@ pub(crate) struct Programs {
     pub(crate) redis: PathBuf,
     pub(crate) memcached: PathBuf,
     pub(crate) twemproxy: PathBuf,
+    pub(crate) haproxy: PathBuf,
     /// For logs and configuration.
     pub(crate) folder: PathBuf,
 }
