@@ -9,8 +9,8 @@ use crate::load::{LIMITER, LIMITER_SHA, Load, Request};
 use crate::results::Measure;
 use crate::servers::{Kind, MemoryLimit, Programs, Server, ServerConfig};
 use crate::{
-    copy_check, cpu, disk, generators, latency, maintenance, memory, one_address, shapes, sidecar, stress, sweep, tls,
-    traces, training,
+    copy_check, cpu, disk, generators, latency, lua, maintenance, memory, one_address, shapes, sidecar, stress, sweep,
+    tls, traces, training,
 };
 
 pub(crate) const CONNECTIONS: usize = 50;
@@ -29,7 +29,7 @@ pub(crate) struct Benchmark {
     pub(crate) run: fn(&Bench<'_>) -> anyhow::Result<Vec<Measure>>,
 }
 
-pub(crate) const BENCHMARKS: [Benchmark; 33] = [
+pub(crate) const BENCHMARKS: [Benchmark; 34] = [
     Benchmark { name: "strings", is_default: true, run: cpu::strings },
     Benchmark { name: "commands", is_default: true, run: cpu::commands },
     Benchmark { name: "valkey-benchmark", is_default: true, run: generators::valkey_benchmark },
@@ -59,6 +59,7 @@ pub(crate) const BENCHMARKS: [Benchmark; 33] = [
     Benchmark { name: "shapes", is_default: false, run: shapes::run },
     Benchmark { name: "sweep", is_default: false, run: sweep::run },
     Benchmark { name: "sweep-check", is_default: false, run: sweep::check },
+    Benchmark { name: "lua", is_default: false, run: lua::run },
     Benchmark { name: "tls", is_default: false, run: tls::run },
     Benchmark { name: "sidecar", is_default: false, run: sidecar::run },
     Benchmark { name: "maintenance", is_default: false, run: maintenance::run },

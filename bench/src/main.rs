@@ -20,6 +20,7 @@ mod eviction;
 mod generators;
 mod latency;
 mod load;
+mod lua;
 mod maintenance;
 mod memory;
 mod one_address;
@@ -69,7 +70,7 @@ struct Options {
     /// Only servers of these names.
     #[arg(long)]
     only: Vec<String>,
-    /// Only traces, and rows of CPU, memory and the sweep, whose names begin with one of these.
+    /// Only traces, and rows of CPU, memory, Lua and the sweep, whose names begin with one of these.
     #[arg(long)]
     row: Vec<String>,
     /// How many keys `one-address` uses.
@@ -152,6 +153,7 @@ fn main() -> anyhow::Result<()> {
         let results = Results { machine: machine(), date: today(), versions: versions.clone(), measures };
         let summary = match benchmark.name {
             "sweep" | "sweep-check" => sweep::summary,
+            "lua" => lua::summary,
             _ => report::summary,
         };
         println!("== {}, in {} s\n{}", benchmark.name, began.elapsed().as_secs(), summary(&results));
