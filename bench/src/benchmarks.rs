@@ -9,8 +9,8 @@ use crate::load::{LIMITER, LIMITER_SHA, Load, Request};
 use crate::results::Measure;
 use crate::servers::{Kind, MemoryLimit, Programs, Server, ServerConfig};
 use crate::{
-    copy_check, cpu, disk, generators, latency, lua, maintenance, memory, one_address, shapes, sidecar, stress, sweep,
-    tls, traces, training,
+    compression, copy_check, cpu, disk, generators, latency, lua, maintenance, memory, one_address, shapes, sidecar,
+    stress, sweep, tls, traces, training,
 };
 
 pub(crate) const CONNECTIONS: usize = 50;
@@ -29,7 +29,7 @@ pub(crate) struct Benchmark {
     pub(crate) run: fn(&Bench<'_>) -> anyhow::Result<Vec<Measure>>,
 }
 
-pub(crate) const BENCHMARKS: [Benchmark; 34] = [
+pub(crate) const BENCHMARKS: [Benchmark; 35] = [
     Benchmark { name: "strings", is_default: true, run: cpu::strings },
     Benchmark { name: "commands", is_default: true, run: cpu::commands },
     Benchmark { name: "valkey-benchmark", is_default: true, run: generators::valkey_benchmark },
@@ -62,6 +62,7 @@ pub(crate) const BENCHMARKS: [Benchmark; 34] = [
     Benchmark { name: "lua", is_default: false, run: lua::run },
     Benchmark { name: "tls", is_default: false, run: tls::run },
     Benchmark { name: "sidecar", is_default: false, run: sidecar::run },
+    Benchmark { name: "compression", is_default: false, run: compression::run },
     Benchmark { name: "maintenance", is_default: false, run: maintenance::run },
     Benchmark { name: "training", is_default: false, run: training::run },
 ];
@@ -81,6 +82,9 @@ pub(crate) struct Bench<'a> {
     pub(crate) keys: u64,
     /// The folder of traces.
     pub(crate) traces: Option<&'a Path>,
+    /// The folders from which `compression` takes its values, and how much it takes from each.
+    pub(crate) corpora: &'a [PathBuf],
+    pub(crate) corpus_bytes_max: usize,
 }
 
 impl Bench<'_> {

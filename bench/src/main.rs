@@ -13,6 +13,7 @@ mod abuse;
 mod benchmarks;
 mod chart;
 mod client;
+mod compression;
 mod copy_check;
 mod cpu;
 mod disk;
@@ -79,6 +80,12 @@ struct Options {
     /// The folder of traces that `traces`, `trace-layouts` and `hit-curve` replay.
     #[arg(long)]
     traces: Option<PathBuf>,
+    /// A folder of JSON or HTML files, from which `compression` takes its values. Can be repeated.
+    #[arg(long)]
+    corpus: Vec<PathBuf>,
+    /// How many megabytes `compression` takes from each folder, at most.
+    #[arg(long, default_value_t = 100)]
+    megabytes: usize,
     /// Write the results to the pages, whatever the other options are.
     #[arg(long)]
     record: bool,
@@ -139,7 +146,17 @@ fn main() -> anyhow::Result<()> {
     versions.dedup();
     let (rounds, duration) = (options.rounds.or(options.quick.then_some(2)), Duration::from_millis(options.span_ms));
     let (keys, traces) = (options.keys, options.traces.as_deref());
-    let bench = Bench { programs: &programs, kinds: &kinds, rows: &options.row, rounds, duration, keys, traces };
+    let bench = Bench {
+        programs: &programs,
+        kinds: &kinds,
+        rows: &options.row,
+        rounds,
+        duration,
+        keys,
+        traces,
+        corpora: &options.corpus,
+        corpus_bytes_max: options.megabytes * 1_000_000,
+    };
     let is_complete = !options.quick && options.only.is_empty() && options.row.is_empty() && programs.before.is_none();
     let is_recorded = is_complete || options.record;
     let is_named = |name: &str| options.pieces.iter().any(|piece| piece == name);
