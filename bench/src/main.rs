@@ -28,6 +28,7 @@ mod one_address;
 mod readme;
 mod report;
 mod results;
+mod serial_share;
 mod servers;
 mod shapes;
 mod sidecar;

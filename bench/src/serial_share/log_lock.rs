@@ -1,8 +1,5 @@
-//! Measures the part of a write that serving threads cannot do in parallel, in the engine alone. `bench/threads` runs
-//! it.
-//!
-//! It prints three times in nanoseconds: one append under the log's lock, a `SET` on two threads that each have their
-//! own engine, and a `SET` on two threads that share one. All keys belong to one shard of a 100-shard cluster.
+//! Measures the part of a write that serving threads cannot do in parallel, in the engine alone. All keys belong to one
+//! shard of a 100-shard cluster.
 
 use std::time::Instant;
 
@@ -13,7 +10,9 @@ use ringmaster_ring::{Database, SLOT_COUNT, Seq, Slot};
 const WRITES: u32 = 1_000_000;
 const KEYS_PER_THREAD: usize = 5_000;
 
-fn main() -> anyhow::Result<()> {
+/// Returns three times in microseconds: one append under the log's lock, a `SET` on two threads that each have their
+/// own engine, and a `SET` on two threads that share one.
+pub(super) fn times_us() -> anyhow::Result<[f64; 3]> {
     let set = lookup(b"set").context("no SET")?;
     let keys = (0..).map(|number: u32| format!("key:{number:012}"));
     let keys = keys.filter(|key| Slot::of_key(key.as_bytes()).number() < SLOT_COUNT / 100);
@@ -30,8 +29,7 @@ fn main() -> anyhow::Result<()> {
     };
     // The first run is a warm-up that fills the logs.
     let [_, separate_ns, shared_ns] = [[&one, &other], [&one, &other], [&one, &one]].map(write_ns);
-    println!("{:.0} {separate_ns:.0} {shared_ns:.0}", append_ns(&one)?);
-    Ok(())
+    Ok([append_ns(&one)?, separate_ns, shared_ns].map(|ns| ns / 1e3))
 }
 
 fn write(engine: &Engine, set: &CommandSpec, keys: &[String]) {
