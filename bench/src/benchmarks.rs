@@ -10,7 +10,7 @@ use crate::results::Measure;
 use crate::servers::{Kind, MemoryLimit, Programs, Server, ServerConfig};
 use crate::{
     compression, copy_check, cpu, disk, generators, latency, lua, maintenance, memory, one_address, serial_share,
-    shapes, sidecar, stress, sweep, tls, traces, training,
+    shapes, sidecar, stress, sweep, tls, traces, training, wakeups,
 };
 
 pub(crate) const CONNECTIONS: usize = 50;
@@ -29,7 +29,7 @@ pub(crate) struct Benchmark {
     pub(crate) run: fn(&Bench<'_>) -> anyhow::Result<Vec<Measure>>,
 }
 
-pub(crate) const BENCHMARKS: [Benchmark; 36] = [
+pub(crate) const BENCHMARKS: [Benchmark; 37] = [
     Benchmark { name: "strings", is_default: true, run: cpu::strings },
     Benchmark { name: "commands", is_default: true, run: cpu::commands },
     Benchmark { name: "valkey-benchmark", is_default: true, run: generators::valkey_benchmark },
@@ -64,6 +64,7 @@ pub(crate) const BENCHMARKS: [Benchmark; 36] = [
     Benchmark { name: "sidecar", is_default: false, run: sidecar::run },
     Benchmark { name: "compression", is_default: false, run: compression::run },
     Benchmark { name: "serial-share", is_default: false, run: serial_share::run },
+    Benchmark { name: "wakeups", is_default: false, run: wakeups::run },
     Benchmark { name: "maintenance", is_default: false, run: maintenance::run },
     Benchmark { name: "training", is_default: false, run: training::run },
 ];

@@ -39,6 +39,7 @@ mod traces;
 mod training;
 mod usage;
 mod valkey_benchmark;
+mod wakeups;
 
 use std::fs;
 use std::path::{PathBuf, absolute};
