@@ -1,4 +1,4 @@
-"""A server's CPU time for a request of valkey-benchmark, and the servers of `tls`, `flushes`, `threads` and `compression`."""
+"""The options and servers of the Python benchmarks that use Valkey or valkey-benchmark, and a process's CPU time."""
 
 import argparse
 import os
@@ -7,20 +7,14 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from harness import ENDS_WITHIN_S, ROOT, Playground, answers, wait
+from harness import ENDS_WITHIN_S, ROOT, Playground, wait
 
 CONNECTIONS = 50
-ONE_SHARD = """
-apiVersion: cache.ringmaster.dev/v1alpha1
-kind: CacheCluster
-metadata: {name: playground}
-spec: {shards: 1, copies: %d, threads: 1, memory: {max: 1Gi}, consistency: {acks: %s}, auth: {generatePassword: false}}
-"""
 
 
 class Server(NamedTuple):
@@ -43,16 +37,11 @@ def find_valkey() -> Path:
     return Path(subprocess.check_output([ROOT / "bench/peers", "valkey"], text=True).splitlines()[-1])
 
 
-def start_ringmaster(stack: ExitStack, program: Path, port: int, copies: int, acks: str, *options: str) -> Server:
-    """The primary of one shard, with one serving thread."""
-    return start_cluster(stack, program, port, ONE_SHARD % (copies, acks), copies, *options)
-
-
-def start_cluster(stack: ExitStack, program: Path, port: int, manifest: str, copies: int, *options: str) -> Server:
+def start_cluster(stack: ExitStack, program: Path, port: int, manifest: str, copies: int) -> Server:
     """The primary of a cluster of one shard."""
     if not program.is_file():
         sys.exit(f"error: no {program}: run `cargo build --profile dist --package ringmaster-operator`")
-    playground = Playground(program.resolve(), port, *options, manifest=manifest)
+    playground = Playground(program.resolve(), port, manifest=manifest)
     stack.callback(playground.end, ENDS_WITHIN_S)
     playground.wait_until_up()
 
@@ -70,28 +59,6 @@ def start_valkey(stack: ExitStack, program: Path, port: int, *options: str) -> S
     return Server(stack.enter_context(running(command)).pid, port)
 
 
-def fill(server: Server, load: list[str], keys: int) -> None:
-    wait(lambda: answers(server.port, b"SET begun yes\r\n", 1), f"port {server.port} to serve")
-    command = [*load, "-p", str(server.port), "-t", "SET", "-P", "16", "--sequential", "-n", str(keys)]
-    subprocess.run(command, check=True, capture_output=True)
-
-
-def cost_us(server: Server, load: list[str], seconds: float, request: Sequence[str] = ()) -> float:
-    """The server's CPU time for one request of this load, which names the port."""
-    wait(lambda: info(server, "connected_clients") < CONNECTIONS, "the last clients to go")
-    begun = info(server, "total_commands_processed")
-    with running([*load, "-n", "100000000", *request]) as client:
-        # Clients take turns, so by then each has shaken hands.
-        warm = begun + 100 * CONNECTIONS
-        wait(lambda: client.poll() is not None or info(server, "total_commands_processed") > warm, "the load")
-        requests, cpu = info(server, "total_commands_processed"), cpu_ns(server.pid)
-        time.sleep(seconds)
-        requests, cpu = info(server, "total_commands_processed") - requests, cpu_ns(server.pid) - cpu
-        if client.poll() is not None:
-            sys.exit(f"error: the load has ended by itself: {' '.join(load)}")
-    return cpu / requests / 1_000
-
-
 def cpu_ns(pid: int) -> int:
     """The time on a CPU of all threads, also of those that have ended."""
     # This is the number that clock_getcpuclockid(3) gives on Linux.
@@ -100,7 +67,7 @@ def cpu_ns(pid: int) -> int:
 
 def info(server: Server, name: str) -> int:
     with socket.create_connection(("127.0.0.1", server.port), timeout=10) as client, client.makefile("rb") as reply:
-        client.sendall(b"INFO stats clients memory\r\n")
+        client.sendall(b"INFO stats\r\n")
         text = reply.read(int(reply.readline()[1:])).decode()
     return int(text.split(f"\n{name}:")[1].split()[0])
 
