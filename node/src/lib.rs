@@ -1,6 +1,6 @@
 //! The data node. It starts the threads of the cluster and server crates, and reports their state over HTTP.
 //!
-//! The main thread monitors memory. ARCHITECTURE.md lists the other threads.
+//! The main thread monitors memory. `docs/internals/components.md` lists the other threads.
 
 mod cli;
 mod compressor;

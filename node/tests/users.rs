@@ -2,18 +2,15 @@
 //! passwords are not disclosed.
 
 use crate::support::nodes::{Node, TOKEN, cluster, folder, formation, until};
-use ringmaster_ring::{Feature, FeatureLevel, Formation, MemberStatus, UserRules};
+use ringmaster_ring::{FeatureLevel, Formation, MemberStatus, UserRules};
 
 const PASSWORD: &str = "open-sesame";
 /// The SHA-256 of `PASSWORD`.
 const DIGEST: &str = "d7ecdf25eaf3deba0f2628771dbdd22d4138ab6cf38f91ed02a2ca0dec7c8ab7";
 
-fn until_users_are_shared(node: &Node) {}
-
 #[test]
 fn a_user_created_at_one_member_exists_at_all_also_after_a_restart() {
     let (_folder, mut nodes) = cluster("users", 0);
-    until_users_are_shared(&nodes[1]);
     nodes[1].until_reply(&["ACL", "SETUSER", "ann", "on", &format!(">{PASSWORD}"), "~*", "+@all"], "+OK");
     nodes.iter().for_each(|node| node.until_reply(&["AUTH", "ann", PASSWORD], "+OK"));
     nodes[0].restart();
@@ -28,7 +25,6 @@ fn a_user_created_at_one_member_exists_at_all_also_after_a_restart() {
 fn passwords_and_their_hashes_are_not_disclosed_without_the_rings_secret() {
     let (folder, mut nodes) = cluster("users-told", 0);
     let log = folder.path().join("log");
-    until_users_are_shared(&nodes[1]);
     nodes[1].restart_with_debug_log(&log);
     nodes[1].until_reply(&["ACL", "SETUSER", "ann", "on", &format!(">{PASSWORD}"), "~*", "+@all"], "+OK");
     nodes[1].until_reply(&["AUTH", "ann", PASSWORD], "+OK");
@@ -50,7 +46,6 @@ fn passwords_and_their_hashes_are_not_disclosed_without_the_rings_secret() {
 #[test]
 fn a_member_tells_the_operator_when_the_ring_changes_and_which_passwords_it_accepts() {
     let (_folder, nodes) = cluster("users-asked", 0);
-    until_users_are_shared(&nodes[1]);
     let accepts = |token, digest| nodes[1].request_as(token, "POST", "/v1/accepts", digest).unwrap().0;
     let other = "0".repeat(64);
     assert_eq!([accepts(TOKEN, &other), accepts("guessed", &other)], [204, 401]);

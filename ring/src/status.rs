@@ -26,8 +26,7 @@ pub struct MemberStatus {
     pub presence: Presence,
     /// The epoch of the newest ring that this member knows. `None` until the ring is formed or discovered.
     pub ring_epoch: Option<RingEpoch>,
-    /// The epoch of a newer ring, which this member's primary knew when it emptied or imported slots. Older members
-    /// omit it.
+    /// The epoch of a newer ring, which this member's primary knew when it emptied or imported slots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ring_epoch_of_data: Option<RingEpoch>,
     /// The member that this member believes to be the Raft leader.
@@ -53,7 +52,6 @@ pub struct MemberStatus {
     /// reconnect for each request.
     #[serde(default, skip_serializing_if = "is_none")]
     pub clients_over_tls: u64,
-    /// Older members omit this.
     #[serde(default, skip_serializing_if = "ConnectionCounts::is_empty")]
     pub connections: ConnectionCounts,
     /// How many ms ago a client last sent a command, or the member was retired, whichever was later. None if neither
@@ -81,7 +79,7 @@ pub struct MemberStatus {
     /// `None` if no write has completed here in the last minute, or if the member's version does not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub longest_write: Option<LongestWrite>,
-    /// Statistics of the commands that the member has executed for clients. Older members omit them.
+    /// Statistics of the commands that the member has executed for clients.
     #[serde(default, skip_serializing_if = "Work::is_empty")]
     pub work: Work,
     /// The member's usage by bucket number, including deleted buckets. Buckets without keys are omitted.
@@ -94,7 +92,6 @@ pub struct MemberStatus {
     /// `None` if the member stores data only in memory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage: Option<StorageStatus>,
-    /// Older members omit this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rates: Option<crate::RequestRates>,
     /// By bucket name, with the empty name for keys outside buckets. Entries without lookups are omitted.

@@ -244,13 +244,9 @@ fn a_queued_command_is_checked_in_the_database_that_it_will_run_in() {
     assert_eq!(["SELECT 0", "MULTI", "SELECT 1"].map(|line| client.ask(line)), ["OK", "OK", "QUEUED"]);
     assert!(client.ask("STRLEN k").starts_with("-NOPERM"));
 
-    // In cluster mode the queued SELECT will fail, so the GET is checked against database 0.
-    let node = Node::primary();
-    let mut client = node.connect();
-    for line in [&format!("ACL SETUSER ann {RULES}"), "AUTH ann pw", "MULTI"] {
-        assert_eq!(client.ask(line), "OK");
-    }
-    assert_eq!(client.ask("SELECT 1"), "QUEUED");
+    // There is no database 99, so the queued SELECT will fail, and the GET is checked against database 0.
+    let (_node, _admin, mut client) = with_user("on >pw db=0,99 +multi +select (db=99 ~* +get)");
+    assert_eq!(["MULTI", "SELECT 99"].map(|line| client.ask(line)), ["OK", "QUEUED"]);
     assert!(client.ask("GET b").starts_with("-NOPERM"));
 }
 

@@ -248,22 +248,6 @@ fn a_transaction_that_was_begun_before_a_handover_is_executed_after_it() {
 }
 
 #[test]
-fn below_level_15_a_handover_closes_a_forwarded_client_that_watches() {
-    let mut pair = Pair::new();
-    let (mut here, mut there) = (pair.first.connect(), pair.second.connect());
-    for client in [&mut here, &mut there] {
-        assert_eq!(client.ask("WATCH a"), "OK");
-        assert_eq!(client.ask("MULTI"), "OK");
-        assert_eq!(client.ask("INCR a"), "QUEUED");
-    }
-    pair.hand_over();
-    assert_eq!(here.ask("EXEC"), "nil");
-    assert_eq!(here.ask("INCR a"), "1");
-    there.send("EXEC").expect_closed();
-    assert_eq!(pair.second.connect().ask("GET a"), "1");
-}
-
-#[test]
 fn a_blocked_client_stays_blocked_at_the_successor() {
     let mut pair = Pair::new();
     let mut here = pair.first.connect();
@@ -505,17 +489,6 @@ fn when_the_primary_dies_only_clients_with_unanswered_requests_are_closed() {
 }
 
 #[test]
-fn a_subscriber_is_served_locally() {
-    let pair = Pair::new();
-    let mut subscriber = pair.second.connect();
-    assert_eq!(subscriber.ask("SUBSCRIBE news"), "[subscribe news 1]");
-    let message = Message::new(Scope::Ring, b"news", b"hello");
-    pair.second.shared.deliver(&message);
-    assert_eq!(subscriber.reply(), "[message news hello]");
-    assert_eq!(pair.second.shared.stats.totals().forwarded, 0);
-}
-
-#[test]
 fn subscriptions_and_tracking_carry_over_when_forwarding_starts() {
     let mut pair = Pair::new();
     let mut client = pair.second.connect();
@@ -529,10 +502,11 @@ fn subscriptions_and_tracking_carry_over_when_forwarding_starts() {
     assert_eq!(other.ask("PUBLISH news hello"), "1");
     assert_eq!(client.reply(), "[message news hello]");
     assert_eq!(client.ask("GET a"), "1");
-    // The client would miss messages while its upstream connection moves. So it is disconnected instead, and sets up
-    // its state again.
+    // Changes during the handover are not reported, so the client's whole cache is invalidated.
     pair.hand_over();
-    client.expect_closed();
+    assert_eq!(client.reply(), "[invalidate nil]");
+    until("it is subscribed at the new primary", || pair.second.connect().ask("PUBLISH news again") == "1");
+    assert_eq!(client.reply(), "[message news again]");
 }
 
 #[test]
@@ -613,7 +587,6 @@ fn with_cluster_mode_on_nothing_is_forwarded() {
     let mut client = node.connect();
     assert_eq!(client.ask("SET b 1"), "-MOVED 3300 127.0.0.1:7002");
     assert_eq!(client.ask("FLUSHALL"), "-READONLY You can't write against a read only replica.");
-    assert!(client.ask("CLIENT FORWARDED").starts_with("-ERR unknown subcommand"));
 }
 
 #[test]

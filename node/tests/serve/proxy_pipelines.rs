@@ -2,19 +2,14 @@
 //! in the last shard.
 
 use ringmaster_node::serve::ProxyPort;
-use ringmaster_ring::{FeatureLevel, Seq, ShardId};
+use ringmaster_ring::{Seq, ShardId};
 
 use super::harness::{Client, ME, Node, with_secrets};
 use super::proxy_port::cluster;
 
 /// A primary that forwards the requests of its proxy port to itself, all on one connection.
 fn proxying_node() -> Node {
-    Node::as_member(
-        ME,
-        with_secrets(),
-        |config| (config.proxy_port, config.threads) = (ProxyPort::At(0), 1),
-        |ring| ring.feature_level = FeatureLevel::SUPPORTED,
-    )
+    Node::as_member(ME, with_secrets(), |config| (config.proxy_port, config.threads) = (ProxyPort::At(0), 1), |_| {})
 }
 
 fn proxy_client(node: &Node) -> Client {

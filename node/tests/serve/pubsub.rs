@@ -172,7 +172,7 @@ fn a_member_without_subscribers_waits_for_none() {
 fn a_subscriber_that_also_sends_requests_is_closed_only_in_a_pause() {
     // This is retried, because a busy machine may stall this thread, which counts as a pause.
     let works_without_a_pause = || {
-        let mut node = Node::with(|config| config.cluster_mode = false);
+        let mut node = Node::primary();
         let mut client = node.connect();
         client.ask("HELLO 3");
         let mut last_sent = Instant::now();
