@@ -82,6 +82,19 @@ fn a_client_that_reads_nothing_for_too_long_is_closed() {
 }
 
 #[test]
+fn a_pinned_client_that_reads_nothing_for_too_long_is_closed() {
+    let pair = Pair::with(|config| config.write_stall_ms_max = 500);
+    let mut client = pair.second.connect();
+    assert_eq!(client.send_args(&[b"SET", b"b", &vec![b'v'; 8 << 20]]).reply(), "OK");
+    assert_eq!(client.ask("WATCH other"), "OK");
+    for _ in 0..4 {
+        client.send("GET b");
+    }
+    until("the replica disconnects it", || pair.second.shared.stats.totals().slow_readers > 0);
+    pair.second.wait_for_clients(0);
+}
+
+#[test]
 fn a_request_beyond_the_query_limit_ends_the_connection() {
     let node = Node::with(|config| config.limits.query_bytes_max = 64 << 10);
     let mut client = node.connect();

@@ -48,7 +48,7 @@ use crate::routing::scope::forwards_to_primary;
 use crate::state::flush::{Flush, PendingFlush};
 use crate::state::limits::OutputLimit;
 use crate::state::registry::{Client, MemoryUsage, Registration};
-use crate::state::retirement::{closes_with_reply, closes_with_reset, pause_left, time_until_close};
+use crate::state::retirement::{closes_with_reply, closes_with_reset, is_close_due, pause_left};
 use crate::state::ring_config;
 use crate::state::thread::Thread;
 use crate::state::wake::Waiter;
@@ -381,15 +381,10 @@ impl Connection {
             }
             return RetirementClose::None;
         }
-        match time_until_close(&self.thread, self.client()) {
-            None => RetirementClose::None,
-            Some(Duration::ZERO) if self.has_read_more() => RetirementClose::HasMore,
-            Some(Duration::ZERO) => RetirementClose::Now,
-            Some(delay) => {
-                self.alarm = Some(Box::pin(tokio::time::sleep(delay)));
-                RetirementClose::None
-            }
+        if !is_close_due(&self.thread, &self.session.client, &mut self.alarm) {
+            return RetirementClose::None;
         }
+        if self.has_read_more() { RetirementClose::HasMore } else { RetirementClose::Now }
     }
 
     /// Reads once more, and returns whether input arrived while this thread was busy. If so, the client only seemed
@@ -397,6 +392,7 @@ impl Connection {
     fn has_read_more(&mut self) -> bool {
         let Ok(count @ 1..) = self.stream.try_read_buf(self.input.read_buffer()) else { return false };
         self.input.record_read(count);
+        self.thread.record_read(self.client(), count);
         true
     }
 

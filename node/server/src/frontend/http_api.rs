@@ -10,10 +10,10 @@ pub(super) mod socket;
 
 use std::convert::Infallible;
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Poll, ready};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -30,12 +30,11 @@ use hyper_util::rt::TokioIo;
 use ringmaster_runtime::env::boot_now;
 use socket::Socket;
 use tokio::sync::Mutex;
-use tokio::time::Sleep;
 
 use super::adapter::Adapter;
 use crate::net::stream::ClientStream;
 use crate::state::registry::Registration;
-use crate::state::retirement::time_until_close;
+use crate::state::retirement::poll_close_due;
 use crate::state::thread::Thread;
 
 /// The maximum size of the request line and headers.
@@ -73,31 +72,19 @@ pub(crate) async fn serve(thread: Rc<Thread>, stream: ClientStream, registration
     // The `timeout` setting closes idle clients, as it does for RESP.
     builder.max_buf_size(HEAD_BYTES_MAX).half_close(true).header_read_timeout(None);
     let mut connection = pin!(builder.serve_connection(socket, service));
-    let mut close_timer: Option<Pin<Box<Sleep>>> = None;
+    let mut close_timer = None;
     poll_fn(|cx| {
         client.register(cx.waker());
         if client.should_close() {
             return Poll::Ready(());
         }
-        loop {
-            if let Poll::Ready(ended) = connection.as_mut().poll(cx) {
-                thread.counters.protocol_errors().add(ended.is_err_and(|error| error.is_parse()).into());
-                return Poll::Ready(());
-            }
-            match time_until_close(&thread, client) {
-                None => return Poll::Pending,
-                Some(Duration::ZERO) => {
-                    connection.as_mut().graceful_shutdown();
-                    return connection.as_mut().poll(cx).map(drop);
-                }
-                Some(delay)
-                    if close_timer.insert(Box::pin(tokio::time::sleep(delay))).as_mut().poll(cx).is_pending() =>
-                {
-                    return Poll::Pending;
-                }
-                Some(_) => {}
-            }
+        if let Poll::Ready(ended) = connection.as_mut().poll(cx) {
+            thread.counters.protocol_errors().add(ended.is_err_and(|error| error.is_parse()).into());
+            return Poll::Ready(());
         }
+        ready!(poll_close_due(cx, &thread, client, &mut close_timer));
+        connection.as_mut().graceful_shutdown();
+        connection.as_mut().poll(cx).map(drop)
     })
     .await;
 }

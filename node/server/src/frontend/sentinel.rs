@@ -8,7 +8,6 @@ use std::future::poll_fn;
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::Poll;
 
 use ringmaster_engine::{ParseLimits, ParseStatus, Protocol, ReplyBuf, RequestParser};
 use session::SentinelSession;
@@ -17,7 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::http_api::socket::Socket;
 use crate::net::stream::ClientStream;
 use crate::state::registry::{Client, MemoryUsage, Registration};
-use crate::state::retirement::time_until_close;
+use crate::state::retirement::poll_close_due;
 use crate::state::thread::Thread;
 
 /// Enough arguments to subscribe to each kind of Sentinel event.
@@ -71,15 +70,10 @@ async fn answer_all(mut session: SentinelSession<'_>, mut socket: Socket) -> io:
 
 /// Returns when the member is retired and the idle client should reconnect to another member.
 async fn until_retired(thread: &Thread, client: &Client) {
-    loop {
-        let delay = poll_fn(|cx| {
-            client.register(cx.waker());
-            time_until_close(thread, client).map_or(Poll::Pending, Poll::Ready)
-        })
-        .await;
-        if delay.is_zero() {
-            return;
-        }
-        tokio::time::sleep(delay).await;
-    }
+    let mut timer = None;
+    poll_fn(|cx| {
+        client.register(cx.waker());
+        poll_close_due(cx, thread, client, &mut timer)
+    })
+    .await;
 }

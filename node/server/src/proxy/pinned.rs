@@ -61,7 +61,7 @@ use crate::state::mail::encode;
 use crate::state::pubsub::Subscriptions;
 use crate::state::pubsub::duplicates::Sender;
 use crate::state::registry::{Client, MemoryUsage, Registration};
-use crate::state::retirement::{closes_with_reply, closes_with_reset, time_until_close};
+use crate::state::retirement::{closes_with_reply, closes_with_reset, is_close_due};
 use crate::state::thread::Thread;
 use crate::state::topology::{Topology, ring_changes};
 
@@ -357,9 +357,7 @@ impl PinnedConnection {
             self.close_timer = Some(Box::pin(tokio::time::sleep(temporary.time_left())));
             return false;
         }
-        let delay = time_until_close(&self.thread, &self.client);
-        self.close_timer = delay.map(|delay| Box::pin(tokio::time::sleep(delay)));
-        delay == Some(Duration::ZERO)
+        is_close_due(&self.thread, &self.client, &mut self.close_timer)
     }
 
     fn dial(&mut self, primary: Option<(Holder, String, u16)>) {
@@ -458,7 +456,7 @@ impl PinnedConnection {
         match self.stream.try_read_buf(self.input.read_buffer()) {
             Ok(count @ 1..) => {
                 self.input.record_read(count);
-                self.thread.counters.bytes_read().add(count as u64);
+                self.thread.record_read(&self.client, count);
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Ok(0) | Err(_) => self.is_input_closed = true,
@@ -472,14 +470,15 @@ impl PinnedConnection {
     /// Writes to the client until its socket is full.
     fn write(&mut self) {
         while !self.to_client.is_empty() {
-            match self.stream.try_write(&self.to_client) {
-                Ok(count) => {
-                    self.to_client.drain(..count);
-                    self.thread.counters.bytes_written().add(count as u64);
-                }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+            let written = match self.stream.try_write(&self.to_client) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => Poll::Pending,
+                written => Poll::Ready(written),
+            };
+            match self.thread.record_write(&self.client, written) {
+                Poll::Ready(Ok(count)) => drop(self.to_client.drain(..count)),
+                Poll::Pending => break,
                 // A client may close its connection without reading the replies. Its requests are still executed.
-                Err(_) => self.to_client.clear(),
+                Poll::Ready(Err(_)) => self.to_client.clear(),
             }
         }
         free_if_empty(&mut self.to_client);

@@ -523,14 +523,14 @@ impl Client {
     }
 
     /// Records that the peer is not reading its pending output.
-    pub(crate) fn record_stall(&self, now_ms: u64) {
+    pub(super) fn record_stall(&self, now_ms: u64) {
         if self.stalled_ms.load(Ordering::Relaxed) == 0 {
             self.stalled_ms.store(now_ms.saturating_add(1), Ordering::Relaxed);
         }
     }
 
     /// Records that the peer has read or sent some bytes.
-    pub(crate) fn record_progress(&self) {
+    pub(super) fn record_progress(&self) {
         if self.stalled_ms.load(Ordering::Relaxed) != 0 {
             self.stalled_ms.store(0, Ordering::Relaxed);
         }

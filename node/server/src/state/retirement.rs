@@ -6,14 +6,17 @@
 
 pub(crate) mod moving;
 
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use ringmaster_replica::Mono;
 use ringmaster_ring::{MemberId, Ring, Settings};
 use ringmaster_runtime::env::boot_now;
+use tokio::time::Sleep;
 
 use super::Shared;
 use super::client_quirks::Quirk;
@@ -179,9 +182,35 @@ fn fails_if_closed(client: &Client, cluster_mode: bool, now_ms: u64) -> bool {
         || client.has_quirk(misses_a_close)
 }
 
+/// Whether a retired member should now close the connection of a client that is between requests. If that is due
+/// later, sets `timer` to the time to ask again.
+pub(crate) fn is_close_due(thread: &Thread, client: &Client, timer: &mut Option<Pin<Box<Sleep>>>) -> bool {
+    let Some(delay) = time_until_close(thread, client) else { return false };
+    if !delay.is_zero() {
+        *timer = Some(Box::pin(tokio::time::sleep(delay)));
+    }
+    delay.is_zero()
+}
+
+/// Waits until [`is_close_due`]. The caller must register the client's waker, which reports a retirement.
+pub(crate) fn poll_close_due(
+    cx: &mut Context<'_>,
+    thread: &Thread,
+    client: &Client,
+    timer: &mut Option<Pin<Box<Sleep>>>,
+) -> Poll<()> {
+    loop {
+        *timer = None;
+        if is_close_due(thread, client, timer) {
+            return Poll::Ready(());
+        }
+        ready!(timer.as_mut().map_or(Poll::Pending, |timer| timer.as_mut().poll(cx)));
+    }
+}
+
 /// How much longer a forwarded connection stays open if its client is between requests and remains silent. `None` if
 /// the member is not retired, or the client's sidecar will move it.
-pub(crate) fn time_until_close(thread: &Thread, client: &Client) -> Option<Duration> {
+fn time_until_close(thread: &Thread, client: &Client) -> Option<Duration> {
     let topology = thread.rings.newest().filter(|topology| topology.is_retired() && !client.can_move())?;
     let (shared, now) = (&thread.shared, boot_now());
     let schedule = Schedule::of(&topology.ring.settings, client);

@@ -1,8 +1,10 @@
 //! The state shared by the connections of one serving thread.
 
 use std::cell::RefCell;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::task::Poll;
 
 use ringmaster_engine::{KeyLocation, PREFETCH_MAX};
 
@@ -33,6 +35,30 @@ pub(crate) struct Thread {
 }
 
 impl Thread {
+    /// Counts bytes from a client's socket. They count as progress too: a client that sends a long pipeline reads no
+    /// reply until it has sent all of it.
+    #[inline]
+    pub(crate) fn record_read(&self, client: &Client, count: usize) {
+        self.counters.bytes_read().add(count as u64);
+        client.record_progress();
+    }
+
+    /// Records an attempt to write to a client's socket, and returns its outcome. A client whose socket stays full for
+    /// too long is disconnected.
+    #[inline]
+    pub(crate) fn record_write(&self, client: &Client, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        match written {
+            Poll::Ready(Ok(0)) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+            Poll::Ready(Ok(count)) => {
+                self.counters.bytes_written().add(count as u64);
+                client.record_progress();
+            }
+            Poll::Ready(Err(_)) => {}
+            Poll::Pending => client.record_stall(self.shared.clock.now_ms()),
+        }
+        written
+    }
+
     /// The current client limits.
     #[inline]
     pub(crate) fn limits(&self) -> ClientLimits {

@@ -53,10 +53,7 @@ impl Connection {
                 Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(Event::Closed),
                 Poll::Ready(Ok(count)) => {
                     self.input.record_read(count);
-                    self.thread.counters.bytes_read().add(count as u64);
-                    // Reading counts as progress: a client that sends a long pipeline reads no reply until it has sent
-                    // all of it.
-                    self.client().record_progress();
+                    self.thread.record_read(self.client(), count);
                     return Poll::Ready(Event::Ready);
                 }
                 Poll::Pending => self.input.trim_presized(),
@@ -112,20 +109,10 @@ impl Connection {
     fn poll_write(&mut self, cx: &mut Context<'_>) -> std::io::Result<bool> {
         let mut wrote = false;
         while self.replies.writable_bytes() > 0 {
-            match self.replies.poll_write(cx, &mut self.stream) {
-                Poll::Ready(Ok(0)) => return Err(std::io::ErrorKind::WriteZero.into()),
-                Poll::Ready(Ok(count)) => {
-                    self.thread.counters.bytes_written().add(count as u64);
-                    self.client().record_progress();
-                    self.surplus_bytes = self.surplus_bytes.saturating_sub(count);
-                    wrote = true;
-                }
-                Poll::Ready(Err(error)) => return Err(error),
-                Poll::Pending => {
-                    self.client().record_stall(self.thread.shared.clock.now_ms());
-                    break;
-                }
-            }
+            let written = self.replies.poll_write(cx, &mut self.stream);
+            let Poll::Ready(count) = self.thread.record_write(self.client(), written)? else { break };
+            self.surplus_bytes = self.surplus_bytes.saturating_sub(count);
+            wrote = true;
         }
         if wrote && self.replies.bytes() == 0 {
             self.surplus_bytes = 0;

@@ -33,7 +33,7 @@ impl Socket {
 
 impl AsyncRead for Socket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Self { stream, thread, decrypted, taken, .. } = self.get_mut();
+        let Self { stream, thread, client, decrypted, taken, .. } = self.get_mut();
         let before = into.filled().len();
         if let ClientStream::Plain(socket) = stream {
             ready!(Pin::new(socket).poll_read(cx, into))?;
@@ -49,7 +49,9 @@ impl AsyncRead for Socket {
                 (*decrypted, *taken) = (Vec::new(), 0);
             }
         }
-        thread.counters.bytes_read().add((into.filled().len() - before) as u64);
+        if let count @ 1.. = into.filled().len() - before {
+            thread.record_read(client, count);
+        }
         Poll::Ready(Ok(()))
     }
 }
@@ -71,16 +73,8 @@ impl AsyncWrite for Socket {
             // hyper retries with the same unwritten bytes, which the TLS stream requires.
             tls => tls.poll_write(cx, parts.iter().find(|part| !part.is_empty()).map_or(&[], |part| part)),
         };
-        match written {
-            Poll::Ready(Ok(count)) => {
-                thread.counters.bytes_written().add(count as u64);
-                client.record_progress();
-                *has_written = true;
-            }
-            Poll::Ready(Err(_)) => {}
-            Poll::Pending => client.record_stall(thread.shared.clock.now_ms()),
-        }
-        written
+        *has_written |= written.is_ready();
+        thread.record_write(client, written)
     }
 
     fn is_write_vectored(&self) -> bool {

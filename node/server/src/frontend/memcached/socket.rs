@@ -7,7 +7,7 @@ use std::task::Poll;
 use super::Connection;
 use crate::frontend::adapter::Disconnect;
 use crate::frontend::connection::let_others_execute;
-use crate::state::retirement::time_until_close;
+use crate::state::retirement::poll_close_due;
 
 /// The minimum and maximum size of a read. A read may be larger while a data block is arriving.
 const READ_BYTES_MIN: usize = 4 << 10;
@@ -33,8 +33,7 @@ impl Connection {
         let usual = (2 * last_read).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
         let reserve_bytes = usual.max(wanted_bytes.min(self.input.len())).max(self.input.len() / 4);
         self.record_memory();
-        let delay = if is_idle { time_until_close(&thread, &client) } else { None };
-        let mut close_timer = delay.map(|delay| Box::pin(tokio::time::sleep(delay)));
+        let mut close_timer = None;
         let Self { stream, input, .. } = self;
         poll_fn(|cx| {
             client.register(cx.waker());
@@ -49,19 +48,16 @@ impl Connection {
                 match stream.poll_read_buf(cx, input) {
                     Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(Err(Disconnect)),
                     Poll::Ready(Ok(count)) => {
-                        thread.counters.bytes_read().add(count as u64);
+                        thread.record_read(&client, count);
                         return Poll::Ready(Ok(()));
                     }
                     Poll::Pending => {}
                 }
             }
-            match &mut close_timer {
-                // This member is retired. Close the connection, so that the client reconnects to another member.
-                Some(_) if delay.is_some_and(|delay| delay.is_zero()) => Poll::Ready(Err(Disconnect)),
-                _ if client.is_poked() => Poll::Ready(Ok(())),
-                Some(close_timer) => close_timer.as_mut().poll(cx).map(Ok),
-                None => Poll::Pending,
+            if is_idle && poll_close_due(cx, &thread, &client, &mut close_timer).is_ready() {
+                return Poll::Ready(Err(Disconnect));
             }
+            if client.is_poked() { Poll::Ready(Ok(())) } else { Poll::Pending }
         })
         .await
     }
@@ -78,15 +74,10 @@ impl Connection {
         let mut rest = output.as_slice();
         poll_fn(|cx| {
             while !rest.is_empty() {
-                match stream.poll_write(cx, rest) {
-                    Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(Err(Disconnect)),
-                    Poll::Ready(Ok(count)) => {
-                        thread.counters.bytes_written().add(count as u64);
-                        client.record_progress();
-                        rest = rest.get(count..).unwrap_or_default();
-                    }
+                match thread.record_write(client, stream.poll_write(cx, rest)) {
+                    Poll::Ready(Err(_)) => return Poll::Ready(Err(Disconnect)),
+                    Poll::Ready(Ok(count)) => rest = rest.get(count..).unwrap_or_default(),
                     Poll::Pending => {
-                        client.record_stall(thread.shared.clock.now_ms());
                         client.register(cx.waker());
                         return if client.should_close() { Poll::Ready(Err(Disconnect)) } else { Poll::Pending };
                     }
