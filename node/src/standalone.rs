@@ -225,16 +225,17 @@ impl Standalone {
         let member = Options::try_parse_from(flags)?;
         let acl_file = redis.acl_file.clone().or(member.acl_file.clone());
         ensure!(redis.users.is_empty() || acl_file.is_none(), "`user` cannot be used with an ACL file");
+        let users = (!redis.users.is_empty()).then(|| files.add_secret(redis.users.concat())).transpose()?;
+        let acl_file = users.or(acl_file);
         self.protect(&redis, acl_file.as_deref(), &mut notes)?;
         let container_bytes = cgroup::own().and_then(Cgroup::limit);
         let client_memory = container_bytes.map(|limit| client_memory_within(limit, self.memory_max as u64) as usize);
         let settings =
             Settings { copies: 1, on_data_loss: OnDataLoss::Wait, compresses: self.compression, ..Settings::default() };
-        let users = (!redis.users.is_empty()).then(|| files.add_secret(redis.users.concat())).transpose()?;
         Ok(Options {
             standalone: Some(Setup { settings, redis_files, server_settings: redis.live, notes }),
             password_file,
-            acl_file: users.or(acl_file),
+            acl_file,
             client_memory: member.client_memory.or(client_memory),
             connections_max: redis.connections_max.unwrap_or(member.connections_max),
             enable_debug_command: redis.debug_command.unwrap_or(member.enable_debug_command),

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use ringmaster_server::{Acl, UserFiles};
 
 use super::{RedisSettings, Standalone, TemporaryFiles, directives};
 use crate::options::LOOPBACK;
@@ -39,7 +40,9 @@ impl Standalone {
         acl_file: Option<&Path>,
         notes: &mut Vec<String>,
     ) -> anyhow::Result<()> {
-        if self.has_password() || redis.locks_default_user(acl_file) {
+        let acl = Acl::default();
+        UserFiles::new(acl_file.map(Path::to_owned), None).read_into(&acl)?;
+        if self.has_password() || acl.is_authentication_required() {
             return Ok(());
         }
         let allows_empty = std::env::var("ALLOW_EMPTY_PASSWORD").unwrap_or_default().to_ascii_lowercase();

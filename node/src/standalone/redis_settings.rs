@@ -4,7 +4,7 @@
 //! unknown one, which may be a misspelled `requirepass`. The rest is ignored, and the log names it.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::ValueEnum;
@@ -87,16 +87,6 @@ impl RedisSettings {
     /// `bind`.
     pub(super) fn is_protected(&self, server: &Standalone) -> bool {
         self.is_protected.unwrap_or(server.protected_mode && server.bind.is_none())
-    }
-
-    /// Whether the users' rules keep clients without a password out.
-    pub(super) fn locks_default_user(&self, acl_file: Option<&Path>) -> bool {
-        let of_file = acl_file.and_then(|path| std::fs::read_to_string(path).ok());
-        of_file.unwrap_or_else(|| self.users.concat()).lines().any(|line| {
-            let words: Vec<&str> = line.split_ascii_whitespace().collect();
-            words.get(1) == Some(&"default")
-                && !["on", "nopass"].iter().all(|rule| words.iter().any(|it| it.eq_ignore_ascii_case(rule)))
-        })
     }
 
     fn apply_one(&mut self, name: &str, values: &[String], server: &mut Standalone) -> anyhow::Result<()> {
