@@ -10,10 +10,12 @@
 
 mod many_clusters;
 mod memory;
+mod releases;
 mod smoke;
 
 #[allow(dead_code, reason = "the system tests use the rest")]
 mod support {
     pub mod permits;
     pub mod playground;
+    pub mod stored;
 }

@@ -9,6 +9,7 @@ mod last_copy;
 mod moves;
 mod outage;
 mod power_cut;
+mod record_release;
 mod s3;
 
 use std::collections::BTreeMap;

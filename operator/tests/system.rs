@@ -16,4 +16,5 @@ mod recovery;
 mod support {
     pub mod permits;
     pub mod playground;
+    pub mod stored;
 }

@@ -24,6 +24,10 @@ const RESTART_AFTER: Duration = Duration::from_secs(1);
 /// clients and DNS to learn of a new member count from that time, so this shortens all of them.
 const READY_AGO_VARIABLE: &str = "RINGMASTER_PLAYGROUND_READY_AGO_S";
 
+/// For tests of `spec.adoptVolumesOf`: a folder of retained volumes, each named `MEMBER-SHARD` or `MEMBER-witness`. The
+/// playground moves them into its own folder.
+const VOLUMES_VARIABLE: &str = "RINGMASTER_PLAYGROUND_VOLUMES";
+
 pub(super) const CLIENT_CA: &str = "client-ca.crt";
 pub(super) const SENTINEL_NAME: &str = "RINGMASTER_SENTINEL_NAME";
 
@@ -35,6 +39,8 @@ pub(super) struct Kubelet {
     /// Where the search for free ports begins.
     port: u16,
     members: BTreeMap<MemberId, Member>,
+    /// The volumes of a deleted cluster that no member uses yet.
+    retained: BTreeMap<MemberId, Vec<VolumeClaim>>,
     next_uid: u64,
 }
 
@@ -69,7 +75,31 @@ impl Kubelet {
         port: u16,
     ) -> Self {
         let (members, next_uid) = (BTreeMap::new(), 0);
-        Self { folder, token_file, password_file, certificate_files, port, members, next_uid }
+        Self {
+            folder,
+            token_file,
+            password_file,
+            certificate_files,
+            port,
+            members,
+            retained: BTreeMap::new(),
+            next_uid,
+        }
+    }
+
+    /// Takes over the volumes that [`VOLUMES_VARIABLE`] names.
+    pub(super) fn find_retained_volumes(&mut self, spec: &Spec) -> anyhow::Result<()> {
+        let Some(folder) = std::env::var_os(VOLUMES_VARIABLE) else { return Ok(()) };
+        for volume in std::fs::read_dir(folder)? {
+            let volume = volume?;
+            let name = volume.file_name().display().to_string();
+            let (member, shard) = name.split_once('-').unwrap_or((&name, ""));
+            let new = NewMember::anywhere(member.parse()?, shard.parse().ok(), Generation(1));
+            std::fs::create_dir(self.folder.join(member))?;
+            std::fs::rename(volume.path(), self.folder.join(member).join("data"))?;
+            self.retained.insert(new.member, VolumeClaim::created(spec, &new));
+        }
+        Ok(())
     }
 
     pub(super) fn create(
@@ -90,6 +120,7 @@ impl Kubelet {
         environment.extend(build::storage_folders(spec, new, |part| folder(part).display().to_string()));
         let volumes = VolumeClaim::created(spec, new);
         let created = Member { set: Some(set), shard, generation, zone, arguments, environment, pod: None, volumes };
+        self.retained.remove(&member);
         self.members.entry(member).or_insert(created);
     }
 
@@ -113,7 +144,7 @@ impl Kubelet {
 
     pub(super) fn volumes(&self) -> BTreeMap<MemberId, Vec<VolumeClaim>> {
         let with_volumes = self.members.iter().filter(|(_, member)| !member.volumes.is_empty());
-        with_volumes.map(|(id, member)| (*id, member.volumes.clone())).collect()
+        with_volumes.map(|(id, member)| (*id, member.volumes.clone())).chain(self.retained.clone()).collect()
     }
 
     /// Kills all processes at once, and returns their number. They are restarted as after any other exit.

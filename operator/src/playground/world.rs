@@ -107,13 +107,17 @@ impl World {
             let labels = BTreeMap::from([(cluster.spec.placement.spread.clone(), (*zone).to_owned())]);
             ((*name).to_owned(), Node { labels, ready: true, ..Node::default() })
         });
+        let mut kubelet = Kubelet::new(folder.clone(), token_file, password_file, certificate_files, port);
+        if let Ok(spec) = Spec::of(&cluster, IMAGE) {
+            kubelet.find_retained_volumes(&spec)?;
+        }
         Ok(Self {
             identity: None,
             bootstrap: None,
             next_bootstraps: Vec::new(),
             token,
             nodes: nodes.collect(),
-            kubelet: Kubelet::new(folder.clone(), token_file, password_file, certificate_files, port),
+            kubelet,
             client_proxy,
             all_shards,
             memcached,

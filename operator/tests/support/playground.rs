@@ -45,8 +45,7 @@ impl Playground {
 
     /// Starts a playground whose members accept `DEBUG ALTER-COPY`.
     pub fn start_with_test_hooks(cluster: &str) -> Self {
-        let variables = &[SKIP_WAITS, ("RINGMASTER_TEST_HOOKS", "1")];
-        Self::spawn(Permits::shared(), Options { variables, ..quick(Some(cluster)) }).when_ready()
+        Self::start_with_variables(cluster, &[("RINGMASTER_TEST_HOOKS", "1")])
     }
 
     /// Starts a playground with the real waits, while no other playground runs.
@@ -69,6 +68,12 @@ impl Playground {
         let mut playground = Self::spawn(Permits::shared(), quick(Some(cluster)));
         let rest = playground.driver.wait_for_line(beginning).unwrap();
         (playground, rest)
+    }
+
+    /// Starts a playground with these variables besides the usual ones.
+    pub fn start_with_variables(cluster: &str, variables: &[(&str, &str)]) -> Self {
+        let variables = &[&[SKIP_WAITS], variables].concat();
+        Self::spawn(Permits::shared(), Options { variables, ..quick(Some(cluster)) }).when_ready()
     }
 
     fn spawn(permits: Permits, options: Options<'_>) -> Self {

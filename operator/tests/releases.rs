@@ -1,0 +1,126 @@
+//! This version opens what each release has stored: `releases/README.md` describes the files.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use axum::http::Uri;
+use ringmaster_ring::{FeatureLevel, Ring};
+use ringmaster_testkit::http::Request;
+use ringmaster_testkit::wait::Wait;
+use tempfile::TempDir;
+
+use crate::support::playground::{Playground, TIMEOUT};
+use crate::support::stored::{ask, connect, copy_folder, folder_of, start_standalone};
+
+/// Declares a module of tests for each release.
+macro_rules! releases {
+    ($($module:ident $commit:literal: $($check:ident)*;)*) => {$(
+        mod $module {$(
+            #[test]
+            fn $check() {
+                super::$check(&super::folder_of($commit));
+            }
+        )*}
+    )*};
+}
+
+releases! {
+    first_0_1_0 "d48204e": all_volumes_open either_copy_opens_alone;
+    later_0_1_0 "d040f28": all_volumes_open either_copy_opens_alone the_backup_restores;
+    version_0_2_0 "ba11869d": all_volumes_open either_copy_opens_alone the_backup_restores;
+    version_0_3_0 "00aee933": all_volumes_open either_copy_opens_alone the_backup_restores the_standalone_folder_opens;
+    version_0_4_0 "d9a2ec27": all_volumes_open either_copy_opens_alone the_backup_restores the_standalone_folder_opens;
+}
+
+fn all_volumes_open(release: &Path) {
+    adopt(release, None);
+}
+
+/// The ring then needs both remaining logs for a majority, and the shard has no other copy to repair from. The ring
+/// stays at its stored level until the missing member is replaced.
+fn either_copy_opens_alone(release: &Path) {
+    let copies: Vec<_> = volumes(&release.join("volumes")).into_iter().filter(|name| name.ends_with("-0")).collect();
+    assert_eq!(copies.len(), 2);
+    std::thread::scope(|scope| copies.iter().for_each(|missing| drop(scope.spawn(|| adopt(release, Some(missing))))));
+}
+
+fn the_backup_restores(release: &Path) {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    let backup = release.join("backup");
+    // A restore only gets objects, which is all that this S3 server can do.
+    let object = async move |uri: Uri| fs::read(backup.join(uri.path().rsplit('/').next().unwrap())).unwrap();
+    runtime.spawn(axum::serve(listener, axum::Router::new().fallback(object)).into_future());
+    let credentials = [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "key"), ("AWS_ENDPOINT_URL", &endpoint)];
+    let cluster = manifest_with(release, "restoreFrom: {url: 's3://backups/stored'}");
+    let playground = Playground::start_with_variables(&cluster, &credentials);
+    assert_replies(playground.status().ports.proxy.unwrap(), read(release, "values.txt").lines());
+}
+
+fn the_standalone_folder_opens(release: &Path) {
+    let scratch = TempDir::with_prefix("ringmaster-").unwrap();
+    let folder = scratch.path().join("data");
+    copy_folder(&release.join("standalone"), &folder);
+    let mut node = Command::new(env!("CARGO_BIN_EXE_ringmaster"));
+    node.arg("node");
+    let (_server, port) = start_standalone(node, &folder);
+    assert_replies(port, read(release, "values.txt").lines().filter(|line| line.starts_with("default ")));
+}
+
+/// Starts a cluster with `adoptVolumesOf`, from all volumes but `missing`.
+fn adopt(release: &Path, missing: Option<&String>) {
+    let scratch = TempDir::with_prefix("ringmaster-").unwrap();
+    let folder = scratch.path().join("volumes");
+    copy_folder(&release.join("volumes"), &folder);
+    missing.iter().for_each(|name| fs::remove_dir_all(folder.join(name)).unwrap());
+    let stored = volumes(&folder);
+    let uid = read(release, "uid");
+    let cluster = manifest_with(release, &format!("adoptVolumesOf: '{}'", uid.trim()));
+    let variables = [("RINGMASTER_PLAYGROUND_VOLUMES", folder.to_str().unwrap())];
+    let playground = Playground::start_with_variables(&cluster, &variables);
+    let members = playground.wait("three members in sync", |members| {
+        members.len() == 3 && members.iter().all(|member| member.state == "InSync")
+    });
+    let ring = Wait::up_to(TIMEOUT).every_ms(100).until(playground.describe("this version's level"), || {
+        let request = Request { method: "GET", path: "/v1/ring", headers: &[], body: b"" };
+        let ring: Ring = serde_json::from_slice(&request.send(members[0].ports.http, TIMEOUT).ok()?.1).ok()?;
+        (ring.feature_level == FeatureLevel::SUPPORTED).then_some(ring)
+    });
+    assert_eq!((ring.cluster.to_string().as_str(), ring.generation.0), (uid.trim(), 1));
+    let is_active = |name: &String| ring.members[&name.split('-').next().unwrap().parse().unwrap()].is_active();
+    assert!(stored.iter().all(is_active), "{}", playground.describe("a stored member was replaced"));
+
+    let port = playground.status().ports.proxy.unwrap();
+    assert_replies(port, read(release, "ring.txt").lines().chain(read(release, "values.txt").lines()));
+    assert_eq!(ask(port, "default 0 INCR written-now").unwrap(), "1");
+    playground.run(&["check"]);
+}
+
+/// Repeats each request of these lines, which have the form `REQUEST => REPLY`.
+fn assert_replies<'a>(port: u16, lines: impl Iterator<Item = &'a str>) {
+    for line in lines {
+        let (request, reply) = line.split_once(" => ").unwrap();
+        let user = request.split(' ').next().unwrap();
+        Wait::up_to(TIMEOUT).every_ms(50).until(format!("the user {user}"), || connect(port, user, "0"));
+        assert_eq!(ask(port, request).unwrap_or_else(|error| error.to_string()), reply, "{request:.100}");
+    }
+}
+
+/// The release's manifest with one more field in the cluster's spec. The first release had no volumes, and its
+/// playground no passwords, so it gets the second one's manifest.
+fn manifest_with(release: &Path, field: &str) -> String {
+    let own = Some(read(release, "cluster.yaml")).filter(|manifest| manifest.contains("storage:"));
+    let manifest = own.unwrap_or_else(|| read(&folder_of("d040f28"), "cluster.yaml"));
+    manifest.replacen("spec:\n", &format!("spec:\n  {field}\n"), 1)
+}
+
+fn volumes(folder: &Path) -> BTreeSet<String> {
+    fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+}
+
+fn read(release: &Path, name: &str) -> String {
+    fs::read_to_string(release.join(name)).unwrap()
+}
