@@ -31,9 +31,8 @@ pub struct Settings {
     pub ledger_image: String,
     /// An image with the SeaweedFS binary at `/weed`.
     pub s3_image: String,
-    /// The releases that `e2e/released` has built, if the nodes have their images.
+    /// The release that `e2e/released` has built, if the nodes have its images.
     pub newest_release: Option<Release>,
-    pub first_release: Option<Release>,
     /// The root of the repository.
     pub root: PathBuf,
     /// The directory for measurements and failure logs.
@@ -61,8 +60,7 @@ impl Settings {
             node_image: text("E2E_NODE_IMAGE", "localhost/ringmaster-node:e2e"),
             ledger_image: text("E2E_LEDGER_IMAGE", "localhost/ringmaster-ledger:e2e"),
             s3_image: text("E2E_S3_IMAGE", "localhost/seaweedfs:e2e"),
-            newest_release: Release::from_env("E2E_RELEASED", "newest"),
-            first_release: Release::from_env("E2E_FIRST_RELEASE", "first"),
+            newest_release: Release::from_env(),
             out: root.join("target/e2e/results"),
             root,
             audit_log: env::var_os("RINGMASTER_E2E_AUDIT_LOG").map(PathBuf::from),
@@ -115,14 +113,12 @@ pub struct Release {
 }
 
 impl Release {
-    /// The environment variable `variable` holds the folder, and is the prefix of the variables for the images. `tag`
-    /// is the images' default tag.
-    fn from_env(variable: &str, tag: &str) -> Option<Self> {
-        let folder = PathBuf::from(env::var_os(variable)?);
+    fn from_env() -> Option<Self> {
+        let folder = PathBuf::from(env::var_os("E2E_RELEASED")?);
         let chart = Chart {
             folder: folder.join("charts/ringmaster"),
-            operator_image: text(&format!("{variable}_OPERATOR_IMAGE"), &format!("localhost/ringmaster:{tag}")),
-            node_image: text(&format!("{variable}_NODE_IMAGE"), &format!("localhost/ringmaster-node:{tag}")),
+            operator_image: text("E2E_RELEASED_OPERATOR_IMAGE", "localhost/ringmaster:newest"),
+            node_image: text("E2E_RELEASED_NODE_IMAGE", "localhost/ringmaster-node:newest"),
         };
         Some(Self { folder, chart })
     }

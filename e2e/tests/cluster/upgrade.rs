@@ -1,17 +1,17 @@
-//! Upgrades from the first release to this version as a user would. Chart, values, manifests and members start as those
+//! Upgrades from the newest release to this version as a user would. Chart, values, manifests and members start as those
 //! of the release, and change one after the other. Members of both versions serve in one ring, also during a rollback.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
-use ringmaster_e2e::cache::{Cache, condition};
+use ringmaster_e2e::cache::Cache;
 use ringmaster_e2e::figures::record;
 use ringmaster_e2e::fixture::{COPIES, LINGER_S, SHARDS, SKIPPED};
 use ringmaster_e2e::kubernetes::processes;
 use ringmaster_e2e::run::Run;
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{run, wait_for};
-use ringmaster_ring::{Feature, FeatureLevel, MemberId};
+use ringmaster_ring::{FeatureLevel, MemberId};
 use serde_json::json;
 
 use crate::run_test;
@@ -28,13 +28,13 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[test]
-fn an_upgrade_from_the_first_release_and_its_rollback_are_not_noticed() {
-    run_test("an_upgrade_from_the_first_release_and_its_rollback_are_not_noticed", |mut fixture| async move {
+fn an_upgrade_from_the_newest_release_and_its_rollback_are_not_noticed() {
+    run_test("an_upgrade_from_the_newest_release_and_its_rollback_are_not_noticed", |mut fixture| async move {
         // Two clusters are updated, each under load. At the other tests' write rate, two cores fall so far behind that
         // members fail over.
         fixture.settings.writes_per_s /= 3;
-        let Some(release) = fixture.settings.first_release.clone() else {
-            bail!("{SKIPPED}: E2E_FIRST_RELEASE names no release");
+        let Some(release) = fixture.settings.newest_release.clone() else {
+            bail!("{SKIPPED}: E2E_RELEASED names no release");
         };
         let (old, new) = (&release.chart, fixture.settings.chart());
         let values = ["-f", &release.values()];
@@ -71,9 +71,6 @@ fn an_upgrade_from_the_first_release_and_its_rollback_are_not_noticed() {
             // cluster.
             cache.patch(&json!({ "maintenance": { "lingerSeconds": linger_s + 1 } })).await?;
             cache.wait_settled(SETTLE_TIMEOUT).await?;
-        }
-        if !level.has(Feature::SlotMoves) {
-            check_scaling_is_blocked(&fixture.cache).await?;
         }
         let after = [processes(&fixture.cache.pods().await?), processes(&plain.pods().await?)];
         ensure!(before == after, "members were touched: {before:?} -> {after:?}");
@@ -130,8 +127,8 @@ fn an_upgrade_from_the_first_release_and_its_rollback_are_not_noticed() {
 #[test]
 fn the_documented_rollback_of_the_operator_keeps_newer_fields_and_the_password() {
     run_test("the_documented_rollback_of_the_operator_keeps_newer_fields_and_the_password", |fixture| async move {
-        let Some(release) = fixture.settings.first_release.clone() else {
-            bail!("{SKIPPED}: E2E_FIRST_RELEASE names no release");
+        let Some(release) = fixture.settings.newest_release.clone() else {
+            bail!("{SKIPPED}: E2E_RELEASED names no release");
         };
         fixture.uninstall().await?;
         fixture.ensure_operator().await?;
@@ -165,8 +162,8 @@ fn the_documented_rollback_of_the_operator_keeps_newer_fields_and_the_password()
 fn the_four_documented_steps_upgrade_the_operator_and_a_cluster() {
     run_test("the_four_documented_steps_upgrade_the_operator_and_a_cluster", |fixture| async move {
         let (settings, cache) = (&fixture.settings, &fixture.cache);
-        let Some(release) = &settings.first_release else {
-            bail!("{SKIPPED}: E2E_FIRST_RELEASE names no release");
+        let Some(release) = &settings.newest_release else {
+            bail!("{SKIPPED}: E2E_RELEASED names no release");
         };
         fixture.uninstall().await?;
         fixture.install(&release.chart, &[]).await?;
@@ -192,24 +189,6 @@ fn the_four_documented_steps_upgrade_the_operator_and_a_cluster() {
         ensure!(image.as_ref() == Some(&settings.operator_image), "the operator runs {image:?}");
         cache.delete().await
     });
-}
-
-/// Requests one more shard, and reverts the request once the status explains why it is not fulfilled.
-async fn check_scaling_is_blocked(cache: &Cache) -> Result<()> {
-    cache.patch(&json!({ "shards": SHARDS + 1 })).await?;
-    wait_for("the status to say that members are too old", SETTLE_TIMEOUT, || async {
-        let object = cache.object().await?;
-        Ok(match condition(&object, "Progressing") {
-            Some(found) if found["status"] == "False" && found["reason"] == "MembersTooOld" => Ok(()),
-            other => Err(format!("Progressing is {other:?}")),
-        })
-    })
-    .await?;
-    let ring = wait_for("a ring", SETTLE_TIMEOUT, || async { Ok(Ok(cache.ring().await?)) }).await?;
-    let (shards, moves) = (ring.shards.len(), ring.moves);
-    ensure!(shards == usize::from(SHARDS) && moves.is_empty(), "there are {shards} shards, and the moves {moves:?}");
-    cache.patch(&json!({ "shards": SHARDS })).await?;
-    cache.wait_settled(SETTLE_TIMEOUT).await
 }
 
 async fn start_phase(runs: &mut [Run], phase: &str) -> Result<()> {

@@ -1,5 +1,4 @@
-# A manifest as users of the first release may have it: for clients that do not speak cluster, and with every field of that release that needs no
-# other object.
+# A manifest for clients that do not speak cluster, with many fields that need no other object.
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheCluster
 metadata:
