@@ -368,8 +368,9 @@ impl Options {
         match config_path(&args) {
             None => Ok(Self::try_parse_from(args)?),
             Some(path) => {
-                let text = std::fs::read_to_string(&path)
-                    .map_err(|error| OptionsError::ConfigFile { path: path.clone(), error })?;
+                let bytes =
+                    std::fs::read(&path).map_err(|error| OptionsError::ConfigFile { path: path.clone(), error })?;
+                let (text, ..) = encoding_rs::UTF_8.decode(&bytes);
                 Ok(Self::try_parse_from(with_config(args, &path, &text)?)?)
             }
         }
@@ -402,6 +403,9 @@ fn with_config(args: Vec<OsString>, path: &std::path::Path, text: &str) -> Resul
             continue;
         }
         let invalid = |why: &str| OptionsError::ConfigLine { path: path.into(), line: index + 1, why: why.to_owned() };
+        if line.contains(char::REPLACEMENT_CHARACTER) {
+            return Err(invalid("it is not UTF-8"));
+        }
         let (option, value) = line.split_once('=').ok_or_else(|| invalid("expected `option = value`"))?;
         let option = option.trim().to_owned();
         if lines.insert(option.clone(), value.trim().to_owned()).is_some() {

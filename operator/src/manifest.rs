@@ -5,6 +5,7 @@ mod field_path;
 #[cfg(feature = "node")]
 mod secrets;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::Path;
@@ -47,29 +48,12 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<Documents> {
     decode(&bytes).and_then(|text| parse(&text)).context(name)
 }
 
-/// Decodes UTF-8 or UTF-16. Every supported format starts with an ASCII character or a byte-order mark, so a zero among
-/// the first two bytes indicates UTF-16.
-fn decode(bytes: &[u8]) -> anyhow::Result<String> {
-    let utf_16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units =
-            bytes.chunks(2).map(|pair| unit([pair.first().copied().unwrap_or(0), pair.get(1).copied().unwrap_or(0)]));
-        let text: Result<String, _> = char::decode_utf16(units).collect();
-        text.context("is neither UTF-8 nor UTF-16: save it as UTF-8")
-    };
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => utf_16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf_16(rest, u16::from_be_bytes),
-        [1..=255, 0, ..] => utf_16(bytes, u16::from_le_bytes),
-        [0, 1..=255, ..] => utf_16(bytes, u16::from_be_bytes),
-        _ => {
-            let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
-            std::str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
-                let read = bytes.get(..error.valid_up_to()).unwrap_or_default();
-                let line = read.iter().filter(|byte| **byte == b'\n').count() + 1;
-                anyhow::anyhow!("line {line} is not UTF-8: save the file as UTF-8")
-            })
-        }
-    }
+/// Decodes UTF-8, or UTF-16 with a byte order mark.
+fn decode(bytes: &[u8]) -> anyhow::Result<Cow<'_, str>> {
+    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(bytes);
+    let line = || text.lines().take_while(|line| !line.contains(char::REPLACEMENT_CHARACTER)).count() + 1;
+    anyhow::ensure!(!is_malformed, "line {} is not UTF-8: save the file as UTF-8", line());
+    Ok(text)
 }
 
 pub(crate) fn parse(text: &str) -> anyhow::Result<Documents> {
@@ -193,16 +177,15 @@ mod tests {
             (&*spec.memory.max, &*spec.resources.requests.cpu, &*spec.resources.limits.cpu),
             ("268435456", "0.5", "2")
         );
-        let utf_16 = |unit: fn(u16) -> [u8; 2], mark: &str| -> Vec<u8> {
-            format!("{mark}{PLAIN}").encode_utf16().flat_map(unit).collect()
+        let utf_16 = |unit: fn(u16) -> [u8; 2]| -> Vec<u8> {
+            format!("\u{feff}{PLAIN}").encode_utf16().flat_map(unit).collect()
         };
         let json = serde_json::to_string_pretty(&plain).unwrap().replace("ß", "\\u00df").replace("  ", "\t");
         let saved = [
             format!("\u{feff}{PLAIN}").into_bytes(),
             PLAIN.replace('\n', "\r\n").into_bytes(),
-            utf_16(u16::to_le_bytes, "\u{feff}"),
-            utf_16(u16::to_be_bytes, "\u{feff}"),
-            utf_16(u16::to_le_bytes, ""),
+            utf_16(u16::to_le_bytes),
+            utf_16(u16::to_be_bytes),
             json.into_bytes(),
             format!("---\n# The cache of the shop\n---\n{SECRET}---\n{PLAIN}---\n").into_bytes(),
             format!("apiVersion: v1\nkind: List\nitems:\n- {}", PLAIN.trim_end().replace('\n', "\n  ")).into_bytes(),

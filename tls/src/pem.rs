@@ -65,9 +65,9 @@ fn is_pkcs12(bytes: &[u8]) -> bool {
 }
 
 /// Puts each boundary on a line of its own. That repairs indentation, folded or escaped line ends, and files that were
-/// joined without one. PEM is ASCII, so dropping all other bytes deals with byte order marks and UTF-16.
+/// joined without one.
 fn normalized(bytes: &[u8]) -> String {
-    let text: String = bytes.iter().filter(|byte| matches!(byte, 1..=127)).map(|byte| char::from(*byte)).collect();
+    let (text, ..) = encoding_rs::UTF_8.decode(bytes);
     let repairs = [
         ("\\r", "\n"),
         ("\\n", "\n"),
@@ -76,6 +76,6 @@ fn normalized(bytes: &[u8]) -> String {
         ("CERTIFICATE-----", "CERTIFICATE-----\n"),
         ("KEY-----", "KEY-----\n"),
     ];
-    let text = repairs.into_iter().fold(text, |text, (from, to)| text.replace(from, to));
+    let text = repairs.into_iter().fold(text.into_owned(), |text, (from, to)| text.replace(from, to));
     text.lines().flat_map(|line| [line.trim(), "\n"]).collect()
 }

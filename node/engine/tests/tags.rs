@@ -352,6 +352,6 @@ fn records_with_tags_have_a_stable_encoding() {
     run(&engine, "SET k v PXAT 1700000000001 TAGS 1 row:7");
     flush_tag(&engine, 3, &ALL_SLOTS, "row:7");
     let batch = engine.log().read_after(before, 1 << 20).unwrap().unwrap();
-    let text: String = batch.bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    let text = hex::encode(&batch.bytes);
     assert_eq!(text, "17011500016b82d095ffbc3109007dba4f78d99f875201760e0154037dba4f78d99f875200ff7f");
 }

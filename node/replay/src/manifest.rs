@@ -7,9 +7,9 @@ use ringmaster_engine::{ParseLimits, ParseStatus, RequestParser};
 #[must_use]
 pub fn part_names(manifest: &[u8]) -> Option<Vec<String>> {
     let mut parts = Vec::new();
-    let lines = manifest.strip_prefix("\u{feff}".as_bytes()).unwrap_or(manifest).split(|byte| *byte == b'\n');
-    for line in lines.map(<[u8]>::trim_ascii).filter(|line| !line.is_empty() && !line.starts_with(b"#")) {
-        let words = split_words(line)?;
+    let (text, ..) = encoding_rs::UTF_8.decode(manifest);
+    for line in text.lines().map(str::trim_ascii).filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let words = split_words(line.as_bytes())?;
         let value =
             |name: &[u8]| words.as_chunks().0.iter().find(|[key, _]| key == name).map(|[_, value]| value.as_slice());
         let name = String::from_utf8(value(b"file")?.to_vec()).ok()?;

@@ -115,10 +115,7 @@ enum ScriptName {
 impl std::fmt::Display for ScriptName {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Id(id) => {
-                id.iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
-                write!(f, ", on @{USER_SCRIPT}")
-            }
+            Self::Id(id) => write!(f, "{}, on @{USER_SCRIPT}", hex::encode(id)),
             Self::Function(name) => write!(f, "{name}, on @{USER_FUNCTION}"),
         }
     }

@@ -9,7 +9,6 @@ use crate::SourceError;
 
 /// Bitnami's charts use the last two keys, so their Secrets work unchanged.
 const PASSWORD_KEYS: [&str; 3] = ["password", "redis-password", "valkey-password"];
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 #[derive(Debug)]
 pub(crate) struct Secret(pub(crate) Option<PathBuf>);
@@ -54,10 +53,9 @@ impl Secret {
     fn read(&self, key: &str) -> Result<Option<Vec<u8>>, SourceError> {
         let Some(folder) = &self.0 else { return Ok(None) };
         let Some(bytes) = read_secret_file(folder, key).map_err(SourceError::Secret)? else { return Ok(None) };
-        if matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
-            return Err(SourceError::Secret(format!("{key}: it is UTF-16: save it as UTF-8")));
-        }
-        let mut text = bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&bytes);
+        let (decoded, _, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
+        // A password may be any bytes.
+        let mut text = if is_malformed { &bytes } else { decoded.as_bytes() };
         while let [rest @ .., b'\r' | b'\n'] = text {
             text = rest;
         }

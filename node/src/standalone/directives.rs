@@ -4,7 +4,6 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use encoding_rs::Encoding;
 use ringmaster_replay::split_words;
 use ringmaster_server::{canonical_setting_name, setting_has_effect};
 
@@ -95,10 +94,10 @@ pub(super) fn variable(suffix: &str) -> anyhow::Result<Option<(String, String)>>
 /// A text file's content without a byte order mark, and with `\n` for every kind of line end.
 pub(super) fn read_text(path: &Path) -> anyhow::Result<Vec<u8>> {
     ensure!(path.metadata()?.len() <= FILE_BYTES_MAX, "it is larger than {FILE_BYTES_MAX} bytes");
-    let mut bytes = std::fs::read(path)?;
-    if let Some((encoding, _)) = Encoding::for_bom(&bytes) {
-        bytes = encoding.decode(&bytes).0.into_owned().into_bytes();
-    }
+    let raw = std::fs::read(path)?;
+    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(&raw);
+    // A password may be any bytes.
+    let bytes = if is_malformed { &raw } else { text.as_bytes() };
     ensure!(!bytes.contains(&0), "it is not plain text: save it as UTF-8");
     let lines = bytes.split(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line));
     Ok(lines.flat_map(|line| line.split(|byte| *byte == b'\r')).collect::<Vec<_>>().join(&b'\n'))

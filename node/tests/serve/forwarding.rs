@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use ringmaster_node::bus::{Message, Scope};
 use ringmaster_node::serve::{DebugCommand, ProxyPort, Replication, ServeConfig, Services};
 use ringmaster_replica::Phase;
 use ringmaster_ring::{MemberState, Position, ReplicaStatus, Ring, Seq, ShardEpoch, ShardId};

@@ -147,7 +147,7 @@ impl PasswordDigests {
 
     #[must_use]
     pub fn digest(password: &[u8]) -> String {
-        Sha256::digest(password).iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(Sha256::digest(password))
     }
 
     pub(crate) fn count(&self) -> usize {

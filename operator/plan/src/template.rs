@@ -24,7 +24,7 @@ impl TemplateHash {
             wanted.into_iter().filter(|(key, value)| first_defaults.get(key) != Some(value)).collect();
         // serde_json's map is ordered by key, so the text is canonical.
         let digest = Sha256::digest(Value::Object(differing).to_string());
-        Self(digest.iter().take(5).map(|byte| format!("{byte:02x}")).collect())
+        Self(hex::encode(digest.split_at(5).0))
     }
 }
 

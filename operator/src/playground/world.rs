@@ -76,8 +76,7 @@ impl World {
         let sentinel = sentinel.map(|_| LocalProxy::open(port.saturating_sub(4), false)).transpose()?;
         let folder = std::env::temp_dir().join(format!("ringmaster-playground-{}", std::process::id()));
         private_folder(&folder)?;
-        let token: [u8; 32] = rand::thread_rng().r#gen();
-        let token: String = token.iter().map(|byte| format!("{byte:02x}")).collect();
+        let token = hex::encode(rand::thread_rng().r#gen::<[u8; 32]>());
         let token_file = folder.join("token");
         std::fs::write(&token_file, &token).with_context(|| token_file.display().to_string())?;
         let password = manifest.password();

@@ -119,7 +119,7 @@ impl Generator<'_> {
                 _ => vec![b'0'; 40],
             };
         };
-        let id: String = script_id(script.body.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
+        let id = hex::encode(script_id(script.body.as_bytes()));
         if self.one_in(8) { id.to_ascii_uppercase().into() } else { id.into() }
     }
 

@@ -23,7 +23,7 @@ const FOOTER_BYTES: usize = 11;
 
 impl Sha1Sum {
     fn to_hex(self) -> String {
-        self.0.iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(self.0)
     }
 
     /// Adds an entry's type, value and expiry flag to the digest of its key.

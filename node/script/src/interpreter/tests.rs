@@ -207,7 +207,7 @@ fn replies_round_trip_through_lua_values() {
 
 #[test]
 fn errors_include_their_line_and_can_be_caught() {
-    let id = |body: &str| script_id(body.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let id = |body: &str| hex::encode(script_id(body.as_bytes()));
     let body = "\nreturn redis.call('reply', '-WRONGTYPE no\\r\\n')";
     assert_eq!(run(body), format!("-WRONGTYPE no script: {}, on @user_script:2.\r\n", id(body)));
     let body = "error('boom')";

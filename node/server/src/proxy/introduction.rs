@@ -23,8 +23,7 @@ impl Introduction {
     /// Returns the user, the address and the proof, as arguments that the process `to` can verify.
     pub(crate) fn sign(&self, to: Holder, secrets: &Secrets) -> [Vec<u8>; 3] {
         let Self { user, addr } = self;
-        let proof: String =
-            secrets.prove(ROLE, &self.transcript(to)).iter().map(|byte| format!("{byte:02x}")).collect();
+        let proof = hex::encode(secrets.prove(ROLE, &self.transcript(to)));
         [user.clone().unwrap_or_default(), addr.to_string().into_bytes(), proof.into_bytes()]
     }
 
@@ -34,10 +33,7 @@ impl Introduction {
         let [user, addr, proof] = args else { return None };
         let user = (!user.is_empty()).then(|| user.to_vec());
         let introduction = Self { user, addr: std::str::from_utf8(addr).ok()?.parse().ok()? };
-        let (digits, []) = proof.as_chunks::<2>() else { return None };
-        let byte = |digits: &[u8; 2]| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok();
-        let proof: Vec<u8> = digits.iter().map(byte).collect::<Option<_>>()?;
-        secrets.verify(ROLE, &introduction.transcript(me), &proof).then_some(introduction)
+        secrets.verify(ROLE, &introduction.transcript(me), &hex::decode(proof).ok()?).then_some(introduction)
     }
 
     fn transcript(&self, to: Holder) -> Vec<u8> {

@@ -129,7 +129,7 @@ fn field<T: FromStr>(data: &BTreeMap<String, ByteString>, key: &str) -> Option<T
 
 pub(super) fn random_token() -> String {
     let token: [u8; 32] = rand::thread_rng().r#gen();
-    token.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(token)
 }
 
 pub(super) fn identity_secret(cluster: &CacheCluster, identity: &Identity, token: String) -> Secret {

@@ -286,5 +286,5 @@ fn resources(spec: &Spec) -> ResourceRequirements {
 }
 
 pub(super) fn digest(text: &str) -> String {
-    Sha256::digest(text).iter().take(4).map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(Sha256::digest(text).split_at(4).0)
 }

@@ -294,7 +294,7 @@ fn generate_password(call: &Call<'_>, reply: &mut ReplyBuf) {
     };
     let mut random = vec![0; bits.div_ceil(8)];
     rand::RngCore::fill_bytes(&mut rand::thread_rng(), &mut random);
-    let mut digits: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
+    let mut digits = hex::encode(random);
     digits.truncate(bits.div_ceil(4));
     reply.bulk(digits.as_bytes());
 }

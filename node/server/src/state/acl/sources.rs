@@ -234,7 +234,7 @@ mod tests {
         sources.set_passwords(vec![digest(b"file")]);
         sources.set_ring_users(&shared(&[("default", "on nopass ~* &* +@all -flushall", Author::Client)]));
         assert!(admits(&sources, "default", "file") && !admits(&sources, "default", "other"));
-        let rules = format!("on #{} ~* &* +@all", crate::state::acl::user::hex(&digest(b"resource")));
+        let rules = format!("on #{} ~* &* +@all", hex::encode(digest(b"resource")));
         sources.set_ring_users(&shared(&[("default", &rules, Author::Resource)]));
         assert!(admits(&sources, "default", "resource") && !admits(&sources, "default", "file"));
         sources.set_ring_users(&Users::default());

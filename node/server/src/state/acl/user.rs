@@ -201,7 +201,7 @@ impl User {
         };
         UserInfo {
             flags: flags.collect(),
-            passwords: self.passwords.iter().map(hex).collect(),
+            passwords: self.passwords.iter().map(hex::encode).collect(),
             selectors: std::iter::once(&self.root).chain(&self.selectors).map(fields).collect(),
         }
     }
@@ -222,7 +222,7 @@ impl User {
             add(b"nopass");
         }
         for password in &self.passwords {
-            add(format!("#{}", hex(password)).as_bytes());
+            add(format!("#{}", hex::encode(password)).as_bytes());
         }
         add(&self.root.describe());
         for selector in &self.selectors {
@@ -236,17 +236,7 @@ pub(super) fn digest(password: &[u8]) -> PasswordDigest {
     Sha256::digest(password).into()
 }
 
-pub(super) fn hex(digest: &PasswordDigest) -> String {
-    digest.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
+/// As in Redis, the digits must be in lower case.
 pub(super) fn parse_hash(text: &[u8]) -> Option<PasswordDigest> {
-    let is_hex = |byte: &u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
-    let text =
-        std::str::from_utf8(text).ok().filter(|text| text.len() == 64 && text.bytes().all(|byte| is_hex(&byte)))?;
-    let mut digest = [0; 32];
-    for (at, byte) in digest.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(text.get(2 * at..2 * at + 2)?, 16).ok()?;
-    }
-    Some(digest)
+    hex::FromHex::from_hex(text).ok().filter(|_| !text.iter().any(u8::is_ascii_uppercase))
 }

@@ -59,7 +59,7 @@ pub(in crate::commands::session) fn script(call: &mut Call<'_>, reply: &mut Repl
     reply.truncate(mark);
     apply_change(call, reply, |ctx, reply| {
         match update {
-            CacheChange::Insert { body, .. } => reply.bulk(hex(&script_id(body)).as_bytes()),
+            CacheChange::Insert { body, .. } => reply.bulk(hex::encode(script_id(body)).as_bytes()),
             CacheChange::Flush => reply.ok(),
         }
         engine.change_script_cache(bucket, update, ctx).into()
@@ -90,7 +90,7 @@ pub(super) fn answer_or_change<'a>(
                 reply.error(&error);
                 return None;
             }
-            reply.bulk(hex(&id).as_bytes());
+            reply.bulk(hex::encode(id).as_bytes());
             return Some((bucket, CacheChange::Insert { body, is_pinned: true }));
         }
         (b"EXISTS", ids) => {
@@ -148,19 +148,6 @@ pub(in crate::commands::session) fn apply_change(
     gated::run_gated(call.thread, call.session, Access::Write, slot, moment, reply, execute)
 }
 
-pub(in crate::commands::session) fn parse_id(hex: &[u8]) -> Option<ScriptId> {
-    let (pairs, []) = hex.as_chunks::<2>() else { return None };
-    let mut id = ScriptId::default();
-    if pairs.len() != id.len() {
-        return None;
-    }
-    let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-    for (byte, [high, low]) in id.iter_mut().zip(pairs) {
-        *byte = digit(*high)? << 4 | digit(*low)?;
-    }
-    Some(id)
-}
-
-fn hex(id: &ScriptId) -> String {
-    id.iter().map(|byte| format!("{byte:02x}")).collect()
+pub(in crate::commands::session) fn parse_id(digits: &[u8]) -> Option<ScriptId> {
+    hex::FromHex::from_hex(digits).ok()
 }
