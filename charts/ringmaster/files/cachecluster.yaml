@@ -610,8 +610,8 @@ spec:
                   compression:
                     description: |-
                       With `Zstd`, members compress strings of 128 bytes to 256 KiB with dictionaries that they train themselves, so
-                      that more of them fit in `max`. Clients see the same values, at the cost of CPU time. It needs members of
-                      version 0.3.0 or later. Default: `None`. Changes apply without replacing members.
+                      that more of them fit in `max`. Clients see the same values, at the cost of CPU time. Default: `None`.
+                      Changes apply without replacing members.
                     enum:
                     - None
                     - Zstd
@@ -632,9 +632,9 @@ spec:
                     description: |-
                       The eviction policy: which keys are evicted when memory is full. The names are those of `maxmemory-policy` in
                       Redis. `noeviction` rejects writes instead. `allkeys-s3fifo` keeps frequently used keys when many others are
-                      used only once. `allkeys-density` prefers small and frequently used keys, which usually gives the fewest misses;
-                      it needs members of version 0.3.0 or later. Default: `allkeys-lru`. A policy other than `allkeys-…` changes the
-                      defaults of `storage.type`, `consistency.onDataLoss` and the buckets' `whenFull`, so that the data is kept.
+                      used only once. `allkeys-density` prefers small and frequently used keys, which usually gives the fewest misses.
+                      Default: `allkeys-lru`. A policy other than `allkeys-…` changes the defaults of `storage.type`,
+                      `consistency.onDataLoss` and the buckets' `whenFull`, so that the data is kept.
                     enum:
                     - noeviction
                     - allkeys-lru

@@ -186,8 +186,8 @@ fn three_dropouts_or_one_long_dropout_abort_the_rollout() {
 }
 
 #[test]
-fn a_canary_reports_that_it_was_not_compared_if_the_old_members_have_no_counters() {
-    let mut world = start_rollout((2, 2), "uncounted:1", GOOD);
+fn a_canary_reports_that_it_was_not_compared_if_the_old_primary_had_no_requests() {
+    let mut world = start_rollout((2, 2), "idle:1", GOOD);
     assert!(run_until(&mut world, Passed).message.contains("not compared"));
     assert_settles_on(&mut world, GOOD);
 }

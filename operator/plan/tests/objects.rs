@@ -222,9 +222,10 @@ fn quantities_may_be_written_as_plain_numbers() {
     let container = |yaml| stateful_set(yaml, Some(0))["spec"]["template"]["spec"]["containers"][0].clone();
     let built = container(typed);
     // The limit is the sum of the data, a quarter of the data, 64Mi for the log, and 128Mi each for clients and the program.
+    // The request leaves out the clients, and counts 32Mi for the program.
     assert_eq!(
         built["resources"],
-        json!({"requests": {"cpu": "0.5", "memory": "640Mi"}, "limits": {"cpu": "2", "memory": "640Mi"}})
+        json!({"requests": {"cpu": "0.5", "memory": "416Mi"}, "limits": {"cpu": "2", "memory": "640Mi"}})
     );
     let memory = |container: &serde_json::Value| container["env"].as_array().unwrap().last().cloned().unwrap();
     assert_eq!(memory(&built), json!({"name": "RINGMASTER_CLIENT_MEMORY", "value": "134217728"}));

@@ -47,7 +47,7 @@ fn a_member_on_a_full_node_is_replaced_before_the_data_limit_is_raised() {
 }
 
 #[test]
-fn older_members_or_a_second_spec_change_require_spares() {
+fn an_unknown_capacity_or_a_second_spec_change_requires_spares() {
     let changes: [fn(&mut World); 2] = [|world| world.reports_capacity = false, |world| world.cluster.spec.threads = 2];
     for change in changes {
         let mut world = with_raised_memory();

@@ -1,6 +1,7 @@
 claim: The number of shards is changed back while slots move. What was begun is taken back, and nothing is left over.
 planned: true
-spec: {shards: 2, copies: 2}
+# With Services, the status would report the wait for their addresses instead of the progress of the slots.
+spec: {shards: 2, copies: 2, addresses: Pods}
 script:
   - !settle 60
   - !spec {shards: 4}

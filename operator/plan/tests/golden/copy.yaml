@@ -164,7 +164,7 @@ spec:
             memory: 1600Mi
           requests:
             cpu: 100m
-            memory: 1600Mi
+            memory: 1376Mi
         securityContext:
           allowPrivilegeEscalation: false
           capabilities:

@@ -139,7 +139,7 @@ spec:
             memory: 256Mi
           requests:
             cpu: 100m
-            memory: 256Mi
+            memory: 48Mi
         securityContext:
           allowPrivilegeEscalation: false
           capabilities:

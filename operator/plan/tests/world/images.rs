@@ -1,5 +1,5 @@
 //! Simulates faulty images by their names. `crashing` exits after a minute, `slow` takes ten times as long per request,
-//! `failing` returns errors, `deaf` serves no requests, and `uncounted` is too old to report request counters.
+//! `failing` returns errors, `deaf` serves no requests, and `idle` gets none.
 
 use ringmaster_ring::log_time;
 
@@ -17,12 +17,12 @@ impl World {
     /// Simulates one second of client requests.
     pub(super) fn serve_requests(&mut self) {
         for id in self.processes.keys().copied().collect::<Vec<_>>() {
-            let [crashes, is_slow, fails, is_unresponsive, is_uncounted] =
-                ["crashing", "slow", "failing", "deaf", "uncounted"].map(|name| self.image_of(id).starts_with(name));
+            let [crashes, is_slow, fails, is_unresponsive, is_idle] =
+                ["crashing", "slow", "failing", "deaf", "idle"].map(|name| self.image_of(id).starts_with(name));
             let process = self.processes.get_mut(&id).unwrap();
             if crashes && self.now.as_second() - process.started_at.as_second() >= 60 {
                 self.restart_process(id);
-            } else if !is_unresponsive && !is_uncounted && self.ring.as_ref().is_some_and(|ring| ring.is_primary(id)) {
+            } else if !is_unresponsive && !is_idle && self.ring.as_ref().is_some_and(|ring| ring.is_primary(id)) {
                 let work = process.work.entry("get".to_owned()).or_default();
                 work.succeeded += 320;
                 work.failed += if fails { 16 } else { 0 };

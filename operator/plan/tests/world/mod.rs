@@ -100,7 +100,7 @@ pub struct World {
     pub keys_expire: bool,
     /// How long a healthy member takes for one client request.
     pub request_ns: u64,
-    /// Members report how much data their container's memory limit allows.
+    /// Members report how much data their container's memory limit allows. One that cannot read its cgroup does not.
     pub reports_capacity: bool,
     /// Handovers never finish.
     pub stalls_handovers: bool,
