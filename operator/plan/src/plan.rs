@@ -3,73 +3,50 @@
 //! Planning is total and deterministic. Every step is safe to repeat, and safe if another actor got there first: a ring
 //! command names the versions that it was based on, an object is created only once, and deletions name a UID.
 //!
+//! The planner has three layers, which [`plan_refused`] calls in turn. Each imports only the layers before it:
+//! 1. [`facts`] answers pure queries on what was observed and on the last status.
+//! 2. [`decisions`] adds steps to a [`Draft`].
+//! 3. [`status`] reports on the facts and the draft, and adds no step.
+//!
 //! For example, `kubectl drain` cordons a node, `reasons` finds that its members must leave, `replace` creates a spare
 //! for each, and `cleanup` deletes them once the ring has retired them.
 
-mod addresses;
-mod adoption;
-mod backups;
-mod bootstrap;
-mod cleanup;
-mod copies;
-mod differences;
-mod disks;
-mod draft;
-mod following;
-pub(crate) mod health;
-mod image;
-mod last_status;
-mod loss;
-mod node_interest;
-mod oom;
-mod ownership;
-mod pause;
-mod placement;
-mod pods;
-mod preemption;
-mod reachability;
-mod readiness;
-mod reasons;
-mod recovery;
-mod replace;
-mod resize;
-mod settings;
-mod shards;
-mod stale;
+mod decisions;
+mod facts;
 mod status;
-mod tls;
-mod users;
-mod view;
-mod volumes;
-mod warnings;
 
 use std::collections::BTreeSet;
 
-use ringmaster_ring::{Command, Formation, Generation, MemberId, Ring, ShardId};
+use ringmaster_ring::{Generation, Ring, ShardId};
 
 use crate::crd::CacheClusterStatus;
 use crate::spec::describe_problems;
-use crate::{Bytes, Observed, Spec, SpecProblem, Timestamp};
-
-use crate::observed::{BootstrapRecord, Identity};
-pub use addresses::Addresses;
-pub use backups::RESTORED;
-pub use disks::PERSISTENT;
-pub use draft::Blocker;
-use draft::Draft;
-pub(crate) use following::is_forwarding;
-pub use following::{CAUGHT_UP, progress};
-use last_status::LastStatus;
-pub use node_interest::NodeInterest;
-pub use oom::{OOM_KILLED, oom_report};
-pub use recovery::{Recovery, RecoveryStep, StaleCopies, recover};
-pub use replace::{KILL_GRACE_S, URGENT_MAX};
+use crate::{Observed, Spec, SpecProblem, Timestamp};
+pub use decisions::addresses::Addresses;
+use decisions::draft::Draft;
+pub use decisions::recovery::{Recovery, RecoveryStep, StaleCopies, recover};
+pub use decisions::replace::URGENT_MAX;
+pub use decisions::step::{KILL_GRACE_S, NewMember, PlannedStep, Step, VolumeChange, VolumeStep};
+use decisions::{
+    addresses, bootstrap, cleanup, copies, ownership, pause, readiness, replace, resize, settings, shards, users,
+    volumes,
+};
+pub(crate) use facts::following::is_forwarding;
+pub(crate) use facts::inputs::default_image;
+use facts::last_status::LastStatus;
+pub use facts::node_interest::NodeInterest;
+pub(crate) use facts::rounding::whole_seconds;
+pub(crate) use facts::users::of_resource;
+use facts::view::View;
+use facts::vocabulary::MEMBERS_TOO_OLD;
+pub use facts::vocabulary::{Blocker, INVALID_SPEC, RESTORED, ROLL_ABORTED};
+pub use status::conditions::{IDLE_REASONS, SETTLED};
+pub use status::data_loss::is_same_loss;
+pub use status::follow::{CAUGHT_UP, progress};
+pub(crate) use status::health;
+pub use status::oom::{OOM_KILLED, oom_report};
+pub use status::persistence::PERSISTENT;
 pub use status::standstill::{UNKNOWN, blocked_status};
-pub(crate) use status::whole_seconds;
-pub use status::{IDLE_REASONS, INVALID_SPEC, ROLL_ABORTED, SETTLED, is_same_loss};
-pub(crate) use users::of_resource;
-use view::View;
-pub use volumes::{VolumeChange, VolumeStep};
 
 /// The steps to take now, in order, and the status to write.
 #[derive(Clone, Debug, PartialEq)]
@@ -97,114 +74,6 @@ impl Plan {
     #[must_use]
     pub fn spec(&self) -> Option<&Spec> {
         self.desired.as_ref().map(|(spec, _)| spec).or(self.paused.as_ref())
-    }
-}
-
-/// A step with its explanation, for events, logs and `ringmaster plan`.
-#[derive(Clone, Debug, PartialEq)]
-pub struct PlannedStep {
-    pub step: Step,
-    pub why: String,
-}
-
-#[derive(Clone, Debug, PartialEq)]
-pub enum Step {
-    /// Create the Secret of a generation, with a token drawn at random. Never overwrite one.
-    CreateIdentity(Identity),
-    /// Create the bootstrap Secret of a generation. Never overwrite one.
-    RecordBootstrap(BootstrapRecord),
-    /// Ask the founder to form the ring.
-    Form { founder: MemberId, formation: Box<Formation> },
-    /// Propose a change of the ring.
-    Propose(Command),
-    /// Create a member's StatefulSet.
-    CreateMember(NewMember),
-    /// Raise the memory of a member's pod, if it still has this UID.
-    ResizePod { member: MemberId, uid: String, limit: Bytes },
-    /// Write the current spec into a member's StatefulSet, if it still has this UID. Without a `limit`, its memory is
-    /// left unchanged.
-    RecordSize { member: MemberId, uid: String, limit: Option<Bytes> },
-    /// Delete a member's StatefulSet, if it still has this UID.
-    DeleteMember { member: MemberId, uid: String },
-    /// Set a member's StatefulSet back to one pod, if it still has this UID.
-    ResetReplicas { member: MemberId, uid: String },
-    /// Delete a member's pod if it still has this UID: with a grace period of [`KILL_GRACE_S`], or by force if it is
-    /// already terminating.
-    KillPod { member: MemberId, uid: String },
-    /// Take a member's pod out of the Services for clients, or put it back, if it still has this UID.
-    SetReady { member: MemberId, uid: String, is_ready: bool },
-    /// Create a trial pod that is like this member but has another PriorityClass.
-    CheckRoom { like: NewMember, priority_class: String },
-    /// Delete the trial pod of a member that is no longer wanted.
-    CancelRoomCheck { member: MemberId },
-    /// Change or delete a member's PVC.
-    Volume(VolumeStep),
-}
-
-#[derive(Clone, Debug, PartialEq)]
-pub struct NewMember {
-    pub member: MemberId,
-    pub shard: Option<ShardId>,
-    pub generation: Generation,
-    /// The member must not share a node with another copy of its shard that has the same requirement. If false, as when
-    /// nodes are scarce, a separate node is only a preference.
-    pub own_node_required: bool,
-    /// The preferred zone, as a value of the `placement.spread` label. `None` if any zone will do.
-    pub zone: Option<String>,
-    /// It may share a node with members of other shards, as long as the cluster has three nodes. An autoscaler would
-    /// otherwise start a node for each member.
-    pub may_share_node: bool,
-    /// On OpenShift the namespace determines the group that owns the volumes.
-    pub on_openshift: bool,
-    /// The hostnames of nodes to avoid if possible: the node on which the last spare was lost, and the nodes of other
-    /// copies.
-    pub soft_avoid: Vec<String>,
-    /// The hostnames of nodes that members must leave. The member must not be scheduled there, although its tolerations
-    /// would allow it.
-    pub hard_avoid: Vec<String>,
-    /// The keys of the taints that nodes have in normal operation. Empty unless `hard_avoid` names a node.
-    pub ordinary_taints: Vec<String>,
-    /// The amount of data that it must have room for, if that exceeds `memory.max`; otherwise 0. The next rolling
-    /// update shrinks the member again.
-    pub data: Bytes,
-    /// The memory limit of the member that it replaces. It refuses to start if admission lowers its own limit below
-    /// that.
-    pub replaced_limit: Option<Bytes>,
-    /// The older spec to create it from. `None` for the current spec.
-    pub former: Option<Box<Spec>>,
-}
-
-impl NewMember {
-    /// A member with the current spec and no placement constraints.
-    #[must_use]
-    pub fn anywhere(member: MemberId, shard: Option<ShardId>, generation: Generation) -> Self {
-        Self {
-            member,
-            shard,
-            generation,
-            own_node_required: false,
-            zone: None,
-            may_share_node: false,
-            on_openshift: false,
-            soft_avoid: Vec::new(),
-            hard_avoid: Vec::new(),
-            ordinary_taints: Vec::new(),
-            data: Bytes(0),
-            replaced_limit: None,
-            former: None,
-        }
-    }
-
-    /// The spec to create this member from.
-    #[must_use]
-    pub fn spec<'a>(&'a self, present: &'a Spec) -> &'a Spec {
-        self.former.as_deref().unwrap_or(present)
-    }
-
-    /// How much memory its data may take.
-    #[must_use]
-    pub fn memory_max(&self, spec: &Spec) -> Bytes {
-        spec.memory_max.max(self.data)
     }
 }
 
@@ -245,22 +114,22 @@ pub fn plan(observed: &Observed, now: Timestamp) -> Plan {
 /// Like [`plan`], but the status also reports the steps that were refused.
 #[must_use]
 pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) -> Plan {
-    let resized = resize::with_current_templates(observed);
-    let observed = &*bootstrap::with_record(&resized);
+    let resized = facts::inputs::with_current_templates(observed);
+    let observed = &*facts::inputs::with_record(&resized);
     let last_status = LastStatus::new(&observed.cluster, observed.bootstrap.is_some(), now);
-    let cluster = tls::effective_cluster(observed);
+    let cluster = facts::tls::effective_cluster(observed);
     let spec = match Spec::of(&cluster, default_image(observed)) {
         // Do not create a cluster with invalid users, because it would require no password.
         Ok(_) if is_new_cluster(observed) && !observed.environment.invalid_settings.is_empty() => {
             return plan_invalid(observed, &observed.environment.invalid_settings, now);
         }
-        Ok(spec) => following::effective_spec(observed, users::effective_spec(observed, spec)),
+        Ok(spec) => facts::following::effective_spec(observed, facts::users::effective_spec(observed, spec)),
         Err(problems) => return plan_invalid(observed, &problems, now),
     };
     let view = View::new(observed, &spec, last_status, now);
     if let Some(refusal) = view.too_old_members().filter(|_| observed.cluster.metadata.deletion_timestamp.is_none()) {
         let message = format!("{refusal}. Until then, the operator neither repairs nor drains this cluster");
-        return standstill(blocked_status(&observed.cluster, health::MEMBERS_TOO_OLD, message, now), Vec::new());
+        return standstill(blocked_status(&observed.cluster, MEMBERS_TOO_OLD, message, now), Vec::new());
     }
     let mut draft = Draft::new(view.ring);
     if observed.cluster.metadata.deletion_timestamp.is_none() {
@@ -269,7 +138,7 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
             Some(ring) if bootstrap::is_identity_missing(&view, ring) => {
                 bootstrap::report_missing_identity(&view, &mut draft)
             }
-            Some(ring) if loss::is_total_loss(&view, ring) => bootstrap::start_over(&view, &mut draft),
+            Some(ring) if facts::loss::is_total_loss(&view, ring) => bootstrap::start_over(&view, &mut draft),
             Some(ring) => {
                 settings::reconcile(&view, ring, &mut draft);
                 users::reconcile(&view, ring, &mut draft);
@@ -282,24 +151,24 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
                 replace::begin(&view, ring, &mut draft);
                 replace::make_room(&view, ring, &mut draft);
                 cleanup::reconcile(&view, ring, &mut draft);
-                loss::report(&view, ring, &mut draft);
+                status::outages::report(&view, ring, &mut draft);
             }
         }
         ownership::restore(&view, &mut draft);
         volumes::reconcile(&view, &mut draft);
     }
-    replace::report_canary(&view, &mut draft);
-    reachability::report(&view, &mut draft);
-    disks::report(&view, &mut draft);
-    backups::report_progress(&view, &mut draft);
-    following::report_progress(&view, &mut draft);
-    warnings::report(&view, &mut draft);
-    tls::report(&view, &mut draft);
-    users::report(&view, &mut draft);
-    oom::report(&view, &mut draft);
-    pods::report(&view, &mut draft);
+    status::warnings::report_canary(&view, &mut draft);
+    status::reachability::report(&view, &mut draft);
+    status::persistence::report(&view, &mut draft);
+    status::backups::report_progress(&view, &mut draft);
+    status::follow::report_progress(&view, &mut draft);
+    status::warnings::report(&view, &mut draft);
+    status::unapplied::report_tls(&view, &mut draft);
+    status::unapplied::report_password(&view, &mut draft);
+    status::oom::report(&view, &mut draft);
+    status::warnings::report_sidecar(&view, &mut draft);
     let is_unavailable =
-        view.ring.is_some_and(|ring| !shards::with_slots(ring).all(|(shard, _)| view.is_serving(ring, shard)));
+        view.ring.is_some_and(|ring| !facts::shards::with_slots(ring).all(|(shard, _)| view.is_serving(ring, shard)));
     if is_unavailable {
         draft.activities.push("waiting for all shards to be available".to_owned());
     }
@@ -332,17 +201,6 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
     let nodes = NodeInterest::of(&view);
     let (desired, paused) = if spec.paused { (None, Some(spec)) } else { (Some((spec, targets)), None) };
     Plan { steps: draft.steps, status, busy, desired, addresses, blocks_evictions, nodes, paused }
-}
-
-/// The members' image if the resource names none. It was recorded in the identity Secret at bootstrap. If that Secret
-/// is lost, it comes from the last status.
-pub(crate) fn default_image(observed: &Observed) -> &str {
-    let last_status = LastStatus::new(&observed.cluster, false, Timestamp::UNIX_EPOCH);
-    match (&observed.identity, &observed.ring) {
-        (Some(identity), _) => &identity.image,
-        (None, Some(_)) => last_status.image().unwrap_or(&observed.defaults.image),
-        (None, None) => &observed.defaults.image,
-    }
 }
 
 /// Whether the cluster has never had a ring, so that no client depends on its members.

@@ -317,7 +317,7 @@ impl Spec {
     }
 
     /// The settings that the ring should have. Settings that users cannot set are taken from `present`, and so is
-    /// `copies`: `plan/settings.rs` decides when that changes.
+    /// `copies`: `plan/decisions/settings.rs` decides when that changes.
     #[must_use]
     pub fn settings(&self, present: &Settings) -> Settings {
         Settings {

@@ -1,5 +1,5 @@
 //! The status of a `CacheCluster`. The operator reads some of it back in later reconciliations: see
-//! `plan/last_status.rs`.
+//! `plan/facts/last_status.rs`.
 
 use std::fmt;
 

@@ -1,29 +1,36 @@
-//! Builds the status of a cluster: counts, members, replacements, and conditions that the user can act on.
+//! Reports on a cluster. In: the facts and the [`Draft`]. Out: the status, with counts, members, replacements, and
+//! conditions that the user can act on.
 
-pub(super) mod migrations;
+pub(super) mod backups;
+pub(super) mod conditions;
+pub(super) mod data_loss;
+mod differences;
+pub(super) mod follow;
+pub(crate) mod health;
+mod members;
+pub(super) mod oom;
+pub(super) mod outages;
+pub(super) mod persistence;
+pub(super) mod reachability;
 pub(super) mod standstill;
+pub(super) mod unapplied;
+mod verdict;
+pub(super) mod warnings;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
-use ringmaster_ring::{CompressionUse, ConnectionCounts, Generation, Member, MemberId, Ring, Shard, ShardId, VoterId};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use ringmaster_ring::{CompressionUse, ConnectionCounts, Generation, MemberId, Ring, SlotMove};
 
-use super::draft::{Blocker, Draft};
-use super::last_status::LastStatus;
-use super::placement::Separation;
-use super::replace::rounded;
-use super::view::{NO_RING, NOT_FORMED, NOT_SERVING, View, replaced_by};
-use super::{backups, differences, disks, following, health, loss, placement, reasons, recovery, shards, stale};
-use crate::counted;
-use crate::crd::{
-    CacheClusterStatus, ConnectionCount, CopyCount, MemberCondition, MemberReport, MemberRole, ReplacementReport,
-    ShardCount,
-};
-use crate::names::{self, PEER_PORT};
-use crate::{Bytes, Timestamp};
-
-/// Messages in conditions are cut at this many characters.
-const MESSAGE_LENGTH_MAX: usize = 1_000;
+use crate::crd::{CacheClusterStatus, ConnectionCount, CopyCount, MoveReport, ReplacementReport, ShardCount};
+use crate::plan::decisions::draft::{Draft, Replacement};
+use crate::plan::facts::migrations::{Migration, of_move};
+use crate::plan::facts::shards;
+use crate::plan::facts::view::View;
+use crate::plan::facts::vocabulary::NOT_FORMED;
+use crate::{Bytes, names};
+use conditions::conditions;
+use members::{of_founder, of_member};
 
 pub(super) fn report(view: &View<'_>, draft: &Draft) -> CacheClusterStatus {
     let spec = view.spec;
@@ -66,11 +73,11 @@ pub(super) fn report(view: &View<'_>, draft: &Draft) -> CacheClusterStatus {
             summary: format!("{serving}/{}", spec.shards),
             selector: view.ring.map(|ring| primaries_selector(view, ring)).unwrap_or_default(),
         },
-        moves: view.ring.map(|ring| migrations::report(view, ring)).unwrap_or_default(),
+        moves: view.ring.map(|ring| moves(view, ring)).unwrap_or_default(),
         stalls: draft.stalls.clone(),
         connections: connections(view),
         members,
-        follow: following::report(view),
+        follow: follow::report(view),
         import_warnings: backups::import_warnings(view),
         canary: draft.canary.clone(),
         replacing: draft.replacing.iter().chain(&draft.postponed).map(|due| of_replacement(view, due)).collect(),
@@ -148,7 +155,7 @@ fn compression_ratio(view: &View<'_>, ring: &Ring) -> String {
     compressed.ratio(primaries().map(|status| status.used_bytes).fold(0, u64::saturating_add))
 }
 
-fn of_replacement(view: &View<'_>, replacing: &super::draft::Replacement) -> ReplacementReport {
+fn of_replacement(view: &View<'_>, replacing: &Replacement) -> ReplacementReport {
     ReplacementReport {
         member: view.name(replacing.member),
         spare: replacing.spare.map(|spare| view.name(spare)).unwrap_or_default(),
@@ -157,478 +164,11 @@ fn of_replacement(view: &View<'_>, replacing: &super::draft::Replacement) -> Rep
     }
 }
 
-fn of_member(view: &View<'_>, draft: &Draft, ring: &Ring, id: MemberId, member: &Member) -> MemberReport {
-    let in_sync = view.is_in_sync(ring, id);
-    let status = view.status(id);
-    let is_primary = ring.shard_of_member(id).is_some_and(|(_, shard)| shard.primary.member == id);
-    let role = match member.shard {
-        _ if !member.is_active() => MemberRole::Retired,
-        None => MemberRole::Witness,
-        Some(_) if is_primary => MemberRole::Primary,
-        Some(_) if replaced_by(ring, member).is_some() => MemberRole::Spare,
-        Some(_) => MemberRole::Copy,
-    };
-    let state = match status {
-        _ if !member.is_active() => MemberCondition::Lingering,
-        _ if reasons::is_leaving(view, id, member) => MemberCondition::Leaving,
-        _ if in_sync => MemberCondition::InSync,
-        Some(_) => MemberCondition::Syncing,
-        None if view.is_absent(ring, id) => MemberCondition::Absent,
-        None => MemberCondition::Starting,
-    };
-    let is_absent = view.is_absent(ring, id);
-    MemberReport {
-        name: view.name(id),
-        shard: member.shard.map(|shard| i32::from(shard.0)),
-        role,
-        state,
-        zone: member.placement.zone.clone(),
-        node: view.pod(id).and_then(|pod| pod.node.clone()).unwrap_or_else(|| member.placement.node.clone()),
-        lag: status.filter(|_| !in_sync).map_or(0, |s| i64::try_from(rounded(s.lag_records)).unwrap_or(i64::MAX)),
-        absent_since: is_absent.then(|| whole_seconds(view.absent_since(ring, id).unwrap_or(view.now))),
-        silent_since: silent_since(view, id),
-        received: view.received(ring, id),
-        stalled_since: view.received(ring, id).map(|_| whole_seconds(view.stalled_since(ring, id).unwrap_or(view.now))),
-        misplaced: misplaced(view, ring, id, member),
-        placement_tried: placement_tried(view, draft, ring, id, member),
-        failed_template: failed_template(view, draft, id, member),
-        spare_lost_on: spare_lost_on(view, draft, id, member),
-        resizing_since: draft.resizing_since.get(&id).copied().map(whole_seconds),
-        creating_since: draft
-            .creates(id)
-            .then(|| whole_seconds(view.last_status.creating_since(id).unwrap_or(view.now))),
-    }
-}
-
-/// The template hash with which the member's spare failed. It is kept until the member is retired or up to date.
-fn failed_template(view: &View<'_>, draft: &Draft, id: MemberId, member: &Member) -> String {
-    let is_settled = !member.is_active() || !view.is_outdated(member);
-    let failed = draft.failed_templates.get(&id).map(String::as_str).or_else(|| view.last_status.failed_template(id));
-    failed.filter(|_| !is_settled).unwrap_or_default().to_owned()
-}
-
-/// The node on which the member's spare was lost. It is kept until the member is retired.
-fn spare_lost_on(view: &View<'_>, draft: &Draft, id: MemberId, member: &Member) -> String {
-    let node = draft.lost_spares.get(&id).map(String::as_str).or_else(|| view.last_status.spare_lost_on(id));
-    node.filter(|_| member.is_active()).unwrap_or_default().to_owned()
-}
-
-fn silent_since(view: &View<'_>, id: MemberId) -> Option<Time> {
-    view.is_silent(id).then(|| whole_seconds(view.silent_since(id).unwrap_or(view.now)))
-}
-
-/// When the search for a better node failed. It is kept while the member is still badly placed, so that the search is
-/// not retried immediately.
-fn placement_tried(view: &View<'_>, draft: &Draft, ring: &Ring, id: MemberId, member: &Member) -> Option<Time> {
-    let is_new = draft.placement_failed.contains(&id) && !reasons::has_placement_failed(view, id);
-    match view.last_status.placement_tried(id) {
-        _ if is_new => Some(whole_seconds(view.now)),
-        Some(tried) if member.is_active() && is_unsettled(view, ring, id, member) => Some(whole_seconds(tried)),
-        Some(_) | None => None,
-    }
-}
-
-fn is_unsettled(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member) -> bool {
-    // Between two of its spares, a canary has no replacement reason of its own, but the next spare must still know why
-    // the last one failed.
-    replaced_by(ring, member).is_some()
-        || placement::is_misplaced(view, ring, id, member)
-        || reasons::reason(view, ring, id, member).is_some()
-}
-
-fn of_founder(view: &View<'_>, id: MemberId, shard: Option<ringmaster_ring::ShardId>) -> MemberReport {
-    let has_no_ring = view.has_no_ring(id);
-    MemberReport {
-        name: view.name(id),
-        shard: shard.map(|shard| i32::from(shard.0)),
-        role: MemberRole::Founder,
-        state: MemberCondition::Starting,
-        zone: view.node(id).map(|node| node.zone(&view.spec.placement).to_owned()).unwrap_or_default(),
-        node: view.pod(id).and_then(|pod| pod.node.clone()).unwrap_or_default(),
-        lag: 0,
-        absent_since: None,
-        silent_since: silent_since(view, id),
-        received: has_no_ring.then_some(NO_RING),
-        stalled_since: has_no_ring.then(|| whole_seconds(view.without_ring_since(id).unwrap_or(view.now))),
-        misplaced: String::new(),
-        placement_tried: None,
-        failed_template: String::new(),
-        spare_lost_on: String::new(),
-        resizing_since: None,
-        creating_since: None,
-    }
-}
-
-/// Describes what is wrong with a member's placement, for example that it shares its node with an older copy of its
-/// shard, or its zone although there are enough zones.
-fn misplaced(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member) -> String {
-    let separation = placement::separation_from_older(view, ring, id, member).filter(|_| member.is_active());
-    let nodes = view.observed.nodes.iter().filter(|(name, node)| node.admits(name, &view.spec.placement));
-    let zones = || nodes.clone().map(|(_, node)| node.zone(&view.spec.placement)).collect::<BTreeSet<_>>().len();
-    match separation {
-        _ if member.is_active() && placement::must_spread_votes(view, ring, id) => {
-            "runs on a node whose loss would cost the ring its majority"
-        }
-        Some(Separation::SharesNode) => "shares its node with another copy of its shard",
-        Some(Separation::SharesZone) if zones() >= usize::from(view.spec.copies) => {
-            "shares its zone with another copy of its shard"
-        }
-        Some(Separation::SharesZone | Separation::Apart) | None => "",
-    }
-    .to_owned()
-}
-
-struct ConditionDraft {
-    is_true: bool,
-    reason: String,
-    message: String,
-}
-
-impl ConditionDraft {
-    fn new(is_true: bool, reason: &str, message: impl Into<String>) -> Self {
-        Self { is_true, reason: reason.to_owned(), message: message.into() }
-    }
-
-    /// Converts the draft to a condition. The transition time is kept while the condition's status is unchanged.
-    fn condition(self, kind: &str, generation: i64, last_status: LastStatus<'_>, now: Timestamp) -> Condition {
-        let status = if self.is_true { "True" } else { "False" };
-        Condition {
-            type_: kind.to_owned(),
-            status: status.to_owned(),
-            reason: self.reason,
-            message: truncate(self.message),
-            observed_generation: Some(generation),
-            last_transition_time: whole_seconds(last_status.condition_since(kind, status).unwrap_or(now)),
-        }
-    }
-}
-
-pub(super) fn truncate(message: String) -> String {
-    match message.chars().count() > MESSAGE_LENGTH_MAX {
-        true => message.chars().take(MESSAGE_LENGTH_MAX).chain(['…']).collect(),
-        false => message,
-    }
-}
-
-/// Truncates a time to seconds, as the API server does, so that the value read back equals the value written.
-pub(crate) fn whole_seconds(time: Timestamp) -> Time {
-    Time(Timestamp::from_second(time.as_second()).unwrap_or(time))
-}
-
-fn conditions(view: &View<'_>, draft: &Draft, fewest: usize, serving: usize) -> Vec<Condition> {
-    let generation = view.spec.observed_generation;
-    let degraded = degraded(view, draft);
-    let mut progressing = progressing(view, draft);
-    if progressing.reason == SETTLED && degraded.is_true {
-        progressing.message =
-            progressing.message.replace(ALL_IS_WELL, "the operator has nothing to do: see the Degraded condition");
-    } else if !view.observed.environment.held_back.is_empty() {
-        progressing.message = progressing.message.replace(ALL_IS_WELL, "the operator waits for a decision");
-    }
-    let mut data_lost = data_lost(view, draft);
-    if data_lost.is_true {
-        data_lost.message = super::oom::with_cause(view, &data_lost.reason, data_lost.message);
-    }
-    let ready = ready(view, serving);
-    let unready = (!ready.is_true).then(|| Blocker { reason: ready.reason.clone(), message: ready.message.clone() });
-    let verdicts = [
-        ("Ready", ready),
-        ("Progressing", progressing),
-        ("Redundant", redundant(view, fewest)),
-        ("Degraded", degraded),
-        ("DataLost", data_lost),
-    ];
-    let without_ring = || {
-        let ConditionDraft { reason, message, .. } = no_ring(view);
-        Blocker { reason, message }
-    };
-    let optional = [
-        (disks::PERSISTENT, disks::condition(view, without_ring)),
-        (backups::RESTORED, backups::condition(view)),
-        (following::CAUGHT_UP, following::condition(view, unready)),
-        (differences::COPIES_DIFFER, differences::condition(view)),
-    ];
-    let optional = optional.into_iter().filter_map(|(kind, verdict)| {
-        verdict.map(|(is_true, Blocker { reason, message })| (kind, ConditionDraft { is_true, reason, message }))
-    });
-    verdicts
-        .into_iter()
-        .chain(optional)
-        .map(|(kind, verdict)| verdict.condition(kind, generation, view.last_status, view.now))
-        .collect()
-}
-
-/// The condition while no ring is visible. If one was seen before, it is formed and its members are unreachable, which
-/// is a different problem.
-fn no_ring(view: &View<'_>) -> ConditionDraft {
-    match view.last_status.ring_was_known() {
-        true => ConditionDraft::new(false, "RingUnknown", "no member that has the ring responds"),
-        false => ConditionDraft::new(false, NOT_FORMED, "the ring is not formed yet"),
-    }
-}
-
-fn ready(view: &View<'_>, serving: usize) -> ConditionDraft {
-    let Some(ring) = view.ring else { return no_ring(view) };
-    let not_serving: Vec<String> = shards::with_slots(ring)
-        .filter(|(shard, _)| !view.is_serving(ring, *shard))
-        .map(|(shard, of_ring)| {
-            let primary = view.name(of_ring.primary.member);
-            match of_ring.in_sync.len() < usize::from(ring.settings.min_in_sync) {
-                true => format!("writes to shard {shard} (primary {primary} has fewer copies in sync than minInSync)"),
-                false => format!("shard {shard} (primary {primary})"),
-            }
-        })
-        .collect();
-    let can_connect = || ring.members.iter().any(|(id, member)| member.shard.is_some() && view.is_ready(*id));
-    match not_serving.is_empty() {
-        true if ring.settings.restoring.is_some() && !following::is_forwarding(ring) => {
-            ConditionDraft::new(false, backups::RESTORING, "clients get LOADING until the restore has finished")
-        }
-        // The Service has no endpoints until a kubelet has probed a member.
-        true if !can_connect() => ConditionDraft::new(
-            false,
-            "NoPodReady",
-            "all shards are available, but clients cannot connect until a pod is ready",
-        ),
-        true if super::addresses::are_pending(view, ring) => ConditionDraft::new(
-            false,
-            "NoAddressesYet",
-            "all shards are available, but their stable addresses are not advertised yet",
-        ),
-        true if following::is_forwarding(ring) => {
-            ConditionDraft::new(true, "Forwarding", "forwarding requests to the source until the cut-over")
-        }
-        true => ConditionDraft::new(true, "Serving", format!("serving {}", counted(serving, "shard"))),
-        false => ConditionDraft::new(false, NOT_SERVING, format!("unavailable: {}", not_serving.join(", "))),
-    }
-}
-
-/// The `Progressing` condition: true while steps are being taken, and false when there is nothing to do or the next
-/// step is blocked.
-fn progressing(view: &View<'_>, draft: &Draft) -> ConditionDraft {
-    let postponed = draft.postponed.len();
-    if view.spec.paused {
-        let mut message = "the operator changes nothing because maintenance.paused is set".to_owned();
-        if postponed > 0 {
-            message.push_str(&format!(": {} to replace", counted(postponed, "member")));
-        }
-        return ConditionDraft::new(false, PAUSED, message);
-    }
-    if let Some(ring) = view.ring.filter(|ring| awaits_quorum(view, ring)) {
-        return ConditionDraft::new(false, WITHOUT_QUORUM, without_quorum(view, ring));
-    }
-    if let Some(blocker) = draft.blockers.first() {
-        let messages: Vec<&str> = draft.blockers.iter().map(|o| o.message.as_str()).collect();
-        return ConditionDraft::new(false, &blocker.reason, messages.join("; "));
-    }
-    let shards = view.ring.map(|ring| shards::with_slots(ring).count());
-    let resized = match shards.filter(|present| *present != usize::from(view.spec.shards)) {
-        Some(present) => format!("scaling from {present} to {}: ", counted(view.spec.shards, "shard")),
-        None => String::new(),
-    };
-    if let Some(first) = draft.replacing.first() {
-        let (count, waiting_for) = (draft.replacing.len(), &first.waiting_for);
-        let message = format!("{resized}replacing {}; waiting for {waiting_for}", counted(count, "member"));
-        return ConditionDraft::new(true, "Replacing", message);
-    }
-    match draft.activities.first() {
-        Some(activity) => ConditionDraft::new(true, "Working", format!("{resized}{activity}")),
-        None if let Some(first) = draft.postponed.first() => ConditionDraft::new(
-            false,
-            POSTPONED,
-            format!("{} to replace; waiting for {}", counted(postponed, "member"), first.waiting_for),
-        ),
-        None if let Some(aborted) = draft.warnings.iter().find(|warning| warning.reason == ROLL_ABORTED) => {
-            ConditionDraft::new(false, ROLL_ABORTED, aborted.message.as_str())
-        }
-        None if !draft.notes.is_empty() => {
-            ConditionDraft::new(false, SETTLED, format!("{ALL_IS_WELL}; {}", draft.notes.join("; ")))
-        }
-        None => ConditionDraft::new(false, SETTLED, ALL_IS_WELL),
-    }
-}
-
-const ALL_IS_WELL: &str = "the cluster matches its spec";
-/// The `Progressing` reason when there is nothing to do.
-pub const SETTLED: &str = "Settled";
-/// The reason reported when a rolling update has stopped because its canary failed.
-pub const ROLL_ABORTED: &str = "RollAborted";
-/// The reason reported when all or part of the spec is not applied.
-pub const INVALID_SPEC: &str = "InvalidSpec";
-const PAUSED: &str = "Paused";
-const POSTPONED: &str = "WaitingForWindow";
-/// The `Progressing` reasons that do not indicate a problem.
-pub const IDLE_REASONS: [&str; 3] = [SETTLED, PAUSED, POSTPONED];
-
-const WITHOUT_QUORUM: &str = "RingWithoutQuorum";
-
-fn awaits_quorum(view: &View<'_>, ring: &Ring) -> bool {
-    view.lacks_quorum(ring) && !loss::is_total_loss(view, ring)
-}
-
-/// The message for a ring without a quorum. It advises waiting for the voters or, if Kubernetes has lost them too,
-/// running `recover`, which discards nothing silently.
-fn without_quorum(view: &View<'_>, ring: &Ring) -> String {
-    let (silent, all) = (view.silent_voters(ring).len(), ring.voters.len());
-    let message = format!(
-        "the ring has no quorum, with {silent} of {all} voters not responding: the operator cannot change anything until they are back"
-    );
-    if !view.has_lost_quorum(ring) {
-        return message;
-    }
-    format!("{message}. If they are permanently lost, {}", recovery::recover_hint(view))
-}
-
-fn redundant(view: &View<'_>, fewest: usize) -> ConditionDraft {
-    let wanted = usize::from(view.spec.copies);
-    if fewest >= wanted {
-        return ConditionDraft::new(
-            true,
-            "EveryCopyInSync",
-            format!("every shard has {} in sync", counted(wanted, "copy")),
-        );
-    }
-    let Some(ring) = view.ring else { return no_ring(view) };
-    let counts = shards::with_slots(ring).map(|(id, shard)| (id, view.copies_in_sync(ring, shard)));
-    let short = counts.filter(|(_, copies)| *copies < wanted);
-    let list: Vec<String> = short.map(|(id, copies)| format!("shard {id} has {copies}")).collect();
-    ConditionDraft::new(
-        false,
-        "CopiesMissing",
-        format!("every shard should have {} in sync, but {}", counted(wanted, "copy"), list.join(", ")),
-    )
-}
-
-/// How long a spare may be unreachable before the status reports it.
-const SPARE_ABSENT_TIMEOUT_S: i64 = 10;
-
-fn degraded(view: &View<'_>, draft: &Draft) -> ConditionDraft {
-    let mut problems: Vec<(&str, String)> = Vec::new();
-    if let Some(ring) = view.ring {
-        if awaits_quorum(view, ring) {
-            problems.push((WITHOUT_QUORUM, without_quorum(view, ring)));
-        } else if !view.lacks_quorum(ring) {
-            // A briefly unreachable voter is not a problem, but one whose disk is gone never comes back.
-            let is_lost = |voter: &&VoterId| ring.member_of_voter(**voter).is_none();
-            let (lost, all) = (ring.voters.iter().filter(is_lost).count(), ring.voters.len());
-            if lost > 0 {
-                let message = format!(
-                    "{lost} of {all} voters of the ring lost their disks: their votes have to move to other members"
-                );
-                problems.push(("VotersLost", message));
-            }
-        }
-        // Do not report shared nodes if Kubernetes has only one node, because the user cannot fix that.
-        let crowded = ring.members.iter().filter(|(id, member)| {
-            view.observed.nodes.len() > 1
-                && member.is_active()
-                && placement::separation_from_older(view, ring, **id, member) == Some(Separation::SharesNode)
-        });
-        for (id, _) in crowded {
-            let message = format!(
-                "{} shares its node with another copy of its shard, so one node failure would lose both",
-                view.name(*id)
-            );
-            problems.push(("CopiesShareNode", message));
-        }
-        // A spare may join the ring before Kubernetes has published its pod's address.
-        let is_missed = |id: MemberId, member: &Member| match member.replaces {
-            Some(_) => {
-                view.absent_since(ring, id).is_some_and(|since| view.seconds_since(since) >= SPARE_ABSENT_TIMEOUT_S)
-            }
-            None => view.is_absent(ring, id),
-        };
-        for (id, _) in ring.members.iter().filter(|(id, member)| is_missed(**id, member)) {
-            problems.push(("MemberAbsent", format!("{} is unreachable", view.name(*id))));
-        }
-        for id in ring.members.keys().filter(|id| reasons::is_stalled(view, ring, **id, reasons::STALLED_S)) {
-            let message = format!(
-                "{} is not in sync and receives no data: check that it can reach the other members on port {PEER_PORT}",
-                view.name(*id)
-            );
-            problems.push(("MemberStalled", message));
-        }
-    }
-    for problem in draft.blockers.iter().chain(&draft.warnings) {
-        problems.push((problem.reason.as_str(), problem.message.clone()));
-    }
-    if let Some(ring) = view.ring.filter(|ring| view.is_majority_silent(ring) && !view.lacks_quorum(ring)) {
-        let (silent, all) = (view.silent_voters(ring).len(), ring.voters.len());
-        let message = format!(
-            "{silent} of {all} voters do not respond: if they are down, the ring has no quorum, and the shards that still serve stop when their leases expire"
-        );
-        problems.push(("VotersUnreachable", message));
-    }
-    match problems.first() {
-        Some((reason, _)) => {
-            let list: Vec<&str> = problems.iter().map(|(_, message)| message.as_str()).collect();
-            ConditionDraft::new(true, reason, list.join("; "))
-        }
-        None => ConditionDraft::new(false, "AsExpected", "no problems detected"),
-    }
-}
-
-/// The `DataLost` reason when a whole generation of the ring was lost.
-const RING_LOST: &str = "RingLost";
-
-fn data_lost(view: &View<'_>, draft: &Draft) -> ConditionDraft {
-    let Some(ring) = view.ring else {
-        if draft.blockers.iter().any(|blocker| blocker.reason == loss::EVERY_COPY_LOST) {
-            return ConditionDraft::new(true, RING_LOST, "all members were lost");
-        }
-        // The ring is unreachable, so keep reporting any earlier loss.
-        return match view.last_status.data_loss() {
-            Some(lost) => ConditionDraft::new(true, &lost.reason, lost.message.as_str()),
-            None => ConditionDraft::new(false, "NothingLost", "no loss of acknowledged writes is known"),
-        };
-    };
-    // A ring that is newer than the identity Secret is in the middle of a recovery.
-    let identity = view.observed.identity.as_ref();
-    let is_recovered = identity.is_some_and(|it| it.generation < ring.generation || !it.recovered.is_empty());
-    let was_lost = view.last_status.data_loss().filter(|former| is_recovered && former.reason == RING_LOST);
-    if let Some(former) = was_lost {
-        return ConditionDraft::new(true, RING_LOST, former.message.as_str());
-    }
-    if ring.generation.0 > 1 && !is_recovered {
-        let message =
-            format!("the ring is at generation {}: all members of the previous generation were lost", ring.generation);
-        return ConditionDraft::new(true, RING_LOST, message);
-    }
-    let unrecorded = shards::with_slots(ring).map(|(id, _)| id).filter(|id| loss::has_no_copy(view, ring, *id));
-    let now = loss::lost_shards(ring).chain(unrecorded.filter(|_| view.lacks_quorum(ring)));
-    let (undecided, now): (BTreeSet<ShardId>, _) = now.partition(|id| stale::may_remain(view, ring, *id));
-    let empty_starts = |shard: &Shard| shard.losses.saturating_sub(shard.stale.resumes);
-    let times = ring.shards.iter().map(|(id, shard)| (id, empty_starts(shard) + u32::from(now.contains(id))));
-    let lost: Vec<String> = times
-        .filter(|(_, times)| *times > 0)
-        .map(|(id, times)| format!("shard {id} ({})", counted(times, "time")))
-        .collect();
-    let whole = (!lost.is_empty()).then(|| format!("all copies were lost: {}", lost.join(", ")));
-    let reason = match &whole {
-        Some(_) => "NoCopyLeft",
-        None if undecided.is_empty() => "LastWritesLost",
-        None => "NoCopyInSync",
-    };
-    let undecided =
-        undecided.iter().map(|id| format!("shard {id} lost its last in-sync copy, and may have a stale one"));
-    let partial = disks::lost_tails(view, ring).into_iter().chain(stale::resumes(view, ring));
-    let losses: Vec<String> = whole.into_iter().chain(undecided).chain(partial).collect();
-    match losses.is_empty() {
-        true => ConditionDraft::new(false, "NothingLost", "no loss of acknowledged writes is known"),
-        false => ConditionDraft::new(true, reason, losses.join("; ")),
-    }
-}
-
-/// Whether a `DataLost` condition reports the same losses as this reason and message. Only the numbers in the messages
-/// count, because another release of the operator may word them differently.
-#[must_use]
-pub fn is_same_loss(known: &Condition, reason: &str, message: &str) -> bool {
-    fn numbers(text: &str) -> impl Iterator<Item = &str> {
-        text.split(|c: char| !c.is_ascii_digit()).filter(|number| !number.is_empty())
-    }
-    known.reason == reason && numbers(&known.message).eq(numbers(message))
-}
-
 fn saturating_i32(count: usize) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
+}
+
+fn moves(view: &View<'_>, ring: &Ring) -> Vec<MoveReport> {
+    let moves = ring.moves.iter().map(|&SlotMove { slots, from, to, .. }| Migration { slots, from, to });
+    moves.map(|moved| of_move(view, ring, &moved)).collect()
 }

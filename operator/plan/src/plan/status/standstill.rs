@@ -2,13 +2,13 @@
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
-use super::{ConditionDraft, whole_seconds};
+use super::health::{self, RECONCILING, STALLED};
+use super::verdict::ConditionDraft;
 use crate::Timestamp;
 use crate::crd::{CacheCluster, CacheClusterStatus};
-use crate::plan::backups::RESTORED;
-use crate::plan::health::{self, RECONCILING, STALLED};
-use crate::plan::last_status::LastStatus;
-use crate::plan::view::NOT_FORMED;
+use crate::plan::facts::last_status::LastStatus;
+use crate::plan::facts::rounding::whole_seconds;
+use crate::plan::facts::vocabulary::{NOT_FORMED, RESTORED};
 
 /// The status of a condition that the operator could not check.
 pub const UNKNOWN: &str = "Unknown";
