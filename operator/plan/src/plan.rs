@@ -157,6 +157,11 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
         ownership::restore(&view, &mut draft);
         volumes::reconcile(&view, &mut draft);
     }
+    debug_assert!(
+        view.ring.is_none_or(|ring| draft.changes_each_shard_once(ring)),
+        "the decisions change each shard at most once"
+    );
+    let decided = draft.steps.len();
     status::warnings::report_canary(&view, &mut draft);
     status::reachability::report(&view, &mut draft);
     status::persistence::report(&view, &mut draft);
@@ -167,6 +172,7 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
     status::unapplied::report_password(&view, &mut draft);
     status::oom::report(&view, &mut draft);
     status::warnings::report_sidecar(&view, &mut draft);
+    debug_assert_eq!(draft.steps.len(), decided, "reports follow the decisions, and add no step");
     let is_unavailable =
         view.ring.is_some_and(|ring| !facts::shards::with_slots(ring).all(|(shard, _)| view.is_serving(ring, shard)));
     if is_unavailable {
@@ -181,6 +187,10 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
     }
     // Clients are waiting for these steps, so they come first, and a pause does not apply to them.
     draft.steps.splice(0..0, readiness::steps(&view));
+    debug_assert!(
+        view.ring.is_none_or(|ring| draft.reserves_in_order(ring)),
+        "reservations take the next serials in order, also during a pause"
+    );
     let status = status::report(&view, &draft);
     let targets = match view.ring {
         Some(ring) => PdbTargets::of_ring(&view, ring),

@@ -16,6 +16,7 @@ use crate::{Observed, names, parse_uid};
 /// Reports dead processes to the ring. This must run first, because a plan has only one change per shard. Other changes
 /// would count on a dead copy, and a change that the ring keeps rejecting would block this report forever.
 pub(crate) fn declare_gone(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
+    debug_assert!(!draft.changes_a_shard(), "dead processes are reported before any other change of a shard");
     for (id, member) in ring.members.iter().filter(|(_, member)| member.is_active()) {
         if let Some(process) = gone_process(view.observed, ring, *id) {
             draft.propose_on(member.shard, Command::Gone(process), why_gone(view.observed, *id));

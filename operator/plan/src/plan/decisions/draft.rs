@@ -107,6 +107,11 @@ impl Draft {
         self.steps.push(PlannedStep { step, why: why.into() });
     }
 
+    /// Whether a change of any shard is proposed.
+    pub(super) fn changes_a_shard(&self) -> bool {
+        !self.touched.is_empty()
+    }
+
     pub(crate) fn creates(&self, id: MemberId) -> bool {
         self.steps.iter().any(|planned| matches!(&planned.step, Step::CreateMember(new) if new.member == id))
     }
@@ -168,7 +173,50 @@ impl Draft {
         self.warnings.push(Blocker { reason: reason.to_owned(), message: message.into() });
     }
 
+    /// Whether no shard has two proposed changes. The witnesses count as one shard, and reservations change none.
+    pub(crate) fn changes_each_shard_once(&self, ring: &Ring) -> bool {
+        let mut changed = BTreeSet::new();
+        self.commands().flat_map(|command| changed_shards(ring, command)).all(|shard| changed.insert(shard))
+    }
+
+    /// Whether the reservations take the ring's next serials, in order and without a gap.
+    pub(crate) fn reserves_in_order(&self, ring: &Ring) -> bool {
+        let reserved = self.commands().filter_map(|command| match command {
+            Command::ReserveMember(wanted) => Some(wanted.if_next_serial),
+            _ => None,
+        });
+        let next_serials = std::iter::successors(Some(ring.next_serial), |serial| Some(serial.next()));
+        reserved.zip(next_serials).all(|(reserved, next)| reserved == next)
+    }
+
+    fn commands(&self) -> impl Iterator<Item = &Command> {
+        self.steps.iter().filter_map(|planned| match &planned.step {
+            Step::Propose(command) => Some(command),
+            _ => None,
+        })
+    }
+
     pub(crate) fn is_busy(&self) -> bool {
         !(self.steps.is_empty() && self.replacing.is_empty() && self.activities.is_empty())
+    }
+}
+
+/// The shards that a command of the planner changes. `None` stands for the witnesses.
+fn changed_shards(ring: &Ring, command: &Command) -> Vec<Option<ShardId>> {
+    let of_member = |id| ring.members.get(&id).map(|member| member.shard).into_iter().collect();
+    match *command {
+        Command::Place { member, .. } | Command::Retire { member, .. } | Command::Forget { member, .. } => {
+            of_member(member)
+        }
+        Command::Leave(process) | Command::Stay(process) | Command::Gone(process) => of_member(process.member),
+        Command::Shard { shard, .. } | Command::FoundShard { shard, .. } | Command::DissolveShard { shard, .. } => {
+            vec![Some(shard)]
+        }
+        Command::MoveSlots { from, to, .. } => vec![Some(from), Some(to)],
+        Command::AbortMove { slots } => {
+            let aborted = ring.moves.iter().filter(|moved| moved.slots == slots);
+            aborted.flat_map(|moved| [Some(moved.from), Some(moved.to)]).collect()
+        }
+        _ => Vec::new(),
     }
 }
