@@ -129,6 +129,11 @@ impl Store {
             self.end_file();
         }
         self.prepare()?;
+        debug_assert_eq!(
+            batch.first,
+            self.end.next(),
+            "a record is written directly after the last, also in a new file"
+        );
         self.write_block(Head { wall_ms, ..Head::of_batch(batch) }, &batch.bytes)?;
         self.end = batch.last;
         if self.detached.is_none() {
@@ -155,6 +160,7 @@ impl Store {
     /// Makes all appended records and manifest changes durable.
     pub fn sync(&mut self) -> Result<(), StoreError> {
         self.flush()?;
+        debug_assert!(self.synced <= self.end, "no record is durable before it is appended");
         if self.end > self.synced
             && let Some(writer) = &mut self.writer
         {
@@ -231,6 +237,7 @@ impl Store {
         if let Some(logs) = self.detached.take() {
             self.manifest.logs = logs;
         }
+        debug_assert!(seq <= self.synced, "the durable log reaches a snapshot before the manifest names it");
         self.manifest.written_ms = self.manifest.written_ms.max(snapshot.0.end.wall_ms);
         (self.manifest.snapshot, self.new_snapshot) = (Some(snapshot.0), None);
         self.list_own_boot();
@@ -269,6 +276,7 @@ impl Store {
         if self.detached.is_some() {
             return Err(StoreError::OutOfOrder("the log waits for a snapshot"));
         }
+        debug_assert_eq!(self.synced, self.end, "the files are marked complete only after every record is durable");
         self.end_file();
         self.is_complete = true;
         self.list_own_boot();
@@ -319,6 +327,7 @@ impl Store {
     }
 
     fn begin_file(&mut self) -> Result<(), StoreError> {
+        debug_assert_eq!(self.end, self.synced, "a log file begins directly after the last durable record");
         let (serial, files) = (self.take_serial(), &self.config.volumes.log);
         let name = file_name(FileKind::Log, serial);
         let header = FileHeader { kind: FileKind::Log, origin: self.config.origin, serial };
@@ -360,6 +369,11 @@ impl Store {
     }
 
     fn take_serial(&mut self) -> u64 {
+        // The name of a stray file can exhaust the numbers.
+        debug_assert!(
+            self.named.last() < Some(&self.next_serial) || self.next_serial == u64::MAX,
+            "a new file has a higher number than any that a manifest names"
+        );
         self.next_serial = self.next_serial.saturating_add(1);
         self.next_serial - 1
     }
