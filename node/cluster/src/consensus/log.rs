@@ -363,6 +363,10 @@ impl RaftLogStorage<Types> for RaftStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<(), StorageError<u64>> {
+        debug_assert!(
+            self.vote().is_none_or(|last| last.leader_id.term <= vote.leader_id.term),
+            "a voter never returns to an earlier term"
+        );
         self.write(Record::Vote(*vote)).await.map_err(|e| storage_error(&e))?;
         if self.votes.fetch_add(1, Ordering::Relaxed) < VOTES_MAX {
             return Ok(());
@@ -383,7 +387,12 @@ impl RaftLogStorage<Types> for RaftStore {
         I: IntoIterator<Item = Entry<Types>> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let written = self.write(Record::Append(entries.into_iter().collect())).await;
+        let entries: Vec<_> = entries.into_iter().collect();
+        debug_assert!(
+            entries.first().is_none_or(|first| !self.contents.lock().entries.contains_key(&first.log_id.index)),
+            "an entry is truncated before another takes its place"
+        );
+        let written = self.write(Record::Append(entries)).await;
         callback.log_io_completed(written);
         Ok(())
     }

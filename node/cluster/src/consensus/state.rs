@@ -107,6 +107,10 @@ impl StateMachine {
 
     fn publish(&mut self, ring: Ring) -> RingEpoch {
         let epoch = ring.epoch;
+        debug_assert!(
+            self.state.ring.as_ref().is_none_or(|last| last.epoch.next() == epoch),
+            "each version of the ring is applied directly after its predecessor"
+        );
         let ring = Arc::new(ring);
         self.state.ring = Some(Arc::clone(&ring));
         self.recent.push(&ring);
@@ -145,6 +149,10 @@ impl RaftStateMachine<Types> for StateMachine {
         let mut outcomes = Vec::new();
         for entry in entries {
             let log_id = entry.log_id;
+            debug_assert!(
+                self.state.last_applied.is_none_or(|last| last.index < log_id.index),
+                "entries are applied once each, in the order of the log"
+            );
             outcomes.push(self.apply_entry(entry).map_err(|error| StorageIOError::apply(log_id, &error))?);
         }
         Ok(outcomes)

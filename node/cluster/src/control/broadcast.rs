@@ -35,6 +35,10 @@ pub(super) struct Broadcast {
 impl Broadcast {
     /// Makes `ring` the newest one, and returns its predecessor.
     fn advance(&mut self, ring: &Arc<Ring>) -> Arc<Ring> {
+        debug_assert!(
+            self.recent.front().is_none_or(|last| (last.generation, last.epoch) <= (ring.generation, ring.epoch)),
+            "the ring that is broadcast never goes back to an earlier version"
+        );
         self.encoded.clear();
         let base = Arc::clone(self.recent.front().unwrap_or(ring));
         self.recent.retain(|recent| recent.epoch < ring.epoch);
